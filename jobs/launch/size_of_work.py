@@ -120,7 +120,7 @@ def _modified(path: Path) -> float:
 def _bytes_in(path: Path, newer_than: float = 0.0) -> Iterator[int]:
     """Yield the size in bytes of each file under a path, recursively.
 
-    A directory's own files count only if the directory was modified after `newer_than`, in epoch seconds.
+    A directory's own files count only if they and the directory were modified after `newer_than`, in epoch seconds.
     """
     try:
         if path.is_file():
@@ -129,7 +129,8 @@ def _bytes_in(path: Path, newer_than: float = 0.0) -> Iterator[int]:
         with os.scandir(path) as entries:
             found = list(entries)
         if _modified(path) > newer_than:
-            yield from (entry.stat().st_size for entry in found if entry.is_file())
+            statuses = (entry.stat() for entry in found if entry.is_file())
+            yield from (status.st_size for status in statuses if status.st_mtime > newer_than)
         folders = [Path(entry.path) for entry in found if entry.is_dir() and not entry.name.startswith("_")]
     except (OSError, ValueError):
         return

@@ -8,9 +8,8 @@ from pyspark.sql import SparkSession
 
 from commitlake import Store
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.engine.spark_internals import delta_log
-from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
-from commitlake.pipelines.engine.spark_internals.delta_log import commit_file
+from commitlake.pipelines.engine.spark_internals.delta_commits import commit_file
+from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
 from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
 from commitlake.pipelines.messaging.cycle.operation import run_cycle
 from commitlake.schemas import COMMITLOG, TOPICS
@@ -49,7 +48,6 @@ def test_cycles_need_few_requests(
 ) -> None:
     def as_new_process(*arguments: object) -> int:
         forget_logs(on_s3.store.spark)
-        delta_log._verified.clear()
         s3.requests.clear()
         on_s3.job("run_cycle", START_MS, *arguments)
         return len(s3.requests)

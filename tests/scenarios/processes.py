@@ -38,9 +38,10 @@ def stopping(store, write, *arguments):
     is_it = is_of_table and len(saves) == {nth}
     if is_it and "{moment}" == "before":
         os.kill(os.getpid(), signal.SIGSTOP)
-    save(store, write, *arguments)
+    saved = save(store, write, *arguments)
     if is_it and "{moment}" == "after":
         os.kill(os.getpid(), signal.SIGSTOP)
+    return saved
 commit.save = stopping
 """
 

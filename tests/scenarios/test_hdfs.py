@@ -30,13 +30,13 @@ pytestmark = [
 DIES_AFTER_ITS_FIRST_APPEND = """
 import os, signal
 import commitlake.pipelines.storage.store.commit as module
-find = module.find_commit
-def find_and_die(store, write, *more):
-    found = find(store, write, *more)
-    if write.table.name == "commitlog" and found is not None:
+save = module.save
+def save_and_die(store, write, *more):
+    saved = save(store, write, *more)
+    if write.table.name == "commitlog":
         os.killpg(os.getpgid(0), signal.SIGKILL)
-    return found
-module.find_commit = find_and_die
+    return saved
+module.save = save_and_die
 """
 
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from commitlake.jobs.launch import cli
 from commitlake.jobs.launch.session import session
-from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
+from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.storage.store.s3 import enable_s3
 from commitlake.schemas import TABLES

@@ -28,7 +28,7 @@ from commitlake.pipelines.storage.store.log_offsets import (
 )
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.progress import plan_invalidate_progress
-from commitlake.pipelines.storage.store.small_tables import whole_table_write, write_if_changed
+from commitlake.pipelines.storage.store.small_tables import write_if_changed
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, FLOORS, TOPICS
 
@@ -93,4 +93,4 @@ def _recomputed_head(snapshot: Snapshot, topics: set[str]) -> LogOffsets:
 
 
 def _floors_write(snapshot: Snapshot, floors: Mapping[str, int]) -> Write:
-    return whole_table_write(snapshot, FLOORS, sorted(floors.items()))
+    return snapshot.replace(FLOORS, sorted(floors.items()))

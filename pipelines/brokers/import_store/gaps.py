@@ -4,7 +4,6 @@ from typing import NotRequired, TypedDict
 
 from commitlake.pipelines.brokers.broker_files.import_log import BrokerStore, checked_head
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.storage.store.small_tables import whole_table_write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import HOLES
 from commitlake.schemas.queue_bounds import LOG_TOPIC
@@ -37,6 +36,6 @@ def plan_gap(snapshot: Snapshot, broker: BrokerStore, now_ms: int) -> Plan[Skipp
     rows += [(*gap, *queue, REASON, now_ms) for queue in [(LOG_TOPIC, -1, None, None), *lost]]
     messages = sum(end - start for _, _, start, end in lost)
     return Plan(
-        (whole_table_write(snapshot, HOLES, rows),),
+        (snapshot.replace(HOLES, rows),),
         {"from_offset": gap[0], "to_offset": gap[1], "messages": messages},
     )

@@ -3,7 +3,6 @@
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.role import is_promoted_mirror, settings_now
-from commitlake.pipelines.storage.store.small_tables import whole_table_write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import STORE_SETTINGS
 
@@ -28,4 +27,4 @@ def plan_mirror_of(snapshot: Snapshot, source: str) -> Plan:
     if given.get(MIRROR_OF) == source:
         return Plan()
     expect_not_promoted(snapshot)
-    return Plan((whole_table_write(snapshot, STORE_SETTINGS, sorted({**given, MIRROR_OF: source}.items())),))
+    return Plan((snapshot.replace(STORE_SETTINGS, sorted({**given, MIRROR_OF: source}.items())),))

@@ -71,15 +71,22 @@ def _singleton_array(value: Any) -> pa.Array:
 
 
 def frame_of(spark: SparkSession, rows: Sequence[Any], columns: StructType | str) -> DataFrame:
-    """Create a DataFrame from a few local rows: tuples in column order, or mappings in which a missing key is null.
+    """Create a DataFrame from a few local rows, which `table_of` converts.
 
     `createDataFrame` would send a list through a Python worker, and the first worker takes over a second to start.
+    """
+    schema: Any = StructType.fromDDL(columns) if isinstance(columns, str) else columns
+    table: Any = table_of(rows, schema)
+    return spark.createDataFrame(table, schema)
+
+
+def table_of(rows: Sequence[Any], schema: StructType) -> pa.Table:
+    """Convert local rows to Arrow: tuples in column order, or mappings in which a missing key is null.
 
     Raises:
         PySparkTypeError, PySparkValueError: If a value does not fit its column. Arrow alone would truncate 1.5 to 1.
         BadInput: If a string cannot be encoded as UTF-8, such as a command-line argument in another encoding.
     """
-    schema: Any = StructType.fromDDL(columns) if isinstance(columns, str) else columns
     verify = _make_type_verifier(schema)
     for row in rows:
         verify(row)
@@ -93,5 +100,4 @@ def frame_of(spark: SparkSession, rows: Sequence[Any], columns: StructType | str
         ]
     except UnicodeEncodeError as failure:
         raise BadInput(f"{failure.object!r} is not valid UTF-8 text.", code="INVALID_UTF8") from failure
-    table: Any = pa.Table.from_arrays(arrays, schema=fields)
-    return spark.createDataFrame(table, schema)
+    return pa.Table.from_arrays(arrays, schema=fields)

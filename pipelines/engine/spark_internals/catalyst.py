@@ -15,6 +15,8 @@ from pyspark import SparkContext
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.jvm import names_in
+
 
 class InvokeFlags(NamedTuple):
     """The flags of Catalyst's Invoke and StaticInvoke.
@@ -169,7 +171,8 @@ def _jvm() -> "_ExpressionBuilder":
 class _ExpressionBuilder:
     """Builds Catalyst expressions from JVM classes that are looked up once."""
 
-    def __init__(self, jvm: Any) -> None:
+    def __init__(self, view: Any) -> None:
+        jvm = names_in(view)
         spark = jvm.org.apache.spark
         types, expressions = spark.sql.types, spark.sql.catalyst.expressions
         self._columns = spark.sql.classic.ExpressionUtils
@@ -192,7 +195,7 @@ class _ExpressionBuilder:
 
         gateway = SparkContext._gateway
         assert gateway is not None, "a running Spark session has a gateway"
-        self._new_long_array = partial(gateway.new_array, jvm.long)
+        self._new_long_array = partial(gateway.new_array, view.long)
         self._new_array = jvm.java.lang.reflect.Array.newInstance
         self.counters = jvm.java.util.concurrent.atomic.AtomicLongArray
         self._hash_map, self._map_of = (
@@ -203,7 +206,11 @@ class _ExpressionBuilder:
             spark.sql.catalyst.util.GenericArrayData,
             expressions.UnsafeArrayData,
         )
-        self._memory, self._text_of = spark.unsafe.Platform, spark.unsafe.types.UTF8String.fromString
+        memory, self._text_of = spark.unsafe.Platform, spark.unsafe.types.UTF8String.fromString
+        self._copy_memory, self._array_offsets = (
+            memory.copyMemory,
+            (memory.BYTE_ARRAY_OFFSET, memory.LONG_ARRAY_OFFSET),
+        )
 
         self.java_string = types.ObjectType(class_of("java.lang.String"))
         self.java_strings = types.ObjectType(class_of("[Ljava.lang.String;"))
@@ -248,10 +255,8 @@ class _ExpressionBuilder:
         """Copy numbers into a Java long[] in one transfer."""
         memory = np.ascontiguousarray(numbers, "<i8")
         array = self._new_long_array(len(memory))
-        platform = self._memory
-        platform.copyMemory(
-            memory.tobytes(), platform.BYTE_ARRAY_OFFSET, array, platform.LONG_ARRAY_OFFSET, memory.nbytes
-        )
+        source_offset, target_offset = self._array_offsets
+        self._copy_memory(memory.tobytes(), source_offset, array, target_offset, memory.nbytes)
         return array
 
     def index_map(self, texts: Sequence[str]) -> Any:

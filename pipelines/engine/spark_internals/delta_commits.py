@@ -6,6 +6,10 @@ from dataclasses import dataclass
 from typing import Any
 
 
+def commit_file(version: int) -> str:
+    return f"{version:020d}.json"
+
+
 @dataclass(frozen=True)
 class CommitInfo:
     """Summary of a commit: its version, user metadata (`token`), number of rows written and operation."""

@@ -17,23 +17,19 @@ from urllib.parse import quote, unquote
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.spark_internals.conflicts import is_conflict
-from commitlake.pipelines.engine.spark_internals.delta_file_lists import EXTERNAL_OR_GLOB, ListedFile
-from commitlake.pipelines.engine.spark_internals.delta_log import (
-    DeltaSnapshot,
-    TableLog,
-    commit_file,
-)
+from commitlake.pipelines.engine.spark_internals.delta_commits import commit_file
+from commitlake.pipelines.engine.spark_internals.delta_file_lists import EXTERNAL_OR_GLOB, AddAction
+from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.engine.spark_internals.delta_log_stores import SessionLogStore
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path, move_path
-from commitlake.pipelines.engine.spark_internals.jvm import is_java, java_session, jvm
+from commitlake.pipelines.engine.spark_internals.jvm import is_java, jvm
 from commitlake.pipelines.uris import literal_path
 
 _COMMIT = re.compile(r"(\d{20})\.json")
 _CHECKSUM = re.compile(r"(\d{20})\.crc")
 _CHECKPOINT = re.compile(r"(\d{20})\.checkpoint\..*parquet")
 _HINT = "_last_checkpoint"
-_USER_METADATA = "spark.databricks.delta.commitInfo.userMetadata"
 # Maximum number of damaged files to report per Delta log.
 _DAMAGE_LISTED = 20
 _PARQUET_ENDS_WITH = b"PAR1"
@@ -73,9 +69,9 @@ class DataFile:
     stats: Mapping[str, Any]
 
     @classmethod
-    def of(cls, listed: ListedFile, found: int | None) -> "DataFile":
+    def of(cls, listed: AddAction, found: int | None) -> "DataFile":
         """Combine a Delta log entry with the file's actual size."""
-        return cls(listed.name, listed.size, found, listed.partition, json.loads(listed.stats or "{}"))
+        return cls(listed.name, listed.size, found, listed.partition, listed.stats)
 
     @property
     def rows(self) -> int | None:
@@ -282,7 +278,7 @@ class TableFiles:
         newest = TableLog(self._spark, self.path).newest() if version is None else version
         found: dict[str, dict[str, int]] = {}
         damaged = []
-        for each in newest.all_files(self._spark):
+        for each in newest.all_files():
             if EXTERNAL_OR_GLOB.search(each.name):
                 continue  # outside the table's directory
             folder, _, file = each.name.rpartition("/")
@@ -396,42 +392,3 @@ def rows_of_files(spark: SparkSession, path: str, names: Sequence[str], like: Da
         return like.limit(0)
     reader = spark.read.schema(like.schema).option("basePath", path)
     return reader.parquet(*(literal_path(f"{path}/{name}") for name in names))
-
-
-def remove_files(
-    spark: SparkSession, path: str, names: Sequence[str], number: tuple[str, int] | None, token: str
-) -> bool:
-    """Remove data files from a table without reading them. Return False if the commit conflicts.
-
-    `number` is the commit's (txnAppId, txnVersion), or None for a table without transaction versions.
-    """
-    java = jvm(spark)
-    log = java.org.apache.spark.sql.delta.DeltaLog.forTable(java_session(spark), path)
-    spark.conf.set(_USER_METADATA, token)
-    try:
-        transaction = log.startTransaction()
-        if number is not None and transaction.txnVersion(number[0]) >= number[1]:
-            return False
-        removed = set(names)
-        actions = java.java.util.ArrayList()
-        for file in transaction.snapshot().allFiles().collectAsList():
-            if unquote(str(file.path())) in removed:
-                actions.add(file.remove())
-        if number is not None:
-            now = java.scala.Some(int(time.time() * 1000))
-            actions.add(java.org.apache.spark.sql.delta.actions.SetTransaction(number[0], number[1], now))
-        operation = getattr(java.org.apache.spark.sql.delta, "DeltaOperations$ManualUpdate$")
-        manual = getattr(operation, "MODULE$")
-        transaction.commit(java.PythonUtils.toSeq(actions), manual)
-    except Exception as failure:
-        if is_conflict(failure):
-            return False
-        raise
-    finally:
-        spark.conf.unset(_USER_METADATA)
-    return True
-
-
-def forget_logs(spark: SparkSession) -> None:
-    """Clear Delta's log cache, after log files were changed other than by a commit."""
-    jvm(spark).org.apache.spark.sql.delta.DeltaLog.clearCache()

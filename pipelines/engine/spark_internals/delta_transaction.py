@@ -1,86 +1,215 @@
-"""Commit added files, removed files, a new schema and several transaction versions to a Delta table atomically.
+"""Write a Delta table's data files, and commit a change at exactly the next version.
 
-Delta's public writers set one transaction version, which can only grow, and choose their own snapshot. They also write and
-commit in one call, so a lock around the commit would be held for the whole write.
+Delta's public writers cannot do this. They replay the log to check a transaction version, choose their own snapshot, retry
+on top of a concurrent commit, and set only one transaction version. OPTIMIZE cannot sort rows, and UPDATE copies the
+statistics of the old files into the new commit.
 """
 
 import json
 import time
+import uuid
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, Literal
 
-from pyspark.sql import SparkSession
+from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructType
 
-from commitlake.pipelines.engine.spark_internals.delta_log import DeltaSnapshot, TableLog
-from commitlake.pipelines.engine.spark_internals.delta_rewrite import AddAction, RewriteTransaction
+from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction, row_count
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot, parsed_files
+from commitlake.pipelines.engine.spark_internals.jvm import is_class, java_session, jvm, per_application
+from commitlake.pipelines.engine.spark_internals.sessions import make_active
+from commitlake.pipelines.uris import scheme_of
+
+# What DESCRIBE HISTORY shows: CREATE TABLE, SET TBLPROPERTIES, WRITE, WRITE, STREAMING UPDATE, OPTIMIZE, Manual Update.
+Operation = Literal["create", "configure", "append", "overwrite", "refresh", "compact", "rewrite"]
+
+_COMMIT_SETTINGS = {
+    # Delta would otherwise retry on top of the winner, which nobody has checked.
+    "spark.databricks.delta.maxCommitAttempts": "0",
+    # Each consumer group has a transaction version, and by default the checksum file lists only 100.
+    "spark.databricks.delta.setTransactionsInCrc.maxAllowed": "1000",
+}
+_USER_METADATA = "spark.databricks.delta.commitInfo.userMetadata"
 
 
-class TableTransaction(RewriteTransaction):
-    """One atomic change of a table's rows, based on its latest version. The table need not exist yet.
+@dataclass(frozen=True)
+class TableChange:
+    """The contents of one Delta commit.
 
     Attributes:
-        base: The version that the change is based on.
+        base: The version that was read, and that was the latest before any of the `added` files was written.
+        versions: The transaction versions to set, by application id.
+        metadata: The new `metaData` action, if it changes.
     """
 
-    def __init__(self, spark: SparkSession, table: TableLog) -> None:
-        super().__init__(spark, table)
-        self.base = DeltaSnapshot(table, self._transaction.snapshot())
+    base: DeltaSnapshot
+    operation: Operation
+    added: Sequence[AddAction] = ()
+    removed: Sequence[AddAction] = ()
+    versions: Mapping[str, int] = field(default_factory=dict)
+    metadata: Mapping[str, Any] | None = None
 
-    def set_metadata(
-        self, schema: StructType, partition_by: Sequence[str], properties: Mapping[str, str]
-    ) -> None:
-        """Set the schema and partitioning, and add properties. Call it at most once, before `write`."""
-        metadata = json.loads(self._transaction.metadata().json())["metaData"]
-        metadata |= {
-            "schemaString": schema.json(),
-            "partitionColumns": list(partition_by),
-            "configuration": {**metadata.get("configuration", {}), **properties},
-            "createdTime": metadata.get("createdTime") or time.time_ns() // 1_000_000,
-        }
-        action = self._delta.actions.Action.fromJson(json.dumps({"metaData": metadata}))
-        self._transaction.updateMetadata(action, True)  # ignores the session's default table properties
 
-    def commit_change(
-        self,
-        removed: Sequence[AddAction],
-        added: Sequence[AddAction],
-        versions: Mapping[str, int],
-        token: str,
-    ) -> None:
-        """Commit the files and the transaction `versions`, keyed by application id, with `token` as user metadata.
+def changed_metadata(
+    base: DeltaSnapshot,
+    properties: Mapping[str, str],
+    schema: StructType | None = None,
+    partition_by: Sequence[str] | None = None,
+) -> dict[str, Any]:
+    """Return a table's `metaData` action with added properties and, if given, a new schema and partitioning."""
+    return {
+        **base.metadata,
+        "configuration": {**base.metadata["configuration"], **properties},
+        **({} if base.exists else {"id": str(uuid.uuid4()), "createdTime": time.time_ns() // 1_000_000}),
+        **({} if schema is None else {"schemaString": schema.json()}),
+        **({} if partition_by is None else {"partitionColumns": list(partition_by)}),
+    }
 
-        The commit conflicts with a concurrent one that set any of these application ids, removed one of the same files or
-        changed the metadata.
-        """
-        now_ms, some = time.time_ns() // 1_000_000, self._java.scala.Some
-        for app_id in versions:
-            self._transaction.txnVersion(app_id)  # adds the id to the transaction's read set
-        actions = [
-            *(
-                self._delta.actions.Action.fromJson(
-                    json.dumps({"txn": {"appId": app_id, "version": version, "lastUpdated": now_ms}})
-                )
-                for app_id, version in versions.items()
-            ),
-            *(self._java_action(file.fields) for file in added),
-            *(self._java_action(file.fields).removeWithTimestamp(now_ms, True) for file in removed),
-        ]
-        modes = self._java.org.apache.spark.sql.streaming.OutputMode
-        is_whole = len(removed) == self.base.file_count if self.base.exists else True
-        mode = modes.Complete() if is_whole else modes.Update() if removed else modes.Append()
-        # The operation that Delta's own streaming sink records. The arguments are mode, query id, epoch and user metadata.
-        operation = getattr(self._delta, "DeltaOperations$StreamingUpdate")(
-            mode, "commitlake", self.base.version + 1, some(token)
+
+class DataFiles:
+    """Reads and writes the data files of one table version. The table need not exist yet.
+
+    `read` and `write` are thread-safe. They need the DataFrame's session to be the calling thread's active one.
+
+    Attributes:
+        metadata: The `metaData` action to commit with the written files; None if `set_metadata` was not called.
+    """
+
+    def __init__(self, spark: SparkSession, base: DeltaSnapshot) -> None:
+        self._spark, self.base = spark, base
+        self.metadata: Mapping[str, Any] | None = None
+
+    @cached_property
+    def _transaction(self) -> Any:
+        return _begin(self._spark, self.base)
+
+    def set_metadata(self, metadata: Mapping[str, Any]) -> None:
+        """Write files for this schema and partitioning. Call it at most once, before `write`."""
+        make_active(self._spark)
+        # The flag ignores the session's default table properties.
+        self._transaction.updateMetadata(_action(self._spark, "metaData", metadata), True)
+        self.metadata = json.loads(self._transaction.metadata().json())["metaData"]
+
+    def read(self, spark: SparkSession, files: Sequence[AddAction]) -> DataFrame:
+        """Return the rows of `files`."""
+        java = jvm(spark)
+        actions = java.PythonUtils.toSeq([_action(spark, "add", file.fields) for file in files])
+        table = self.base.java.deltaLog()
+        return DataFrame(
+            table.createDataFrame(self.base.java, actions, False, java.scala.Option.empty()), spark
         )
-        self._transaction.commit(self._seq(actions), operation)
+
+    def write(self, rows: DataFrame) -> list[AddAction]:
+        """Write data files, which stay invisible until they are committed. Delta checks the table's constraints."""
+        return parsed_files(self._spark, self._transaction.writeFiles(rows._jdf))
 
 
-def foreign_operations(version: DeltaSnapshot, own_app_id: str, since_app_id: str) -> list[str]:
-    """Name the operations that changed rows without setting `own_app_id`, since the last commit that set `since_app_id`."""
-    operations = []
-    for commit in version._commits_after(-1):
-        if commit.transaction_version(since_app_id) is not None:
-            break
-        if commit.changes_rows and commit.transaction_version(own_app_id) is None:
-            operations.append(commit.info.operation or "a commit")
-    return operations
+def commit_after(spark: SparkSession, newest: DeltaSnapshot, change: TableChange, token: str) -> None:
+    """Commit a change as the version after `newest`, with `token` as its user metadata, or raise.
+
+    Delta rejects the removal of rows from an append-only table. A failure does not prove that nothing was committed.
+    """
+    java, now_ms = jvm(spark), time.time_ns() // 1_000_000
+    changes_rows = change.operation != "compact"
+    actions = [
+        *(
+            _action(spark, "txn", {"appId": app_id, "version": version, "lastUpdated": now_ms})
+            for app_id, version in change.versions.items()
+        ),
+        *(_action(spark, "add", {**file.fields, "dataChange": changes_rows}) for file in change.added),
+        *(
+            _action(spark, "add", file.fields).removeWithTimestamp(now_ms, changes_rows)
+            for file in change.removed
+        ),
+    ]
+    # Delta takes its settings from the active session. Other writers in the caller's session must keep their retries.
+    session = java_session(spark).cloneSession()
+    settings = session.conf()
+    local = _local_settings(java) if scheme_of(newest.path) == "file" else {}
+    for name, value in {**_COMMIT_SETTINGS, **local, _USER_METADATA: token}.items():
+        settings.set(name, value)
+    java.org.apache.spark.sql.classic.SparkSession.setActiveSession(session)
+    try:
+        transaction = _begin(spark, newest)
+        if change.metadata is not None:
+            ignores_default_properties = change.operation != "create"
+            transaction.updateMetadata(
+                _action(spark, "metaData", change.metadata), ignores_default_properties
+            )
+        transaction.registerSQLMetrics(session, _metrics(spark, session, change))
+        transaction.commit(java.PythonUtils.toSeq(actions), _operation(spark, transaction, change))
+    finally:
+        make_active(spark)
+
+
+@per_application
+def _local_settings(java: Any) -> dict[str, str]:
+    """Write checksum files without Hadoop's FileContext, which forks a process for each file check on a local disk."""
+    package = "org.apache.spark.sql.execution.streaming"
+    names = (
+        f"{prefix}.FileSystemBasedCheckpointFileManager" for prefix in (package, f"{package}.checkpointing")
+    )
+    name = next((name for name in names if is_class(getattr(java, name))), None)
+    return {} if name is None else {"spark.sql.streaming.checkpointFileManagerClass": name}
+
+
+def _begin(spark: SparkSession, snapshot: DeltaSnapshot) -> Any:
+    scala = jvm(spark).scala
+    return snapshot.java.deltaLog().startTransaction(scala.Option.empty(), scala.Some(snapshot.java))
+
+
+def _action(spark: SparkSession, kind: str, fields: Mapping[str, Any]) -> Any:
+    return jvm(spark).org.apache.spark.sql.delta.actions.Action.fromJson(json.dumps({kind: fields}))
+
+
+def _metrics(spark: SparkSession, session: Any, change: TableChange) -> Any:
+    """Build the operation metrics that Delta's own writer records. Earlier releases read `numOutputRows`."""
+    java, context = jvm(spark), session.sparkContext()
+    values = {
+        "numFiles": len(change.added),
+        "numOutputRows": row_count(change.added),
+        "numOutputBytes": sum(file.size for file in change.added),
+    }
+    metrics = {}
+    for name, value in values.items():
+        if value is not None:
+            metrics[name] = java.org.apache.spark.sql.execution.metric.SQLMetrics.createMetric(context, name)
+            metrics[name].set(value)
+    return java.PythonUtils.toScalaMap(metrics)
+
+
+def _operation(spark: SparkSession, transaction: Any, change: TableChange) -> Any:
+    java = jvm(spark)
+    delta, none = java.org.apache.spark.sql.delta, java.scala.Option.empty()
+    match change.operation:
+        case "create":  # isManaged, asSelect, clusterBy
+            return getattr(delta, "DeltaOperations$CreateTable")(transaction.metadata(), False, False, none)
+        case "configure":
+            before, after = change.base.metadata["configuration"], (change.metadata or {})["configuration"]
+            changed = java.PythonUtils.toScalaMap(dict(after.items() - before.items()))
+            return getattr(delta, "DeltaOperations$SetTableProperties")(changed)
+        case "append" | "overwrite":
+            mode = java.org.apache.spark.sql.SaveMode.valueOf(change.operation.capitalize())
+            write = getattr(delta, "DeltaOperations$Write")
+            return write(mode, *[none] * _optional_write_parameters(java))
+        case "refresh":  # as Delta's own streaming sink: mode, query id, epoch, user metadata
+            modes, base = java.org.apache.spark.sql.streaming.OutputMode, change.base
+            is_whole = not base.exists or len(change.removed) == base.file_count
+            mode = modes.Complete() if is_whole else modes.Update() if change.removed else modes.Append()
+            return getattr(delta, "DeltaOperations$StreamingUpdate")(
+                mode, "commitlake", base.version + 1, none
+            )
+        case "compact":  # predicate, zOrderBy, auto, clusterBy, isFull
+            nothing = java.PythonUtils.toSeq([])
+            return getattr(delta, "DeltaOperations$Optimize")(nothing, nothing, False, none, False)
+        case "rewrite":
+            return getattr(getattr(delta, "DeltaOperations$ManualUpdate$"), "MODULE$")
+
+
+@per_application
+def _optional_write_parameters(java: Any) -> int:
+    """Count the parameters after the mode of Delta's `Write` operation. Each is an Option, and releases add more."""
+    companion = getattr(getattr(java.org.apache.spark.sql.delta, "DeltaOperations$Write$"), "MODULE$")
+    return sum(name.startswith("apply$default$") for name in dir(companion))

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlparse
+from weakref import WeakKeyDictionary
 
 from py4j.protocol import Py4JJavaError
 from pyspark.errors import IllegalArgumentException
@@ -20,6 +21,8 @@ from commitlake.pipelines.errors import BadInput, StoreError
 
 # Lock polling interval. A commit takes tens of milliseconds, and a poll less than one.
 SECONDS_BETWEEN_TRIES = 0.01
+
+_default_schemes: WeakKeyDictionary[SparkSession, str] = WeakKeyDictionary()
 
 
 def hadoop_path(spark: SparkSession, path: str) -> tuple[Any, Any]:
@@ -59,8 +62,11 @@ def existing_path(spark: SparkSession, path: str, expected: str) -> tuple[Any, A
 
 def default_scheme(spark: SparkSession) -> str:
     """Return the scheme that Hadoop assumes for a path without one."""
-    hadoop = java_session(spark).sparkContext().hadoopConfiguration()
-    return str(jvm(spark).org.apache.hadoop.fs.FileSystem.getDefaultUri(hadoop).getScheme())
+    if spark not in _default_schemes:
+        hadoop = java_session(spark).sparkContext().hadoopConfiguration()
+        default = jvm(spark).org.apache.hadoop.fs.FileSystem.getDefaultUri(hadoop)
+        _default_schemes[spark] = str(default.getScheme())
+    return _default_schemes[spark]
 
 
 def read_text(spark: SparkSession, path: str) -> str | None:
@@ -89,6 +95,16 @@ def read_bytes(spark: SparkSession, path: str, size_bytes: int | None = None) ->
             stream.close()
     except Py4JJavaError as failure:
         raise OSError(f"{path} cannot be read") from failure
+
+
+def write_bytes(spark: SparkSession, path: str, content: bytes) -> None:
+    """Write a small file from the driver, creating its directory. An existing file is overwritten."""
+    target, files = hadoop_path(spark, path)
+    stream = files.create(target, True)
+    try:
+        stream.write(content)
+    finally:
+        stream.close()
 
 
 def copy_file(spark: SparkSession, source: str, target: str) -> None:

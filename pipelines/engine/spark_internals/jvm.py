@@ -3,9 +3,9 @@
 Relies on PySpark's private `_jvm`, `_jsparkSession`, `_gateway` and `convert_exception`.
 """
 
-from collections.abc import Callable, Iterator
-from functools import wraps
-from typing import Any
+from collections.abc import Callable, Hashable, Iterator
+from functools import lru_cache, wraps
+from typing import Any, ParamSpec, TypeVar
 
 import numpy as np
 from py4j.java_gateway import JavaClass, JavaMember, JavaPackage, JVMView, is_instance_of
@@ -15,6 +15,13 @@ from pyspark import SparkContext
 from pyspark.errors.exceptions.captured import CapturedException, convert_exception
 from pyspark.sql import SparkSession
 from pyspark.sql.types import NumpyArrayConverter, NumpyScalarConverter
+from pyspark.sql.utils import is_remote
+
+Arguments = ParamSpec("Arguments")
+Built = TypeVar("Built")
+
+# Results that `per_application` keeps of each function.
+CACHED_RESULTS = 64
 
 
 def is_running() -> bool:
@@ -22,9 +29,65 @@ def is_running() -> bool:
     return SparkContext._active_spark_context is not None
 
 
+def per_application(build: Callable[Arguments, Built]) -> Callable[Arguments, Built]:
+    """Cache a function's results by its hashable arguments for as long as the Spark application runs.
+
+    Use it for fixed column expressions. They are immutable and belong to no session, and each of their parts takes
+    several JVM calls to build.
+    """
+    return per_application_by(lambda *args, **kwargs: (args, *kwargs.items()))(build)
+
+
+def per_application_by(
+    key: Callable[..., Hashable],
+) -> Callable[[Callable[Arguments, Built]], Callable[Arguments, Built]]:
+    """Like `per_application`, but cache by `key(*arguments)`, which must cover everything that the result depends on."""
+
+    def decorate(build: Callable[Arguments, Built]) -> Callable[Arguments, Built]:
+        slot_of = lru_cache(maxsize=CACHED_RESULTS)(lambda *_: [])
+
+        @wraps(build)
+        def cached(*args: Any, **kwargs: Any) -> Built:
+            slot: list[Built] = slot_of(SparkContext._active_spark_context, is_remote(), key(*args, **kwargs))
+            if not slot:
+                slot.append(build(*args, **kwargs))
+            return slot[0]
+
+        return cached
+
+    return decorate
+
+
 def jvm(spark: SparkSession) -> Any:
-    """Return the py4j view of the JVM's packages."""
-    return spark._jvm
+    """Return a view of the JVM's packages, which looks up each class and static method only once."""
+    return names_in(spark._jvm)
+
+
+def is_class(found: Any) -> bool:
+    """Return whether a name looked up in `jvm` is a class that the driver can load."""
+    return isinstance(found, _Names) and isinstance(found._owner, JavaClass)
+
+
+class _Names:
+    """Wraps a py4j view, package or class. py4j itself asks the JVM for every part of a name on every use."""
+
+    def __init__(self, owner: Any) -> None:
+        self._owner = owner
+
+    def __getattr__(self, name: str) -> Any:
+        member = getattr(self._owner, name)
+        # py4j takes an unknown class for a package. Its jar may still be added.
+        if isinstance(member, JavaClass) or (isinstance(member, JavaPackage) and name.islower()):
+            member = _Names(member)
+        if isinstance(member, _Names | JavaMember):
+            setattr(self, name, member)
+        return member
+
+    def __call__(self, *arguments: Any) -> Any:
+        return self._owner(*arguments)
+
+
+names_in = lru_cache(maxsize=1)(_Names)
 
 
 def skip_pandas_import() -> None:

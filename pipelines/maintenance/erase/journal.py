@@ -9,8 +9,8 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.row_filter import one_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.sql_text import text_literal
 from commitlake.schemas import ERASURES, Table
 
 # In order. Each store keeps its own state, so a slave's may differ from its master's.
@@ -123,7 +123,7 @@ def plan_copy(snapshot: Snapshot, source: Snapshot) -> Plan:
 def _plan_update(snapshot: Snapshot, erasures: Collection[Erasure], values: dict[str, Column]) -> Plan:
     if not erasures:
         return Plan()
-    where = f"erasure_id IN ({', '.join(map(text_literal, sorted(_ids(erasures))))})"
+    where = one_of("erasure_id", _ids(erasures))
     return Plan((snapshot.replace(ERASURES, rows_of(snapshot, erasures).withColumns(values), where),))
 
 

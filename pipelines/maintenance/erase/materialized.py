@@ -6,7 +6,6 @@ from functools import partial
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.spark_internals.delta_rewrite import RewriteTransaction
 from commitlake.pipelines.errors import describe_failure
 from commitlake.pipelines.maintenance.erase.erased_rows import ErasedRows
 from commitlake.pipelines.maintenance.erase.purge import delete_old_files, files_holding, in_use_warning
@@ -98,6 +97,6 @@ def _column_with_dropped_values(target: Target) -> str | None:
     )
     folders = F.regexp_extract_all(F.coalesce("add.path", "remove.path"), F.lit("([^/]+)/"))
     named = commits.union(checkpoints).select(F.explode(folders)).distinct().collect()  # one row per value
-    files = RewriteTransaction(spark, target.log).files()
+    files = target.log.update().all_files()
     current = {folder for file in files for folder in file.fields["path"].split("/")[:-1]}
     return min({row[0].partition("=")[0] for row in named if row[0] not in current} - {DATE}, default=None)

@@ -14,15 +14,11 @@ from itertools import groupby
 
 from pyspark.sql import DataFrame, SparkSession
 
-from commitlake.pipelines.engine.spark_internals.conflicts import is_conflict
 from commitlake.pipelines.engine.spark_internals.delta_files import TableFiles
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
-from commitlake.pipelines.engine.spark_internals.delta_rewrite import RewriteTransaction
-from commitlake.pipelines.errors import CommitConflictError, StoreError
+from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.maintenance.recovery.damaged import QUARANTINE_DIRECTORY
 from commitlake.pipelines.storage.log.ingestions import read_journal
-from commitlake.pipelines.storage.store.commit import ATTEMPTS
-from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.old_files import (
     FENCE_PROPERTY,
     StoredFile,
@@ -33,8 +29,8 @@ from commitlake.pipelines.storage.store.old_files import (
     redacted_version,
     truncate_history,
 )
-from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.storage.store.table_commit import set_properties
 from commitlake.pipelines.uris import literal_path
 from commitlake.schemas import MESSAGE_INDEX, REJECTED_MESSAGES, Table
 
@@ -65,11 +61,11 @@ class UnusedFiles:
     @classmethod
     def among(cls, spark: SparkSession, path: str, listed: Sequence[StoredFile]) -> "UnusedFiles":
         """Classify files that were listed earlier, so that one committed in between counts as used."""
-        state = RewriteTransaction(spark, TableLog(spark, path))
+        state = TableLog(spark, path).update()
         # Base names are unique and need no escaping, so a used file can never be mistaken for another.
-        used = {file.base_name for file in state.files()}
+        used = {file.base_name for file in state.all_files()}
         unused = [file for file in listed if _base_name(file) not in used]
-        sizes = state.removed_files() if unused else {}
+        sizes = {file.base_name: file.fields.get("size") for file in state.removed_files()} if unused else {}
         replaced = [file for file in unused if sizes.get(_base_name(file)) == file.size_bytes]
         return cls(replaced, sorted({*unused} - {*replaced}, key=lambda file: file.name))
 
@@ -127,11 +123,14 @@ def delete_old_files(
     unused = UnusedFiles.among(spark, path, listed)
     if unused.other:
         # Each listed file's writer began before the fence. It has either committed by now, or never will.
-        _fence(spark, lock_uri, path)
+        set_properties(spark, lock_uri, path, {FENCE_PROPERTY: uuid.uuid4().hex})
         unused = UnusedFiles.among(spark, path, listed)
     holding, recent = files_holding(spark, path, unused.replaced, find), set[str]()
     if holding and in_use_from_ms is not None:
-        recent = RewriteTransaction(spark, TableLog(spark, path)).removed_since(in_use_from_ms)
+        removed = TableLog(spark, path).update().removed_files()
+        recent = {
+            file.base_name for file in removed if file.fields.get("deletionTimestamp", 0) > in_use_from_ms
+        }
     doomed = [*(file for file in holding if _base_name(file) not in recent), *unused.other]
     delete_files(spark, path, (file.name for file in doomed))
     return Purged(doomed, [file for file in holding if _base_name(file) in recent])
@@ -146,21 +145,6 @@ def delete_old_commits(store: StoreTables, table: Table, in_use_from_ms: int | N
             return False
     truncate_history(store.spark, path, version)
     return True
-
-
-def _fence(spark: SparkSession, lock_uri: str, path: str) -> None:
-    change = f"ALTER TABLE {delta_table(path)} SET TBLPROPERTIES ('{FENCE_PROPERTY}' = '{uuid.uuid4().hex}')"
-    for _ in range(ATTEMPTS):
-        try:
-            under_lock(spark, lock_uri, lambda: spark.sql(change))
-        except Exception as failure:
-            if not is_conflict(failure):
-                raise
-        else:
-            return
-    raise CommitConflictError(
-        f"All {ATTEMPTS} attempts to fence {path} conflicted with another writer; it is safe to retry."
-    )
 
 
 def delete_quarantined(store: StoreTables, table_names: Sequence[str]) -> None:

@@ -13,20 +13,22 @@ from typing import Any
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.spark_internals.conflicts import is_conflict
-from commitlake.pipelines.engine.spark_internals.delta_rewrite import AddAction, RewriteTransaction
+from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
+from commitlake.pipelines.engine.spark_internals.delta_transaction import DataFiles, TableChange
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.errors import CommitConflictError, StoreError
 from commitlake.pipelines.maintenance.erase.scrubs import Scrub
 from commitlake.pipelines.maintenance.recovery.cut import APPEND_ONLY, with_deletes_allowed
 from commitlake.pipelines.storage.dispatch.layout import in_format_for
 from commitlake.pipelines.storage.log.sorted_files import SORTED_TAG, sorted_file_session
-from commitlake.pipelines.storage.store.commit import ATTEMPTS
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.old_files import FENCE_PROPERTY, REDACTION_APP_ID
+from commitlake.pipelines.storage.store.retries import retry_conflicts
 from commitlake.pipelines.storage.store.snapshot import app_id
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.storage.store.table_commit import commit_change
 from commitlake.pipelines.storage.store.threads import spark_thread_pool
 from commitlake.schemas import COMMITLOG, DERIVED
 
@@ -58,29 +60,25 @@ def apply_scrub(store: StoreTables, scrub: Scrub) -> Rewritten:
     # Importing into an empty store depends on its log having no transaction version.
     if scrub.table is COMMITLOG and store.snapshot().transaction_version(COMMITLOG) < 0:
         return total
-    for _ in range(ATTEMPTS):
+
+    def clean() -> None:
+        nonlocal total, is_fenced
         newest = store.delta(scrub.table).newest()
         expected = newest.transaction_version(_app_id(scrub))
         names = [] if newest.is_empty else files_with_hits(scrub, newest.read(store.spark))
         if not names and is_fenced:
-            return total
+            return
         store.expect_writable()
         size, is_undisturbed = FILES_PER_CORE * store.spark.sparkContext.defaultParallelism, True
-        try:
-            for start in range(0, max(len(names), 1), size):
-                replaced, found = _replace(store, scrub, names[start : start + size])
-                is_undisturbed &= found == expected
-                total, expected, is_fenced = total + replaced, found + 1, True
-        except Exception as failure:
-            if not (isinstance(failure, CommitConflictError) or is_conflict(failure)):
-                raise
-        else:
-            # Otherwise another job wrote to the table after the scan, perhaps from the old rows.
-            if is_undisturbed:
-                return total
-    raise CommitConflictError(
-        f"All {ATTEMPTS} attempts to rewrite {scrub.table.name} conflicted with another writer; it is safe to retry."
-    )
+        for start in range(0, max(len(names), 1), size):
+            replaced, found = _replace(store, scrub, names[start : start + size])
+            is_undisturbed &= found == expected
+            total, expected, is_fenced = total + replaced, found + 1, True
+        if not is_undisturbed:  # the other job may have written from the old rows
+            raise CommitConflictError(f"Another job wrote to {scrub.table.name} after it was searched.")
+
+    retry_conflicts(clean)
+    return total
 
 
 def files_with_hits(scrub: Scrub, rows: DataFrame) -> list[str]:
@@ -102,8 +100,8 @@ def _replace(store: StoreTables, scrub: Scrub, names: Sequence[str]) -> tuple[Re
     new: list[AddAction] = []
     fence = None
     if names:
-        writing = RewriteTransaction(store.spark, store.delta(scrub.table))
-        fence, old = writing.snapshot.table_property(FENCE_PROPERTY), _named(writing, names)
+        writing = DataFiles(store.spark, store.delta(scrub.table).update())
+        fence, old = writing.base.table_property(FENCE_PROPERTY), _named(writing.base, names)
         session = sorted_file_session(store) if scrub.table is COMMITLOG else cloned(store.spark)
         with spark_thread_pool(session, session.sparkContext.defaultParallelism) as pool:
             for written in pool.map(partial(_write_cleaned, session, writing, scrub), old):
@@ -113,26 +111,24 @@ def _replace(store: StoreTables, scrub: Scrub, names: Sequence[str]) -> tuple[Re
         found = with_deletes_allowed(store, commit)
     else:
         found = under_lock(store.spark, store.uri, commit)
-    return Rewritten(len(old), sum(file.fields["size"] for file in old)), found
+    return Rewritten(len(old), sum(file.size for file in old)), found
 
 
-def _named(transaction: RewriteTransaction, names: Sequence[str]) -> list[AddAction]:
+def _named(version: DeltaSnapshot, names: Sequence[str]) -> list[AddAction]:
     wanted = set(names)
-    files = [file for file in transaction.files() if file.base_name in wanted]
+    files = [file for file in version.all_files() if file.base_name in wanted]
     if len(files) < len(wanted):
         raise CommitConflictError("Another job replaced a file that holds erased rows.")
     return files
 
 
-def _write_cleaned(
-    session: SparkSession, transaction: RewriteTransaction, scrub: Scrub, file: AddAction
-) -> list[AddAction]:
+def _write_cleaned(session: SparkSession, files: DataFiles, scrub: Scrub, file: AddAction) -> list[AddAction]:
     """Write the cleaned rows of one file in a single task, which keeps the table's layout."""
-    stored = transaction.read(session, [file])
+    stored = files.read(session, [file])
     rows = scrub.cleaned(scrub.with_hits(stored)).select(*stored.columns).coalesce(1)
     if scrub.table in DERIVED:
         rows = in_format_for(file.stats.get("numRecords", 0), rows)
-    written = transaction.write(rows.sortWithinPartitions(*scrub.order) if scrub.order else rows)
+    written = files.write(rows.sortWithinPartitions(*scrub.order) if scrub.order else rows)
     if scrub.table is not COMMITLOG:
         return [each for each in written if each.stats.get("numRecords") != 0]
     counts: list[Any] = [each.stats.get("numRecords") for each in (file, *written)]
@@ -142,26 +138,29 @@ def _write_cleaned(
             f"{counts[0]}. It was kept; run `commitlake validate --full` to check it.",
             code="COMMIT_MISMATCH",
         )
-    return [AddAction({**each.fields, "tags": {SORTED_TAG: ",".join(scrub.order)}}) for each in written]
+    return [each.updated(tags={SORTED_TAG: ",".join(scrub.order)}) for each in written]
 
 
 def _commit(
     store: StoreTables, scrub: Scrub, old: Sequence[AddAction], new: Sequence[AddAction], fence: str | None
 ) -> int:
     """Commit the replacement on top of the latest version, and return the transaction version that it found."""
-    transaction = RewriteTransaction(store.spark, store.delta(scrub.table))
-    found = transaction.read_version(_app_id(scrub))
+    table = store.delta(scrub.table)
+    newest = table.update()
+    found = newest.transaction_version(_app_id(scrub))
     if scrub.table is COMMITLOG:
         # Only the log's last commit is ever verified, so this one would hide a damaged append.
         if read_log_offsets(store.snapshot()).append_seq != found:
             raise CommitConflictError("Another job appended to the log.")
-        if old and transaction.snapshot.table_property(APPEND_ONLY) == "true":
+        if old and newest.table_property(APPEND_ONLY) == "true":
             raise CommitConflictError("Another job made the log append-only again.")
     versions = {_app_id(scrub): found + 1}
     if old:
-        if transaction.snapshot.table_property(FENCE_PROPERTY) != fence:
+        if newest.table_property(FENCE_PROPERTY) != fence:
             raise CommitConflictError("Another job purged the table's uncommitted files.")
-        _named(transaction, [file.base_name for file in old])
+        _named(newest, [file.base_name for file in old])
         versions[REDACTION_APP_ID] = found + 1
-    transaction.commit_redaction(old, new, versions)
+    # The statistics of the old files may quote the erased values.
+    removed = [file.updated(stats=None) for file in old]
+    commit_change(table, TableChange(newest, "rewrite", new, removed, versions))
     return found

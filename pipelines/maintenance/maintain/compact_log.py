@@ -9,13 +9,13 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from urllib.parse import unquote
 
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.spark_internals.conflicts import is_conflict
-from commitlake.pipelines.engine.spark_internals.delta_rewrite import AddAction, RewriteTransaction
+from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction, row_count
+from commitlake.pipelines.engine.spark_internals.delta_transaction import DataFiles, TableChange
+from commitlake.pipelines.errors import CommitConflictError, StoreError
 from commitlake.pipelines.storage.log.sorted_files import (
     ROW_GROUP_BYTES,
     SORT_COLUMNS,
@@ -24,8 +24,8 @@ from commitlake.pipelines.storage.log.sorted_files import (
 )
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.lock import under_lock
-from commitlake.pipelines.storage.store.old_files import delete_files
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.storage.store.table_commit import commit_change
 from commitlake.pipelines.storage.store.threads import spark_thread_pool
 from commitlake.schemas import COMMITLOG
 
@@ -53,7 +53,7 @@ def compact_log(context: JobContext, dry_run: bool = False) -> int:
     store = context.store
     if store.snapshot().is_empty(COMMITLOG):
         return 0
-    transaction, ranges = _begin(store)
+    files, ranges = _begin(store)
     if dry_run or not ranges:
         return len(_sources(ranges))
     store.expect_writable()
@@ -64,11 +64,11 @@ def compact_log(context: JobContext, dry_run: bool = False) -> int:
             # Commit whole segments, because a source file can span several ranges of its segment.
             through = ranges[:files_per_commit][-1].segment
             replaced += _rewrite(
-                context, transaction, [each for each in ranges if each.segment <= through], advance
+                context, files, [each for each in ranges if each.segment <= through], advance
             )
             if through == last_segment:
                 break
-            transaction, ranges = _begin(store)
+            files, ranges = _begin(store)
             ranges = [each for each in ranges if through < each.segment <= last_segment]
     return replaced
 
@@ -98,9 +98,9 @@ def plan_ranges(files: Iterable[AddAction], segment_bytes: int) -> list[FileRang
     ]
 
 
-def _begin(store: StoreTables) -> tuple[RewriteTransaction, list[FileRange]]:
-    transaction = RewriteTransaction(store.spark, store.delta(COMMITLOG))
-    return transaction, plan_ranges(transaction.files(), store.settings.segment_bytes)
+def _begin(store: StoreTables) -> tuple[DataFiles, list[FileRange]]:
+    files = DataFiles(store.spark, store.delta(COMMITLOG).update())
+    return files, plan_ranges(files.base.all_files(), store.settings.segment_bytes)
 
 
 def _sources(ranges: Sequence[FileRange]) -> list[AddAction]:
@@ -109,7 +109,7 @@ def _sources(ranges: Sequence[FileRange]) -> list[AddAction]:
 
 def _rewrite(
     context: JobContext,
-    transaction: RewriteTransaction,
+    files: DataFiles,
     ranges: Sequence[FileRange],
     advance: Callable[[int], None],
 ) -> int:
@@ -118,17 +118,15 @@ def _rewrite(
     session = sorted_file_session(store, ROW_GROUP_BYTES)
     old, new = _sources(ranges), []
     with spark_thread_pool(session, session.sparkContext.defaultParallelism) as pool:
-        for written in pool.map(partial(_write_sorted, session, transaction), ranges):
+        for written in pool.map(partial(_write_sorted, session, files), ranges):
             new += written
             advance(1)
+    _expect_same_rows(old, new)
+    tagged = [file.updated(tags={SORTED_TAG: ",".join(SORT_COLUMNS)}) for file in new]
+    change = TableChange(files.base, "compact", tagged, old)
     try:
-        under_lock(
-            store.spark, store.uri, lambda: transaction.commit(old, new, {SORTED_TAG: ",".join(SORT_COLUMNS)})
-        )
-    except Exception as failure:
-        if not is_conflict(failure):
-            raise
-        _discard(store, new)
+        under_lock(store.spark, store.uri, lambda: commit_change(store.delta(COMMITLOG), change))
+    except CommitConflictError:
         context.info(
             f"compaction of segments {ranges[0].segment} to {ranges[-1].segment} conflicted with another job; "
             "the next run tries again"
@@ -137,18 +135,18 @@ def _rewrite(
     return len(old)
 
 
-def _discard(store: StoreTables, written: Sequence[AddAction]) -> None:
-    """Delete the files of a commit that conflicted, because the other writer may have been an erasure."""
-    state = RewriteTransaction(store.spark, store.delta(COMMITLOG))
-    committed = {*(file.base_name for file in state.files()), *state.removed_files()}
-    names = (unquote(file.fields["path"]) for file in written if file.base_name not in committed)
-    delete_files(store.spark, store.path(COMMITLOG), names)
+def _expect_same_rows(old: Sequence[AddAction], new: Sequence[AddAction]) -> None:
+    before, after = row_count(old), row_count(new)
+    if None not in (before, after) and before != after:
+        raise StoreError(
+            f"Compaction of commitlog wrote {after} rows, but the files to replace should have {before}. "
+            "The original files were kept; run `commitlake validate --full` to check them.",
+            code="COMMIT_MISMATCH",
+        )
 
 
-def _write_sorted(
-    session: SparkSession, transaction: RewriteTransaction, target: FileRange
-) -> list[AddAction]:
+def _write_sorted(session: SparkSession, files: DataFiles, target: FileRange) -> list[AddAction]:
     """Read, sort and write one offset range in a single task, so that no body is shuffled."""
-    rows = transaction.read(session, target.sources)
+    rows = files.read(session, target.sources)
     in_range = rows.where(F.col("physical_offset").between(target.start, target.end - 1))
-    return transaction.write(in_range.coalesce(1).sortWithinPartitions(*SORT_COLUMNS))
+    return files.write(in_range.coalesce(1).sortWithinPartitions(*SORT_COLUMNS))

@@ -10,14 +10,14 @@ from typing import TypeVar
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.storage.store.commit import CommitResult, commit
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.plan import Plan, PlannedContents, ResultT
 from commitlake.pipelines.storage.store.planned import AppendMismatch, damage_of
+from commitlake.pipelines.storage.store.row_filter import equal_to, one_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.storage.store.table_commit import set_properties
 from commitlake.schemas import COMMITLOG, CUT_ROWS, CUTS
 
 APPEND_ONLY = "delta.appendOnly"
@@ -73,13 +73,12 @@ def plan_record_cut(
     If `planned` is given, the commit verifies the number of saved rows against it.
     """
     cut_seq = snapshot.transaction_version(COMMITLOG) + 1
-    numbers = ", ".join(str(number) for number in sorted({cut_seq, *_earlier_tries(snapshot, rows)}))
+    numbers = [cut_seq, *_earlier_tries(snapshot, rows)]
     copied = rows.withColumn("cut_seq", F.lit(cut_seq).cast("long"))
-    cut = frame_of(snapshot.store.spark, [(cut_seq, offset)], CUTS.columns)
     return Plan(
         (
-            snapshot.replace(CUT_ROWS, copied, where=f"cut_seq IN ({numbers})", planned=planned),
-            snapshot.replace(CUTS, cut, where=f"append_seq IN ({numbers})"),
+            snapshot.replace(CUT_ROWS, copied, one_of("cut_seq", numbers), planned=planned),
+            snapshot.replace(CUTS, [(cut_seq, offset)], one_of("append_seq", numbers)),
         )
     )
 
@@ -101,8 +100,7 @@ def plan_cut(snapshot: Snapshot) -> Plan:
     damage = damage_of(snapshot)
     if damage is None:
         return Plan()
-    nothing = snapshot.read(COMMITLOG).limit(0)
-    return Plan((snapshot.replace(COMMITLOG, nothing, where=f"append_seq = {damage.append_seq}"),))
+    return Plan((snapshot.replace(COMMITLOG, [], equal_to(append_seq=damage.append_seq)),))
 
 
 def is_append_only(snapshot: Snapshot) -> bool:
@@ -114,7 +112,4 @@ def set_append_only(store: StoreTables, on: bool) -> None:
     """Turn `delta.appendOnly` on or off for the commit log. Idempotent."""
     if is_append_only(store.snapshot()) != on:
         store.expect_writable()
-        value = "true" if on else "false"
-        table = delta_table(store.path(COMMITLOG))
-        change = f"ALTER TABLE {table} SET TBLPROPERTIES ('{APPEND_ONLY}' = '{value}')"
-        under_lock(store.spark, store.uri, lambda: store.spark.sql(change))
+        set_properties(store.spark, store.uri, store.path(COMMITLOG), {APPEND_ONLY: str(on).lower()})

@@ -5,7 +5,6 @@ Offsets must never be reused. The end offsets of the log and its queues are ther
 files are removed last, with the next Delta txnVersion. An interrupted run can be repeated.
 """
 
-import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -14,8 +13,7 @@ from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
-from commitlake.pipelines.engine.spark_internals.delta_files import DataFile, remove_files, rows_of_files
-from commitlake.pipelines.errors import CommitConflictError
+from commitlake.pipelines.engine.spark_internals.delta_files import DataFile, rows_of_files
 from commitlake.pipelines.maintenance.recovery.cut import plan_save_cut_rows, with_deletes_allowed
 from commitlake.pipelines.maintenance.recovery.damaged import DamagedTable
 from commitlake.pipelines.storage.rocketmq.queue_slots import has_queue_slot, next_in_queue
@@ -33,11 +31,11 @@ from commitlake.pipelines.storage.store.progress import (
 )
 from commitlake.pipelines.storage.store.snapshot import Snapshot, app_id
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.storage.store.table_commit import remove_files
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, DERIVED, HOLES, QUEUE_BOUNDS, TOPICS
 from commitlake.schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_CLOCK_QUEUE, LOG_TOPIC
 
 # Commit attempts against concurrent writers. Contention beyond this needs an operator.
-ATTEMPTS = 10
 
 # Delta truncates string statistics to this length, so a value this long may be only a prefix of a topic.
 STATISTICS_CHARS = 32
@@ -321,13 +319,4 @@ def cut_out_last_append(store: StoreTables, damaged: DamagedTable) -> AppendMism
 
 
 def _remove_files(store: StoreTables, files: Sequence[DataFile]) -> None:
-    for _ in range(ATTEMPTS):
-        number = store.snapshot().transaction_version(COMMITLOG) + 1
-        names = [file.name for file in files]
-        if remove_files(
-            store.spark, store.path(COMMITLOG), names, (app_id(COMMITLOG), number), str(uuid.uuid4())
-        ):
-            return
-    raise CommitConflictError(
-        f"All {ATTEMPTS} attempts to remove the damaged files conflicted with another writer; it is safe to retry."
-    )
+    remove_files(store.delta(COMMITLOG), {file.name for file in files}, app_id(COMMITLOG))

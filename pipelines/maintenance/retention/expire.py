@@ -36,7 +36,8 @@ from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
 from commitlake.pipelines.storage.store.planned import expect_last_append_intact
 from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append
 from commitlake.pipelines.storage.store.role import is_mirror, is_slave
-from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.row_filter import between
+from commitlake.pipelines.storage.store.snapshot import Rows, Snapshot
 from commitlake.pipelines.times import format_time
 from commitlake.schemas import (
     COMMITLOG,
@@ -153,11 +154,12 @@ def _plan_expire_failures(snapshot: Snapshot) -> Plan:
     log_start = _log_start(snapshot)
     first_segment = snapshot.read(COMMITLOG).where(F.col("segment") == log_start)
     oldest_ms = first_segment.agg(F.min("store_timestamp")).collect()[0][0] or 0
-    is_expired = f"source_offset < {log_start} AND failed_ms < {oldest_ms - FAILURE_MARGIN_MS}"
-    failures = snapshot.read(FAILURES)
-    if failures.where(is_expired).isEmpty():
+    is_expired = between("source_offset", last=log_start - 1) & between(
+        "failed_ms", last=oldest_ms - FAILURE_MARGIN_MS - 1
+    )
+    if snapshot.read(FAILURES, is_expired).isEmpty():
         return Plan()
-    return Plan((snapshot.replace(FAILURES, failures.limit(0), is_expired),))
+    return Plan((snapshot.replace(FAILURES, [], is_expired),))
 
 
 class ExpiryStep(TypedDict):
@@ -258,8 +260,7 @@ def plan_delete_segments(snapshot: Snapshot) -> Plan[DeletedSegments]:
     expect_last_append_intact(
         snapshot
     )  # only the last commit is verified, so this one would hide a damaged append
-    nothing = snapshot.read(COMMITLOG).limit(0)
-    write = snapshot.replace(COMMITLOG, nothing, where=f"segment < {_log_start(snapshot)}")
+    write = snapshot.replace(COMMITLOG, [], between("segment", last=_log_start(snapshot) - 1))
     return Plan((write,), {"segments": len(segments)})
 
 
@@ -286,9 +287,9 @@ def plan_delete_derived(snapshot: Snapshot, table: Table) -> Plan:
         last_append = run.last_append
     if last_append < 0:
         return Plan()
-    rows, count = left or (snapshot.read(table).limit(0), 0)
-    sorted_again = arranged(table, rows, count) if count else rows.limit(0)
+    count = left[1] if left else 0
+    sorted_again: Rows = arranged(table, *left) if left and count else []
     write = snapshot.replace(
-        table, sorted_again, f"append_seq <= {last_append}", planned=PlannedContents(count)
+        table, sorted_again, between("append_seq", last=last_append), planned=PlannedContents(count)
     )
     return Plan((write,))

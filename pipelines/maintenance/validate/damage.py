@@ -12,13 +12,9 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
-from commitlake.pipelines.engine.spark_internals.delta_files import (
-    DataFile,
-    TableFiles,
-    forget_logs,
-    remove_files,
-)
-from commitlake.pipelines.engine.spark_internals.delta_log import DeltaSnapshot
+from commitlake.pipelines.engine.spark_internals.delta_files import DataFile, TableFiles
+from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import moment
 from commitlake.pipelines.maintenance.recovery.cut_out import LostFiles, cut_out, cut_out_last_append
@@ -39,9 +35,10 @@ from commitlake.pipelines.storage.store.epochs import LOG_BEGINS
 from commitlake.pipelines.storage.store.holes import holes_of_log, lost_ends
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.row_filter import RowFilter, equal_to
 from commitlake.pipelines.storage.store.snapshot import ALL_GROUPS, Snapshot, app_id
-from commitlake.pipelines.storage.store.sql_text import quoted_name, text_literal
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.storage.store.table_commit import remove_files
 from commitlake.schemas import (
     COMMITLOG,
     CONSUME_QUEUE,
@@ -115,8 +112,7 @@ def repair_files(
             _repair_bounds(context, bounds, all(each.table != CONSUMER_OFFSETS for each in damaged))
         make_tables(store)
     if any(each.table == PROGRESS and each.data for each in damaged):
-        store_rows = frame_of(store.spark, [], PROGRESS.columns)
-        context.commit(lambda snapshot: Plan((snapshot.replace(PROGRESS, store_rows),)))
+        context.commit(lambda snapshot: Plan((snapshot.replace(PROGRESS, []),)))
         context.info("progress: reset; jobs recover their position from the log")
     is_derived = any(each.table in (*DERIVED, PROGRESS) for each in (*gone, *damaged))
     if is_derived and _log_of(damaged) is None:
@@ -377,17 +373,8 @@ def _group_of(file: DataFile) -> str:
 
 
 def _remove_files(store: StoreTables, table: Table, names: Sequence[str], application: str | None) -> None:
-    def once() -> bool:
-        last = None if application is None else store.delta(table).newest().transaction_version(application)
-        numbered = None if application is None or last is None else (application, last + 1)
-        return remove_files(store.spark, store.path(table), names, numbered, "damaged files taken out")
-
     store.expect_writable()
-    if not under_lock(store.spark, store.uri, once):
-        raise StoreError(
-            f"Another job committed to {table.name} concurrently; it is safe to retry.",
-            code="COMMIT_CONFLICT",
-        )
+    under_lock(store.spark, store.uri, lambda: remove_files(store.delta(table), set(names), application))
 
 
 def _restore(store: StoreTables, damaged: DamagedTable, before: DeltaSnapshot) -> None:
@@ -397,18 +384,13 @@ def _restore(store: StoreTables, damaged: DamagedTable, before: DeltaSnapshot) -
         commit(store, lambda snapshot: Plan((snapshot.replace(table, rows),)))
         return
     for file in damaged.data:  # a few at most, one per partition
-        matches = (
-            " AND ".join(
-                f"{quoted_name(name)} = {text_literal(str(value))}" for name, value in file.partition.items()
-            )
-            or "true"
-        )
+        matches = equal_to(**file.partition)
         key = _group_of(file) if table.numbered_by == "group" else ""
-        write = partial(_replaced, table=table, rows=rows.where(matches), where=matches, key=key)
+        write = partial(_replaced, table=table, rows=rows.where(matches.condition()), where=matches, key=key)
         commit(store, write)
 
 
-def _replaced(snapshot: Snapshot, table: Table, rows: DataFrame, where: str, key: str) -> Plan:
+def _replaced(snapshot: Snapshot, table: Table, rows: DataFrame, where: RowFilter, key: str) -> Plan:
     return Plan((snapshot.replace(table, rows.coalesce(1), where, key=key),))
 
 
@@ -421,7 +403,7 @@ def _last_intact_version(store: StoreTables, damaged: DamagedTable) -> DeltaSnap
         found = store.delta(table).at_version(version)
         if found is None:
             return None
-        exists = any(file.partition in partitions for file in found.all_files(store.spark))
+        exists = any(file.partition in partitions for file in found.all_files())
         if exists and not any(file.partition in partitions for file in files.damaged_data(found)):
             return found
     return None

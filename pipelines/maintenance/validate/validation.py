@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.maintenance.validate.derived import DERIVED_TABLES
 from commitlake.pipelines.maintenance.validate.expectations import Finding, Validator
 from commitlake.pipelines.maintenance.validate.scope import Scope
@@ -69,5 +68,4 @@ def plan_record(
         )
         for finding in findings
     ]
-    written = frame_of(snapshot.store.spark, rows, VALIDATIONS.columns).coalesce(1)
-    return Plan((snapshot.append_unnumbered(VALIDATIONS, written),))
+    return Plan((snapshot.append_unnumbered(VALIDATIONS, rows),))

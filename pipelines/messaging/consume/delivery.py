@@ -15,6 +15,7 @@ from commitlake.pipelines.engine.plugins.loading import (
     load_function,
     load_hook,
 )
+from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
 from commitlake.pipelines.engine.spark_internals.arrow import row_limited_batches
 from commitlake.pipelines.engine.spark_internals.partitioning import repartition_by_id
 from commitlake.pipelines.errors import StoreError
@@ -80,6 +81,7 @@ class ListenerDelivery:
             StoreError: If the listener cannot be loaded on a worker or returns an invalid result.
         """
         if self.is_dataframe:
+            tune_for_large_data(self._context.spark)  # the listener may join the messages with anything
             return deliver_dataframe(
                 batch, self._function, selection, self._context.store.settings["maxUnpackedBytes"]
             )

@@ -20,9 +20,10 @@ from commitlake.pipelines.messaging.retry.send_back import claim_of, claim_prefi
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.log.claims import (
     Span,
+    at_offsets,
     claims_taken,
-    in_spans,
     joined_spans,
+    may_be_claimed,
     spans_of_offsets,
 )
 from commitlake.pipelines.storage.log.redactions import after_redactions
@@ -131,7 +132,6 @@ def fetch_batch(
     """
     snapshot = after_redactions(snapshot)
     entries = _in_ranges(followed_rows(snapshot, CONSUME_QUEUE), ranges)
-    log = snapshot.read_in_tasks(COMMITLOG).where(has_content())
     if selection.has_codes:
         columns = ("physical_offset", "size_bytes", "queue")
         selected = entries.where(selection.of_entry()).select(*columns).toArrow().sort_by("physical_offset")
@@ -142,7 +142,7 @@ def fetch_batch(
         largest_size = pc.max(selected.column("size_bytes")).as_py() or 0
         size_bytes = pc.sum(selected.column("size_bytes")).as_py() or 0
         index = search(offsets, F.col("physical_offset"))
-        within = log.where(in_spans("physical_offset", spans))
+        within = snapshot.read_in_tasks(COMMITLOG, at_offsets(spans)).where(has_content())
         within = within.where(F.col("topic").isin(*{each.queue[0] for each in ranges}))  # skips row groups
         # A join takes 50% longer than this binary search. Tags are parsed only for the rows it finds.
         found = within.where(F.when(index >= 0, selection.of_row()))
@@ -160,7 +160,7 @@ def fetch_batch(
         size_bytes = sum(row["total"] for row in by_segment)
         spans = joined_spans([(row["first"], row["last"]) for row in by_segment])
         largest_size = max((row["largest"] for row in by_segment), default=0)
-        within = log.where(in_spans("physical_offset", spans) & has_queue_entry())
+        within = snapshot.read_in_tasks(COMMITLOG, at_offsets(spans)).where(has_content() & has_queue_entry())
         rows = _in_ranges(within, ranges).where(selection.of_row())
     if group is None or not (taken := _sent_back(home or snapshot, group, spans)).num_rows:
         return FetchBatch(ranges, rows, largest_size, POSITIONS.empty_table(), size_bytes)
@@ -205,8 +205,9 @@ def _sent_back(snapshot: Snapshot, group: str, spans: Sequence[Span]) -> pa.Tabl
 
     Returns each one's physical offset (`taken_offset`) and the idempotency key of its retry (`taken_claim`).
     """
-    is_the_groups = F.col("claim").startswith(claim_prefix(group))
-    claims = claims_taken(snapshot).where(in_spans("source_offset", spans) & is_the_groups)
+    if not may_be_claimed(snapshot, spans):
+        return pa.table({})
+    claims = claims_taken(snapshot, spans).where(F.col("claim").startswith(claim_prefix(group)))
     return claims.select(
         F.col("source_offset").alias("taken_offset"), F.col("claim").alias("taken_claim")
     ).toArrow()

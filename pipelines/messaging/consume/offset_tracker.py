@@ -23,7 +23,6 @@ from commitlake.pipelines.storage.store.commit import CommitResult
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan, ResultT
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.schemas import CONSUMER_OFFSETS
 
 
 class OffsetTracker:
@@ -51,8 +50,6 @@ class OffsetTracker:
         if options.from_ != From.first:
             self._commit_first_offsets(self._context.store.snapshot())
         snapshot = self._context.store.snapshot()
-        if self._file is None:
-            snapshot.preload(CONSUMER_OFFSETS)
         self._truncations = KnownTruncations.before(snapshot)
         position = self.locate(snapshot)
         for warning in self._client.warnings(position, queues):

@@ -13,7 +13,6 @@ from typing import Any, TypedDict
 from pyspark.sql import Row
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.messaging.retry.send_back import claim_prefix
 from commitlake.pipelines.storage.log.claims import claims_taken
 from commitlake.pipelines.storage.metadata.topics import read_topics
@@ -289,8 +288,7 @@ def keyed_write(
     Args:
         is_first: There are no rows to replace, so a faster append is used.
     """
-    written = frame_of(snapshot.store.spark, rows, table.columns).coalesce(1)
     if is_first:
-        return snapshot.append(table, written, key=group)
+        return snapshot.append(table, rows, key=group)
     partitions = {"group": [group]} if topics is None else {"group": [group], "topic": topics}
-    return snapshot.replace_partitions(table, written, partitions, key=group)
+    return snapshot.replace_partitions(table, rows, partitions, key=group)

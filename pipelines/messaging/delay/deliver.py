@@ -15,11 +15,12 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.messaging.delay.imported import settled_by_import
 from commitlake.pipelines.messaging.delay.level_lists import levels_of, rest_of
 from commitlake.pipelines.storage.log.claims import (
     SETTLE,
-    in_spans,
+    at_offsets,
     spans_of_offsets,
     unclaimed,
     unclaimed_of_many,
@@ -30,6 +31,7 @@ from commitlake.pipelines.storage.log.park import (
     clamped_level,
     delayed_properties,
     level_delay_ms,
+    may_be_parked,
     parked_messages,
     parked_rows,
     target_queue,
@@ -42,8 +44,9 @@ from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX, OF_AN_EXPOR
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import ClockProgress, seen_by, seen_write
+from commitlake.pipelines.storage.store.row_filter import RowFilter, between, equal_to, starts_with
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.schemas import COMMITLOG, PROGRESS
+from commitlake.schemas import CLAIMS, COMMITLOG, FLOORS, PARKED
 
 # The job's row in `progress`: up to `append_seq`, every message due by `clock_ms` is settled.
 FOLLOWER = "deliver"
@@ -51,8 +54,6 @@ FOLLOWER = "deliver"
 # Values of `purpose`: delivery to the target topic, or a move to the next level of a level list.
 DELIVER, HOP = "deliver", "hop"
 WAITING_KINDS = ("schedule", "timer")
-# Above this many rows, a separate claim lookup is faster than a join in the main query.
-SEPARATE_CLAIM_LOOKUP_ROWS = 500_000
 # Pending rows to read per batch when searching for the next due time.
 NEXT_DUE_PAGE = 1_000
 # The maximum size of the properties TIMER_ENQUEUE_MS and TIMER_DEQUEUE_MS together.
@@ -99,6 +100,9 @@ def plan_deliver(
         left out so that they do not block others) and `stopped` (the next cursor, or None when done).
     """
     known = seen_by(snapshot, FOLLOWER)
+    nothing: DeliveryStep = {"delivered": 0, "hops": 0, "skipped": 0, "too_large": (), "stopped": None}
+    if after is None and not _may_be_due(snapshot, now_ms, known):
+        return Plan((), nothing)
     candidates = due_messages(snapshot, now_ms, known)
     if after is not None:
         candidates = candidates.where(_follows(after.due_ms, after.physical_offset))
@@ -111,12 +115,11 @@ def plan_deliver(
     if not chunk.num_rows:
         # An idle run does not update progress, because that would not make the next run cheaper.
         writes = () if after is None else (all_seen(snapshot),)
-        return Plan(writes, {"delivered": 0, "hops": 0, "skipped": 0, "too_large": (), "stopped": None})
-    snapshot.preload(PROGRESS)
+        return Plan(writes, nothing)
     # Earlier runs read nothing due after their clock, so this run's only chunk contains its timer slots completely.
     is_whole = after is None and is_last and chunk.column("due_ms")[0].as_py() > known.clock_ms
     chosen, left = _delivery_order(chunk), None
-    if chunk.num_rows > SEPARATE_CLAIM_LOOKUP_ROWS and _only_claims_settle(snapshot, chunk, is_whole):
+    if _only_claims_settle(snapshot, chunk, is_whole):
         chosen = unclaimed_of_many(snapshot, chosen, SETTLE)
     else:
         left = with_settled_flag(snapshot, chunk, is_whole).select(
@@ -157,6 +160,16 @@ def plan_deliver(
     )
 
 
+def _may_be_due(snapshot: Snapshot, now_ms: int, since: ClockProgress) -> bool:
+    """Return False if metadata shows that `due_messages` has no rows, which spares an idle run its query."""
+    return (
+        log_time_ms(snapshot, now_ms) > now_ms
+        or may_be_parked(snapshot, between("due_ms", since.clock_ms + 1, now_ms))
+        or may_be_parked(snapshot, between("due_ms", last=now_ms), since.append_seq)
+        or _may_be_too_far(snapshot, now_ms, since)
+    )
+
+
 def due_messages(snapshot: Snapshot, now_ms: int, since: ClockProgress) -> DataFrame:
     """Return the scheduled messages that became due, or arrived already due, since the last delivery job.
 
@@ -164,11 +177,11 @@ def due_messages(snapshot: Snapshot, now_ms: int, since: ClockProgress) -> DataF
     """
     waits = F.col("kind").isin(*WAITING_KINDS)
     is_new = (F.col("due_ms") > since.clock_ms) | (F.col("append_seq") > since.append_seq)
-    due = parked_rows(snapshot, is_new & (F.col("due_ms") <= now_ms)).where(waits)
+    due = parked_rows(snapshot, is_new & waits, between("due_ms", last=now_ms))
     log_ms = log_time_ms(snapshot, now_ms)
     if log_ms > now_ms:
         due = due.unionByName(_due_by_log_time(snapshot, now_ms, log_ms))
-    if since.append_seq < snapshot.transaction_version(COMMITLOG) and read_floors(snapshot):
+    if _may_be_too_far(snapshot, log_ms, since):
         due = due.unionByName(_too_far(snapshot, log_ms, since))
     return due.select(*delivery_columns())
 
@@ -183,16 +196,28 @@ def _due_by_log_time(snapshot: Snapshot, now_ms: int, log_ms: int) -> DataFrame:
 
     This handles clock skew between machines. The log's last store time shows how far the faster clock has advanced.
     """
-    is_ahead = (F.col("topic") == SCHEDULE_TOPIC) & (F.col("store_timestamp") > now_ms)
-    is_due = (F.col("due_ms") > now_ms) & (F.col("due_ms") <= log_ms)
-    return parked_messages(snapshot.read(COMMITLOG).where(is_ahead & is_due))
+    is_ahead = equal_to(topic=SCHEDULE_TOPIC) & between("store_timestamp", now_ms + 1)
+    return parked_messages(snapshot.read(COMMITLOG, is_ahead & between("due_ms", now_ms + 1, log_ms)))
+
+
+def _may_be_too_far(snapshot: Snapshot, log_ms: int, since: ClockProgress) -> bool:
+    return bool(read_floors(snapshot)) and snapshot.may_have(COMMITLOG, _newly_imported(log_ms, since))
 
 
 def _too_far(snapshot: Snapshot, log_ms: int, since: ClockProgress) -> DataFrame:
     """Return newly imported delayed messages whose due time is implausibly far away, which are delivered at once."""
-    is_new = F.col("append_seq") > since.append_seq
-    far = is_too_far(snapshot, log_ms)
-    return parked_messages(snapshot.read(COMMITLOG).where(is_new & far))
+    return parked_messages(
+        snapshot.read(COMMITLOG, _newly_imported(log_ms, since)).where(is_too_far(snapshot, log_ms))
+    )
+
+
+def _newly_imported(log_ms: int, since: ClockProgress) -> RowFilter:
+    """Match the messages that were imported since the last delivery job and are not due yet."""
+    return (
+        between("append_seq", since.append_seq + 1)
+        & between("due_ms", log_ms + 1)
+        & starts_with("append_id", IMPORT_PREFIX)
+    )
 
 
 def is_too_far(snapshot: Snapshot, log_ms: int) -> Column:
@@ -274,9 +299,9 @@ def _cancels_in_time_of(snapshot: Snapshot, chunk: pa.Table) -> DataFrame:
     A message and its cancellation have the same due time, but may be processed in different batches or runs.
     """
     times = chunk.column("due_ms")
-    is_near = F.col("due_ms").between(times[0].as_py(), times[-1].as_py())
+    is_near = between("due_ms", times[0].as_py(), times[-1].as_py())
     is_cancel = (F.col("kind") == "timer") & F.col("cancels").isNotNull()
-    return parked_rows(snapshot, is_near & is_cancel).select(*delivery_columns())
+    return parked_rows(snapshot, is_cancel, is_near).select(*delivery_columns())
 
 
 def _has_level_lists(snapshot: Snapshot, parked: pa.Table) -> bool:
@@ -288,9 +313,7 @@ def _has_level_lists(snapshot: Snapshot, parked: pa.Table) -> bool:
     if not len(scheduled):
         return False
     spans = spans_of_offsets(scheduled.to_numpy())
-    log = snapshot.read(COMMITLOG).where(
-        in_spans("physical_offset", spans) & (F.col("topic") == SCHEDULE_TOPIC)
-    )
+    log = snapshot.read(COMMITLOG, at_offsets(spans) & equal_to(topic=SCHEDULE_TOPIC))
     return not log.where(F.col("properties").contains(f"{LEVEL_LIST}{NAME_END}")).isEmpty()
 
 
@@ -305,30 +328,10 @@ def delivered_copies(
         levels_ms: The delay of each level, or None if no row has a multi-level delay.
     """
     properties = F.col("properties")
-    topic, queue_id = target_queue(properties)
-    returning = rows.withColumns({"real_topic": topic, "real_queue_id": queue_id, "claim": F.lit(SETTLE)})
-    has_target = F.col("real_topic").isNotNull() & F.col("real_queue_id").isNotNull()
-    is_deliverable = ~F.col("is_settled") & has_target
-    stored = clamp_time(F.col("store_timestamp"))
-    enqueued = stored - F.pmod(stored, F.lit(precision_ms))
-    timed = F.concat(
-        without(properties, "TIMER_ENQUEUE_MS", "TIMER_DEQUEUE_MS"),
-        property_pair("TIMER_ENQUEUE_MS", enqueued.cast("string")),
-        property_pair("TIMER_DEQUEUE_MS", F.lit(now_ms).cast("string")),
-    )
-    # The two timestamps are informational. Omit them rather than exceed the limit, which would block exports.
-    has_room = F.octet_length(properties) <= LONGEST - TIMER_STAMP_BYTES
-    back = F.when((F.col("topic") == TIMER_TOPIC) & has_room, timed)
+    target, is_deliverable, back, delivered = _delivery_expressions(precision_ms)
+    returning = rows.withColumns({**target, "dequeue_ms": F.lit(now_ms)})
     if levels_ms is None:
-        return copies_of(
-            returning.withColumn("purpose", F.when(is_deliverable, DELIVER)),
-            {
-                "topic": F.col("real_topic"),
-                "queue_id": F.col("real_queue_id"),
-                "properties": back.otherwise(properties),
-                "due_ms": F.lit(None).cast("long"),
-            },
-        )
+        return copies_of(returning.withColumn("purpose", F.when(is_deliverable, DELIVER)), delivered)
     steps = _next_levels(returning, now_ms, levels_ms)
     is_hop = F.col("hop") > 0
     level = clamped_level(F.get("left_levels", F.col("hop") - 1), levels_ms)
@@ -345,6 +348,32 @@ def delivered_copies(
             "due_ms": F.when(is_hop, F.get("left_due_ms", F.col("hop") - 1)),
         },
     )
+
+
+@per_application
+def _delivery_expressions(precision_ms: int) -> tuple[dict[str, Column], Column, Column, dict[str, Column]]:
+    """Build the target columns, the test for a deliverable row, a timer's properties, and a delivery's overrides."""
+    properties = F.col("properties")
+    topic, queue_id = target_queue(properties)
+    has_target = F.col("real_topic").isNotNull() & F.col("real_queue_id").isNotNull()
+    stored = clamp_time(F.col("store_timestamp"))
+    enqueued = stored - F.pmod(stored, F.lit(precision_ms))
+    timed = F.concat(
+        without(properties, "TIMER_ENQUEUE_MS", "TIMER_DEQUEUE_MS"),
+        property_pair("TIMER_ENQUEUE_MS", enqueued.cast("string")),
+        property_pair("TIMER_DEQUEUE_MS", F.col("dequeue_ms").cast("string")),
+    )
+    # The two timestamps are informational. Omit them rather than exceed the limit, which would block exports.
+    has_room = F.octet_length(properties) <= LONGEST - TIMER_STAMP_BYTES
+    back = F.when((F.col("topic") == TIMER_TOPIC) & has_room, timed)
+    delivered = {
+        "topic": F.col("real_topic"),
+        "queue_id": F.col("real_queue_id"),
+        "properties": back.otherwise(properties),
+        "due_ms": F.lit(None).cast("long"),
+    }
+    target = {"real_topic": topic, "real_queue_id": queue_id, "claim": F.lit(SETTLE)}
+    return target, ~F.col("is_settled") & has_target, back, delivered
 
 
 def _next_levels(rows: DataFrame, now_ms: int, levels_ms: Sequence[int]) -> DataFrame:
@@ -374,9 +403,21 @@ def _next_levels(rows: DataFrame, now_ms: int, levels_ms: Sequence[int]) -> Data
 
 def next_due_ms(snapshot: Snapshot, now_ms: int) -> int | None:
     """Return the earliest future due time of a pending message, or None if there is none."""
+    if not may_be_parked(snapshot, between("due_ms", now_ms + 1)):
+        return None
+    # The answer holds until that time, so an idle job that keeps running need not ask again.
+    latest: list[tuple[int, int | None]] = snapshot.cached(
+        "next due", (FLOORS, PARKED, CLAIMS, COMMITLOG), list
+    )
+    if not latest or now_ms < latest[0][0] or (latest[0][1] is not None and latest[0][1] <= now_ms):
+        latest[:] = [(now_ms, _next_due_ms(snapshot, now_ms))]
+    return latest[0][1]
+
+
+def _next_due_ms(snapshot: Snapshot, now_ms: int) -> int | None:
     after = (now_ms, 2**63 - 1)
     while True:
-        waiting = parked_rows(snapshot, F.col("due_ms") >= after[0]).where(F.col("kind").isin(*WAITING_KINDS))
+        waiting = parked_rows(snapshot, F.col("kind").isin(*WAITING_KINDS), between("due_ms", after[0]))
         following = waiting.select(*delivery_columns()).where(_follows(*after))
         page = following.orderBy("due_ms", "source_offset").limit(NEXT_DUE_PAGE).toArrow()
         if not page.num_rows:
@@ -396,6 +437,7 @@ def _follows(due_ms: int, physical_offset: int) -> Column:
     return (due > due_ms) | ((due == due_ms) & (offset > physical_offset))
 
 
+@per_application
 def delivery_columns() -> list[Column]:
     """Return the few columns needed to decide whether a scheduled message still has to be delivered.
 

@@ -1,7 +1,7 @@
 """Read JSON inputs. UTF-8 JSON Lines stay in the JVM; other layouts and encodings are first split by Python."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import pyarrow as pa
@@ -9,6 +9,7 @@ from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import ArrayType, DataType, MapType, StringType, StructField, StructType, VariantType
 
+from commitlake.pipelines.engine.spark_internals.jvm import per_application_by
 from commitlake.pipelines.messaging.inputs import json_text, limits
 from commitlake.pipelines.messaging.inputs.column_names import (
     ColumnMapping,
@@ -56,6 +57,21 @@ class JsonReader:
 
     def rows(self, spark: SparkSession, files: Sequence[InputFile]) -> DataFrame:
         """Read JSON files into message or request columns, plus each row's file split, original text and parse error."""
+        has_text, parsed, columns = self._columns()
+        lines = (
+            self.scan.lines(spark, files)
+            if self.is_splittable
+            else _records(spark, self.scan, files, self.encoding)
+        )
+        return lines.where(has_text).withColumns(parsed).select(*columns)
+
+    @per_application_by(
+        lambda self: repr(
+            (self.scan.partitions, self.spec, self.mapping, replace(self.survey, bytes_by_file={}))
+        )
+    )
+    def _columns(self) -> tuple[Column, dict[str, Column], list[Column | str]]:
+        """Build the test for a non-blank line, the parsed structs, and the columns that refer to those."""
         line, partitions = F.col("value"), self.scan.partition_values()
         fields, columns, problems = _FieldParser(), {}, list[Column]()
         for target, sources in self.mapping.sources.items():
@@ -67,20 +83,15 @@ class JsonReader:
                 problems.append(F.when(is_repeated, f"{target} is given twice, as {' and '.join(sources)}"))
         if self.mapping.body_fields is not None:
             columns["body"] = self._whole_row(line)
-        lines = (
-            self.scan.lines(spark, files)
-            if self.is_splittable
-            else _records(spark, self.scan, files, self.encoding)
-        )
         return (
-            lines.where(json_text.has_text(line))
-            .withColumns(fields.structs(line))
-            .select(
+            json_text.has_text(line),
+            fields.structs(line),
+            [
                 *SPLIT_COLUMNS,
                 (F.make_valid_utf8(line) if self.survey.has_garbled else line).alias("raw"),
                 F.coalesce(*self._line_problems(line, fields.is_corrupt()), *problems).alias("problem"),
                 *[value.alias(name) for name, value in columns.items()],
-            )
+            ],
         )
 
     def _value(self, fields: "_FieldParser", target: str, name: str, problems: list[Column]) -> Column:

@@ -2,9 +2,10 @@
 
 from dataclasses import dataclass
 
-from pyspark.sql import DataFrame
+from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs import limits
 from commitlake.pipelines.messaging.inputs.json_text import has_decimals, has_text, is_garbled
@@ -36,33 +37,11 @@ class JsonSurvey:
 
 def survey_json(lines: DataFrame, scan: FileScan) -> JsonSurvey:
     """Collect the field names and irregularities of JSON lines. Raises BadInput if there are too many distinct names."""
-    size_bytes, names = F.octet_length("value"), F.col("names")
-    line = F.when(size_bytes <= limits.MAX_LINE_BYTES, F.col("value"))
+    shape, of_shape = _shape_columns(limits.MAX_LINE_BYTES)
+    name, name_or_file, of_name = _name_columns()
     # Lines mostly share a few lists of names, so aggregating first leaves little to explode.
-    shapes = lines.groupBy("file_hash", F.json_object_keys(line).alias("names")).agg(
-        F.sum(size_bytes + 1).alias("bytes"),
-        F.max(size_bytes).alias("longest"),
-        F.max(has_text(line)).alias("has_text"),
-        F.max(is_garbled(line)).alias("garbled"),
-        F.max(has_decimals(line)).alias("decimals"),
-    )
-    # One row per name, and one per file, whose name is null.
-    name_or_file = F.array_append(
-        F.coalesce(names, F.array().cast("array<string>")), F.lit(None).cast("string")
-    )
-    summary = (
-        shapes.coalesce(1)
-        .withColumn("name", F.explode(name_or_file))
-        .groupBy("name", F.when(F.col("name").isNull(), F.col("file_hash")).alias("file"))
-        .agg(
-            F.sum("bytes").alias("bytes"),
-            *[F.max(column).alias(column) for column in ("longest", "garbled", "decimals")],
-            F.max(names.isNull() & F.col("has_text")).alias("malformed"),
-            F.max(F.when(F.col("name").isNull(), F.size(names) > F.size(F.array_distinct(names)))).alias(
-                "repeated"
-            ),
-        )
-    )
+    shapes = lines.groupBy(*shape).agg(*of_shape)
+    summary = shapes.coalesce(1).withColumn("name", name).groupBy(*name_or_file).agg(*of_name)
     with translating_read_errors():
         rows = summary.take(len(scan.files) + limits.MAX_FIELD_NAMES + 1)
     files = {scan.hashes[row.file]: row for row in rows if row.name is None}
@@ -82,4 +61,35 @@ def survey_json(lines: DataFrame, scan: FileScan) -> JsonSurvey:
         has_garbled=any(row.garbled for row in rows),
         has_decimals=any(row.decimals for row in rows),
         has_repeated_names=any(row.repeated for row in rows),
+    )
+
+
+@per_application
+def _shape_columns(max_line_bytes: int) -> tuple[list[Column], list[Column]]:
+    """Build the keys and aggregates that summarize the lines of a file that have the same field names."""
+    size_bytes = F.octet_length("value")
+    line = F.when(size_bytes <= max_line_bytes, F.col("value"))
+    return [F.col("file_hash"), F.json_object_keys(line).alias("names")], [
+        F.sum(size_bytes + 1).alias("bytes"),
+        F.max(size_bytes).alias("longest"),
+        F.max(has_text(line)).alias("has_text"),
+        F.max(is_garbled(line)).alias("garbled"),
+        F.max(has_decimals(line)).alias("decimals"),
+    ]
+
+
+@per_application
+def _name_columns() -> tuple[Column, list[Column], list[Column]]:
+    """Build the generator, keys and aggregates of a summary with one row per name, and one per file with a null name."""
+    name, names = F.col("name"), F.col("names")
+    with_null = F.array_append(F.coalesce(names, F.array().cast("array<string>")), F.lit(None).cast("string"))
+    return (
+        F.explode(with_null),
+        [name, F.when(name.isNull(), F.col("file_hash")).alias("file")],
+        [
+            F.sum("bytes").alias("bytes"),
+            *[F.max(column).alias(column) for column in ("longest", "garbled", "decimals")],
+            F.max(names.isNull() & F.col("has_text")).alias("malformed"),
+            F.max(F.when(name.isNull(), F.size(names) > F.size(F.array_distinct(names)))).alias("repeated"),
+        ],
     )

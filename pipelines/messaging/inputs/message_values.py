@@ -22,6 +22,7 @@ from pyspark.sql.types import (
     VariantType,
 )
 
+from commitlake.pipelines.engine.spark_internals.jvm import per_application_by
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.column_names import MESSAGE_COLUMNS
 from commitlake.pipelines.messaging.inputs.json_text import protect_decimals, restore_decimals
@@ -62,7 +63,15 @@ def with_typed_columns(rows: DataFrame, source: MessageInput) -> DataFrame:
     Raises:
         BadInput: If a column's type cannot hold a valid value.
     """
-    schema, columns, problems = rows.schema, {}, []
+    typed = rows.withColumns(_typed_columns(rows.schema, source))
+    return _with_empty_tombstones(typed, source) if source.options.tombstones == "empty" else typed
+
+
+@per_application_by(
+    lambda schema, source: (schema.json(), source.columns, source.is_kafka, repr(source.options))
+)
+def _typed_columns(schema: StructType, source: MessageInput) -> dict[str, Column]:
+    columns, problems = {}, []
     for name in (name for name in MESSAGE_COLUMNS.names if name in source.columns):
         column, kind = F.col(name), schema[name].dataType
         if isinstance(kind, NullType):
@@ -82,8 +91,7 @@ def with_typed_columns(rows: DataFrame, source: MessageInput) -> DataFrame:
         columns["cancel_unique_key"] = F.nullif(columns["cancel_unique_key"], F.lit(""))
     if source.options.topic_map:
         columns["topic"] = _mapped_topic(columns["topic"], source.options.topic_map)
-    typed = rows.withColumns({**columns, "value_problem": F.coalesce(*problems)})
-    return _with_empty_tombstones(typed, source) if source.options.tombstones == "empty" else typed
+    return {**columns, "value_problem": F.coalesce(*problems)}
 
 
 def _mapped_topic(topic: Column, names: Mapping[str, str]) -> Column:

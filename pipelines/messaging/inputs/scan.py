@@ -16,7 +16,7 @@ from pyspark.sql import functions as F
 from pyspark.sql.types import StringType, StructField, StructType
 
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
-from commitlake.pipelines.engine.spark_internals.jvm import innermost_text
+from commitlake.pipelines.engine.spark_internals.jvm import innermost_text, per_application
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.errors import BadInput, with_period
 from commitlake.pipelines.messaging.inputs import limits
@@ -46,6 +46,7 @@ _CORRUPT_STREAM = re.compile(
 )
 
 
+@per_application
 def split_columns() -> tuple[Column, Column]:
     """Identify the file split from which Spark read a row."""
     return (

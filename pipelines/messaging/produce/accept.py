@@ -3,12 +3,14 @@
 The rules follow RocketMQ (docs/rocketmq/store.md 1.8–1.12, 7.3, 7.4; consume-filter-ha.md 1.2–1.4).
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Hashable
+from dataclasses import replace
 from functools import reduce
 
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.jvm import per_application_by
 from commitlake.pipelines.messaging.inputs.message_values import with_typed_columns
 from commitlake.pipelines.messaging.inputs.messages import MessageInput
 from commitlake.pipelines.messaging.produce.divert import may_divert, with_diversion
@@ -42,11 +44,36 @@ def accepted(rows: DataFrame, source: MessageInput, rules: AcceptRules) -> DataF
     Depending on the input's columns, it also adds `shard` and the columns of `with_diversion`. `size_bytes` assumes a
     one-digit REAL_QID.
     """
+    messages = rows if source.is_staged else rows.transform(with_typed_columns, source)
+    plain_body, stored, sizes = _stored_columns(source, rules)
+    messages = messages.withColumn("plain_body", plain_body).withColumns(stored)
+    if may_divert(source):
+        messages = messages.transform(with_diversion, source, rules.settings, rules.now_ms, rules.has_begun)
+        messages = messages.withColumn("transaction_key", _transaction_key(source))
+    messages = messages.withColumns(sizes).withColumn("reason", _reason(source, rules))
+    return _with_schema_violations(with_notices(messages, source), source.columns, rules)
+
+
+def _without_clock(source: MessageInput, rules: AcceptRules) -> Hashable:
+    """Identify the kind of input and the rules, which rarely change between the puts of a session."""
+    lasting = replace(rules, now_ms=0, topics=sorted(rules.topics), body_schemas=None)
+    return source.columns, source.given_format, source.is_kafka, source.is_staged, repr(lasting)
+
+
+@per_application_by(
+    lambda source, rules: (_without_clock(source, rules), may_divert(source) and rules.now_ms)
+)
+def _reason(source: MessageInput, rules: AcceptRules) -> Column:
+    return F.coalesce(*violations_of(source, rules, _properties_bytes(source)))
+
+
+@per_application_by(_without_clock)
+def _stored_columns(
+    source: MessageInput, rules: AcceptRules
+) -> tuple[Column, dict[str, Column], dict[str, Column]]:
+    """Build the uncompressed body, the columns to store and the sizes. Each refers to those before it."""
     has = source.columns.__contains__
     settings = rules.settings
-    typed = rows if source.is_staged else rows.transform(with_typed_columns, source)
-    body = given_body(source.columns)
-    plain = typed.withColumn("plain_body", body)
     sys_flag = F.coalesce(F.col("sys_flag"), F.lit(0)) if has("sys_flag") else F.lit(0)
     born_host = F.coalesce(F.col("born_host"), F.lit(settings.store_host)) if has("born_host") else None
     stored_body, flag_bits = F.col("plain_body"), F.lit(0)
@@ -61,33 +88,31 @@ def accepted(rows: DataFrame, source: MessageInput, rules: AcceptRules) -> DataF
     flag_bits = flag_bits.bitwiseOR(_multi_tag_bit(rules))
     store_ipv6 = settings.store_host.startswith("[")
     stored_born_host = born_host if born_host is not None else F.lit(settings.store_host)
-    messages = plain.withColumns(
-        {
-            "stored_body": stored_body,
-            "stored_properties": _stored_properties(source),
-            "makes_key": _makes_key(source),
-            "stored_sys_flag": with_host_bits(sys_flag.bitwiseOR(flag_bits), stored_born_host, store_ipv6),
-            "stored_born_host": stored_born_host,
-        }
+    stored = {
+        "stored_body": stored_body,
+        "stored_properties": _stored_properties(source),
+        "makes_key": _makes_key(source),
+        "stored_sys_flag": with_host_bits(sys_flag.bitwiseOR(flag_bits), stored_born_host, store_ipv6),
+        "stored_born_host": stored_born_host,
+    }
+    topic = F.coalesce(*["parked_topic"] * may_divert(source), "topic", F.lit(""))
+    body_bytes, properties_bytes = (
+        F.coalesce(F.octet_length("stored_body"), F.lit(0)),
+        _properties_bytes(source),
     )
-    topic = F.coalesce(F.col("topic"), F.lit(""))
+    sizes = {
+        "size_bytes": size_bytes(topic, body_bytes, properties_bytes, born_host, store_ipv6),
+        "wire_bytes": (body_bytes + properties_bytes).cast("int"),
+    }
+    return given_body(source.columns), stored, sizes
+
+
+@per_application_by(lambda source: source.columns)
+def _properties_bytes(source: MessageInput) -> Column:
     added_bytes = F.when(F.col("makes_key"), F.lit(UNIQUE_KEY_PROPERTY_BYTES)).otherwise(0)
     if may_divert(source):
-        messages = messages.transform(
-            with_diversion, source, settings, rules.now_ms, rules.has_begun
-        ).withColumn("transaction_key", _transaction_key(source))
         added_bytes = added_bytes + _diverting_bytes()
-        topic = F.coalesce(F.col("parked_topic"), topic)
-    properties_bytes = _stored_properties_bytes(source) + added_bytes
-    body_bytes = F.coalesce(F.octet_length("stored_body"), F.lit(0))
-    messages = messages.withColumns(
-        {
-            "size_bytes": size_bytes(topic, body_bytes, properties_bytes, born_host, store_ipv6),
-            "wire_bytes": (body_bytes + properties_bytes).cast("int"),
-        }
-    )
-    messages = messages.withColumn("reason", F.coalesce(*violations_of(source, rules, properties_bytes)))
-    return _with_schema_violations(with_notices(messages, source), source.columns, rules)
+    return _stored_properties_bytes(source) + added_bytes
 
 
 def _with_schema_violations(messages: DataFrame, columns: Collection[str], rules: AcceptRules) -> DataFrame:

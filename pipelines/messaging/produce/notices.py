@@ -9,6 +9,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import BinaryType
 
+from commitlake.pipelines.engine.spark_internals.jvm import per_application_by
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.inputs.messages import MessageInput
 from commitlake.pipelines.messaging.produce.divert import cancelled_name, has_spent_request, may_divert
@@ -39,8 +40,17 @@ _WARNINGS = {
 def with_notices(messages: DataFrame, source: MessageInput) -> DataFrame:
     """Add the column `notices` to rows that `accepted` has otherwise completed."""
     has = source.columns.__contains__
+    has_bytes = not has("sys_flag") and (
+        has("body_base64") or messages.schema["body"].dataType == BinaryType()
+    )
+    return messages.withColumn("notices", _notices(source, has_bytes))
+
+
+@per_application_by(lambda source, has_bytes: (source.columns, has_bytes))
+def _notices(source: MessageInput, has_bytes: bool) -> Column:
+    has = source.columns.__contains__
     conditions: dict[Notice, Column] = {}
-    if not has("sys_flag") and (has("body_base64") or messages.schema["body"].dataType == BinaryType()):
+    if has_bytes:
         conditions[Notice.COMPRESSED_WITHOUT_FLAG] = looks_compressed(F.col("plain_body"))
     if has("properties_raw"):
         conditions[Notice.SPENT_REQUEST] = has_spent_request() & F.col("parked_topic").isNull()
@@ -49,7 +59,7 @@ def with_notices(messages: DataFrame, source: MessageInput) -> DataFrame:
         conditions[Notice.CANCELS] = cancels
         conditions[Notice.TIMED_WITH_OWN_KEY] = is_timed & F.col("transaction_key").isNotNull() & ~cancels
     bits = [F.when(condition, int(notice)).otherwise(0) for notice, condition in conditions.items()]
-    return messages.withColumn("notices", reduce(add, bits, F.lit(0)))
+    return reduce(add, bits, F.lit(0))
 
 
 def rows_with(notice: Notice, splits: Iterable[CountedSplit]) -> int:

@@ -18,7 +18,7 @@ from commitlake.pipelines.messaging.produce.counted_input import CountedInput
 from commitlake.pipelines.messaging.produce.divert import PARKING_PROPERTIES, may_divert
 from commitlake.pipelines.messaging.produce.put_topics import PutTopics
 from commitlake.pipelines.storage.log.append import append_writes, log_rows
-from commitlake.pipelines.storage.log.append_ids import is_put_by
+from commitlake.pipelines.storage.log.append_ids import is_put_by, near_batches
 from commitlake.pipelines.storage.log.count import CountedSplit
 from commitlake.pipelines.storage.log.park import is_parking_topic, target_queue
 from commitlake.pipelines.storage.log.place import Placement
@@ -287,9 +287,11 @@ def _begins_the_log(snapshot: Snapshot, rows: DataFrame) -> bool:
 
 
 def appended_ranges(snapshot: Snapshot, batch_id: str) -> dict[InputRows, int]:
-    """Count the messages stored under a batch id, per range of input rows. Delta skips the files of other batches."""
+    """Count the messages stored under a batch id, per range of input rows."""
+    if not snapshot.may_have(COMMITLOG, near := near_batches(batch_id)):
+        return {}
     # Collects one row per append.
-    found = snapshot.read(COMMITLOG).where(is_put_by(batch_id)).groupBy("append_id").count().collect()
+    found = snapshot.read(COMMITLOG, near).where(is_put_by(batch_id)).groupBy("append_id").count().collect()
     parts = {}
     for name, rows in found:
         first, dash, end = name.removeprefix(f"{batch_id}:").partition("-")

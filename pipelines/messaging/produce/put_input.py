@@ -136,7 +136,6 @@ def put_input(
     """
     store = context.store
     snapshot = store.snapshot()
-    snapshot.preload(COMMITLOG)
     source = open_input(context.spark, listing, options.input)
     for warning in source.warnings:
         context.warn(warning)

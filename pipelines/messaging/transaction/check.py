@@ -23,7 +23,7 @@ from commitlake.pipelines.messaging.transaction.halves import (
     has_imports,
     settled_before_import,
 )
-from commitlake.pipelines.storage.log.claims import SETTLE, in_spans, spans_of, unclaimed
+from commitlake.pipelines.storage.log.claims import SETTLE, at_offsets, spans_of, unclaimed
 from commitlake.pipelines.storage.log.copies import MAX_COPIES_PER_APPEND, copies_of, plan_copies
 from commitlake.pipelines.storage.log.park import immunity_seconds, parked_messages
 from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC, HALF_TOPIC
@@ -33,8 +33,9 @@ from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import ClockProgress, seen_by, seen_write
+from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.schemas import COMMITLOG, PROGRESS
+from commitlake.schemas import COMMITLOG
 
 CHECK_TIMES = "TRANSACTION_CHECK_TIMES"
 HOUR_MS = 3_600_000
@@ -95,8 +96,8 @@ def plan_check(
     if not spans:
         return Plan((), nothing)
     details = (
-        snapshot.read(COMMITLOG)
-        .where(in_spans("physical_offset", spans) & has_content())
+        snapshot.read(COMMITLOG, at_offsets(spans))
+        .where(has_content())
         .select(
             F.col("physical_offset").alias("source_offset"),
             "queue_offset",
@@ -147,7 +148,6 @@ def plan_check(
     planned = plan_copies(snapshot, chosen, checked_copies, now_ms, run_id, leaves_out_too_large=True)
     if not planned.writes:
         return Plan((), {**nothing, "unchecked_groups": unchecked, "too_large": planned.too_large})
-    snapshot.preload(PROGRESS)
     all_seen = None
     more = ready.num_rows > limit
     if not more:
@@ -185,7 +185,7 @@ def _born_in_the_future(snapshot: Snapshot, now_ms: int, seen_appends: int) -> D
     is_future = (
         (F.col("topic") == HALF_TOPIC) & (F.col("born_timestamp") > now_ms) & (F.col("due_ms") >= now_ms)
     )
-    log = snapshot.read(COMMITLOG).where(F.col("append_seq") > seen_appends)
+    log = snapshot.read(COMMITLOG, between("append_seq", seen_appends + 1) & between("due_ms", now_ms))
     return parked_messages(log.where(is_future))
 
 

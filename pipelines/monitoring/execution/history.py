@@ -27,13 +27,14 @@ def record_run(run: BaseRun, started_ms: int, line: dict[str, Any], round_number
         # File names in the result need not be valid UTF-8.
         result = json.dumps(line, ensure_ascii=False).encode(errors="replace").decode()
         row = (run.job, run_id, started_ms, line["seconds"], line["status"], result)
-        rows = frame_of(run.spark, [row], JOB_RUNS.columns).coalesce(1)
 
         def plan(snapshot: Snapshot) -> Plan:
             # An exception may quote a message that was erased while the job ran.
             erasures = read_erasures(snapshot) if '"errors": {"' in result else ()
-            is_stale = any(each.system_ms >= started_ms for each in erasures)
-            kept = rows.withColumn("result", without_error_texts(rows["result"])) if is_stale else rows
+            if not any(each.system_ms >= started_ms for each in erasures):
+                return Plan((snapshot.append_unnumbered(JOB_RUNS, [row]),))
+            rows = frame_of(run.spark, [row], JOB_RUNS.columns).coalesce(1)
+            kept = rows.withColumn("result", without_error_texts(rows["result"]))
             return Plan((snapshot.append_unnumbered(JOB_RUNS, kept),))
 
         commit(run.store, plan)

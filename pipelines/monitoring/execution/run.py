@@ -12,6 +12,7 @@ from pyspark.sql import SparkSession
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.monitoring.execution.settings import shrink_batches
 from commitlake.pipelines.storage.rocketmq.times import FIRST_MS, LAST_MS
+from commitlake.pipelines.storage.store.cache import StoreCache
 from commitlake.pipelines.storage.store.commit import CommitResult, commit
 from commitlake.pipelines.storage.store.plan import Plan, ResultT
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -26,13 +27,14 @@ def system_time_ms() -> int:
 
 @dataclass
 class BaseRun(ABC):
-    """One run of the command named `job`. `JobContext` documents the other members."""
+    """One run of the command named `job`, whose store uses `cache`. `JobContext` documents the other members."""
 
     job: str
     store_uri: str
     fixed_now_ms: int | None = None
     run_id: str = field(default_factory=lambda: uuid.uuid4().hex, kw_only=True)
     wrote: bool = field(default=False, kw_only=True)
+    cache: StoreCache = field(default_factory=StoreCache, kw_only=True)
     _store: StoreTables | None = field(default=None, init=False)
 
     @property
@@ -43,6 +45,7 @@ class BaseRun(ABC):
     def store(self) -> StoreTables:
         if self._store is None:
             self._store = StoreTables.open(self.spark, self.store_uri)
+            self._store.cache = self.cache
             self._fit_batches(self._store)
         return self._store
 

@@ -13,7 +13,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
-from commitlake.pipelines.engine.spark_internals.delta_rewrite import AddAction
+from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.reading.materialize.columns import OFFSET, VERSION, only_adds_fields

@@ -7,6 +7,7 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as t
 
+from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
 from commitlake.pipelines.engine.spark_internals.parser import reads_of_query
 from commitlake.pipelines.engine.spark_internals.sessions import cloned, moved
 from commitlake.pipelines.errors import BadInput
@@ -59,6 +60,7 @@ _ACROSS_MESSAGES = re.compile(
 
 def target_session(spark: SparkSession) -> SparkSession:
     """Return a copy of the session with the settings under which targets are derived and written."""
+    tune_for_large_data(spark)
     session = cloned(spark)
     for name, value in _SESSION_SETTINGS.items():
         session.conf.set(name, value)

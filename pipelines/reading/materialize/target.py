@@ -5,34 +5,35 @@ hold its position. Rows and position are therefore committed atomically, and bot
 Every commit also increments one transaction version, so any two changes based on the same state conflict.
 """
 
-import uuid
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, fields
 from functools import cached_property
+from itertools import takewhile
 from typing import TypeVar
-from urllib.parse import unquote
 
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
-from tenacity import Retrying, retry_if_exception_type, stop_after_attempt, wait_random_exponential
 
-from commitlake.pipelines.engine.spark_internals.conflicts import is_conflict
-from commitlake.pipelines.engine.spark_internals.delta_log import DeltaSnapshot, TableLog
-from commitlake.pipelines.engine.spark_internals.delta_rewrite import AddAction
-from commitlake.pipelines.engine.spark_internals.delta_transaction import TableTransaction, foreign_operations
-from commitlake.pipelines.engine.spark_internals.files import hadoop_path
+from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
+from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
+from commitlake.pipelines.engine.spark_internals.delta_transaction import (
+    DataFiles,
+    TableChange,
+    changed_metadata,
+)
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
-from commitlake.pipelines.errors import CommitConflictError
 from commitlake.pipelines.reading.materialize.columns import OFFSET, VERSION
 from commitlake.pipelines.reading.materialize.definition import Definition
 from commitlake.pipelines.reading.materialize.position import Position
 from commitlake.pipelines.reading.materialize.rows import named_columns, target_session
-from commitlake.pipelines.storage.store.commit import ATTEMPTS, LONGEST_PAUSE_SECONDS
 from commitlake.pipelines.storage.store.commit_safety import expect_safe_commits
 from commitlake.pipelines.storage.store.format_version import FORMAT_VERSION
 from commitlake.pipelines.storage.store.lock import is_same_directory, under_lock
+from commitlake.pipelines.storage.store.retries import retry_conflicts
 from commitlake.pipelines.storage.store.s3 import enable_s3
+from commitlake.pipelines.storage.store.table_commit import commit_change
 from commitlake.pipelines.storage.store.tables import CHECKPOINTS, PLAIN_DELTA
 from commitlake.pipelines.storage.store.transaction_versions import expect_no_retention
 from commitlake.pipelines.uris import literal_path
@@ -88,7 +89,15 @@ class Target:
 
     def foreign_changes(self) -> list[str]:
         """Name the operations by which other tools have changed rows since the last refresh. Deleting rows is allowed."""
-        operations = foreign_operations(self.version, SEQUENCE, f"{APP_PREFIX}offset")
+        since_refresh = takewhile(
+            lambda commit: commit.transaction_version(f"{APP_PREFIX}offset") is None,
+            self.version.commits_after(-1),
+        )
+        operations = [
+            commit.info.operation or "a commit"
+            for commit in since_refresh
+            if commit.changes_rows and commit.transaction_version(SEQUENCE) is None
+        ]
         return [name for name in operations if name != "DELETE"]
 
 
@@ -102,19 +111,20 @@ class TargetChange:
 
     def __init__(self, spark: SparkSession, uri: str) -> None:
         self.spark = spark
-        self._transaction = TableTransaction(spark, TableLog(spark, uri))
-        self.target = Target(spark, uri, self._transaction.base)
+        make_active(spark)
+        self.target = Target(spark, uri)
+        self._files = DataFiles(spark, self.target.version)
         self._added: list[AddAction] = []
         self._removed: list[AddAction] = []
 
     def files(self) -> list[AddAction]:
         """List the data files that the target had when the change began."""
-        return self._transaction.files()
+        return self.target.version.all_files()
 
     def read(self, files: Sequence[AddAction]) -> DataFrame:
         """Return the rows of some of `files()`."""
         make_active(self.spark)
-        return self._transaction.read(self.spark, files)
+        return self._files.read(self.spark, files)
 
     def define(self, definition: Definition, owner: str, schema: StructType) -> None:
         """Set the definition, owner and schema. Call it before `add`."""
@@ -127,22 +137,19 @@ class TargetChange:
             OWNER_PROPERTY: owner,
         }
         partitions = named_columns(schema, "--partition-by", definition.partition_columns)
-        self._transaction.set_metadata(schema, partitions, properties)
+        self._files.set_metadata(changed_metadata(self.target.version, properties, schema, partitions))
 
     def add(self, rows: DataFrame) -> list[AddAction]:
         """Write rows to new data files, and return those."""
         make_active(self.spark)
-        files = self._transaction.write(rows)
+        files = self._files.write(rows)
         self._added += files
         return files
 
     def read_added(self, files: Sequence[AddAction], columns: StructType) -> DataFrame:
         """Read some columns, other than partition columns, of files that `add` has returned."""
-        paths = [literal_path(self._path_of(file)) for file in files]
+        paths = [literal_path(f"{self.target.uri}/{file.name}") for file in files]
         return self.spark.read.schema(columns).parquet(*paths)
-
-    def _path_of(self, file: AddAction) -> str:
-        return f"{self.target.uri}/{unquote(file.fields['path'])}"
 
     def remove(self, files: Sequence[AddAction]) -> None:
         self._removed += files
@@ -153,49 +160,25 @@ class TargetChange:
         Raises:
             CommitConflictError: If another writer committed first. The written files have then been deleted.
         """
-        target, token = self.target, str(uuid.uuid4())
+        target = self.target
         if target.version.exists:
             expect_no_retention(target.uri, target.version)
         expect_safe_commits(self.spark, target.uri, FORMAT_VERSION)
         versions = {SEQUENCE: target.version.transaction_version(SEQUENCE) + 1}
         if position is not None:
             versions |= {APP_PREFIX + name: value for name, value in asdict(position).items()}
-        try:
-            under_lock(
-                self.spark,
-                target.uri,
-                lambda: self._transaction.commit_change(self._removed, self._added, versions, token),
-            )
-        except Exception as failure:
-            # The JVM may have committed before the failure, so check the Delta log.
-            if any(commit.token == token for commit in target.log.commits_since(target.version.version)):
-                return
-            if not is_conflict(failure):
-                raise
-            self._delete_added()
-            raise CommitConflictError(
-                f"Another writer committed to {target.uri} first. It is safe to retry."
-            ) from failure
-
-    def _delete_added(self) -> None:
-        """Delete uncommitted files now instead of leaving them to VACUUM, because they may hold erased messages."""
-        for file in self._added:
-            path, files = hadoop_path(self.spark, self._path_of(file))
-            files.delete(path, False)
+        # Another engine's statistics may quote values that are erased later.
+        removed = [file.updated(stats=None) for file in self._removed]
+        change = TableChange(target.version, "refresh", self._added, removed, versions, self._files.metadata)
+        under_lock(self.spark, target.uri, lambda: commit_change(target.log, change))
 
 
 def change_target(spark: SparkSession, uri: str, apply: Callable[[TargetChange], T]) -> T:
     """Call `apply` with a change based on the target's latest version, and again after each conflict."""
     enable_s3(spark, uri)
     session = target_session(spark)
-    retrying = Retrying(
-        retry=retry_if_exception_type(CommitConflictError),
-        stop=stop_after_attempt(ATTEMPTS),
-        wait=wait_random_exponential(multiplier=0.1, max=LONGEST_PAUSE_SECONDS),
-        reraise=True,
-    )
     try:
-        return retrying(lambda: apply(TargetChange(session, uri)))
+        return retry_conflicts(lambda: apply(TargetChange(session, uri)))
     finally:
         make_active(spark)
 

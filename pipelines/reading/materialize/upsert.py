@@ -12,7 +12,7 @@ from pyspark import StorageLevel
 from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.spark_internals.delta_rewrite import AddAction
+from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
 from commitlake.pipelines.reading.materialize.columns import OFFSET, VERSION
 from commitlake.pipelines.reading.materialize.definition import Definition
 from commitlake.pipelines.reading.materialize.rows import named_columns

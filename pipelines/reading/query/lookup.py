@@ -9,12 +9,11 @@ in sequence.
 
 import re
 from collections.abc import Collection
-from functools import reduce
-from operator import or_
 
 from pyspark.sql import Column, DataFrame, Row, SparkSession
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
 from commitlake.pipelines.engine.spark_internals.files import existing_path
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.reading.query.queues import coverage_if_behind, expect_topic, read_queue
@@ -23,6 +22,7 @@ from commitlake.pipelines.storage.rocketmq.hashing import java_hash_of
 from commitlake.pipelines.storage.rocketmq.message_ids import is_message_id, offset_of_id
 from commitlake.pipelines.storage.rocketmq.upstream import upstream_message_id
 from commitlake.pipelines.storage.store.progress import followed_rows
+from commitlake.pipelines.storage.store.row_filter import equal_to, one_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.answer import LookupResult
 from commitlake.pipelines.storage.views.read import as_messages
@@ -31,8 +31,6 @@ from commitlake.schemas import ARCHIVE_POSITIONS, COMMITLOG, MESSAGE_INDEX
 
 # Up to this many offsets are inlined in a filter, so that Delta and Parquet can skip files and pages. More are joined.
 MAX_INLINE_OFFSETS = 500
-# Spark pushes a longer IN list down to Parquet only as a range.
-MAX_IN_VALUES = 10
 # The id that RocketMQ 5's gRPC clients generate. The proxy stores it as UNIQ_KEY.
 _GRPC_ID = re.compile(r"[0-9A-F]{34}")
 
@@ -90,6 +88,7 @@ def read_keys(spark: SparkSession, path: str) -> DataFrame:
         BadInput: If the path does not exist.
     """
     existing_path(spark, expect_no_secret(path), "a file with one key per line")
+    tune_for_large_data(spark)
     lines = spark.read.text(literal_path(path)).select(F.col("value").alias("key"))
     return lines.where(F.col("key") != "").distinct()
 
@@ -142,7 +141,6 @@ def rows_with_key(
         keys = snapshot.store.spark.range(1, numPartitions=1).select(F.lit(key).alias("key"))
         return rows_with_keys(snapshot, keys, topic).drop("key")
     followed = coverage_if_behind(snapshot, MESSAGE_INDEX)
-    messages = as_messages(snapshot.read(COMMITLOG))
     # The index may still point into a truncated part of the log, so check the key on the message too.
     if has_key is None:
         has_key = (F.col("unique_key") == key) | F.array_contains("keys", key)
@@ -152,7 +150,9 @@ def rows_with_key(
     if followed is None:
         return found
     # Like the index, exclude rolled-back half messages.
-    return found.unionByName(messages.where((F.col("append_seq") > followed) & is_indexed() & has_key))
+    return found.unionByName(
+        as_messages(snapshot.read_after(COMMITLOG, followed)).where(is_indexed() & has_key)
+    )
 
 
 def rows_with_keys(snapshot: Snapshot, keys: DataFrame, topic: str | None) -> DataFrame:
@@ -208,22 +208,21 @@ def _rarest_words(wanted: DataFrame, entries: DataFrame) -> DataFrame:
 
 def index_entries(snapshot: Snapshot, key: str, topic: str | None) -> DataFrame:
     """Look up a key in the index, and return the log positions (`segment`, `physical_offset`) of its messages."""
-    entries = followed_rows(snapshot, MESSAGE_INDEX).where(F.col("key") == key)
-    if topic is not None:
-        entries = entries.where((F.col("topic") == topic) & (F.col("key_hash") == key_hash(topic, key)))
+    of_topic = {} if topic is None else {"topic": topic, "key_hash": key_hash(topic, key)}
+    entries = followed_rows(snapshot, MESSAGE_INDEX, equal_to(key=key, **of_topic))
     return entries.select("segment", "physical_offset").distinct()
 
 
 def messages_of(snapshot: Snapshot, positions: DataFrame) -> DataFrame:
     """Fetch the message at each log position (`segment`, `physical_offset`) in `positions`, unordered."""
-    messages = as_messages(snapshot.read(COMMITLOG))
     named = few_rows(positions.select("segment", "physical_offset"))
     if named is not None:
         offsets = [row.physical_offset for row in named]
         found = messages_at_offsets(snapshot, offsets)
         if len(set(offsets)) == len(offsets):
             return found
-        return found.join(positions.select("physical_offset"), "physical_offset").select(*messages.columns)
+        return found.join(positions.select("physical_offset"), "physical_offset").select(*found.columns)
+    messages = as_messages(snapshot.read(COMMITLOG))
     # Segments are 1 GiB by default, so the list is short even for a long log.
     segments = [row.segment for row in positions.select("segment").distinct().collect()]
     wanted = F.broadcast(positions.select("segment", "physical_offset"))
@@ -239,17 +238,9 @@ def few_rows(positions: DataFrame) -> list[Row] | None:
 
 def messages_at_offsets(snapshot: Snapshot, offsets: Collection[int]) -> DataFrame:
     """Return the `messages` rows that start at these physical offsets, unordered and without duplicates."""
-    return as_messages(snapshot.read(COMMITLOG)).where(_is_at(snapshot, offsets))
-
-
-def _is_at(snapshot: Snapshot, offsets: Collection[int]) -> Column:
-    """Build a filter on physical offsets that lets the scan skip files and row groups."""
     segment_bytes = snapshot.store.settings.segment_bytes
-    segments = sorted({offset - offset % segment_bytes for offset in offsets})
-    in_order = sorted(set(offsets))
-    groups = [in_order[i : i + MAX_IN_VALUES] for i in range(0, len(in_order), MAX_IN_VALUES)]
-    is_at = reduce(or_, (F.col("physical_offset").isin(group) for group in groups), F.lit(False))
-    return F.col("segment").isin(segments) & is_at
+    segments = one_of("segment", (offset - offset % segment_bytes for offset in offsets))
+    return as_messages(snapshot.read(COMMITLOG, segments & one_of("physical_offset", offsets)))
 
 
 def key_hash(topic: str, key: str) -> int:

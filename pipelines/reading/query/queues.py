@@ -69,9 +69,7 @@ def read_queues(snapshot: Snapshot, queues: Collection[tuple[str, int]]) -> dict
     if followed is not None:
         # A queue is readable up to its first undispatched message.
         is_of_topics = F.col("topic").isin(*sorted({topic for topic, _ in queues}))
-        waiting = snapshot.read(COMMITLOG).where(
-            (F.col("append_seq") > followed) & is_of_topics & has_queue_entry()
-        )
+        waiting = snapshot.read_after(COMMITLOG, followed).where(is_of_topics & has_queue_entry())
         # Collects one row per queue.
         for row in waiting.groupBy("topic", "queue_id").agg(F.min("queue_offset").alias("first")).collect():
             ends[row.topic, row.queue_id] = row["first"]

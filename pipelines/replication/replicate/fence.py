@@ -1,6 +1,5 @@
 """Fence a log, so that appends and truncations planned before a role change conflict and see the new role on retry."""
 
-from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
 from commitlake.pipelines.storage.store.planned import expect_last_append_intact
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -15,8 +14,8 @@ def plan_fence(snapshot: Snapshot, master_uri: str) -> Plan:
     Args:
         master_uri: The slave's master, or '' if it has none.
     """
-    no_cut = snapshot.append(CUTS, frame_of(snapshot.store.spark, [], CUTS.columns))
-    nothing = snapshot.append(COMMITLOG, snapshot.read(COMMITLOG).limit(0), planned=PlannedContents(0))
+    no_cut = snapshot.append(CUTS, [])
+    nothing = snapshot.append(COMMITLOG, [], planned=PlannedContents(0))
     return Plan((no_cut, nothing), follows_master=master_uri)
 
 

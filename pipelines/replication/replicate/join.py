@@ -17,7 +17,6 @@ from commitlake.pipelines.storage.store.log_offsets import has_begun, read_unver
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.replicas import read_replicas
 from commitlake.pipelines.storage.store.role import SLAVE, follows, settings_now, without_role
-from commitlake.pipelines.storage.store.small_tables import whole_table_write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, CUTS, STORE_SETTINGS
 
@@ -65,7 +64,7 @@ def plan_role(snapshot: Snapshot, master: Master, replica_id: str, known: Settin
         wanted.pop("brokerId")
     if all(own.given.get(name) == value for name, value in wanted.items()):
         return Plan()
-    role = whole_table_write(snapshot, STORE_SETTINGS, sorted({**own.given, **wanted}.items()))
+    role = snapshot.replace(STORE_SETTINGS, sorted({**own.given, **wanted}.items()))
     return Plan((*demotion_writes(snapshot, now_ms), role))
 
 

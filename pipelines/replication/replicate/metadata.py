@@ -15,7 +15,7 @@ from commitlake.pipelines.messaging.consume.offsets import keyed_write
 from commitlake.pipelines.replication.replicate.master import Master
 from commitlake.pipelines.storage.store.epochs import read_epochs
 from commitlake.pipelines.storage.store.plan import Plan, Write
-from commitlake.pipelines.storage.store.small_tables import whole_table_write, write_if_changed
+from commitlake.pipelines.storage.store.small_tables import write_if_changed
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import (
     BODY_SCHEMAS,
@@ -52,7 +52,7 @@ def plan_epochs(snapshot: Snapshot, master: Master) -> Plan:
     if list(read_epochs(snapshot)) == list(master.epochs):
         return Plan()
     rows = [(epoch.epoch, epoch.start_offset) for epoch in master.epochs]
-    return Plan((whole_table_write(snapshot, EPOCHS, rows),), follows_master=master.uri)
+    return Plan((snapshot.replace(EPOCHS, rows),), follows_master=master.uri)
 
 
 Key = tuple[str, int, str]  # topic, queue, client

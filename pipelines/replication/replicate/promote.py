@@ -57,7 +57,7 @@ from commitlake.pipelines.storage.store.role import (
     master_of,
     settings_now,
 )
-from commitlake.pipelines.storage.store.small_tables import whole_table_write, write_if_changed
+from commitlake.pipelines.storage.store.small_tables import write_if_changed
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CONSUMER_OFFSETS, CUT_ROWS, CUTS, EPOCHS, REPLICAS, STORE_SETTINGS
@@ -401,7 +401,7 @@ def _plan_epoch(snapshot: Snapshot, number: int | None, of: str | None) -> Plan:
     if list(epochs) == list(read_epochs(snapshot)):
         return Plan()
     rows = [(each.epoch, each.start_offset) for each in epochs]
-    return Plan((whole_table_write(snapshot, EPOCHS, rows),), follows_master=of)
+    return Plan((snapshot.replace(EPOCHS, rows),), follows_master=of)
 
 
 def _promotion(snapshot: Snapshot, number: int | None) -> Epochs:
@@ -426,7 +426,7 @@ def _plan_no_replicas(snapshot: Snapshot) -> Plan:
     kept = {MASTERS_ID: replace(known[MASTERS_ID], uri=NO_MASTER)} if MASTERS_ID in known else {}
     # Written even if unchanged, so that a concurrent replicate run that is about to write this table conflicts.
     rows = [asdict(each) for each in kept.values()]
-    return Plan((whole_table_write(snapshot, REPLICAS, rows),), follows_master=NO_MASTER)
+    return Plan((snapshot.replace(REPLICAS, rows),), follows_master=NO_MASTER)
 
 
 def _plan_no_master(snapshot: Snapshot) -> Plan:
@@ -447,4 +447,4 @@ def _settings(snapshot: Snapshot, changes: dict[str, str]) -> Plan:
     given = {**settings_now(snapshot).given, **changes}
     if not given["haMasterAddress"]:
         del given["haMasterAddress"]
-    return Plan((whole_table_write(snapshot, STORE_SETTINGS, sorted(given.items())),))
+    return Plan((snapshot.replace(STORE_SETTINGS, sorted(given.items())),))

@@ -39,7 +39,8 @@ from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.progress import plan_invalidate_progress
 from commitlake.pipelines.storage.store.replicas import MASTERS_ID, acks_up_to, read_replicas
 from commitlake.pipelines.storage.store.role import expect_role
-from commitlake.pipelines.storage.store.small_tables import whole_table_write, write_if_changed
+from commitlake.pipelines.storage.store.row_filter import between
+from commitlake.pipelines.storage.store.small_tables import write_if_changed
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, CUTS, DERIVED, EPOCHS, HOLES, IN_FLIGHT, REPLICAS
@@ -269,7 +270,7 @@ def _plan_epochs(snapshot: Snapshot, offset: int) -> Plan:
         return Plan()
     if list(epochs) == list(read_epochs(snapshot)):
         return Plan()
-    return Plan((whole_table_write(snapshot, EPOCHS, [(each.epoch, each.start_offset) for each in epochs]),))
+    return Plan((snapshot.replace(EPOCHS, [(each.epoch, each.start_offset) for each in epochs]),))
 
 
 def _is_bounded(snapshot: Snapshot) -> bool:
@@ -292,11 +293,10 @@ def _plan_failures(snapshot: Snapshot, offset: int) -> Plan:
     """Plan deleting the consumer errors recorded for truncated messages, whose offsets new messages will reuse."""
     if snapshot.is_empty(FAILURES) or pending_truncation(snapshot) != offset:
         return Plan()
-    return Plan((snapshot.replace(FAILURES, snapshot.read(FAILURES).limit(0), f"source_offset >= {offset}"),))
+    return Plan((snapshot.replace(FAILURES, [], between("source_offset", offset)),))
 
 
 def _plan_cut(snapshot: Snapshot, offset: int) -> Plan:
     if not _is_bounded(snapshot) or not _is_next(snapshot) or pending_truncation(snapshot) != offset:
         return Plan()
-    nothing = snapshot.read(COMMITLOG).limit(0)
-    return Plan((snapshot.replace(COMMITLOG, nothing, where=f"physical_offset >= {offset}"),))
+    return Plan((snapshot.replace(COMMITLOG, [], between("physical_offset", offset)),))

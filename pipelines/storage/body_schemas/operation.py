@@ -25,7 +25,6 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, OperationResult
 from commitlake.pipelines.storage.store.role import expect_master
-from commitlake.pipelines.storage.store.small_tables import whole_table_write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import BODY_SCHEMAS
 
@@ -187,7 +186,7 @@ def _plan_version(snapshot: Snapshot, proposed: SchemaVersion) -> Plan[RecordedS
 
 def _write(snapshot: Snapshot, histories: Mapping[str, SchemaHistory]) -> Write:
     rows = [asdict(version) for history in histories.values() for version in history]
-    return whole_table_write(snapshot, BODY_SCHEMAS, rows)
+    return snapshot.replace(BODY_SCHEMAS, rows)
 
 
 def _as_bytes(schema: object) -> bytes:

@@ -5,22 +5,25 @@ from collections.abc import Sequence
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.storage.log.park import level_delay_ms
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, PLAIN, ROLLED_BACK, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.hashing import java_hash
 from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC
-from commitlake.pipelines.storage.rocketmq.properties import property_value
+from commitlake.pipelines.storage.rocketmq.properties import property_value, stored_property
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.rocketmq.times import clamp_time
 from commitlake.pipelines.storage.rocketmq.upstream import upstream_message_id
 from commitlake.schemas import CONSUME_QUEUE, MESSAGE_INDEX
 
 
+@per_application
 def has_queue_entry() -> Column:
     """Whether a log row gets a queue entry. Prepared and rolled-back rows do not (docs/rocketmq/store.md 3.1)."""
     return _transaction().isin(PLAIN, COMMITTED)
 
 
+@per_application
 def is_indexed() -> Column:
     """Whether a log row's keys are indexed. Only rolled-back rows are excluded (docs/rocketmq/store.md 3.1)."""
     return _transaction() != ROLLED_BACK
@@ -28,13 +31,15 @@ def is_indexed() -> Column:
 
 def consume_queue_entries(log: DataFrame, delay_levels_ms: Sequence[int]) -> DataFrame:
     """Return the `consume_queue` rows for `log`, preserving its order."""
-    entries = (
-        log.where(has_queue_entry())
-        # A separate column, so that Spark parses the properties only once.
-        .withColumn("tags", property_value(F.col("properties"), "TAGS"))
-        .withColumn("tags_code", tags_code(F.col("tags"), delay_levels_ms))
-    )
-    return entries.select(*CONSUME_QUEUE.names)
+    # A separate column, so that Spark parses the properties only once.
+    tagged = log.where(has_queue_entry()).withColumn("tags", stored_property("TAGS"))
+    return tagged.select(*_queue_columns(tuple(delay_levels_ms)))
+
+
+@per_application
+def _queue_columns(delay_levels_ms: tuple[int, ...]) -> list[Column]:
+    code = tags_code(F.col("tags"), delay_levels_ms).alias("tags_code")
+    return [code if name == "tags_code" else F.col(name) for name in CONSUME_QUEUE.names]
 
 
 def tags_code(tags: Column, delay_levels_ms: Sequence[int]) -> Column:
@@ -59,27 +64,40 @@ def message_index_entries(log: DataFrame) -> DataFrame:
 
     Duplicate keys are kept, as in a broker's index (docs/rocketmq/store.md 5.2).
     """
-    return numbered_index_entries(log, F.when(has_content(), upstream_message_id())).select(
-        *MESSAGE_INDEX.names
+    return _index_entries(log, with_upstream_id=True).select(*_index_columns())
+
+
+def numbered_index_entries(log: DataFrame) -> DataFrame:
+    """Return a broker's index entries with `key_number`, the order in which it indexes the keys of a message."""
+    return _index_entries(log, with_upstream_id=False).select(*_index_columns(), "key_number")
+
+
+def _index_entries(log: DataFrame, with_upstream_id: bool) -> DataFrame:
+    keys, is_key, hashed, code = _key_columns(with_upstream_id)
+    entries = log.where(is_indexed()).select("*", keys).where(is_key)
+    # Separate columns, so that Spark evaluates each only once.
+    return entries.withColumn("hashed", hashed).withColumn("code", code)
+
+
+@per_application
+def _key_columns(with_upstream_id: bool) -> tuple[Column, Column, Column, Column]:
+    more_keys = [F.when(has_content(), upstream_message_id())] if with_upstream_id else []
+    keys = F.concat_ws(
+        " ", F.coalesce(stored_property("UNIQ_KEY"), F.lit("")), stored_property("KEYS"), *more_keys
     )
-
-
-def numbered_index_entries(log: DataFrame, *more_keys: Column) -> DataFrame:
-    """Return index entries with `key_number`, the order in which a broker indexes the keys of a message."""
-    properties = F.col("properties")
-    unique_key = F.coalesce(property_value(properties, "UNIQ_KEY"), F.lit(""))
-    keys = F.concat_ws(" ", unique_key, property_value(properties, "KEYS"), *more_keys)
     return (
-        log.where(is_indexed())
-        .withColumn("keys", F.split(keys, " "))
         # Plain posexplode adds a filter on empty arrays, which parses the properties a second time.
-        .select("*", F.posexplode_outer("keys").alias("key_number", "key"))
-        .where(F.col("key") != "")
-        .withColumn("hashed", F.concat("topic", F.lit("#"), "key"))
-        .withColumn("code", java_hash(F.col("hashed")))
-        .withColumn("key_hash", key_hash(F.col("code")))
-        .select(*MESSAGE_INDEX.names, "key_number")
+        F.posexplode_outer(F.split(keys, " ")).alias("key_number", "key"),
+        F.col("key") != "",
+        F.concat("topic", F.lit("#"), "key"),
+        java_hash(F.col("hashed")),
     )
+
+
+@per_application
+def _index_columns() -> list[Column]:
+    hashed = key_hash(F.col("code")).alias("key_hash")
+    return [hashed if name == "key_hash" else F.col(name) for name in MESSAGE_INDEX.names]
 
 
 def key_hash(code: Column) -> Column:

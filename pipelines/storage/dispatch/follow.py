@@ -8,9 +8,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypedDict
 
-from pyspark.sql import DataFrame
+from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.errors import CommitConflictError
 from commitlake.pipelines.storage.dispatch.entries import (
     consume_queue_entries,
@@ -37,13 +38,12 @@ from commitlake.pipelines.storage.store.progress import (
     progress_write,
 )
 from commitlake.pipelines.storage.store.replicas import confirm_offset
-from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.threads import spark_thread_pool
+from commitlake.pipelines.storage.store.row_filter import between
+from commitlake.pipelines.storage.store.snapshot import Rows, Snapshot
 from commitlake.schemas import (
     COMMITLOG,
     CONSUME_QUEUE,
     DERIVED,
-    FLOORS,
     MESSAGE_INDEX,
     PARKED,
     PROGRESS,
@@ -86,7 +86,7 @@ def plan_dispatch(snapshot: Snapshot, rebuild: bool = False) -> Plan[DispatchSte
     last_append = reached.append_seq
     if rebuild:
         writes = [
-            snapshot.replace(table, rows if count else rows.limit(0), planned=_planned(table, count))
+            snapshot.replace(table, rows, planned=_planned(table, count))
             for table, rows, count in derived_rows(
                 snapshot, DERIVED, _up_to(snapshot, snapshot.read(COMMITLOG), last_append)
             )
@@ -99,7 +99,6 @@ def plan_dispatch(snapshot: Snapshot, rebuild: bool = False) -> Plan[DispatchSte
             if followed[table.name].append_seq < last_append
             or _has_more(snapshot, table, followed[table.name])
         ]
-        snapshot.preload(*lagging[:1])  # commit preloads the others
         writes = _new_rows_of(snapshot, lagging, followed, last_append)
     result: DispatchStep = {"dispatched_to": reached.log_end}
     if not lagging:
@@ -151,13 +150,18 @@ def _up_to(snapshot: Snapshot, log: DataFrame, last_append: int) -> DataFrame:
 
 def survey(snapshot: Snapshot, log: DataFrame) -> NewRows:
     """Count the log rows that feed each derived table, without reading properties."""
-    found = log.select(
-        F.count_if(has_queue_entry() & ~in_deleted_queue(snapshot)).alias("entries"),
+    entries = F.count_if(has_queue_entry() & ~in_deleted_queue(snapshot)).alias("entries")
+    found = log.select(entries, *_other_counts()).collect()[0]
+    return NewRows(found.entries, found.indexed, found.parked, found.claims)
+
+
+@per_application
+def _other_counts() -> list[Column]:
+    return [
         F.count_if(is_indexed()).alias("indexed"),
         F.count_if(is_parked()).alias("parked"),
         F.count("claim").alias("claims"),
-    ).collect()[0]
-    return NewRows(found.entries, found.indexed, found.parked, found.claims)
+    ]
 
 
 def _has_more(snapshot: Snapshot, table: Table, followed: DerivedProgress) -> bool:
@@ -176,11 +180,11 @@ def _new_rows_of(
         log = _up_to(snapshot, snapshot.read_after(COMMITLOG, after_append), last_append)
         for table, rows, count in derived_rows(snapshot, tables, log):
             if _has_more(snapshot, table, followed[table.name]):
-                new, planned = rows if count else rows.limit(0), _planned(table, count)
+                planned = _planned(table, count)
                 if after_append < 0:
-                    writes.append(snapshot.replace(table, new, planned=planned))
+                    writes.append(snapshot.replace(table, rows, planned=planned))
                 else:  # Delta rewrites partly matching files, so the number of added rows is unknown
-                    writes.append(snapshot.replace(table, new, f"append_seq > {after_append}"))
+                    writes.append(snapshot.replace(table, rows, between("append_seq", after_append + 1)))
             elif count:
                 writes.append(snapshot.append(table, rows, planned=_planned(table, count)))
     return writes
@@ -193,16 +197,16 @@ def _planned(table: Table, count: int) -> PlannedContents | None:
 
 def derived_rows(
     snapshot: Snapshot, tables: Sequence[Table], log: DataFrame
-) -> list[tuple[Table, DataFrame, int]]:
+) -> list[tuple[Table, Rows, int]]:
     """Compute the rows that `log` adds to each derived table, as (table, sorted rows, number of source log rows)."""
-    snapshot.version(FLOORS)  # pinned here, so that both threads see the same deleted queues
-    with spark_thread_pool(log.sparkSession) as thread:
-        # Counting while the driver builds the plans saves about 0.1 s.
-        counted = thread.submit(survey, snapshot, log)
-        entries = {table.name: _entries(snapshot, table, log) for table in tables}
-        new = counted.result()
+    new = survey(snapshot, log)
     compile_for(new.entries, log)
-    return [(table, *_sorted(table, entries[table.name], new)) for table in tables]
+    counts = {CONSUME_QUEUE.name: new.entries, MESSAGE_INDEX.name: new.indexed, PARKED.name: new.parked}
+    return [
+        (table, _sorted(table, _entries(snapshot, table, log), count) if count else [], count)
+        for table in tables
+        for count in [counts.get(table.name, new.claims)]
+    ]
 
 
 def _entries(snapshot: Snapshot, table: Table, log: DataFrame) -> DataFrame:
@@ -220,16 +224,15 @@ def _entries(snapshot: Snapshot, table: Table, log: DataFrame) -> DataFrame:
             return claims_of(log)
 
 
-def _sorted(table: Table, entries: DataFrame, new: NewRows) -> tuple[DataFrame, int]:
-    """Sort a derived table's new rows by its lookup columns, and return them with the number of source log rows."""
+def _sorted(table: Table, entries: DataFrame, count: int) -> DataFrame:
+    """Sort a derived table's new rows, which come from `count` log rows, by its lookup columns."""
     match table.name:
         case CONSUME_QUEUE.name:
-            count, rows = new.entries, in_queue_order(entries, new.entries, are_new=True)
+            rows = in_queue_order(entries, count, are_new=True)
         case MESSAGE_INDEX.name:
-            count = new.indexed
             rows = in_hash_order(entries, count * KEYS_OF_A_MESSAGE, are_new=True)
         case PARKED.name:
-            count, rows = new.parked, in_order_of(entries, new.parked, "kind", "due_ms", are_new=True)
+            rows = in_order_of(entries, count, "kind", "due_ms", are_new=True)
         case _:
-            count, rows = new.claims, in_order_of(entries, new.claims, "source_offset", are_new=True)
-    return in_format_for(count, rows), count
+            rows = in_order_of(entries, count, "source_offset", are_new=True)
+    return in_format_for(count, rows)

@@ -11,6 +11,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql import types as t
 
+from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.engine.spark_internals.partitioning import repartition_by_id
 from commitlake.pipelines.engine.spark_internals.sessions import cloned, compile_plans, moved
@@ -137,6 +138,7 @@ def queue_spans(entries: DataFrame) -> list[QueueSpan]:
 def compile_for(count: int, rows: DataFrame) -> None:
     """Enable code generation in the DataFrame's session if `count` exceeds LARGE_WRITE_ROWS."""
     if count > LARGE_WRITE_ROWS:
+        tune_for_large_data(rows.sparkSession)
         compile_plans(rows.sparkSession)
 
 

@@ -5,7 +5,6 @@ A run is a set of files that were sorted together. Every dispatch adds a run, an
 runs small, and rewrites each row only a few times per tenfold growth of the table.
 """
 
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypedDict
@@ -16,6 +15,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.storage.dispatch.layout import arranged
 from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
 from commitlake.pipelines.storage.store.progress import last_derived_append
+from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import Table
 
@@ -75,8 +75,7 @@ def file_groups(snapshot: Snapshot, table: Table) -> list[RunFileGroup]:
         return [
             RunFileGroup(SortedRun(*row[:4]), *row[4:]) for row in _grouped(snapshot.files(table)).collect()
         ]
-    stats = [json.loads(file.stats or "{}") for file in listed]
-    return [_part(each) for each in stats if each["numRecords"]]
+    return [_part(file.stats) for file in listed if file.stats["numRecords"]]
 
 
 def _part(stats: Mapping[str, Any]) -> RunFileGroup:
@@ -153,8 +152,8 @@ def plan_merge(snapshot: Snapshot, table: Table, fan_in: int = FAN_IN) -> Plan[M
     if not merged:
         return Plan(result={"files_compacted": 0})
     first_append, last_append = merged[0].first_append, merged[-1].last_append
-    rows = snapshot.read(table).where(F.col("append_seq").between(first_append, last_append))
-    in_runs = f"append_seq >= {first_append} AND append_seq <= {last_append}"
+    in_runs = between("append_seq", first_append, last_append)
+    rows = snapshot.read_in_tasks(table, in_runs)
     files, count = sum(run.files for run in merged), sum(run.rows for run in merged)
     write = snapshot.replace(table, arranged(table, rows, count), in_runs, planned=PlannedContents(count))
     return Plan((write,), {"files_compacted": files})

@@ -5,17 +5,20 @@ Puts, re-appends and imports all use this module.
 
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.catalyst import runtime_literal
+from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.storage.rocketmq.times import FARTHEST_MS
 from commitlake.pipelines.storage.store.log_offsets import (
     APPENDS_BETWEEN_BOUNDS,
     LogOffsets,
     Queue,
     bounds_write,
+    remember_log_offsets,
 )
 from commitlake.pipelines.storage.store.plan import PlannedContents, Write
 from commitlake.pipelines.storage.store.replicas import acks_within_log
@@ -48,7 +51,10 @@ def append_writes(
     Replica acknowledgements beyond the log end are reset first, so that they do not count for the new rows. The end
     offsets are then checkpointed in `queue_bounds` if recomputing them would need a long scan.
     """
-    append = snapshot.append(COMMITLOG, rows, planned=planned)
+    append = replace(
+        snapshot.append(COMMITLOG, rows, planned=planned),
+        on_commit=partial(remember_log_offsets, snapshot, after),
+    )
     many_appends = after.append_seq - after.bounds_append_seq >= APPENDS_BETWEEN_BOUNDS
     many_rows = planned.rows is not None and planned.rows >= ROWS_BETWEEN_BOUNDS
     bounds = (bounds_write(snapshot, after),) if many_appends or many_rows else ()
@@ -86,11 +92,17 @@ def log_rows(
         **append_columns(after.append_seq, append_id),
     }
     return placed.select(
-        *[
-            given.get(column.name, F.col(column.name)).cast(column.dataType).alias(column.name)
-            for column in COMMITLOG.columns
-        ]
+        *[_log_column(name, given[name]) if name in given else _kept(name) for name in COMMITLOG.names]
     )
+
+
+def _log_column(name: str, value: Column) -> Column:
+    return value.cast(COMMITLOG.columns[name].dataType.simpleString()).alias(name)
+
+
+@per_application
+def _kept(name: str) -> Column:
+    return _log_column(name, F.col(name))
 
 
 def segment_of(physical_offset: Column, segment_bytes: int) -> Column:

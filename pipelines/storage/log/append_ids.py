@@ -12,6 +12,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
+from commitlake.pipelines.storage.store.row_filter import RowFilter, starts_with
 
 # Prefix of the batch ids of trace messages. The rest of the id names the traced batch.
 TRACE_PREFIX = "trace:"
@@ -36,6 +37,11 @@ def expect_batch_id(batch_id: str | None) -> None:
     else:
         return
     raise BadInput(f"--batch-id is {batch_id!r}; {problem}.", code="INVALID_BATCH_ID")
+
+
+def near_batches(*batch_ids: str) -> RowFilter:
+    """Match at least the log rows put under these batch ids, so that the files of other batches can be skipped."""
+    return starts_with("append_id", *(f"{batch_id}:" for batch_id in batch_ids))
 
 
 def is_put_by(batch_id: str) -> Column:

@@ -14,7 +14,6 @@ from commitlake.pipelines.storage.rocketmq.upstream import is_archived, upstream
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.plan import Write
 from commitlake.pipelines.storage.store.role import is_slave
-from commitlake.pipelines.storage.store.small_tables import whole_table_write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import ARCHIVE_POSITIONS, COMMITLOG, QUEUE_BOUNDS
 
@@ -64,7 +63,7 @@ def positions_writes(snapshot: Snapshot, positions: Positions, may_lose: bool = 
     if positions == _checkpoint(snapshot):
         return ()
     rows = [astuple(positions[queue]) for queue in sorted(positions)]
-    return (whole_table_write(snapshot, ARCHIVE_POSITIONS, rows, may_lose),)
+    return (snapshot.replace(ARCHIVE_POSITIONS, rows, may_lose=may_lose),)
 
 
 def archive_checkpoint_writes(snapshot: Snapshot, log_start: int) -> tuple[Write, ...]:

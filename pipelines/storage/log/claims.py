@@ -16,7 +16,8 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.catalyst import search
-from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append
+from commitlake.pipelines.storage.store.progress import followed_rows, undispatched
+from commitlake.pipelines.storage.store.row_filter import EVERY_ROW, RowFilter, between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import CLAIMS, COMMITLOG
 
@@ -43,9 +44,9 @@ def unclaimed(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span] | None 
         rows: Rows with `source_offset` and `claim`.
         spans: Offset ranges that cover every `source_offset`, used to skip files. By default all keys are read.
     """
-    taken = claims_taken(snapshot)
-    if spans is not None:
-        taken = taken.where(in_spans("source_offset", spans))
+    if not may_be_claimed(snapshot, spans):
+        return rows
+    taken = claims_taken(snapshot, spans)
     return rows.join(taken.select("source_offset", "claim"), ["source_offset", "claim"], "left_anti")
 
 
@@ -57,7 +58,9 @@ def unclaimed_of_many(snapshot: Snapshot, rows: pa.Table, claim: str) -> pa.Tabl
     Spark looks up each claim in the sorted offsets by binary search and collects eight bytes per match.
     """
     sources = np.sort(rows.column("source_offset").to_numpy())
-    taken = claims_taken(snapshot).where(in_spans("source_offset", spans_of_offsets(sources)))
+    if not may_be_claimed(snapshot, spans := spans_of_offsets(sources)):
+        return rows
+    taken = claims_taken(snapshot, spans)
     is_of_a_row = (F.col("claim") == claim) & (search(sources, F.col("source_offset")) >= 0)
     found = taken.where(is_of_a_row).select("source_offset").toArrow().column("source_offset")
     if not len(found):
@@ -65,19 +68,29 @@ def unclaimed_of_many(snapshot: Snapshot, rows: pa.Table, claim: str) -> pa.Tabl
     return rows.filter(pc.invert(pc.is_in(rows.column("source_offset"), found.combine_chunks())))
 
 
-def claims_taken(snapshot: Snapshot) -> DataFrame:
-    """Return the idempotency keys of all deliveries, retries and other re-appends so far.
+def claims_taken(snapshot: Snapshot, spans: Sequence[Span] | None = None) -> DataFrame:
+    """Return the idempotency keys of all deliveries, retries and other re-appends so far, or of the messages in `spans`.
 
     Reads the `claims` table plus the part of the log that dispatch has not yet indexed.
     """
-    followed = last_derived_append(snapshot, CLAIMS)
-    derived = followed_rows(snapshot, CLAIMS)
-    if snapshot.is_empty(CLAIMS):
-        # Spark optimizes away a relation that it knows is empty, and joins with it. Delta would still list files.
-        derived = derived.limit(0)
-    if followed >= snapshot.transaction_version(COMMITLOG):
+    derived, later = followed_rows(snapshot, CLAIMS, _of_sources(spans)), _unindexed_claims(snapshot, spans)
+    if not snapshot.may_have(COMMITLOG, later):
         return derived
-    return derived.unionByName(claims_of(snapshot.read_after(COMMITLOG, followed)))
+    return derived.unionByName(claims_of(snapshot.read(COMMITLOG, later)))
+
+
+def may_be_claimed(snapshot: Snapshot, spans: Sequence[Span] | None) -> bool:
+    """Return False if metadata shows that no message in the offset ranges has been re-appended."""
+    later = _unindexed_claims(snapshot, spans)
+    return snapshot.may_have(CLAIMS, _of_sources(spans)) or snapshot.may_have(COMMITLOG, later)
+
+
+def _of_sources(spans: Sequence[Span] | None) -> RowFilter:
+    return EVERY_ROW if spans is None else RowFilter({"source_offset": spans})
+
+
+def _unindexed_claims(snapshot: Snapshot, spans: Sequence[Span] | None) -> RowFilter:
+    return undispatched(snapshot, CLAIMS) & between("claim") & _of_sources(spans)
 
 
 def claims_of(log: DataFrame) -> DataFrame:
@@ -128,9 +141,11 @@ def spans_of_offsets(offsets: np.ndarray) -> list[Span]:
     return list(zip(firsts.tolist(), lasts.tolist(), strict=True))
 
 
+def at_offsets(spans: Sequence[Span]) -> RowFilter:
+    """Match the log rows that start within any of the ranges."""
+    return RowFilter({"physical_offset": spans})
+
+
 def in_spans(column: str, spans: Sequence[Span]) -> Column:
     """Match offsets within any of the ranges, in a form that lets Delta and Parquet skip files and row groups."""
-    inside = F.lit(False)
-    for first, last in spans:
-        inside = inside | F.col(column).between(first, last)
-    return inside
+    return RowFilter({column: spans}).condition()

@@ -15,10 +15,12 @@ import pyarrow as pa
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.query_size import has_one_partition
+from commitlake.pipelines.engine.spark_internals.jvm import per_application, per_application_by
 from commitlake.pipelines.engine.spark_internals.partitioning import repartition_by_id
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.log.append import append_writes, head_after, log_rows
-from commitlake.pipelines.storage.log.claims import Span, in_spans, spans_of_offsets
+from commitlake.pipelines.storage.log.claims import Span, at_offsets, spans_of_offsets
 from commitlake.pipelines.storage.log.decisions import joined, with_decisions
 from commitlake.pipelines.storage.log.place import relative_queue_offsets, rolls, running_offsets
 from commitlake.pipelines.storage.log.whole_import import expect_whole_import
@@ -97,6 +99,15 @@ def copies_of(chosen: DataFrame, columns: Mapping[str, Column]) -> DataFrame:
     if "properties" in columns:
         # The value and its length are both needed. A separate column makes Spark evaluate the expression once.
         chosen = chosen.withColumn("properties_of_copy", columns["properties"])
+    carried = tuple(name for name in ("rank", *NEW_OFFSET_COLUMNS) if name in chosen.columns)
+    return chosen.select(*_copy_columns(columns, carried)[0])
+
+
+# Callers reuse their fixed overrides. Columns are not hashable, so the result keeps them alive and the key is their ids.
+@per_application_by(lambda columns, carried: (*((name, id(each)) for name, each in columns.items()), carried))
+def _copy_columns(columns: Mapping[str, Column], carried: Sequence[str]) -> tuple[list[Column], list[Column]]:
+    overrides = list(columns.values())
+    if "properties" in columns:
         columns = {**columns, "properties": F.col("properties_of_copy")}
     topic = columns.get("topic", F.col("topic"))
     properties = columns.get("properties", F.col("properties"))
@@ -104,7 +115,7 @@ def copies_of(chosen: DataFrame, columns: Mapping[str, Column]) -> DataFrame:
     body_bytes = columns.get("body_bytes", kept_body_bytes())
     sys_flag = columns.get("sys_flag", F.col("sys_flag"))
     given = {
-        **{name: columns.get(name, F.col(name)).alias(name) for name in INHERITED_COLUMNS},
+        **{name: columns.get(name, F.col(name)) for name in INHERITED_COLUMNS},
         "prepared_transaction_offset": columns.get("prepared_transaction_offset", F.lit(0)).cast("long"),
         "body": body,
         "due_ms": columns.get("due_ms", F.lit(None)).cast("long"),
@@ -115,12 +126,12 @@ def copies_of(chosen: DataFrame, columns: Mapping[str, Column]) -> DataFrame:
         "purpose": F.col("purpose"),
         "claim": F.col("claim"),
         "order": F.col("order"),
-        "rank": F.col("rank") if "rank" in chosen.columns else F.lit(0),
+        "rank": F.col("rank") if "rank" in carried else F.lit(0),
         # Queue slots. Re-appending never changes the number of messages in a batch record.
         "places": slots_taken(),
-        **{name: F.col(name) for name in NEW_OFFSET_COLUMNS if name in chosen.columns},
+        **{name: F.col(name) for name in NEW_OFFSET_COLUMNS if name in carried},
     }
-    return chosen.select(*[column.alias(name) for name, column in given.items()])
+    return [column.alias(name) for name, column in given.items()], overrides
 
 
 def record_bytes(sys_flag: Column, topic: Column, body_bytes: Column, properties_bytes: Column) -> Column:
@@ -133,6 +144,7 @@ def record_bytes(sys_flag: Column, topic: Column, body_bytes: Column, properties
     return (hosts + v2_bytes(topic) + F.octet_length(topic) + body_bytes + properties_bytes).cast("int")
 
 
+@per_application
 def kept_body_bytes() -> Column:
     """Derive a log row's body size from its record size, without reading the body."""
     without = record_bytes(F.col("sys_flag"), F.col("topic"), F.lit(0), F.octet_length("properties"))
@@ -166,10 +178,9 @@ def plan_copies(
     if not spans:
         return CopyPlan((), {}, head)
     expect_whole_import(snapshot, head.next_offset)
-    snapshot.preload(COMMITLOG)
     spark = snapshot.store.spark
     segment_bytes = snapshot.store.settings.segment_bytes
-    sources = snapshot.read(COMMITLOG).where(in_spans("physical_offset", spans) & has_content())
+    sources = snapshot.read(COMMITLOG, at_offsets(spans)).where(has_content())
     log = sources.drop(*chosen.column_names)
 
     candidates = (
@@ -311,6 +322,8 @@ def _files_of(copies_bytes: int, cores: int) -> int:
 
 def partition_by_offset(copies: DataFrame, first_offset: int, next_offset: int, files: int) -> DataFrame:
     """Range-partition rows by their new offset into `files` sorted partitions."""
+    if files == 1 and has_one_partition(copies.sparkSession):
+        return copies.coalesce(1).sortWithinPartitions("copy_offset")
     part = -(-(next_offset - first_offset) // files)
     file = F.floor((F.col("copy_offset") - first_offset) / part).cast("int")
     return repartition_by_id(copies, files, file).sortWithinPartitions("copy_offset")
@@ -318,11 +331,15 @@ def partition_by_offset(copies: DataFrame, first_offset: int, next_offset: int, 
 
 def log_rows_of(copies: DataFrame, after: LogOffsets, segment_bytes: int, append_id: str) -> DataFrame:
     """Project re-appended messages with assigned offsets onto the commit log schema."""
-    columns = {
+    return log_rows(copies, _placed_columns(), after, append_id, segment_bytes)
+
+
+@per_application
+def _placed_columns() -> dict[str, Column]:
+    return {
         "physical_offset": F.col("copy_offset"),
         "queue_offset": F.col("copy_queue_offset"),
         "body_crc": body_crc(F.col("body")),
         "due_ms": F.col("due_ms"),
         "due_after_ms": F.col("due_after_ms"),
     }
-    return log_rows(copies, columns, after, append_id, segment_bytes)

@@ -11,19 +11,19 @@ are all earlier ones; if not, the log was truncated, and every batch is verified
 import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
-from functools import cache, reduce
-from operator import itemgetter, or_
+from functools import cache
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.storage.log.append_ids import is_put_by
+from commitlake.pipelines.storage.log.append_ids import near_batches
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, PlannedContents, Write
 from commitlake.pipelines.storage.store.role import is_slave
+from commitlake.pipelines.storage.store.row_filter import EVERY_ROW, RowFilter, between, equal_to, one_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 from commitlake.schemas.ingestions import INGESTIONS
@@ -152,7 +152,7 @@ class Journal:
 
     def inputs_of(self, batch: JournalBatch) -> list[JournalInput]:
         """Return the records of all files or other inputs that a batch consists of."""
-        rows = _rows(self.snapshot, F.col("batch_id") == batch.batch_id)
+        rows = _rows(self.snapshot, equal_to(batch_id=batch.batch_id))
         return list({row["name"]: JournalInput(*_INPUT_FIELDS(row)) for row in rows}.values())
 
     def write(self, inputs: Iterable[JournalInput] = (), batch: JournalBatch | None = None) -> Write:
@@ -165,8 +165,7 @@ class Journal:
         if self.seq < 0:
             rows += [_batch_row(_LEGACY, each) for each in self.legacy.values()]
         numbered = [{**row, "seq": self.seq + 1} for row in rows]
-        frame = frame_of(self.snapshot.store.spark, numbered, INGESTIONS.columns)
-        return self.snapshot.append(INGESTIONS, frame.coalesce(1))
+        return self.snapshot.append(INGESTIONS, numbered)
 
 
 def read_journal(snapshot: Snapshot, kind: str = "", names: Collection[str] = ()) -> Journal:
@@ -206,11 +205,10 @@ def earlier_copies(snapshot: Snapshot, files: Sequence[JournalInput]) -> dict[st
     checksums = sorted({file.fingerprint for file in files if file.fingerprint})
     if not checksums or snapshot.is_empty(INGESTIONS):
         return {}
-    is_like = F.col("fingerprint").isin(checksums[:_MAX_CHECKSUMS])
-    ingested = snapshot.read(INGESTIONS).where((F.col("kind") == FILE) & is_like & (F.col("messages") > 0))
+    is_like = equal_to(kind=FILE) & one_of("fingerprint", checksums[:_MAX_CHECKSUMS]) & between("messages", 1)
     earlier = {
         (row["size_bytes"], row["fingerprint"], row["name"].partition("#")[2]): row["name"].partition("#")[0]
-        for row in ingested.select("name", "size_bytes", "fingerprint").toArrow().to_pylist()
+        for row in _rows(snapshot, is_like)
     }
     found = {
         file.uri: earlier.get((file.size_bytes, file.fingerprint, file.name.partition("#")[2]))
@@ -240,7 +238,7 @@ def plan_abandon(snapshot: Snapshot, batch_id: str) -> Plan:
     if batch is None or batch.is_complete or batch.appends:
         return Plan()
     # The batch's writer may still be running. This empty append makes it plan again and notice its changed input.
-    fence = snapshot.append(COMMITLOG, snapshot.read(COMMITLOG).limit(0), planned=PlannedContents(0))
+    fence = snapshot.append(COMMITLOG, [], planned=PlannedContents(0))
     released = [JournalInput(entry.kind, entry.name) for entry in journal.inputs_of(batch)]
     return Plan((fence, journal.write(released, replace(batch, end_row=0))))
 
@@ -262,9 +260,8 @@ def _read_stored(
         seq = snapshot.read(INGESTIONS).agg(F.coalesce(F.max("seq"), F.lit(-1))).collect()[0][0]
     if seq < 0:
         return seq, [], [], {}
-    is_requested = (F.col("kind") == kind) & F.col("name").between(first_name, last_name)
-    is_recent = (F.col("kind") == _BATCH) & (F.col("seq") == seq)
-    rows = _rows(snapshot, is_requested | is_recent | (F.col("kind") == _LEGACY))
+    is_requested = equal_to(kind=kind) & between("name", first_name, last_name)
+    rows = _rows(snapshot, is_requested, equal_to(kind=_BATCH, seq=seq), equal_to(kind=_LEGACY))
     return (
         seq,
         [JournalInput(*_INPUT_FIELDS(row)) for row in rows if row["kind"] == kind],
@@ -273,8 +270,8 @@ def _read_stored(
     )
 
 
-def _rows(snapshot: Snapshot, condition: Column) -> list[dict[str, Any]]:
-    return snapshot.read(INGESTIONS).where(condition).toArrow().sort_by("seq").to_pylist()
+def _rows(snapshot: Snapshot, *any_of: RowFilter) -> list[dict[str, Any]]:
+    return sorted((row.asDict() for row in snapshot.rows(INGESTIONS, *any_of)), key=itemgetter("seq"))
 
 
 def _batch(row: Mapping[str, Any]) -> JournalBatch:
@@ -293,7 +290,7 @@ def _verified(snapshot: Snapshot, recent: Sequence[JournalBatch]) -> dict[str, J
     verified = _reconciled(snapshot, [*newest, *(batch for batch in recent if not batch.is_complete)])
     if all(verified[batch.batch_id].end_offset == batch.end_offset for batch in newest):
         return verified
-    every = {row["name"]: _batch(row) for row in _rows(snapshot, F.col("kind") == _BATCH)}
+    every = {row["name"]: _batch(row) for row in _rows(snapshot, equal_to(kind=_BATCH))}
     return _reconciled(snapshot, list(every.values()))
 
 
@@ -303,9 +300,10 @@ def _reconciled(snapshot: Snapshot, batches: Sequence[JournalBatch]) -> dict[str
         return {}
     head = read_log_offsets(snapshot)
     is_wanted = F.col("append_id").rlike(r":[0-9]+-[0-9]+\z")
-    if len(batches) <= _MAX_PREDICATES:
-        is_wanted = reduce(or_, (is_put_by(batch.batch_id) for batch in batches))
-    in_log = _batches_in_log(snapshot, is_wanted)
+    ids = [batch.batch_id for batch in batches]
+    in_log = _batches_in_log(
+        snapshot, is_wanted, near_batches(*ids) if len(ids) <= _MAX_PREDICATES else EVERY_ROW
+    )
     # Retention raises the start offset before it deletes rows, so read the offset after the log was pinned.
     log_start = cache(lambda: read_log_offsets(Snapshot(snapshot.store)).min_offset)
     reconciled = {}
@@ -332,9 +330,11 @@ def _legacy(snapshot: Snapshot) -> dict[str, JournalBatch]:
     return _batches_in_log(snapshot, F.col("append_id").rlike(r"\A[0-9a-f]{32}:[0-9]+-[0-9]+\z"))
 
 
-def _batches_in_log(snapshot: Snapshot, is_wanted: Column) -> dict[str, JournalBatch]:
+def _batches_in_log(
+    snapshot: Snapshot, is_wanted: Column, within: RowFilter = EVERY_ROW
+) -> dict[str, JournalBatch]:
     """Reconstruct the progress of puts from the append ids of the matching log rows. Collects one row per append."""
-    by_append = snapshot.read(COMMITLOG).where(is_wanted).groupBy("append_id")
+    by_append = snapshot.read(COMMITLOG, within).where(is_wanted).groupBy("append_id")
     end_offset = F.max(F.col("physical_offset") + F.col("size_bytes"))
     rows = by_append.agg(end_offset, F.count("*"), F.min("store_timestamp")).collect()
     batches: dict[str, JournalBatch] = {}

@@ -9,6 +9,7 @@ import pyarrow as pa
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.storage.rocketmq.compression import unpacked
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id_of
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX, MAX_UNPACKED_BYTES
@@ -170,6 +171,7 @@ class Columns(dict[str, list[Any]]):
         return values
 
 
+@per_application
 def message_columns(max_unpacked_bytes: int = MAX_UNPACKED_BYTES) -> list[Column]:
     """Select the commit log columns that are needed to build Message objects for user code."""
     return [

@@ -9,12 +9,14 @@ from collections.abc import Sequence
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
-from commitlake.pipelines.storage.rocketmq.properties import property_value, without
+from commitlake.pipelines.storage.rocketmq.properties import property_value, stored_property, without
 from commitlake.pipelines.storage.rocketmq.record import property_pair
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.rocketmq.times import FARTHEST_MS, clamp_time
-from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append
+from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append, undispatched
+from commitlake.pipelines.storage.store.row_filter import RowFilter, between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, PARKED
 
@@ -33,6 +35,8 @@ LEVEL_REPLACES = (
 
 # The broker's delay for a level that is not in messageDelayLevel (1.3).
 UNKNOWN_LEVEL_MS = 1_000
+
+HAS_DUE_TIME = between("due_ms")
 
 
 def level_delay_ms(level: Column, levels_ms: Sequence[int]) -> Column:
@@ -106,6 +110,7 @@ def target_queue(properties: Column) -> tuple[Column, Column]:
     return property_value(properties, "REAL_TOPIC"), property_value(properties, "REAL_QID").try_cast("int")
 
 
+@per_application
 def is_parked() -> Column:
     """Match the log rows that `parked` lists. An erased one is never due."""
     return F.col("due_ms").isNotNull() & has_content()
@@ -113,30 +118,41 @@ def is_parked() -> Column:
 
 def parked_messages(log: DataFrame) -> DataFrame:
     """Extract the scheduled and transactional messages from log rows, as rows of the due-time index `parked`."""
-    properties = F.col("properties")
+    return log.where(is_parked()).select(*_parked_columns())
+
+
+@per_application
+def _parked_columns() -> list[Column]:
     topic = F.col("topic")
-    kind = (
-        F.when(topic == SCHEDULE_TOPIC, "schedule")
+    derived = {
+        "kind": F.when(topic == SCHEDULE_TOPIC, "schedule")
         .when(topic == TIMER_TOPIC, "timer")
-        .when(topic == HALF_TOPIC, "half")
-    )
-    parked = log.where(is_parked()).withColumns(
-        {
-            "kind": kind,
-            "origin_offset": F.coalesce("origin_offset", "physical_offset"),
-            "real_topic": property_value(properties, "REAL_TOPIC"),
-            "unique_key": property_value(properties, "UNIQ_KEY"),
-            "cancels": property_value(properties, "TIMER_DEL_UNIQKEY"),
-        }
-    )
-    return parked.select(*PARKED.names)
+        .when(topic == HALF_TOPIC, "half"),
+        "origin_offset": F.coalesce("origin_offset", "physical_offset"),
+        "real_topic": stored_property("REAL_TOPIC"),
+        "unique_key": stored_property("UNIQ_KEY"),
+        "cancels": stored_property("TIMER_DEL_UNIQKEY"),
+    }
+    return [derived.get(name, F.col(name)).alias(name) for name in PARKED.names]
 
 
-def parked_rows(snapshot: Snapshot, condition: Column) -> DataFrame:
-    """Return the scheduled and transactional messages that match `condition`, including those not yet indexed."""
-    followed = last_derived_append(snapshot, PARKED)
-    derived = followed_rows(snapshot, PARKED).where(condition)
-    if followed >= snapshot.transaction_version(COMMITLOG):
+def parked_rows(snapshot: Snapshot, condition: Column, due: RowFilter = HAS_DUE_TIME) -> DataFrame:
+    """Return the scheduled and transactional messages that match `condition`, including those not yet indexed.
+
+    `due` is a range of `due_ms` that contains all of them, by which files are skipped.
+    """
+    derived, later = (
+        followed_rows(snapshot, PARKED, due).where(condition),
+        undispatched(snapshot, PARKED) & due,
+    )
+    if not snapshot.may_have(COMMITLOG, later):
         return derived
-    later = snapshot.read_after(COMMITLOG, followed).where(F.col("due_ms").isNotNull())
-    return derived.unionByName(parked_messages(later).where(condition))
+    return derived.unionByName(parked_messages(snapshot.read(COMMITLOG, later)).where(condition))
+
+
+def may_be_parked(snapshot: Snapshot, due: RowFilter, after_append: int = -1) -> bool:
+    """Return False if metadata shows that no later append has a message in the range `due` of `due_ms`."""
+    indexed = last_derived_append(snapshot, PARKED)
+    return snapshot.may_have(PARKED, due & between("append_seq", after_append + 1)) or snapshot.may_have(
+        COMMITLOG, due & between("append_seq", max(indexed, after_append) + 1)
+    )

@@ -7,9 +7,6 @@ active group in every round, which would write a file for each. Its table is the
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
-from pyspark.sql import DataFrame
-
-from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.storage.metadata.groups import QueueOfGroup
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.role import is_mirror
@@ -18,8 +15,6 @@ from commitlake.schemas import CONSUMER_OFFSETS
 
 # Maps (group, topic, queue_id, client_id) to (next_offset, generation, committed_timestamp).
 OffsetRows = dict[tuple[str, str, int, str], tuple[int, int, int]]
-# A partitioned table has a file per group and topic, so large updates are spread over several tasks.
-GROUPS_PER_TASK = 50
 
 
 def plan_advance_offsets(snapshot: Snapshot, offsets: Mapping[QueueOfGroup, int], now_ms: int) -> Plan:
@@ -76,25 +71,17 @@ def _plan_update(snapshot: Snapshot, before: OffsetRows, after: OffsetRows) -> P
         return Plan((_replace_all(snapshot, after, single_file=is_mirror(snapshot)),))
     groups, topics = {key[0] for key in changed}, {key[1] for key in changed}
     affected = {key: values for key, values in after.items() if key[0] in groups and key[1] in topics}
-    frame = _frame(snapshot, affected, single_file=False)
     partitions = {"group": sorted(groups), "topic": sorted(topics)}
-    return Plan((snapshot.replace_partitions(CONSUMER_OFFSETS, frame, partitions, key=ALL_GROUPS),))
+    return Plan((snapshot.replace_partitions(CONSUMER_OFFSETS, _rows(affected), partitions, key=ALL_GROUPS),))
 
 
 def _replace_all(snapshot: Snapshot, offsets: OffsetRows, *, single_file: bool) -> Write:
     """Return a write that replaces all consumer offsets, and changes the table's partitioning if necessary."""
-    write = snapshot.replace(
-        CONSUMER_OFFSETS, _frame(snapshot, offsets, single_file=single_file), key=ALL_GROUPS
-    )
+    write = snapshot.replace(CONSUMER_OFFSETS, _rows(offsets), key=ALL_GROUPS)
     if single_file == snapshot.groups_share_file(CONSUMER_OFFSETS):
         return write
     return replace(write, repartition_by=() if single_file else CONSUMER_OFFSETS.partition_by)
 
 
-def _frame(snapshot: Snapshot, offsets: OffsetRows, *, single_file: bool) -> DataFrame:
-    spark = snapshot.store.spark
-    frame = frame_of(
-        spark, [(*key, *values) for key, values in sorted(offsets.items())], CONSUMER_OFFSETS.columns
-    )
-    tasks = min(len({key[0] for key in offsets}) // GROUPS_PER_TASK, spark.sparkContext.defaultParallelism)
-    return frame.coalesce(1) if single_file or tasks <= 1 else frame.repartition(tasks, "group")
+def _rows(offsets: OffsetRows) -> list[tuple[object, ...]]:
+    return [(*key, *values) for key, values in sorted(offsets.items())]

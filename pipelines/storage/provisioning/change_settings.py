@@ -12,7 +12,6 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.result import PYTHON_ONLY, OperationResult
 from commitlake.pipelines.storage.store.role import SLAVE, settings_now
-from commitlake.pipelines.storage.store.small_tables import whole_table_write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, STORE_SETTINGS
 
@@ -133,9 +132,7 @@ def plan_change(snapshot: Snapshot, changes: Mapping[str, str | None]) -> Plan[S
         for name in sorted(before.given.keys() | after.given.keys())
         if before.given.get(name) != after.given.get(name)
     }
-    writes = (
-        (whole_table_write(snapshot, STORE_SETTINGS, sorted(after.given.items())),) if differences else ()
-    )
+    writes = (snapshot.replace(STORE_SETTINGS, sorted(after.given.items())),) if differences else ()
     return Plan(writes, {"changes": differences})
 
 

@@ -23,7 +23,6 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.result import OperationResult
 from commitlake.pipelines.storage.store.role import is_slave
-from commitlake.pipelines.storage.store.small_tables import whole_table_write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import StoreTables
@@ -149,7 +148,7 @@ def _plan_settings(snapshot: Snapshot, given: Mapping[str, str]) -> Plan:
     """Compute the write that saves a new store's settings, unless a concurrent run has saved them."""
     if snapshot.transaction_version(STORE_SETTINGS) >= 0:
         return Plan()
-    return Plan((whole_table_write(snapshot, STORE_SETTINGS, sorted(given.items())),))
+    return Plan((snapshot.replace(STORE_SETTINGS, sorted(given.items())),))
 
 
 def make_tables(store: StoreTables) -> None:

@@ -8,6 +8,7 @@ from pyspark.sql import Column
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.catalyst import after_last, occurrences, parts_between
+from commitlake.pipelines.engine.spark_internals.jvm import per_application
 
 NAME_END, PROPERTY_END = "\x01", "\x02"
 # Maximum size of a properties string in bytes, because its length is stored as a signed short.
@@ -37,6 +38,12 @@ def property_value(properties: Column, name: str) -> Column:
     # If the last entry has an empty value it is invalid, and an earlier entry with that name may apply.
     with_value = F.nullif(F.regexp_extract(pieces, rf"(?s)^.*\Q{begins}\E([^{PROPERTY_END}]+)", 1), F.lit(""))
     return F.coalesce(last, F.when(occurrences(pieces, begins) > 0, with_value))
+
+
+@per_application
+def stored_property(name: str) -> Column:
+    """Return the value of one property in the column `properties`, or null if it is absent."""
+    return property_value(F.col("properties"), name)
 
 
 def properties_map(properties: Column) -> Column:

@@ -14,6 +14,7 @@ import pyarrow.compute as pc
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, INNER_BATCH, PLAIN, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.settings import CONSUME_QUEUE_UNIT_BYTES, LONG_MAX
 from commitlake.schemas.queue_bounds import LOG_TOPIC
@@ -29,6 +30,7 @@ _INNER_NUM = "(?s)^(?:.*\x02)?INNER_NUM\x01(?<value>[^\x02]+)"
 _WHOLE_NUMBER = r"\A[+-]?[0-9]{1,18}\z"
 
 
+@per_application
 def has_queue_slot() -> Column:
     """Return whether a log row belongs to a queue: its offset is valid, and it is not uncommitted or rolled back."""
     is_in_queue = F.col("sys_flag").bitwiseAND(TRANSACTION_BITS).isin(*HAVE_A_SLOT)
@@ -36,6 +38,7 @@ def has_queue_slot() -> Column:
     return is_in_queue & F.col("queue_offset").between(0, LAST_OFFSET) & (F.col("topic") != LOG_TOPIC)
 
 
+@per_application
 def slots_taken() -> Column:
     """Return the number of queue offsets that a log row occupies, from its `sys_flag` and `properties`."""
     value = F.regexp_extract("properties", _INNER_NUM, 1)
@@ -44,6 +47,7 @@ def slots_taken() -> Column:
     return F.when(F.col("sys_flag").bitwiseAND(INNER_BATCH) != 0, held).otherwise(1)
 
 
+@per_application
 def next_in_queue() -> Column:
     """Return the queue offset that follows a log row, or null if the row's own offset is invalid."""
     offset = F.col("queue_offset")

@@ -7,6 +7,8 @@ mark is therefore a range of values, which Delta and Parquet statistics can prun
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.jvm import per_application
+
 ROCKETMQ_BITS = 0xFFFF
 # Adjacent, so that one range covers both. Files with only expired rows stay below the range of the rarer erased ones.
 EXPIRED_MARK, ERASED_MARK = 0x4551_0000, 0x4552_0000
@@ -22,6 +24,7 @@ HAS_CONTENT_SQL = (
 )
 
 
+@per_application
 def has_content() -> Column:
     """Match the log rows that readers may see, which are all but the redacted ones. Never null."""
     return F.expr(HAS_CONTENT_SQL)

@@ -4,7 +4,8 @@ from pyspark.errors import AnalysisException
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.spark_internals.delta_log import STRICT_READ, history_expired
+from commitlake.pipelines.engine.spark_internals.delta_log import history_expired
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import STRICT_READ
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.storage.store.sql_text import delta_table
 

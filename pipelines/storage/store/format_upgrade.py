@@ -1,16 +1,13 @@
 """Raise a store's format version when it first uses a feature that earlier releases would misread."""
 
-from commitlake.pipelines.engine.spark_internals.conflicts import is_conflict
-from commitlake.pipelines.errors import CommitConflictError
-from commitlake.pipelines.storage.store.commit import ATTEMPTS
 from commitlake.pipelines.storage.store.commit_safety import expect_safe_commits
 from commitlake.pipelines.storage.store.format_version import (
     FORMAT_PROPERTY,
     FORMAT_VERSION,
+    supported_format,
 )
-from commitlake.pipelines.storage.store.lock import under_lock
-from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.storage.store.table_commit import set_properties
 from commitlake.schemas import STORE_SETTINGS
 
 
@@ -32,24 +29,15 @@ def require_format(store: StoreTables, version: int) -> bool:
         return False
     store.expect_writable()
     expect_safe_commits(store.spark, store.uri, version)
-    table = delta_table(store.path(STORE_SETTINGS))
-
-    def raise_if_lower() -> None:
-        if current_format(store) < version:
-            store.spark.sql(f"ALTER TABLE {table} SET TBLPROPERTIES ('{FORMAT_PROPERTY}' = '{version}')")
-
-    for _ in range(ATTEMPTS):
-        try:
-            under_lock(store.spark, store.uri, raise_if_lower)
-        except Exception as failure:
-            if not is_conflict(failure):
-                raise
-        else:
-            vars(store).pop("format_version", None)
-            return True
-    raise CommitConflictError(
-        f"All {ATTEMPTS} attempts to raise the store's format conflicted with another writer; it is safe to retry."
+    set_properties(
+        store.spark,
+        store.uri,
+        store.path(STORE_SETTINGS),
+        {FORMAT_PROPERTY: str(version)},
+        lambda newest: supported_format(store.uri, newest.table_property(FORMAT_PROPERTY)) < version,
     )
+    vars(store).pop("format_version", None)
+    return True
 
 
 def follow_format(slave: StoreTables, master: StoreTables) -> None:

@@ -8,7 +8,6 @@ from collections.abc import Iterable
 
 from commitlake.pipelines.storage.store.lock import is_same_directory
 from commitlake.pipelines.storage.store.plan import Write
-from commitlake.pipelines.storage.store.small_tables import whole_table_write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import FORMER_REPLICAS
 
@@ -27,7 +26,7 @@ def former_replica_writes(snapshot: Snapshot, uris: Iterable[str]) -> tuple[Writ
     wanted = sorted(other_directories(uris, ()))
     if wanted == read_former_replicas(snapshot):
         return ()
-    return (whole_table_write(snapshot, FORMER_REPLICAS, [(uri,) for uri in wanted]),)
+    return (snapshot.replace(FORMER_REPLICAS, [(uri,) for uri in wanted]),)
 
 
 def other_directories(uris: Iterable[str], excluded: Iterable[str]) -> list[str]:

@@ -17,7 +17,6 @@ from commitlake.pipelines.storage.store.floors import in_deleted_queue, read_flo
 from commitlake.pipelines.storage.store.holes import holes_of_log
 from commitlake.pipelines.storage.store.plan import Write
 from commitlake.pipelines.storage.store.planned import expect_last_append_intact, expect_no_rows_lost
-from commitlake.pipelines.storage.store.small_tables import whole_table_write
 from commitlake.pipelines.storage.store.snapshot import Snapshot, app_id
 from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.schemas import COMMITLOG, CUTS, QUEUE_BOUNDS
@@ -27,6 +26,8 @@ Queue = tuple[str, int]
 
 # Appends between updates of queue_bounds. This amortizes the extra commit and still leaves only a few files to read.
 APPENDS_BETWEEN_BOUNDS = 16
+
+_OWN_APPEND = ("offsets after own append",)
 
 
 @dataclass(frozen=True)
@@ -164,7 +165,22 @@ def _cached_head(snapshot: Snapshot) -> tuple[LogOffsets, int | None]:
     return snapshot.cached("head", (QUEUE_BOUNDS, COMMITLOG), lambda: _read_head(snapshot))
 
 
+def remember_log_offsets(snapshot: Snapshot, after: LogOffsets, token: str) -> None:
+    """Cache the end offsets after our own append, so that the next job of this session need not read them.
+
+    Args:
+        snapshot: The snapshot from which the append was planned.
+        token: The token of the append's commit.
+    """
+    snapshot.store.cache.put(_OWN_APPEND, (snapshot.identity(QUEUE_BOUNDS), token), after)
+
+
 def _read_head(snapshot: Snapshot) -> tuple[LogOffsets, int | None]:
+    own = snapshot.store.cache.get(
+        _OWN_APPEND, (snapshot.identity(QUEUE_BOUNDS), snapshot.last_token(COMMITLOG))
+    )
+    if own is not None:
+        return own, None  # its plan has checked the messages since the checkpoint
     # One small row per queue, and two for the log.
     found = snapshot.rows(QUEUE_BOUNDS)
     bounds_append_seq = max((row.append_seq for row in found), default=-1)
@@ -256,4 +272,4 @@ def bounds_write(snapshot: Snapshot, head: LogOffsets) -> Write:
         (LOG_TOPIC, LOG_BOUNDS_QUEUE, head.min_offset, head.next_offset, head.append_seq),
         (LOG_TOPIC, LOG_CLOCK_QUEUE, 0, head.last_store_timestamp, head.append_seq),
     ]
-    return whole_table_write(snapshot, QUEUE_BOUNDS, log + queues, may_lose=True)
+    return snapshot.replace(QUEUE_BOUNDS, log + queues, may_lose=True)

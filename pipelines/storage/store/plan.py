@@ -4,8 +4,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar, cast
 
+import pyarrow as pa
 from pyspark.sql import DataFrame
 
+from commitlake.pipelines.storage.store.row_filter import RowFilter
 from commitlake.schemas import Table
 
 # A planner that reports values declares them as a TypedDict.
@@ -35,27 +37,29 @@ class Write:
 
     Attributes:
         table: The target table.
-        rows: The rows, with the table's columns.
+        rows: The rows, with the table's columns. An Arrow table is written by the driver, without a Spark job.
         after: The transaction version in the plan's snapshot: -1 before the first commit, None for a blind append.
         base_version: The table's Delta version in that snapshot.
-        replace_where: Predicate of the rows to replace, or None to append.
+        replaces: The rows to replace, or None to append.
         key: The group whose transaction version is used, or "" for the table's.
         may_lose: Skip the write if it conflicts, instead of planning again. For tables that only cache derivable values.
         planned: The expected contents, if known.
         all_groups_after: If `key` is set, the transaction version of the last write that covered all consumer groups.
         repartition_by: If a replacement of the whole table changes its partitioning, the new partition columns.
+        on_commit: Called with the commit's token once the write is committed and verified.
     """
 
     table: Table
-    rows: DataFrame
+    rows: DataFrame | pa.Table
     after: int | None
     base_version: int
-    replace_where: str | None = None
+    replaces: RowFilter | None = None
     key: str = ""
     may_lose: bool = False
     planned: PlannedContents | None = None
     all_groups_after: int | None = None
     repartition_by: tuple[str, ...] | None = None
+    on_commit: Callable[[str], None] | None = None
 
     @property
     def transaction_version(self) -> int | None:

@@ -13,7 +13,7 @@ from typing import Any
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.delta_commits import AddedRows, CommitInfo
-from commitlake.pipelines.engine.spark_internals.delta_log import DeltaSnapshot
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.engine.spark_internals.lost_rows import LostRows
 from commitlake.pipelines.errors import StoreError, capitalized
 from commitlake.pipelines.storage.store.plan import PlannedContents, Write

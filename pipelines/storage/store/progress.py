@@ -21,7 +21,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.planned import has_lost_rows
-from commitlake.pipelines.storage.store.small_tables import whole_table_write
+from commitlake.pipelines.storage.store.row_filter import EVERY_ROW, RowFilter, between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, DERIVED, PROGRESS, Table
 
@@ -61,12 +61,17 @@ def last_derived_append(snapshot: Snapshot, table: Table) -> int:
     return followed_by(snapshot, table).append_seq
 
 
-def followed_rows(snapshot: Snapshot, table: Table) -> DataFrame:
+def followed_rows(snapshot: Snapshot, table: Table, within: RowFilter = EVERY_ROW) -> DataFrame:
     """Read a derived table, such as the key index, omitting rows written by a dispatch that has not completed."""
-    followed, rows = followed_by(snapshot, table), snapshot.read(table)
+    followed, rows = followed_by(snapshot, table), snapshot.read(table, within)
     if followed.append_seq < 0:
         return rows.limit(0)
     return rows if followed.is_exact else rows.where(F.col("append_seq") <= followed.append_seq)
+
+
+def undispatched(snapshot: Snapshot, table: Table) -> RowFilter:
+    """Match the log rows that dispatch has not yet added to a derived table."""
+    return between("append_seq", last_derived_append(snapshot, table) + 1)
 
 
 def followed_by(snapshot: Snapshot, table: Table) -> DerivedProgress:
@@ -187,7 +192,7 @@ def progress_write(
             of_log = ("", row.log_version, row.log_commit)
         of_its_table = (row.table_id, row.table_number, row.table_version)
         rows.append((follower, row.append_seq, *of_its_table, *of_log, row.clock_ms))
-    return whole_table_write(snapshot, PROGRESS, rows, may_lose=True)
+    return snapshot.replace(PROGRESS, rows, may_lose=True)
 
 
 def plan_invalidate_progress(snapshot: Snapshot, tables: Collection[Table]) -> Plan:
@@ -203,7 +208,7 @@ def plan_invalidate_progress(snapshot: Snapshot, tables: Collection[Table]) -> P
     log = _log_of(snapshot)
     of_no_table = ("", -1, -1)
     invalidated = [(name, -1, *of_no_table, *log, None) for name in sorted(names)]
-    return Plan((whole_table_write(snapshot, PROGRESS, [*kept, *invalidated]),))
+    return Plan((snapshot.replace(PROGRESS, [*kept, *invalidated]),))
 
 
 def _log_of(snapshot: Snapshot) -> tuple[str, int, str | None]:

@@ -137,11 +137,11 @@ def is_local_append(plan: Plan) -> bool:
     """Return whether the plan adds new messages to the log, as opposed to imported or replicated ones."""
     if plan.is_import or plan.follows_master is not None:
         return False
-    appends = [write for write in plan.writes if write.table is COMMITLOG and write.replace_where is None]
+    appends = [write for write in plan.writes if write.table is COMMITLOG and write.replaces is None]
     return any(write.planned is None or write.planned.rows != 0 for write in appends)
 
 
 def _needs_master(write: Write) -> bool:
     # A slave may truncate a damaged append from its own log, because that adds no rows.
-    is_truncation = write.table is COMMITLOG and write.replace_where is not None
+    is_truncation = write.table is COMMITLOG and write.replaces is not None
     return write.table in MASTER_ONLY_TABLES and not is_truncation

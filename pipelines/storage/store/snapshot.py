@@ -1,42 +1,42 @@
 """Repeatable reads of a store: each table is pinned to one Delta version, against which writes are planned."""
 
-import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import cached_property, reduce
-from typing import Protocol, TypeVar
+from collections.abc import Callable, Mapping, Sequence
+from functools import reduce
+from operator import and_, or_
+from typing import Any, Protocol, TypeVar
 
 import pyarrow as pa
-import pyarrow.parquet as pq
-from pyspark.errors import AnalysisException
 from pyspark.sql import DataFrame, Row, SparkSession
 from pyspark.sql import functions as F
-from pyspark.sql.types import StringType, StructType
 
-from commitlake.pipelines.engine.spark_internals.arrow import frame_of
-from commitlake.pipelines.engine.spark_internals.delta_file_lists import ListedFile
-from commitlake.pipelines.engine.spark_internals.delta_log import STRICT_READ, DeltaSnapshot, TableLog
-from commitlake.pipelines.engine.spark_internals.files import read_bytes
+from commitlake.pipelines.engine.runtime.query_size import SMALL_ROWS, has_one_partition, tune_for_large_data
+from commitlake.pipelines.engine.spark_internals.arrow import table_of
+from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction, row_count
+from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.engine.spark_internals.lost_rows import LostRows
 from commitlake.pipelines.errors import TableMissingError
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.cache import StoreCache
+from commitlake.pipelines.storage.store.direct_reads import (
+    are_small,
+    collect_files,
+    fit_the_driver,
+    read_files,
+)
 from commitlake.pipelines.storage.store.format_version import FORMAT_PROPERTY, supported_format
 from commitlake.pipelines.storage.store.plan import PlannedContents, Write
-from commitlake.pipelines.storage.store.sql_text import quoted_name, text_literal
+from commitlake.pipelines.storage.store.row_filter import EVERY_ROW, RowFilter, between, equal_to, one_of
 from commitlake.pipelines.storage.store.tiny_files import TinyFileReader
 from commitlake.pipelines.storage.store.transaction_versions import expect_not_expired
-from commitlake.pipelines.uris import literal_path
-from commitlake.schemas import COMMITLOG, DERIVED, PROGRESS, STORE_SETTINGS, Table
+from commitlake.schemas import DERIVED, PROGRESS, STORE_SETTINGS, Table
 
 T = TypeVar("T")
+# A DataFrame, or rows that the driver holds: tuples in column order, or mappings in which a missing key is null.
+Rows = DataFrame | Sequence[Any]
 
 # The key of a write that covers many consumer groups. It conflicts with the writes of every group.
 ALL_GROUPS = "*"
-
-# Most partitions to read directly from their files. Each partition needs its own scan.
-MAX_DIRECT_PARTITIONS = 8
-# Largest table, in files and bytes, to read directly instead of through Delta.
-MAX_DIRECT_FILES, MAX_DIRECT_BYTES = 32, 4 * 1024**2
 
 
 class OpenStore(Protocol):
@@ -102,9 +102,21 @@ class Snapshot:
         """Return the Delta table id, which changes if the table is recreated."""
         return self._pin(table).table_id
 
+    def identity(self, table: Table) -> tuple[str, int, int]:
+        """Return a key for the pinned version that differs from that of any other, even of a recreated table."""
+        return self._pin(table).identity
+
     def commit_id(self, table: Table, version: int) -> str | None:
         """Return the Delta txnId of a version, or None if its commit file does not exist."""
+        pinned = self._pinned.get(table.name)
+        if pinned is not None and pinned.version == version and pinned.last_commit is not None:
+            return pinned.last_commit.id
         return self.store.delta(table).commit_id(version)
+
+    def last_token(self, table: Table) -> str | None:
+        """Return the user metadata of the commit that created the pinned version, or None if its file does not exist."""
+        commit = self._pin(table).last_commit
+        return None if commit is None else commit.info.token
 
     def checkpoint_version(self, table: Table) -> int:
         """Return the version of the checkpoint that the pinned version is read from, or -1."""
@@ -120,144 +132,83 @@ class Snapshot:
             f"lost rows {column}", (table,), lambda: self._pin(table).lost_rows(app_id(table), column)
         )
 
-    def preload(self, *tables: Table) -> None:
-        """Pin the tables, and load the Delta state that their commits will need on a background thread."""
-        for table in tables:
-            self.store.cache.preload(self._pin(table).load_state)
+    def read(self, table: Table, within: RowFilter = EVERY_ROW, **partition: str) -> DataFrame:
+        """Return the table's rows in the pinned version, optionally only those `within` ranges or in one partition.
 
-    def read(self, table: Table, **where: str) -> DataFrame:
-        """Return the table's rows in the pinned version. `where` filters by partition column.
-
-        A small table is read directly from its files, because Delta's scan planning would take longer than the read. If
-        the session has one shuffle partition, the result has one partition too, so that queries need no shuffle.
+        Pass ranges here rather than to `where`, so that the driver can choose the files. If they are small and the session
+        has one shuffle partition, the result has one partition too, so that queries need no shuffle.
         """
-        rows = self._small_rows(table, where)
-        if rows is not None:
-            return rows.coalesce(1) if self._is_small_session else rows
-        return self._all_rows(table, where)
+        rows, is_small = self._scan(table, within & equal_to(**partition))
+        return rows.coalesce(1) if is_small and has_one_partition(self.store.spark) else rows
 
-    def read_in_tasks(self, table: Table) -> DataFrame:
-        """Read the table so that slow user code can process it in parallel.
+    def read_in_tasks(self, table: Table, within: RowFilter = EVERY_ROW) -> DataFrame:
+        """Like `read`, but never coalesce the rows, so that slow user code can process them in parallel."""
+        return self._scan(table, within)[0]
 
-        Unlike `read`, this never coalesces a small table to one partition.
-        """
-        rows = self._small_rows(table, {})
-        return self._all_rows(table, {}) if rows is None else rows
+    def read_after(self, table: Table, append_seq: int) -> DataFrame:
+        """Return the rows whose `append_seq` is greater than the given one."""
+        return self.read(table, between("append_seq", append_seq + 1))
 
-    @cached_property
-    def _is_small_session(self) -> bool:
-        return self.store.spark.conf.get("spark.sql.shuffle.partitions") == "1"
+    def may_have(self, table: Table, within: RowFilter) -> bool:
+        """Return False if metadata alone shows that no row lies `within` the ranges."""
+        listed = self.listed_files(table)
+        return listed is None or any(map(within.may_match, listed))
 
-    def _small_rows(self, table: Table, where: Mapping[str, str]) -> DataFrame | None:
-        files = self._small(table, where)
-        return None if files is None or self.groups_share_file(table) else self._read_files(table, files)
+    def _scan(self, table: Table, within: RowFilter) -> tuple[DataFrame, bool]:
+        """Return the rows, and whether they come from a few small files."""
+        files, rows = self._matching_files(table, within), None
+        is_small = files is not None and are_small(files)
+        # Delta skips files by any later condition, so a large table without ranges is left to it.
+        if files is not None and (is_small or within):
+            rows = read_files(self.store.spark, self.store.path(table), table, files, self.store.tiny_files)
+        if rows is None:
+            rows = _with_all_columns(table, self._pin(table).read(self.store.spark))
+        if not is_small or (row_count(files or ()) or 0) > SMALL_ROWS:
+            tune_for_large_data(self.store.spark)
+        return rows.where(within.condition()) if within else rows, is_small
 
-    def _all_rows(self, table: Table, where: Mapping[str, str]) -> DataFrame:
-        rows = _with_all_columns(table, self._pin(table).read(self.store.spark))
-        for name, value in where.items():
-            rows = rows.where(F.col(name) == value)
-        return rows
-
-    def rows(self, table: Table, **where: str) -> Sequence[Row]:
-        """Collect a small table, such as settings or topics, on the driver.
-
-        `where` filters by partition column. Unfiltered results are cached across the store's snapshots.
-        """
-        if where:
-            return self._rows(table, where)
-        return self.cached("rows", (table,), lambda: self._rows(table, where))
-
-    def _rows(self, table: Table, where: Mapping[str, str]) -> Sequence[Row]:
-        files = self._small(table, where)
-        if files is not None:
-            try:
-                rows = (row for file in files for row in self._rows_of(table, file))
-                return tuple(row for row in rows if all(row[name] == where[name] for name in where))
-            except (pa.ArrowException, OSError):
-                pass  # fall back to Spark, which reports damaged files in the usual way
-        return tuple(self.read(table, **where).collect())
-
-    def _rows_of(self, table: Table, file: ListedFile) -> Iterator[Row]:
-        """Read one file with pyarrow, which is about 100 times faster than a Spark job for a few rows."""
-        assert all(table.columns[name].dataType == StringType() for name in table.partition_by), table.name
-        row_of = Row(*table.names)
-        data = read_bytes(self.store.spark, f"{self.store.path(table)}/{file.name}", file.size)
-        for stored in pq.read_table(pa.BufferReader(data)).to_pylist(maps_as_pydicts="strict"):
-            values = {**stored, **file.partition}
-            yield row_of(*(values.get(name) for name in table.names))
-
-    def _small(self, table: Table, where: Mapping[str, str]) -> Sequence[ListedFile] | None:
-        """Return the data files of the partitions that match `where`, if they are few and small enough to bypass Delta.
-
-        Returns None otherwise, or if listing the files would need a Spark query.
-        """
+    def _matching_files(self, table: Table, *filters: RowFilter) -> list[AddAction] | None:
+        """Return the files that may match any of the filters. None if the table must be read through Delta."""
         listed = self.listed_files(table)
         if listed is None:
             return None
-        files = [
-            file
-            for file in listed
-            if all(file.partition.get(name, value) == value for name, value in where.items())
-        ]
-        is_small = len(files) <= MAX_DIRECT_FILES and sum(file.size for file in files) <= MAX_DIRECT_BYTES
-        return files if is_small else None
+        return [file for file in listed if any(each.may_match(file) for each in filters)]
 
-    def read_after(self, table: Table, append_seq: int) -> DataFrame:
-        """Return the rows whose `append_seq` is greater than the given one.
+    def rows(self, table: Table, *any_of: RowFilter, **partition: str) -> Sequence[Row]:
+        """Collect the rows of a bookkeeping table, such as settings or topics, on the driver.
 
-        Files are pruned by their statistics. If few remain, they are read directly, whatever their size.
+        Optionally collects only those in one partition, or those that match any of some filters.
         """
-        listed = self.listed_files(table)
-        files = None if listed is None else [file for file in listed if _may_have_later(file, append_seq)]
-        rows = None if files is None or len(files) > MAX_DIRECT_FILES else self._read_files(table, files)
-        return (self.read(table) if rows is None else rows).where(F.col("append_seq") > append_seq)
+        if any_of or partition:
+            return self._rows(table, *(each & equal_to(**partition) for each in any_of or (EVERY_ROW,)))
+        return self.cached("rows", (table,), lambda: self._rows(table, EVERY_ROW))
 
-    def _read_files(self, table: Table, files: Sequence[ListedFile]) -> DataFrame | None:
-        """Read data files directly, bypassing Delta's scan planning.
-
-        Returns None if they span too many partitions or one is missing. A direct read of a missing file fails during
-        analysis, whereas a Delta read only fails if the file is scanned.
-        """
-        by_partition: dict[tuple[str | None, ...], dict[str, int]] = {}
-        for file in files:
-            values = tuple(file.partition[name] for name in table.partition_by)
-            by_partition.setdefault(values, {})[f"{self.store.path(table)}/{file.name}"] = file.size
-        if len(by_partition) > MAX_DIRECT_PARTITIONS:
-            return None
-        if not by_partition:
-            return frame_of(self.store.spark, [], table.columns)
-        stored = StructType([field for field in table.columns if field.name not in table.partition_by])
-        parts = []
-        for values, sizes in by_partition.items():
-            try:
-                rows = self._read_parquet(table, sizes, stored)
-            except AnalysisException:
-                return None
-            partition = {
-                name: F.lit(value).cast(table.columns[name].dataType)
-                for name, value in zip(table.partition_by, values, strict=True)
-            }
-            parts.append(rows.withColumns(partition))
-        return reduce(DataFrame.unionAll, parts).select(*table.names)
-
-    def _read_parquet(self, table: Table, sizes: Mapping[str, int], columns: StructType) -> DataFrame:
-        if self.store.tiny_files is not None and table in (COMMITLOG, *DERIVED):
-            rows = self.store.tiny_files.read(sizes, columns)
+    def _rows(self, table: Table, *any_of: RowFilter) -> Sequence[Row]:
+        files = self._matching_files(table, *any_of)
+        if files is not None and fit_the_driver(files):
+            kept: dict[str, Sequence[Row]] = self.store.cache.get_or_compute(
+                ("files", table.name), (self.table_id(table),), dict
+            )
+            for name in kept.keys() - {file.name for file in self.listed_files(table) or ()}:
+                kept.pop(name, None)
+            rows = collect_files(self.store.spark, self.store.path(table), table, files, kept)
             if rows is not None:
-                return rows
-        return self.store.spark.read.schema(columns).options(**STRICT_READ).parquet(*map(literal_path, sizes))
+                return tuple(row for row in rows if any(each.matches(row) for each in any_of))
+        if len(any_of) == 1:
+            return tuple(self.read(table, any_of[0]).collect())
+        return tuple(self.read(table).where(reduce(or_, (each.condition() for each in any_of))).collect())
 
     def files(self, table: Table) -> DataFrame:
         """Return the pinned version's files: `path`, `partitionValues`, `size` and `stats` (JSON)."""
         return self._pin(table).files(self.store.spark)
 
-    def listed_files(self, table: Table) -> list[ListedFile] | None:
-        """Return the table's data files from Delta's checksum file, or None if listing them needs a Spark query."""
-        return self._pin(table).listed_files()
+    def listed_files(self, table: Table) -> list[AddAction] | None:
+        """Return the table's data files, or None if listing or reading them needs Delta's own queries."""
+        return self._pin(table).listed_files
 
-    def all_files(self, table: Table) -> list[ListedFile]:
+    def all_files(self, table: Table) -> list[AddAction]:
         """Return the table's files, running a query if necessary."""
-        return self._pin(table).all_files(self.store.spark)
+        return self._pin(table).all_files()
 
     def log_files(self, table: Table, since: int) -> list[tuple[str, int]]:
         """List the `_delta_log` files to copy in a backup of the table, each with its size in bytes.
@@ -282,40 +233,60 @@ class Snapshot:
 
         The result must depend on nothing else. Tables that are not pinned yet are pinned in the order given.
         """
-        versions = tuple(self._pin(table).identity for table in tables)
+        versions = tuple(map(self.identity, tables))
         return self.store.cache.get_or_compute((name, *(table.name for table in tables)), versions, compute)
 
     def append(
         self,
         table: Table,
-        rows: DataFrame,
+        rows: Rows,
         key: str = "",
         may_lose: bool = False,
         planned: PlannedContents | None = None,
     ) -> Write:
         """Plan an append that conflicts if another writer advances the Delta `txnVersion` after this snapshot."""
         number, version = self.transaction_version(table, key), self.version(table)
-        return Write(table, rows, number, version, None, key, may_lose, planned, self._all_groups(table))
+        return Write(
+            table,
+            _writable(table, rows),
+            number,
+            version,
+            None,
+            key,
+            may_lose,
+            planned,
+            self._all_groups(table),
+        )
 
-    def append_unnumbered(self, table: Table, rows: DataFrame) -> Write:
+    def append_unnumbered(self, table: Table, rows: Rows) -> Write:
         """Plan an append without conflict detection, for history tables such as `job_runs`."""
-        return Write(table, rows, None, self.version(table))
+        return Write(table, _writable(table, rows), None, self.version(table))
 
     def replace(
         self,
         table: Table,
-        rows: DataFrame,
-        where: str = "true",
+        rows: Rows,
+        where: RowFilter = EVERY_ROW,
         key: str = "",
         may_lose: bool = False,
         planned: PlannedContents | None = None,
     ) -> Write:
         """Plan to replace the rows that match `where` (default: all) with `rows`."""
         number, version = self.transaction_version(table, key), self.version(table)
-        return Write(table, rows, number, version, where, key, may_lose, planned, self._all_groups(table))
+        return Write(
+            table,
+            _writable(table, rows),
+            number,
+            version,
+            where,
+            key,
+            may_lose,
+            planned,
+            self._all_groups(table),
+        )
 
     def replace_partitions(
-        self, table: Table, rows: DataFrame, partitions: Mapping[str, Sequence[str]], key: str = ""
+        self, table: Table, rows: Rows, partitions: Mapping[str, Sequence[str]], key: str = ""
     ) -> Write:
         """Plan to overwrite some partitions with `rows`. `partitions` maps each partition column to the values to replace.
 
@@ -323,15 +294,13 @@ class Snapshot:
         """
         assert partitions, "all rows are replaced by replace()"
         assert all(values and not isinstance(values, str) for values in partitions.values()), partitions
-        where = " AND ".join(
-            f"{quoted_name(column)} IN ({', '.join(map(text_literal, values))})"
-            for column, values in partitions.items()
-        )
-        if self.groups_share_file(table):
-            # Every write replaces the same file, so all writers must compete for one transaction version.
-            others = self.read(table).where(f"NOT ({where})")
-            return self.replace(table, others.unionByName(rows).coalesce(1), key=ALL_GROUPS)
-        return self.replace(table, rows, where, key)
+        where = reduce(and_, (one_of(column, values) for column, values in partitions.items()))
+        if not self.groups_share_file(table):
+            return self.replace(table, rows, where, key)
+        # Every write replaces the same file, so all writers must compete for one transaction version.
+        others = [row for row in self.rows(table) if not where.matches(row)]
+        own = rows.select(*table.names).collect() if isinstance(rows, DataFrame) else rows
+        return self.replace(table, [*others, *own], key=ALL_GROUPS)
 
     def _all_groups(self, table: Table) -> int | None:
         return self.transaction_version(table, ALL_GROUPS) if table.numbered_by == "group" else None
@@ -360,10 +329,8 @@ def remedy_for_missing(uri: str, tables: Sequence[Table]) -> str:
     )
 
 
-def _may_have_later(file: ListedFile, append_seq: int) -> bool:
-    """Return whether a data file may contain rows appended after `append_seq`, judging by its min/max statistics."""
-    greatest = json.loads(file.stats or "{}").get("maxValues", {}).get("append_seq")
-    return greatest is None or greatest > append_seq
+def _writable(table: Table, rows: Rows) -> DataFrame | pa.Table:
+    return rows if isinstance(rows, DataFrame) else table_of(rows, table.columns)
 
 
 def _with_all_columns(table: Table, rows: DataFrame) -> DataFrame:

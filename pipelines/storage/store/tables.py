@@ -5,14 +5,17 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
-from delta.tables import DeltaTable
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.engine.spark_internals.files import hadoop_path
+from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
+from commitlake.pipelines.engine.spark_internals.delta_transaction import TableChange, changed_metadata
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
+from commitlake.pipelines.errors import CommitConflictError, StoreError
 from commitlake.pipelines.storage.store.format_version import FORMAT_PROPERTY, FORMAT_VERSION
 from commitlake.pipelines.storage.store.lock import under_lock
+from commitlake.pipelines.storage.store.old_files import data_files
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.storage.store.table_commit import commit_change
 from commitlake.pipelines.storage.store.threads import spark_thread_pool
 from commitlake.pipelines.uris import local_path
 from commitlake.schemas import STORE_SETTINGS, TABLES, Table
@@ -71,38 +74,22 @@ def create_missing(store: StoreTables, tables: Sequence[Table]) -> None:
 
 
 def _create(store: StoreTables, session: SparkSession, table: Table) -> None:
-    builder = (
-        DeltaTable.createIfNotExists(session)
-        .location(store.path(table))
-        .comment(table.comment)
-        .addColumns(table.columns)
-        .partitionedBy(*table.partition_by)
-    )
     properties = {**PLAIN_DELTA, **CHECKPOINTS, **table.properties}
     if table == STORE_SETTINGS:  # only created with a new store, which gets every table
         properties |= {GENERATION: str(NEWEST_GENERATION), FORMAT_PROPERTY: str(FORMAT_VERSION)}
     if table.statistics:
         properties["delta.dataSkippingStatsColumns"] = ",".join(table.statistics)
-    for name, value in properties.items():
-        builder = builder.property(name, value)
-    try:
-        _clear_unfinished(store, table)
-        builder.execute()
-    except Exception:
-        # A concurrent job may have created the table.
-        if not store.has_table(table):
-            raise
-
-
-def _clear_unfinished(store: StoreTables, table: Table) -> None:
-    """Remove a `_delta_log` without commits. An interrupted creation leaves one, and Delta refuses to reuse it."""
-    target, files = hadoop_path(store.spark, f"{store.path(table)}/_delta_log")
-    if not files.exists(target):
+    path = store.path(table)
+    # Listed before the log, because a concurrent job may create the table and write to it.
+    has_files, log = bool(data_files(session, path)), TableLog(session, path)
+    if (base := log.update()).exists:
         return
-    # Only local stores are locked. Elsewhere the delete is not recursive, so that a concurrent first commit survives.
-    is_locked = local_path(store.uri) is not None
-    if not is_locked:
-        for status in files.listStatus(target):
-            if status.isDirectory() or status.getPath().getName().endswith(".tmp"):
-                files.delete(status.getPath(), False)
-    files.delete(target, is_locked)
+    if has_files:
+        raise StoreError(
+            f"{path} has data files but no Delta log, so it cannot be created. Restore its _delta_log from a backup, or "
+            f"run `commitlake validate --store {store.uri}` to see how to recover.",
+            code="TABLE_LOST",
+        )
+    metadata = changed_metadata(base, properties, table.columns, table.partition_by)
+    with suppress(CommitConflictError):  # a concurrent job has created it
+        commit_change(log, TableChange(base, "create", metadata={**metadata, "description": table.comment}))

@@ -1,11 +1,9 @@
 """Reject tables whose Delta `txnVersion` can expire, because it numbers the appends and detects concurrent writers."""
 
-from commitlake.pipelines.engine.spark_internals.delta_log import DeltaSnapshot
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import TRANSACTION_RETENTION, DeltaSnapshot
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.schemas import COMMITLOG, Table
-
-TRANSACTION_RETENTION = "delta.setTransactionRetentionDuration"
 
 
 def expect_no_retention(path: str, version: DeltaSnapshot) -> None:

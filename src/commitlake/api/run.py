@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.api.argument_names import with_argument_names
+from commitlake.pipelines.engine.runtime.query_size import tune_for_small_data
 from commitlake.pipelines.engine.spark_internals.sessions import cloned, make_active, moved
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.monitoring.execution.failures import as_store_error
@@ -26,6 +27,21 @@ log = logging.getLogger("commitlake")
 
 Result = TypeVar("Result", bound=OperationResult)
 
+# Jobs that often have little to do. All their data comes from snapshots and listed inputs, which report large reads.
+FREQUENT_JOBS = frozenset(
+    (
+        "check_transactions",
+        "consume",
+        "deliver",
+        "dispatch",
+        "end_transactions",
+        "put_messages",
+        "query",
+        "run_cycle",
+        "send",
+    )
+)
+
 
 @dataclass
 class LibraryRun(BaseRun):
@@ -40,6 +56,8 @@ class LibraryRun(BaseRun):
         session = cloned(self.caller)
         for name, value in engine_overrides(configured_settings(session)).items():
             session.conf.set(name, value)
+        if self.job in FREQUENT_JOBS:
+            tune_for_small_data(session)
         return session
 
     def info(self, text: str) -> None:

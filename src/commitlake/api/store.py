@@ -10,7 +10,7 @@ from pyspark.errors import AnalysisException
 from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.api.method import OperationMethod
-from commitlake.api.run import LibraryRun
+from commitlake.api.run import FREQUENT_JOBS, LibraryRun
 from commitlake.api.sink import StreamSink
 from commitlake.pipelines.brokers.archive.operation import archive
 from commitlake.pipelines.brokers.export_store.operation import export_store
@@ -60,6 +60,7 @@ from commitlake.pipelines.storage.metadata.operation import (
 )
 from commitlake.pipelines.storage.provisioning.change_settings import change_settings, show_settings
 from commitlake.pipelines.storage.provisioning.create import create_store
+from commitlake.pipelines.storage.store.cache import StoreCache
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.bodies import with_plain_bodies
 from commitlake.pipelines.storage.views.read import STANDALONE
@@ -237,4 +238,7 @@ class Store(StoreTables):
         else:
             self.expect_now()
         self.read_settings_again()  # the operation may change them
-        return LibraryRun(job, self.uri, caller=self.spark)
+        # Validation and repair must read the files afresh.
+        return LibraryRun(
+            job, self.uri, caller=self.spark, cache=self.cache if job in FREQUENT_JOBS else StoreCache()
+        )

@@ -13,12 +13,13 @@ from commitlake.pipelines.brokers.export_store import index
 from commitlake.pipelines.brokers.export_store.directory import ExportDirectory
 from commitlake.pipelines.brokers.export_store.export import Export, ExportManifest
 from commitlake.pipelines.brokers.export_store.index import KnownIndex
-from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
+from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.row_filter import equal_to
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CUTS
@@ -197,7 +198,7 @@ def test_truncation_rewrites_the_export(
     stale.parent.mkdir(parents=True)
     stale.write_bytes(b"entries of rows that were cut off")
     cut = store.spark.createDataFrame([(1, 0)], CUTS.columns)
-    commit(store, lambda snapshot: Plan((snapshot.replace(CUTS, cut, where="append_seq = 1"),)))
+    commit(store, lambda snapshot: Plan((snapshot.replace(CUTS, cut, equal_to(append_seq=1)),)))
     again = commitlake("export_store", *at, *to)
     assert (again.exit_status, again.result["messages"]) == (0, 1), again.stderr
     assert not stale.exists()
@@ -294,7 +295,7 @@ def test_truncated_export_extended_by_a_broker_is_rejected(
     commitlake("put_messages", *at, "--input", write_jsonl(tmp_path / "a.jsonl", rows))
     assert commitlake("export_store", *at, "--to", export).exit_status == 0
     cut = store.spark.createDataFrame([(1, 0)], CUTS.columns)
-    commit(store, lambda snapshot: Plan((snapshot.replace(CUTS, cut, where="append_seq = 1"),)))
+    commit(store, lambda snapshot: Plan((snapshot.replace(CUTS, cut, equal_to(append_seq=1)),)))
     end = json.loads((export / "commitlake-export.json").read_text())["end_offset"]
     with (export / "commitlog" / f"{0:020d}").open("r+b") as segment:
         segment.seek(end)

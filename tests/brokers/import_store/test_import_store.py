@@ -13,7 +13,7 @@ from commitlake.pipelines.brokers.broker_files.broker_config import BrokerConfig
 from commitlake.pipelines.brokers.broker_files.broker_log import BrokerLog
 from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
 from commitlake.pipelines.brokers.broker_files.import_log import BrokerStore, import_next, plan_broker_state
-from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
+from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
 from commitlake.pipelines.storage.provisioning.create import recreate_tables
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, bounds_write, read_log_offsets

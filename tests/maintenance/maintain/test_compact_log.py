@@ -16,12 +16,13 @@ from deltalake import DeltaTable
 from pyspark.sql import SparkSession
 
 from commitlake.api.run import LibraryRun
-from commitlake.pipelines.engine.spark_internals.delta_rewrite import AddAction, RewriteTransaction
+from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.maintenance.maintain import compact_log
 from commitlake.pipelines.maintenance.maintain.compact_log import FILE_BYTES, SORTED_TAG, plan_ranges
 from commitlake.pipelines.maintenance.recovery.cut import commit_log_deletion
 from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG
 from tests.brokers.export_store.test_export_store import files_of
@@ -149,7 +150,7 @@ def test_export_and_replica_are_unchanged(
 def test_large_append_has_bounded_row_groups(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("commitlake.pipelines.storage.store.commit.ROW_GROUP_BYTES", 25_000)
+    monkeypatch.setattr("commitlake.pipelines.storage.store.write_files.ROW_GROUP_BYTES", 25_000)
     one = harness()
     one.put(START_MS, *[{"topic": "T", "body": "x" * 10_000}] * 10)
     files = [pq.read_metadata(path) for path in data_files(one.store)]
@@ -161,7 +162,7 @@ def test_large_append_has_bounded_row_groups(
 def truncate(store: StoreTables) -> None:
     commit_log_deletion(
         store,
-        lambda at: Plan((at.replace(COMMITLOG, at.read(COMMITLOG).limit(0), "physical_offset >= 100"),)),
+        lambda at: Plan((at.replace(COMMITLOG, [], between("physical_offset", 100)),)),
     )
 
 
@@ -196,12 +197,13 @@ def test_concurrent_commit_is_preserved(
     assert len(reader.collect()) == 2
 
 
-def test_rewrite_that_loses_rows_is_rejected(store: StoreTables) -> None:
+def test_rewrite_that_loses_rows_is_rejected(store: StoreTables, monkeypatch: pytest.MonkeyPatch) -> None:
     append(store, {})
-    transaction = RewriteTransaction(store.spark, store.delta(COMMITLOG))
+    append(store, {})
+    monkeypatch.setattr(compact_log, "_write_sorted", lambda *_: [])
     with pytest.raises(StoreError) as raised:
-        transaction.commit(transaction.files(), [], {})
-    assert (raised.value.code, store.commitlog.count()) == ("COMMIT_MISMATCH", 1)
+        compact(store)
+    assert (raised.value.code, store.commitlog.count()) == ("COMMIT_MISMATCH", 2)
 
 
 @pytest.mark.slow

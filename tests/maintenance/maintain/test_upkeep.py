@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
 from commitlake.pipelines.maintenance.maintain.upkeep import (
     MIN_COMMITS_PER_CHECKPOINT,
     VACUUM_RETENTION_HOURS,
@@ -123,7 +124,7 @@ def test_checkpoint_is_written_after_many_commits(store: StoreTables) -> None:
     assert newest.checkpoint()[0] == newest.version == MIN_COMMITS_PER_CHECKPOINT
     assert not checkpoint(store, PROGRESS)
     # A session that opens the table reads the checkpoint, and commits follow it.
-    table.java.org.apache.spark.sql.delta.DeltaLog.clearCache()
+    forget_logs(store.spark)
     again = StoreTables(store.spark, store.uri)
     assert [row.append_seq for row in again.progress.collect()] == [MIN_COMMITS_PER_CHECKPOINT - 1]
     commit(again, lambda at: Plan((progress_write(at, {"deliver": 77}),)))
@@ -164,4 +165,4 @@ def test_small_table_compaction_matches_delta(store: StoreTables, tmp_path: Path
     for suffix in (".json", ".crc"):
         assert newest_of_log(Path(store.path(COMMITLOG)), suffix) == newest_of_log(plain, suffix)
     # After it, Delta replays the log: the files removed are there for a VACUUM.
-    assert store.delta(COMMITLOG).newest()._snapshot.tombstones().count() == 3
+    assert store.delta(COMMITLOG).newest().java.tombstones().count() == 3

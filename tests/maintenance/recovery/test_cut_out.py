@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.engine.spark_internals.delta_files import DataFile, forget_logs
+from commitlake.pipelines.engine.spark_internals.delta_files import DataFile
+from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
 from commitlake.pipelines.maintenance.recovery import cut_out
 from commitlake.pipelines.maintenance.recovery.cut_out import LostFiles
 from commitlake.pipelines.maintenance.recovery.damaged import damaged_tables

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
+from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
 from commitlake.pipelines.maintenance.maintain.upkeep import compact_table
 from commitlake.pipelines.maintenance.recovery.damaged import damaged_tables
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
+from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
 from commitlake.pipelines.storage.log import append
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_log_offsets
 from commitlake.pipelines.storage.store.store import StoreTables

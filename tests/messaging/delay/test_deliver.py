@@ -236,7 +236,6 @@ def timed(key: str, due_seconds: int) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("both_claim_lookups")
 def test_cancellation_applies_across_append_boundaries(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -388,7 +387,6 @@ def test_level_list_completes_despite_missed_runs_vectors_18_and_21(
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("both_claim_lookups")
 @pytest.mark.parametrize(("due", "appends"), [(5, 3), (4, 2)])
 def test_large_delivery_is_split_in_order(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch, due: int, appends: int

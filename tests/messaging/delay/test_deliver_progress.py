@@ -74,7 +74,6 @@ def test_clock_stored_by_an_earlier_version_is_used(with_a_clock: StoreHarness, 
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("both_claim_lookups")
 @pytest.mark.parametrize("is_old", [False, pytest.param(True, marks=pytest.mark.nightly)])
 def test_deliver_killed_before_its_progress_commit_delivers_once(
     with_a_clock: StoreHarness, monkeypatch: pytest.MonkeyPatch, is_old: bool

@@ -16,7 +16,6 @@ from unittest.mock import patch
 import pytest
 
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.messaging.delay import deliver
 from tests.harness import START_MS, StoreHarness
 from tests.model.lifecycle import HALF_TOPIC, StoreModel
 from tests.model.log import Log, read_properties
@@ -98,14 +97,7 @@ class History:
                 if number == at:
                     model.put(late, late_clock)
 
-            # At every second step claims are looked up as where many rows are due.
-            many = patch.object(
-                deliver,
-                "SEPARATE_CLAIM_LOOKUP_ROWS",
-                0 if len(self.told) % 2 else deliver.SEPARATE_CLAIM_LOOKUP_ROWS,
-            )
             with (
-                many,
                 limited_appends("commitlake.pipelines.messaging.delay.operation", "plan_deliver", limit),
                 overtaken("deliver", meanwhile),
             ):

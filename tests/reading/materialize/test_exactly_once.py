@@ -3,11 +3,11 @@
 import pytest
 from deltalake import DeltaTable
 
-from commitlake.pipelines.engine.spark_internals.delta_transaction import TableTransaction
 from commitlake.pipelines.reading.materialize.deletion import delete_messages
 from commitlake.pipelines.reading.materialize.operation import materialize
 from commitlake.pipelines.reading.materialize.registry import owned_targets
 from commitlake.pipelines.reading.materialize.target import TargetChange
+from commitlake.pipelines.storage.store import table_commit
 from tests.races import killed_at
 from tests.reading.materialize.scenario import TOPIC, Scenario
 
@@ -49,18 +49,18 @@ def test_interrupted_and_concurrent_runs(orders, monkeypatch):
     assert orders.data_files() == set(DeltaTable(orders.to).file_uris())
 
     orders.append({"id": 5})
-    with killed_at(monkeypatch, TableTransaction, "commit_change"):
+    with killed_at(monkeypatch, table_commit, "commit_after"):
         assert orders.run().exit_status == 9
     assert orders.values("id") == [1, 2, 3, 4]
 
-    commit = TableTransaction.commit_change
+    commit = table_commit.commit_after
 
     def lose_reply(*arguments):
         commit(*arguments)
         raise ConnectionError
 
     with monkeypatch.context() as patched:
-        patched.setattr(TableTransaction, "commit_change", lose_reply)
+        patched.setattr(table_commit, "commit_after", lose_reply)
         assert orders.materialize()["written"] == 1
     assert orders.materialize()["written"] == 0
     assert orders.values("id") == [1, 2, 3, 4, 5]

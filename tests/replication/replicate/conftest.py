@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
+from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
 from commitlake.pipelines.storage.metadata.group_offsets import plan_advance_offsets
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.store import StoreTables

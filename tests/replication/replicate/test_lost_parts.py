@@ -10,7 +10,7 @@ import pytest
 from delta.tables import DeltaTable
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
+from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
 from commitlake.pipelines.maintenance.recovery import cut_out
 from commitlake.pipelines.maintenance.retention.policy import HOUR_MS
 from commitlake.pipelines.messaging.produce import put

@@ -16,7 +16,6 @@ from commitlake.pipelines.storage.store.former_replicas import read_former_repli
 from commitlake.pipelines.storage.store.log_offsets import bounds_write, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.role import is_slave, settings_now
-from commitlake.pipelines.storage.store.small_tables import whole_table_write
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, CUTS, EPOCHS
 from tests.conftest import run_job
@@ -232,7 +231,7 @@ def test_old_master_follows_a_slave_promoted_while_empty(
     refused = replicate(unrelated.store.uri, new.store.uri, exit_status=2)
     assert "may be unrelated" in refused.stderr
     # An earlier version has recorded the second epoch alone.
-    commit(new.store, lambda at: Plan((whole_table_write(at, EPOCHS, [(2, 0)]),)))
+    commit(new.store, lambda at: Plan((at.replace(EPOCHS, [(2, 0)]),)))
     rejoined = replicate(old.store.uri, new.store.uri).result
     assert (rejoined["truncated_from"], rejoined["copied"]) == (0, 1)
     assert log_of(old.store) == log_of(new.store)
@@ -256,7 +255,7 @@ def test_maximum_epoch_is_rejected_before_any_change(
     assert "the store's last epoch is 1" in refused.stderr
     assert is_slave(new.store.snapshot())
     # An earlier version took the greatest int.
-    commit(new.store, lambda at: Plan((whole_table_write(at, EPOCHS, [(1, 0), (2**31 - 1, 0)]),)))
+    commit(new.store, lambda at: Plan((at.replace(EPOCHS, [(1, 0), (2**31 - 1, 0)]),)))
     refused = new.run("promote", START_MS, "--old-master", old.store.uri)
     assert refused.exit_status == 2
     assert refused.result["error_code"] == "EPOCH_OVERFLOW"

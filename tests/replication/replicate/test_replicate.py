@@ -22,6 +22,7 @@ from commitlake.pipelines.storage.store import commit as committing
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, bounds_write, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.row_filter import equal_to
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, HOLES, REPLICAS, SUBSCRIPTION_GROUPS, SUBSCRIPTIONS, TOPICS
 from tests.conftest import JobRun, run_job
@@ -198,7 +199,10 @@ def test_invalid_rows_are_not_copied(
     master.store.spark.sql(
         f"ALTER TABLE delta.`{master.store.path(COMMITLOG)}` SET TBLPROPERTIES ('delta.appendOnly' = 'false')"
     )
-    commit(master.store, lambda at: Plan((at.replace(COMMITLOG, rows.localCheckpoint(), "append_seq = 1"),)))
+    commit(
+        master.store,
+        lambda at: Plan((at.replace(COMMITLOG, rows.localCheckpoint(), equal_to(append_seq=1)),)),
+    )
     refused = replicate(slave.store.uri, master.store.uri, exit_status=1)
     assert reason in refused.stderr
     assert slave.store.commitlog.count() == 1

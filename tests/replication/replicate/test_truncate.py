@@ -20,6 +20,7 @@ from commitlake.pipelines.storage.store import commit as committing
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.row_filter import equal_to
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, CUTS, STORE_SETTINGS
 from tests.conftest import run_job
@@ -226,7 +227,7 @@ def test_restored_master_truncates_no_slave(harness: Callable[..., StoreHarness]
     master.put(START_MS, {"topic": "T", "body": "two"})
     second = master.rows()[1].physical_offset
     cut = master.store.spark.createDataFrame([(1, second)], CUTS.columns)
-    commit(master.store, lambda at: Plan((at.replace(CUTS, cut, where="append_seq = 1"),)))
+    commit(master.store, lambda at: Plan((at.replace(CUTS, cut, equal_to(append_seq=1)),)))
     slave = slave_of(master, tmp_path / "slave")
     earlier = master.copied("earlier")
     master.put(START_MS, {"topic": "T", "body": "three"})

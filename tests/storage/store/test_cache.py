@@ -1,7 +1,5 @@
 """The store's cache keeps a value until one of its tables changes."""
 
-import threading
-
 import pytest
 
 from commitlake.pipelines.storage.store.cache import StoreCache
@@ -27,15 +25,6 @@ def test_failures_are_not_cached() -> None:
     with pytest.raises(ZeroDivisionError):
         cache.get_or_compute(("head",), (1,), lambda: 1 // 0)
     assert cache.get_or_compute(("head",), (1,), lambda: 7) == 7
-
-
-def test_tables_are_preloaded_sequentially_in_the_background() -> None:
-    cache, done, ended = StoreCache(), [], threading.Event()
-    for number in range(3):
-        cache.preload(lambda number=number: done.append((number, threading.current_thread().name)))
-    cache.preload(ended.set)
-    assert ended.wait(10)
-    assert done == [(number, "preload_0") for number in range(3)]
 
 
 def test_snapshots_share_the_store_cache(store: StoreTables) -> None:

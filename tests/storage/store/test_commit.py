@@ -1,5 +1,6 @@
 """The commit protocol: the first writer wins, the second plans again, and nothing is written twice."""
 
+import itertools
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -12,7 +13,9 @@ from pyspark.sql import DataFrame, SparkSession
 
 import commitlake.pipelines.storage.store.commit as module
 from commitlake.pipelines.engine.spark_internals.conflicts import CONFLICTS, is_conflict
+from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.errors import CommitConflictError, StoreError
+from commitlake.pipelines.storage.store import table_commit
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -89,13 +92,20 @@ def test_delta_rejects_a_taken_version_without_our_lock(
     store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As on an object store: there is no lock, and the conflict check before the write passed."""
-    stale = store.snapshot()
+    stale, checked = store.snapshot(), store.delta(CUTS).newest()
     stale.transaction_version(CUTS)
     commit(store, next_cut(store))
-    monkeypatch.setattr(module, "expect_no_conflict", lambda store, write: None)
+    monkeypatch.setattr(module, "expect_no_conflict", lambda store, write: checked)
+    monkeypatch.setattr(TableLog, "newest", stale_once(checked))
     with pytest.raises(CommitConflictError, match="committed transaction version 0 of cuts"):
         commit(store, lambda _: Plan((stale.append(CUTS, cut(store, 99)),)), attempts=1)
     assert [row.append_seq for row in store.cuts.collect()] == [0]
+
+
+def stale_once(stale):
+    """Replace `TableLog.newest`, so that the first commit to the table does not see the winner and reaches Delta."""
+    newest, answers = TableLog.newest, [stale]
+    return lambda table: answers.pop() if answers and table.path == stale.path else newest(table)
 
 
 def test_threads_of_one_session_all_commit(store: StoreTables) -> None:
@@ -261,40 +271,25 @@ def test_simultaneous_writers_all_commit_without_a_lock(
 
 
 @pytest.mark.usefixtures("without_lock")
-@pytest.mark.parametrize("fails", [False, True])
-def test_own_commit_is_found_after_later_commits(
-    store: StoreTables, monkeypatch: pytest.MonkeyPatch, fails: bool
-) -> None:
-    """Another writer commits between our write and its confirmation, so ours is not the latest version."""
-    find, found = module.find_commit, 0
-
-    def find_late(*arguments: Any) -> Any:
-        nonlocal found
-        found += 1
-        if found == 1:
-            commit(store, next_cut(store))
-        return find(*arguments)
-
-    monkeypatch.setattr(module, "find_commit", find_late)
-    if fails:
-        monkeypatch.setattr(module, "save", save_and_fail_once(module.save))
+def test_own_commit_is_found_after_later_commits(store: StoreTables, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another writer commits between our commit and its lost reply, so ours is not the latest version."""
+    lose_first_reply(monkeypatch, lambda: commit(store, next_cut(store)))
     committed = commit(store, next_cut(store))
     assert (committed.counts, committed.lost_races) == ({"cuts": 1}, 0)
     assert sorted(row.append_seq for row in store.cuts.collect()) == [0, 1]
 
 
-def save_and_fail_once(save: Callable[..., None]) -> Callable[..., None]:
-    """Commit the rows, then fail as if the reply was lost."""
-    calls = 0
+def lose_first_reply(monkeypatch, meanwhile=lambda: None):
+    """Let the next commit succeed, then fail as if its reply was lost."""
+    commit_after, replies = table_commit.commit_after, itertools.count()
 
-    def lossy(*arguments: Any) -> None:
-        nonlocal calls
-        calls += 1
-        save(*arguments)
-        if calls == 1:
+    def lossy(*arguments):
+        commit_after(*arguments)
+        if next(replies) == 0:
+            meanwhile()
             raise OSError("connection reset")
 
-    return lossy
+    monkeypatch.setattr(table_commit, "commit_after", lossy)
 
 
 @pytest.mark.parametrize(
@@ -374,7 +369,7 @@ def test_rows_outside_of_the_partitions_replaced_are_not_written(store: StoreTab
         rows = offset(store, "y").union(offset(store, "x", 2))
         return Plan((at.replace_partitions(CONSUMER_OFFSETS, rows, {"group": ["x"]}, key="x"),))
 
-    with pytest.raises(StoreError, match=r"`group` IN .'x'. .* Nothing was committed") as raised:
+    with pytest.raises(StoreError, match="outside that limit") as raised:
         commit(store, of_another)
     assert raised.value.code == "INTERNAL_ERROR"
     assert store.consumer_offsets.collect() == before
@@ -396,7 +391,7 @@ def test_only_writers_of_one_group_conflict_without_a_lock(
 
 
 def names_of(store: StoreTables, table: Table) -> set[str]:
-    listed = store.delta(table).newest().listed_files()
+    listed = store.delta(table).newest().listed_files
     assert listed is not None
     return {file.name for file in listed}
 
@@ -405,7 +400,7 @@ def names_of(store: StoreTables, table: Table) -> set[str]:
 def test_replacement_whose_answer_is_lost_is_made_once(
     store: StoreTables, monkeypatch: pytest.MonkeyPatch, number_of_writers: int
 ) -> None:
-    monkeypatch.setattr(module, "save", save_and_fail_once(module.save))
+    lose_first_reply(monkeypatch)
 
     def next_epoch(at: Snapshot) -> Plan:
         rows = [tuple(row) for row in at.read(EPOCHS).collect()]

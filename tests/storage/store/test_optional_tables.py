@@ -8,7 +8,6 @@ import pytest
 from commitlake.pipelines.storage.provisioning.create import deleted_tables
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.storage.store.small_tables import whole_table_write
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.tables import CHECKPOINTS, NEWEST_GENERATION
 from commitlake.schemas.table import Table, columns
@@ -31,8 +30,8 @@ def test_absent_table_reads_as_empty(store: StoreTables) -> None:
 
 @pytest.mark.slow
 def test_first_write_creates_table_and_second_conflicts(store: StoreTables) -> None:
-    stale = whole_table_write(store.snapshot(), NOTES, [("second",)], may_lose=True)
-    commit(store, lambda snapshot: Plan((whole_table_write(snapshot, NOTES, [("first",)]),)))
+    stale = store.snapshot().replace(NOTES, [("second",)], may_lose=True)
+    commit(store, lambda snapshot: Plan((snapshot.replace(NOTES, [("first",)]),)))
     assert not commit(store, lambda _: Plan((stale,))).wrote
     snapshot = store.snapshot()
     assert [row.text for row in snapshot.rows(NOTES)] == ["first"]

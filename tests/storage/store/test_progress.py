@@ -27,7 +27,6 @@ from commitlake.pipelines.storage.store.progress import (
     seen_by,
     seen_write,
 )
-from commitlake.pipelines.storage.store.small_tables import whole_table_write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import StoreTables
@@ -155,7 +154,7 @@ def test_compaction_keeps_progress_and_an_older_store_detects_a_restore(
     assert compact_table(store, CONSUME_QUEUE) == 2
     assert followed_by(store.snapshot(), CONSUME_QUEUE) == DerivedProgress(1, True)
     unversioned = [{**row.asDict(), "table_version": None} for row in store.progress.collect()]
-    commit(store, lambda at: Plan((whole_table_write(at, PROGRESS, unversioned),)))
+    commit(store, lambda at: Plan((at.replace(PROGRESS, unversioned),)))
     assert [last_derived_append(store.snapshot(), table) for table in DERIVED] == [1] * 4
     restore(store, CONSUME_QUEUE, 1)
     assert followed_by(store.snapshot(), CONSUME_QUEUE).is_invalidated

@@ -11,14 +11,15 @@ import pytest
 from pyspark.sql import DataFrame, Row, SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
+from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.offsets import OffsetAdvance, plan_commit
 from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.direct_reads import MAX_DIRECT_PARTITIONS
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import progress_write
-from commitlake.pipelines.storage.store.snapshot import MAX_DIRECT_PARTITIONS, Snapshot
+from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import (
     COMMITLOG,

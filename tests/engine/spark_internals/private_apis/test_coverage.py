@@ -7,7 +7,8 @@ import pkgutil
 import pytest
 
 from commitlake.pipelines.engine import spark_internals
-from commitlake.pipelines.engine.spark_internals.delta_log import DeltaSnapshot, TableLog
+from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from tests.engine.spark_internals.private_apis import test_catalyst, test_delta, test_jvm
 from tests.paths import PROJECT
 
@@ -18,7 +19,6 @@ MODULES = [module.name for module in pkgutil.iter_modules(spark_internals.__path
 TESTED_SEPARATELY = {
     "delta_file_lists",
     "delta_log_stores",
-    "delta_rewrite",
     "hadoop_s3",
     "fast_paths",
     "partitioning",
@@ -26,9 +26,8 @@ TESTED_SEPARATELY = {
 }
 # Tested in tests/maintenance/validate/test_damage.py.
 NEED_DAMAGED_TABLES = {
-    "delta_files.forget_logs",
+    "delta_log.forget_logs",
     "delta_files.rows_of_files",
-    "delta_files.remove_files",
     "table_log.at_version",
     "table_log.has_lost_commit",
     "delta_log.history_expired",

@@ -2,19 +2,25 @@
 
 import time
 from pathlib import Path
-from unittest import mock
 
 import pytest
 
 from commitlake.pipelines.engine.spark_internals import (
     conflicts,
+    delta_commits,
     delta_log,
+    delta_snapshot,
     files,
     jvm,
     lost_rows,
 )
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
-from commitlake.pipelines.engine.spark_internals.delta_transaction import TableTransaction, foreign_operations
+from commitlake.pipelines.engine.spark_internals.delta_transaction import (
+    DataFiles,
+    TableChange,
+    changed_metadata,
+    commit_after,
+)
 from tests.engine.spark_internals.private_apis.conftest import SampleTable
 
 pytestmark = pytest.mark.quick
@@ -90,7 +96,7 @@ def test_snapshot_lost_rows(sample):
 def test_lost_rows_loses_rows(sample):
     """Uses `path`, `partitionValues` and `stats` in `add` and `remove`."""
     (added,) = [
-        action["add"] for action in sample.log._commit(sample.snapshot.version).actions if "add" in action
+        action["add"] for action in sample.log.commit(sample.snapshot.version).actions if "add" in action
     ]
     removed = {"remove": added}
     assert lost_rows.loses_rows([removed], "id")
@@ -150,11 +156,16 @@ def test_snapshot_read(spark, sample):
     assert sorted(row.id for row in sample.snapshot.read(spark).collect()) == [0, 1]
 
 
+def without_checksum(sample):
+    """The sample's snapshot, as if it had no checksum file, so that Delta's own queries answer."""
+    snapshot = delta_snapshot.DeltaSnapshot(sample.log, sample.snapshot.java)
+    snapshot._checksum = {}
+    return snapshot
+
+
 def test_snapshot_files(spark, sample):
     """Uses Snapshot.allFiles, and `allFiles` of Snapshot.checksumOpt."""
-    few = sample.snapshot.files(spark)
-    with mock.patch.object(delta_log, "FILES_LISTED", 0):
-        many = sample.snapshot.files(spark)
+    few, many = sample.snapshot.files(spark), without_checksum(sample).files(spark)
     assert "LocalTableScan" in few._jdf.queryExecution().toString()
     assert "LocalTableScan" not in many._jdf.queryExecution().toString()
     assert few.columns == many.columns == ["path", "partitionValues", "size", "stats"]
@@ -163,21 +174,68 @@ def test_snapshot_files(spark, sample):
 
 def test_snapshot_listed_files(sample):
     """Uses `allFiles` of Snapshot.checksumOpt, JsonUtils.mapper."""
-    (listed,) = sample.snapshot.listed_files() or []
+    (listed,) = sample.snapshot.listed_files or []
     assert Path(sample.path, listed.name).stat().st_size == listed.size
 
 
-def test_snapshot_all_files(spark, sample):
+def test_snapshot_all_files(sample):
     """Uses `allFiles` of Snapshot.checksumOpt, else of the Snapshot."""
-    listed = sample.snapshot.listed_files()
-    with mock.patch.object(delta_log.DeltaSnapshot, "listed_files", return_value=None):
-        assert sample.snapshot.all_files(spark) == listed
-    assert sample.snapshot.all_files(spark) == listed
+    (listed,), (queried,) = sample.snapshot.all_files(), without_checksum(sample).all_files()
+    assert (listed.name, listed.size, listed.stats) == (queried.name, queried.size, queried.stats)
 
 
-def test_delta_log_commit_file(sample):
+def test_delta_snapshot_parsed_files(spark, sample):
+    """Uses JsonUtils.mapper."""
+    (file,) = delta_snapshot.parsed_files(spark, sample.snapshot.java.allFiles().collectAsList())
+    assert file.stats["numRecords"] == 2
+
+
+def test_snapshot_removed_files(spark, sample):
+    """Uses Snapshot.tombstones."""
+    own = SampleTable(spark, f"{sample.path}-replaced")
+    own.write()
+    (first,) = own.snapshot.all_files()
+    own.replace()
+    (removed,) = own.snapshot.removed_files()
+    assert (removed.name, removed.fields["deletionTimestamp"] > 0) == (first.name, True)
+
+
+def test_snapshot_metadata(sample):
+    """Uses Metadata.json."""
+    assert '"name":"id"' in sample.snapshot.metadata["schemaString"]
+
+
+def test_snapshot_has_column_mapping(sample):
+    """Uses `configuration` of Snapshot.metadata."""
+    assert not sample.snapshot.has_column_mapping
+
+
+def test_snapshot_last_commit(sample):
     """Uses the names of the files in Delta's log."""
-    assert Path(sample.path, "_delta_log", delta_log.commit_file(0)).exists()
+    assert sample.snapshot.last_commit.info.token == "a token"
+
+
+def test_snapshot_commits_after(sample):
+    """Uses the names of the files in Delta's log."""
+    assert [[each.version for each in sample.snapshot.commits_after(since)] for since in (-1, 0)] == [[0], []]
+
+
+def test_table_log_local_log(spark, sample):
+    """Uses Hadoop's default file system for a path without a scheme."""
+    paths = (sample.path, f"file:{sample.path}", "hdfs://host/table", "relative")
+    assert [TableLog(spark, path).local_log for path in paths] == [f"{sample.path}/_delta_log"] * 2 + [
+        None
+    ] * 2
+
+
+def test_table_log_commit(sample):
+    """Uses the names of the files in Delta's log."""
+    assert (sample.log.commit(0).transaction_version("app"), sample.log.commit(1)) == (7, None)
+
+
+def test_delta_commits_commit_file(sample):
+    """Uses the names of the files in Delta's log."""
+    assert Path(sample.path, "_delta_log", delta_commits.commit_file(0)).exists()
 
 
 def test_snapshot_greatest(sample):
@@ -197,7 +255,8 @@ def test_snapshot_is_empty(sample):
 
 def test_snapshot_transaction_version(sample):
     """Uses `setTransactions` of Snapshot.checksumOpt."""
-    assert sample.snapshot._known_numbers == {"app": 7}
+    assert sample.snapshot._checksum["setTransactions"][0]["version"] == 7
+    assert without_checksum(sample).transaction_version("app") == 7
     assert sample.snapshot.transaction_version("app") == 7
 
 
@@ -206,24 +265,12 @@ def test_snapshot_table_property(sample):
     assert sample.snapshot.table_property("delta.none") is None
 
 
-def test_snapshot_load_state(spark, sample):
-    """Uses Snapshot.transactions."""
-    other = SampleTable(spark, f"{sample.path}-loaded")
-    other.write()
-    snapshot = other.snapshot
-    snapshot.load_state()
-    inner = snapshot._snapshot
-    assert inner._computedStateTriggered()
-    assert inner.transactions().apply("app") == 7
-    assert inner.sizeInBytes() > 0
-
-
 def test_snapshot_write_checkpoint(spark, sample):
     """Uses DeltaLog.writeCheckpointFiles."""
     own = SampleTable(spark, f"{sample.path}-of-a-checkpoint")
     own.write()
     own.snapshot.write_checkpoint()
-    own.log.java.org.apache.spark.sql.delta.DeltaLog.clearCache()
+    delta_log.forget_logs(spark)
     again = own.snapshot
     assert (again.checkpoint()[0], again.transaction_version("app")) == (0, 7)
 
@@ -233,12 +280,11 @@ def test_checkpoint_rejects_truncated_commit(spark, sample):
     own = SampleTable(spark, f"{sample.path}-cut-short")
     own.replace()
     own.replace()
-    commit = Path(own.path, "_delta_log", delta_log.commit_file(1))
+    commit = Path(own.path, "_delta_log", delta_commits.commit_file(1))
     lines = commit.read_text().splitlines(keepends=True)
     commit.write_text("".join(line for line in lines if '"add"' not in line))
     commit.with_name(f".{commit.name}.crc").unlink()
     snapshot = own.snapshot
-    snapshot.load_state()
     with pytest.raises(Exception, match="failed integrity checks"):
         snapshot.write_checkpoint()
     assert not list(commit.parent.glob("*.checkpoint*"))
@@ -272,16 +318,54 @@ def test_conflicts_is_conflict(spark):
     assert not conflicts.is_conflict(ValueError("another failure"))
 
 
-def test_delta_transaction_foreign_operations(spark, tmp_path):
-    """Uses OptimisticTransaction.updateMetadata, txnVersion and commit, and DeltaOperations.StreamingUpdate."""
-    table, rows = SampleTable(spark, str(tmp_path / "table")), spark.range(2)
-    transaction = TableTransaction(spark, table.log)
-    transaction.set_metadata(rows.schema, (), {"name": "value"})
-    transaction.commit_change((), transaction.write(rows), {"own": 5, "position": 9}, "a token")
+def test_delta_transaction_changed_metadata(sample):
+    """Uses the fields of the action `metaData`."""
+    changed = changed_metadata(sample.snapshot, {"name": "value"})
+    assert changed == {**sample.snapshot.metadata, "configuration": {"name": "value"}}
+
+
+def test_delta_transaction_commit_after(spark, tmp_path):
+    """Uses OptimisticTransaction.updateMetadata, writeFiles, registerSQLMetrics and commit, and DeltaOperations."""
+    table, rows = SampleTable(spark, str(tmp_path / "table")), spark.range(2).coalesce(1)
+
+    def commit(operation, **contents):
+        base = table.snapshot
+        commit_after(spark, base, TableChange(base, operation, **contents), "a token")
+        info = table.snapshot.last_commit.info
+        assert info.token == "a token"
+        return info.operation, info.rows
+
+    def written():
+        return DataFiles(spark, table.snapshot).write(rows)
+
+    assert commit("create", metadata=changed_metadata(table.snapshot, {}, rows.schema)) == ("CREATE TABLE", 0)
+    assert (
+        commit("configure", metadata=changed_metadata(table.snapshot, {"name": "value"}))[0]
+        == "SET TBLPROPERTIES"
+    )
+    assert commit("append", added=written(), versions={"own": 5, "position": 9}) == ("WRITE", 2)
+    for operation, name in (
+        ("overwrite", "WRITE"),
+        ("refresh", "STREAMING UPDATE"),
+        ("compact", "OPTIMIZE"),
+        ("rewrite", "Manual Update"),
+    ):
+        assert commit(operation, added=written(), removed=table.snapshot.all_files())[0] == name
     assert (table.snapshot.transaction_version("position"), table.snapshot.table_property("name")) == (
         9,
         "value",
     )
-    assert foreign_operations(table.snapshot, "own", "position") == []
+    assert spark.read.format("delta").load(table.path).count() == 2
+
+
+def test_commit_is_not_retried_on_a_later_version(spark, tmp_path):
+    """Uses the setting maxCommitAttempts, in a session of its own."""
+    table = SampleTable(spark, str(tmp_path / "table"))
     table.write()
-    assert foreign_operations(table.snapshot, "own", "position") == ["WRITE"]
+    stale = table.snapshot
+    table.replace()
+    with pytest.raises(Exception, match="DELTA_MAX_COMMIT_RETRIES_EXCEEDED") as raised:
+        commit_after(spark, stale, TableChange(stale, "append", versions={"other": 0}), "late")
+    assert conflicts.is_conflict(raised.value)
+    assert table.snapshot.version == 1
+    assert spark.conf.get("spark.databricks.delta.maxCommitAttempts", None) is None

@@ -45,6 +45,12 @@ def test_files_read_bytes(spark, sample):
     assert files.read_bytes(spark, f"{sample.path}-bytes") == bytes(range(256))
 
 
+def test_files_write_bytes(spark, tmp_path):
+    """Uses FileSystem.create."""
+    files.write_bytes(spark, f"{tmp_path}/new/file", b"\x00\xff")
+    assert (tmp_path / "new" / "file").read_bytes() == b"\x00\xff"
+
+
 def test_files_existing_path(spark, sample):
     """Uses Hadoop's FileSystem.exists."""
     path, _ = files.existing_path(spark, sample.path, "a table")
@@ -102,6 +108,27 @@ def test_jvm_is_running(spark):
 def test_jvm_jvm(spark):
     """Uses SparkSession._jvm."""
     assert jvm.jvm(spark).java.lang.Math.max(1, 2) == 2
+
+
+def test_jvm_is_class(spark):
+    """Uses py4j's JavaClass. py4j takes an unknown name for a package."""
+    util = jvm.jvm(spark).java.util
+    assert [jvm.is_class(found) for found in (util.ArrayList, util.NoSuchClass, util)] == [True, False, False]
+
+
+def test_jvm_per_application(spark, monkeypatch):
+    """Uses SparkContext._active_spark_context."""
+    build = jvm.per_application(lambda name: [name])
+    first = build("a")
+    assert (build("a") is first, build("b")) == (True, ["b"])
+    monkeypatch.setattr("pyspark.SparkContext._active_spark_context", object())
+    assert build("a") is not first
+
+
+def test_jvm_per_application_by(spark):
+    """Uses SparkContext._active_spark_context."""
+    build = jvm.per_application_by(len)(lambda names: [*names])
+    assert [build(names) for names in (["a"], ["b"], ["b", "c"])] == [["a"], ["a"], ["b", "c"]]
 
 
 def test_jvm_cache_jvm_lookups(spark):

@@ -1,0 +1,41 @@
+"""Run an operation's queries with settings for small data, until it reads something large.
+
+Code generation, adaptive planning and shuffles take most of a small query's time, and large queries need all three.
+"""
+
+from weakref import WeakKeyDictionary
+
+from pyspark.sql import SparkSession
+
+# Up to these sizes of a table scan and of input files, a warm session is faster with the settings below.
+SMALL_ROWS, SMALL_INPUT_BYTES = 20_000, 512 * 1024
+# The same as spark-conf/small.conf, which a package imported from a zip cannot read.
+SMALL_SETTINGS = {
+    "spark.sql.codegen.wholeStage": "false",
+    "spark.sql.codegen.factoryMode": "NO_CODEGEN",
+    "spark.sql.adaptive.enabled": "false",
+    "spark.sql.shuffle.partitions": "1",
+    "spark.databricks.delta.snapshotPartitions": "1",
+}
+
+# The settings to restore in each session that is tuned for small data. None stands for Spark's default.
+_replaced: WeakKeyDictionary[SparkSession, dict[str, str | None]] = WeakKeyDictionary()
+
+
+def tune_for_small_data(spark: SparkSession) -> None:
+    """Apply SMALL_SETTINGS to a session of our own. Whatever reads more in it must call `tune_for_large_data`."""
+    conf = spark.conf
+    _replaced.setdefault(spark, {name: conf.get(name, None) for name in SMALL_SETTINGS})
+    for name, value in SMALL_SETTINGS.items():
+        conf.set(name, value)
+
+
+def tune_for_large_data(spark: SparkSession) -> None:
+    """Undo `tune_for_small_data`, if it was applied. DataFrames that have not run yet get the restored settings."""
+    for name, value in _replaced.pop(spark, {}).items():
+        spark.conf.unset(name) if value is None else spark.conf.set(name, value)
+
+
+def has_one_partition(spark: SparkSession) -> bool:
+    """Return whether the session's shuffles have a single partition."""
+    return spark in _replaced or spark.conf.get("spark.sql.shuffle.partitions") == "1"

@@ -1,0 +1,103 @@
+"""Read chosen data files without Delta, which replays a table's log in Spark jobs before it scans a new version."""
+
+from collections.abc import MutableMapping, Sequence
+from functools import reduce
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+from pyspark.errors import AnalysisException
+from pyspark.sql import Column, DataFrame, Row, SparkSession
+from pyspark.sql import functions as F
+from pyspark.sql.types import StringType, StructType
+
+from commitlake.pipelines.engine.spark_internals.arrow import frame_of
+from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import STRICT_READ
+from commitlake.pipelines.engine.spark_internals.files import read_bytes
+from commitlake.pipelines.engine.spark_internals.jvm import per_application_by
+from commitlake.pipelines.storage.store.tiny_files import TinyFileReader
+from commitlake.pipelines.uris import literal_path
+from commitlake.schemas import COMMITLOG, DERIVED, Table
+
+# Most partitions and files for Spark to read directly. Each partition needs its own scan, and each file a status request.
+MAX_DIRECT_PARTITIONS, MAX_DIRECT_FILES = 8, 32
+# Up to this size, planning and scheduling a query take longer than reading its files.
+SMALL_BYTES = 4 * 1024**2
+# Most files for the driver to read itself. It keeps their rows, so a long-running job reads each file once.
+MAX_COLLECTED_FILES = 1_000
+
+# The name and value of each partition column.
+Partition = tuple[tuple[str, str | None], ...]
+
+
+def are_small(files: Sequence[AddAction]) -> bool:
+    """Return whether one Spark task can read the files without delaying a query."""
+    return len(files) <= MAX_DIRECT_FILES and sum(file.size for file in files) <= SMALL_BYTES
+
+
+def fit_the_driver(files: Sequence[AddAction]) -> bool:
+    """Return whether the files of a bookkeeping table are few and small enough for `collect_files`."""
+    return len(files) <= MAX_COLLECTED_FILES and sum(file.size for file in files) <= SMALL_BYTES
+
+
+def read_files(
+    spark: SparkSession, path: str, table: Table, files: Sequence[AddAction], tiny: TinyFileReader | None
+) -> DataFrame | None:
+    """Scan data files of the table at `path` as plain Parquet.
+
+    Returns None if they are too many, span too many partitions or one is missing. A direct read of a missing file fails
+    during analysis, whereas a Delta read only fails if the file is scanned.
+    """
+    by_partition: dict[Partition, dict[str, int]] = {}
+    for file in files[: MAX_DIRECT_FILES + 1]:
+        by_partition.setdefault(tuple(file.partition.items()), {})[f"{path}/{file.name}"] = file.size
+    if len(files) > MAX_DIRECT_FILES or len(by_partition) > MAX_DIRECT_PARTITIONS:
+        return None
+    if not files:
+        return frame_of(spark, [], table.columns)
+    stored = StructType([column for column in table.columns if column.name not in files[0].partition])
+    parts = []
+    for partition, sizes in by_partition.items():
+        rows = tiny.read(sizes, stored) if tiny is not None and table in (COMMITLOG, *DERIVED) else None
+        if rows is None:
+            try:
+                rows = spark.read.schema(stored).options(**STRICT_READ).parquet(*map(literal_path, sizes))
+            except AnalysisException:
+                return None
+        parts.append(rows.select(*_with_partition(table, partition)) if partition else rows)
+    return reduce(DataFrame.unionAll, parts)
+
+
+@per_application_by(lambda table, partition: (table.name, partition))
+def _with_partition(table: Table, partition: Partition) -> list[Column]:
+    """Select a data file's columns with the partition values, which are the leading columns of every table."""
+    values = dict(partition)
+    leading = table.columns.fields[: len(values)]
+    return [*(F.lit(values[each.name]).cast(each.dataType).alias(each.name) for each in leading), F.col("*")]
+
+
+def collect_files(
+    spark: SparkSession,
+    path: str,
+    table: Table,
+    files: Sequence[AddAction],
+    kept: MutableMapping[str, Sequence[Row]],
+) -> list[Row] | None:
+    """Read data files with pyarrow, which is about 100 times faster than a Spark job for a few rows.
+
+    `kept` caches the rows by file name. Returns None if a file is unreadable, so that Spark reports it in the usual way.
+    """
+    assert all(table.columns[name].dataType == StringType() for name in table.partition_by), table.name
+    row_of, rows = Row(*table.names), list[Row]()
+    for file in files:
+        if (of_file := kept.get(file.name)) is None:
+            try:
+                content = pa.BufferReader(read_bytes(spark, f"{path}/{file.name}", file.size))
+                stored = pq.ParquetFile(content).read(use_threads=False).to_pylist(maps_as_pydicts="strict")
+            except (pa.ArrowException, OSError):
+                return None
+            of_file = kept[file.name] = [
+                row_of(*map({**row, **file.partition}.get, table.names)) for row in stored
+            ]
+        rows += of_file
+    return rows

@@ -1,0 +1,144 @@
+"""Commit a change to one Delta table by compare-and-swap. Every commit that commitlake builds goes through here.
+
+A commit lands directly after the version that was checked, or fails. If the winner is compatible, such as another group's
+offsets or a compaction of other files, the same files are committed after it. An exception may follow a successful commit,
+so each commit carries a unique token by which it can be found.
+"""
+
+import uuid
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from urllib.parse import unquote
+
+from pyspark.sql import SparkSession
+
+from commitlake.pipelines.engine.spark_internals.conflicts import is_conflict
+from commitlake.pipelines.engine.spark_internals.delta_commits import DeltaCommit
+from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
+from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
+from commitlake.pipelines.engine.spark_internals.delta_transaction import (
+    TableChange,
+    changed_metadata,
+    commit_after,
+)
+from commitlake.pipelines.errors import CommitConflictError, StoreError
+from commitlake.pipelines.storage.store.lock import under_lock
+from commitlake.pipelines.storage.store.old_files import delete_files
+from commitlake.pipelines.storage.store.retries import retry_conflicts
+
+
+class VersionTakenError(Exception):
+    """Another writer committed the Delta version first. Its commit may still be compatible."""
+
+
+def commit_change(
+    table: TableLog,
+    change: TableChange,
+    token: str | None = None,
+    check: Callable[[DeltaSnapshot], object] = lambda newest: None,
+) -> int:
+    """Commit a change atomically, and return its Delta version. On a local disk, the caller holds the lock.
+
+    Args:
+        token: Unique text that becomes the commit's user metadata. Default: a random one.
+        check: Called with the latest version if that is not the change's base. It raises to prevent the commit.
+
+    Raises:
+        CommitConflictError: If an incompatible commit came first. The added files have then been deleted.
+    """
+    token, base = token or str(uuid.uuid4()), change.base
+
+    def own_version() -> int | None:
+        return next((info.version for info in table.commits_since(base.version) if info.token == token), None)
+
+    def attempt() -> int:
+        newest = table.newest()
+        if newest.identity != base.identity:
+            winners = list(newest.commits_after(base.version))
+            if ours := [each.version for each in winners if each.info.token == token]:
+                return ours[0]  # an earlier attempt's request was delayed
+            if (reason := _conflict_reason(change, newest, winners)) is not None:
+                raise CommitConflictError(f"Another writer {reason} {table.path}.")
+            check(newest)
+        try:
+            commit_after(table.spark, newest, change, token)
+        except Exception as failure:
+            if (version := own_version()) is not None:
+                return version
+            if not is_conflict(failure):
+                raise
+            raise VersionTakenError(f"Version {newest.version + 1} of {table.path} exists") from failure
+        return newest.version + 1
+
+    try:
+        return retry_conflicts(attempt, conflict=VersionTakenError)
+    except CommitConflictError:
+        # VACUUM would keep the files for a week, and they may hold messages that the winner has erased.
+        with suppress(StoreError):
+            _delete_uncommitted(table, change.added)
+        raise
+
+
+def _delete_uncommitted(table: TableLog, files: Sequence[AddAction]) -> None:
+    # The token cannot show that a commit failed if the recent history has been deleted.
+    committed = {file.name for file in table.newest().all_files()} if files else set()
+    delete_files(table.spark, table.path, (file.name for file in files if file.name not in committed))
+
+
+def _conflict_reason(change: TableChange, newest: DeltaSnapshot, winners: list[DeltaCommit]) -> str | None:
+    base = change.base
+    if base.exists and (newest.table_id != base.table_id or newest.version <= base.version):
+        return "replaced"
+    if len(winners) < newest.version - base.version:
+        return "deleted the recent history of"
+    return incompatibility(change.versions, (file.name for file in change.removed), winners)
+
+
+def incompatibility(
+    app_ids: Iterable[str], removed: Iterable[str], winners: Iterable[DeltaCommit]
+) -> str | None:
+    """Say what concurrent commits did that rules out a change, or return None if it can follow them.
+
+    Args:
+        app_ids: The applications whose transaction versions the change sets.
+        removed: The names of the files that it removes.
+    """
+    app_ids, removed = set(app_ids), set(removed)
+    for action in (action for commit in winners for action in commit.actions):
+        if "metaData" in action or "protocol" in action:
+            return "changed the schema or properties of"
+        if "txn" in action and action["txn"]["appId"] in app_ids:
+            return f"committed transaction version {action['txn']['version']} of {action['txn']['appId']} in"
+        if "remove" in action and unquote(action["remove"]["path"]) in removed:
+            return "removed the same data files from"
+    return None
+
+
+def remove_files(table: TableLog, names: Collection[str], app_id: str | None) -> None:
+    """Remove data files without reading them, with the next transaction version of `app_id`. The caller holds the lock."""
+
+    def attempt() -> None:
+        base = table.update()
+        removed = [file for file in base.all_files() if file.name in names]
+        versions = {} if app_id is None else {app_id: base.transaction_version(app_id) + 1}
+        commit_change(table, TableChange(base, "rewrite", removed=removed, versions=versions))
+
+    retry_conflicts(attempt)
+
+
+def set_properties(
+    spark: SparkSession,
+    lock_uri: str,
+    path: str,
+    properties: Mapping[str, str],
+    is_needed: Callable[[DeltaSnapshot], bool] = lambda newest: True,
+) -> None:
+    """Set properties of a table if `is_needed` for its latest version. Changes that began earlier then conflict."""
+    table = TableLog(spark, path)
+
+    def attempt() -> None:
+        if is_needed(base := table.newest()):
+            commit_change(table, TableChange(base, "configure", metadata=changed_metadata(base, properties)))
+
+    retry_conflicts(lambda: under_lock(spark, lock_uri, attempt))
