@@ -58,8 +58,8 @@ def _build_archive() -> Path:
     archive = class_archive(read_settings(active_profile()))
     if archive is None:
         raise StoreError(
-            f"A class archive cannot be used here. It needs Java, a cache path without a colon, no SPARK_CONF_DIR, and "
-            f"{SWITCH} not set to off.",
+            f"A class archive cannot be used here. It needs Java, a cache path without a colon, no Spark configuration "
+            f"files outside the profile (such as in SPARK_CONF_DIR), and {SWITCH} not set to off.",
             code="CLASS_ARCHIVE_FAILED",
         )
     build(archive, WORKLOAD)

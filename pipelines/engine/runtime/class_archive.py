@@ -15,8 +15,6 @@ from pathlib import Path
 
 import pyspark
 
-from commitlake.pipelines.engine.runtime.resources import LAUNCHER_HOOK
-
 SWITCH = "COMMITLAKE_CLASS_ARCHIVE"
 CLASS_PATH = "spark.driver.extraClassPath"
 SPARK_HOME = Path(pyspark.__file__).parent
@@ -35,7 +33,7 @@ class ClassArchive:
     """The cache directory for one JDK and class path. It may not exist yet.
 
     Attributes:
-        class_path: The driver's extra class path, which precedes Spark's jars.
+        class_path: The driver's extra class path: the user's entries, then Spark's jars.
     """
 
     directory: Path
@@ -78,8 +76,7 @@ class ClassArchive:
 
 def class_archive(settings: Mapping[str, str]) -> ClassArchive | None:
     """Return the archive for a driver that the installed PySpark starts with these settings. None if there can be none."""
-    # SPARK_CONF_DIR puts a directory of files first on the class path, which the JVM refuses to archive.
-    if archive_mode() == "off" or os.environ.get("SPARK_CONF_DIR"):
+    if archive_mode() == "off" or _has_other_configuration():
         return None
     home = os.environ.get("JAVA_HOME")
     java = shutil.which(Path(home, "bin", "java") if home else "java")
@@ -93,9 +90,20 @@ def class_archive(settings: Mapping[str, str]) -> ClassArchive | None:
         directory = cache.absolute() / _fingerprint(Path(java).resolve(), entries)
     except (OSError, RuntimeError):  # RuntimeError: the user has no home directory
         return None
-    # The JVM would read such a path as a list of two archives.
-    return (
-        None if os.pathsep in str(directory) else ClassArchive(directory, os.pathsep.join(map(str, entries)))
+    if os.pathsep in str(directory):  # the JVM would read it as a list of two archives
+        return None
+    # Spark lists slf4j-api by name and then again through jars/*. Java 21 drops a repeated entry when it writes an archive
+    # but not when it checks one, and so rejects its own. It ignores a repetition that follows all the jars that it uses.
+    class_path = [*entries, SPARK_HOME / "jars" / "*"]
+    return ClassArchive(directory, os.pathsep.join(map(str, class_path)))
+
+
+def _has_other_configuration() -> bool:
+    """Return whether Spark also reads configuration files, whose class path the archive's would override."""
+    return bool(
+        os.environ.get("SPARK_CONF_DIR")
+        or "--properties-file" in os.environ.get("PYSPARK_SUBMIT_ARGS", "")
+        or any(SPARK_HOME.glob("conf/*"))
     )
 
 
@@ -104,8 +112,7 @@ def _fingerprint(java: Path, class_path: list[Path]) -> str:
     files = [java, java.parent.parent / "lib" / "modules", *sorted((SPARK_HOME / "jars").resolve().iterdir())]
     for path in class_path:
         files += sorted(path.parent.glob("*.jar")) if path.name == "*" else [path]
-    # The hook rewrites the class path.
-    digest = hashlib.sha256(LAUNCHER_HOOK.read_bytes())
+    digest = hashlib.sha256()
     for file in filter(Path.exists, files):
         status = file.stat()
         digest.update(repr((str(file), status.st_size, int(status.st_mtime))).encode())

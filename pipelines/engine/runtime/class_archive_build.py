@@ -19,7 +19,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from commitlake.pipelines.engine.runtime.class_archive import SPARK_HOME, SWITCH, ClassArchive, archive_mode
-from commitlake.pipelines.engine.runtime.launcher import launcher_variables
 from commitlake.pipelines.engine.runtime.maven import CACHE_VARIABLE, jar_cache
 from commitlake.pipelines.errors import StoreError
 
@@ -97,10 +96,14 @@ def _build_locked(archive: ClassArchive, workload: Sequence[str]) -> None:
         archive.log.write_bytes(b"")
         _run(archive, [*workload, archive.class_path], f"-XX:ArchiveClassesAtExit={quoted} -Xlog:disable")
         size_bytes = partial.stat().st_size
-        class_path = ["--driver-class-path", archive.class_path] if archive.class_path else []
         _run(
             archive,
-            [str(SPARK_HOME / "bin" / "spark-submit"), *class_path, "--version"],
+            [
+                str(SPARK_HOME / "bin" / "spark-submit"),
+                "--driver-class-path",
+                archive.class_path,
+                "--version",
+            ],
             f"-XX:SharedArchiveFile={quoted} -Xshare:on -XX:+VerifySharedSpaces",
         )
         with partial.open("rb") as content:
@@ -132,7 +135,7 @@ def _run(archive: ClassArchive, command: Sequence[str], java_options: str) -> No
         subprocess.Popen(
             command,
             cwd=directory,
-            env=variables | launcher_variables(None) | {"TMPDIR": directory},
+            env=variables | {"TMPDIR": directory},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=log,

@@ -1,20 +1,18 @@
-"""Environment variables for Spark's launch scripts, which start the driver's JVM."""
+"""The environment variables and Spark settings that make the driver's JVM load the class archive."""
 
 import os
-import re
 
-from commitlake.pipelines.engine.runtime.class_archive import ClassArchive
-from commitlake.pipelines.engine.runtime.resources import LAUNCHER_HOOK
+from commitlake.pipelines.engine.runtime.class_archive import CLASS_PATH, ClassArchive
 
 
 def launcher_variables(archive: ClassArchive | None) -> dict[str, str]:
-    """Return the variables that load the class archive, if it is ready, and avoid the JVM's incubator warning."""
-    variables = {}
-    if archive is not None and (options := archive.use()):
-        # The JVM takes the last value of an option, so the user's own win.
-        variables["SPARK_SUBMIT_OPTS"] = f"{options} {os.environ.get('SPARK_SUBMIT_OPTS', '')}".rstrip()
-    # Bash expands the value of BASH_ENV as if it were in double quotes.
-    hook = re.sub(r"([$`\\])", r"\\\1", str(LAUNCHER_HOOK))
-    if os.environ.get("BASH_ENV") != hook:
-        variables |= {"BASH_ENV": hook, "USER_BASH_ENV": os.environ.get("BASH_ENV", "")}
-    return variables
+    """Return the variables that load the archive. Empty if it is not ready."""
+    if archive is None or not (options := archive.use()):
+        return {}
+    # The JVM takes the last value of an option, so the user's own win.
+    return {"SPARK_SUBMIT_OPTS": f"{options} {os.environ.get('SPARK_SUBMIT_OPTS', '')}".rstrip()}
+
+
+def launcher_settings(archive: ClassArchive | None) -> dict[str, str]:
+    """Return the settings that give the driver the class path of the archive's build. Empty if it is not ready."""
+    return {CLASS_PATH: archive.class_path} if archive is not None and archive.is_ready else {}

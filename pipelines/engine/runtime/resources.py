@@ -10,7 +10,6 @@ IS_CHECKOUT = (HOME / "pyproject.toml").is_file()
 
 JOB_SCRIPTS = HOME / "jobs"
 PROFILES = HOME / "spark-conf"
-LAUNCHER_HOOK = PROFILES / "launcher-hook.bash"
 DAGS = HOME / "dags"
 JAVA_SOURCES = HOME / "java"
 SAMPLE = PACKAGE / "sample"

@@ -9,7 +9,7 @@ from pyspark.errors import PySparkRuntimeError
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.runtime.class_archive import class_archive
-from commitlake.pipelines.engine.runtime.launcher import launcher_variables
+from commitlake.pipelines.engine.runtime.launcher import launcher_settings, launcher_variables
 from commitlake.pipelines.engine.runtime.profiles import (
     LOCAL_PROFILE,
     WAREHOUSE,
@@ -69,7 +69,9 @@ def start_session(app_name: str, settings: Mapping[str, str]) -> SparkSession:
     if starts_jvm():
         # Another installation's scripts and jars do not work with this PySpark.
         variables["SPARK_HOME"] = None
-        variables |= launcher_variables(class_archive(settings))
+        archive = class_archive(settings)
+        variables |= launcher_variables(archive)
+        builder = builder.config(map={**launcher_settings(archive)})
     try:
         with environment(variables):
             spark = builder.appName(settings.get("spark.app.name", app_name)).getOrCreate()

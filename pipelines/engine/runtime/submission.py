@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from commitlake.pipelines.engine.runtime.class_archive import SPARK_HOME, ClassArchive, class_archive
-from commitlake.pipelines.engine.runtime.launcher import launcher_variables
+from commitlake.pipelines.engine.runtime.launcher import launcher_settings, launcher_variables
 from commitlake.pipelines.engine.runtime.profiles import (
     active_profile,
     merge_settings,
@@ -93,6 +93,7 @@ def plan_submission(
         if spark_home is None:
             archive = class_archive(settings)
             env |= launcher_variables(archive)
+            settings |= launcher_settings(archive)
     return Submission(
         spark_submit=str(home / "bin" / "spark-submit"),
         properties_file=str(path.absolute()),

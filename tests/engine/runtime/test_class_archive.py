@@ -13,7 +13,8 @@ from commitlake.pipelines.engine.runtime import class_archive as archives
 from commitlake.pipelines.engine.runtime import class_archive_build as building
 from commitlake.pipelines.engine.runtime.class_archive import CLASS_PATH, SWITCH, class_archive
 from commitlake.pipelines.engine.runtime.class_archive_build import build, build_in_background
-from commitlake.pipelines.engine.runtime.launcher import launcher_variables
+from commitlake.pipelines.engine.runtime.launcher import launcher_settings, launcher_variables
+from commitlake.pipelines.engine.runtime.submission import plan_submission
 from commitlake.pipelines.errors import StoreError
 
 # As Spark's launcher it prints a command, which ends with the exit status in the file `verdict`.
@@ -115,7 +116,7 @@ def test_failed_build_is_retried_after_a_day(archive):
 def test_truncated_archive_is_not_used_and_is_rebuilt(archive):
     build(archive, SUCCEEDS)
     archive.file.write_text("cla")
-    assert "SPARK_SUBMIT_OPTS" not in launcher_variables(archive)
+    assert (launcher_variables(archive), launcher_settings(archive)) == ({}, {})
     build(archive, SUCCEEDS)
     assert archive.file.read_text() == "classes"
 
@@ -148,6 +149,26 @@ def test_other_jdk_or_jars_get_another_archive(jdk, tmp_path, monkeypatch):
     assert len({archive.directory for archive in found}) == 4
 
 
+def test_submission_gets_the_class_path_of_the_build(jdk, tmp_path):
+    profile = tmp_path / "own.conf"
+    profile.write_text(f"{CLASS_PATH} {tmp_path}/own.jar\n")
+    before = plan_submission("dispatch", [], str(profile), {})
+    build(before.archive, ("bash", "-c", f'echo "$0" >"$JAVA_HOME/class-path"; {WORKLOAD}'))
+    after = plan_submission("dispatch", [], str(profile), {})
+    expected = f"{tmp_path}/own.jar:{archives.SPARK_HOME}/jars/*"
+    assert (before.conf, after.conf) == ({}, {CLASS_PATH: expected})
+    assert (jdk / "class-path").read_text().strip() == expected
+
+
+def test_no_archive_if_spark_has_configuration_files(jdk, tmp_path, monkeypatch):
+    monkeypatch.setattr(archives, "SPARK_HOME", tmp_path)
+    for name in ("jars", "conf"):
+        (tmp_path / name).mkdir()
+    assert class_archive({}) is not None
+    (tmp_path / "conf" / "spark-defaults.conf").touch()
+    assert class_archive({}) is None
+
+
 def test_unwritable_cache_starts_no_build(jdk, tmp_path, monkeypatch):
     (tmp_path / "file").touch()
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "file"))
@@ -165,7 +186,13 @@ def test_read_only_mode_uses_but_does_not_build(archive, monkeypatch):
 
 @pytest.mark.parametrize(
     ("name", "value"),
-    [(SWITCH, "off"), ("SPARK_CONF_DIR", "conf"), ("XDG_CACHE_HOME", "a:b"), ("JAVA_HOME", "none")],
+    [
+        (SWITCH, "off"),
+        ("SPARK_CONF_DIR", "conf"),
+        ("XDG_CACHE_HOME", "a:b"),
+        ("JAVA_HOME", "none"),
+        ("PYSPARK_SUBMIT_ARGS", "--properties-file own.conf pyspark-shell"),
+    ],
 )
 def test_no_archive(jdk, monkeypatch, name, value):
     monkeypatch.setenv(name, value)
