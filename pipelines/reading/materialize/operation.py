@@ -206,7 +206,9 @@ def _create(context: JobContext, change: TargetChange, definition: Definition) -
 
 def _refresh(context: JobContext, uri: str, request: RefreshRequest) -> RefreshCounts:
     counts = refresh(context, uri, request)
-    context.info(f"{uri}: {plural(counts.written, 'row')} written, up to offset {counts.next_offset:,}")
+    context.info(
+        f"{uri}: {plural(counts.written, 'row')} written, up to byte {counts.next_offset:,} of the log"
+    )
     return counts
 
 
