@@ -53,10 +53,11 @@ def title_of(page: Path) -> str:
 
 @pytest.mark.quick
 def test_file_names_match_titles() -> None:
-    expected = {
-        page.name: f"{title_of(page).lower().replace(' ', '-')}.md" for page in PROJECT.glob("docs/*.md")
-    }
-    assert {name: wanted for name, wanted in expected.items() if name != wanted} == {}
+    """A title may add "Spark" or "RocketMQ" in front, to say which kind of cluster or source it means."""
+    slugs = {page.stem: title_of(page).lower().replace(" ", "-") for page in PROJECT.glob("docs/*.md")}
+    assert {
+        name: slug for name, slug in slugs.items() if slug not in (name, f"spark-{name}", f"rocketmq-{name}")
+    } == {}
 
 
 def anchors_of(page: Path) -> set[str]:
