@@ -60,6 +60,19 @@ def test_file_names_match_titles() -> None:
     } == {}
 
 
+@pytest.mark.quick
+def test_alert_times_match_the_rules() -> None:
+    rules = (PROJECT / "pipelines" / "monitoring" / "metrics" / "alerts.yml").read_text(encoding="utf-8")
+    expected = {}
+    for name, condition, held in re.findall(r"(?s)alert: (\w+)(.*?)for: (\d+)m", rules):
+        age = re.search(r"_seconds > (\d+)", condition)
+        expected[name] = (held, str(int(held) + (int(age[1]) // 60 if age else 0)))
+    page = (PROJECT / "docs" / "monitoring.md").read_text(encoding="utf-8")
+    rows = re.findall(r"(?m)^\| `(Commitlake\w+)` \|.*?\| (\d+)m \| (\d+) minutes \|", page)
+    assert len(expected) == rules.count("- alert:")
+    assert {name: (held, total) for name, held, total in rows} == expected
+
+
 def anchors_of(page: Path) -> set[str]:
     headings = re.findall(r"(?m)^#+ (.+)$", page.read_text(encoding="utf-8"))
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
