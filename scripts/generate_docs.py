@@ -18,6 +18,8 @@ import commitlake
 from commitlake.jobs.launch.cli import COMMAND_GROUPS, load_command
 from commitlake.jobs.launch.examples import EXAMPLES
 from commitlake.jobs.launch.job import COMMON_PANEL
+from commitlake.pipelines.maintenance.validate import damage
+from commitlake.pipelines.maintenance.validate.suites import ALL_SUITES
 from commitlake.pipelines.monitoring.execution.failures import KNOWN_CAUSES
 from commitlake.pipelines.storage.rocketmq.settings import SETTINGS
 from commitlake.pipelines.storage.store.result import OperationResult
@@ -99,6 +101,30 @@ def tables_page() -> Iterator[str]:
         if schema.numbered_by != "nothing":
             facts.append(f"`txnAppId`: `{app_id(schema, '' if schema.numbered_by == 'table' else 'GROUP')}`.")
         yield " ".join(facts)
+
+
+def invariants_page() -> Iterator[str]:
+    yield "# Invariants"
+    yield (
+        "[`validate`](../validation.md) checks these invariants. `critical` means lost, duplicated or corrupt messages, and "
+        "`warning` means that results may be wrong."
+    )
+    yield (
+        "The files are always checked first, and `--suite` selects among the other suites. By default, `targets` and "
+        "`erasures` run only if the store has [materialized tables](../materialized-tables.md) or "
+        "[erasures](../erasure.md)."
+    )
+    suites = {damage.SUITE: (damage.FILES, damage.LOST)} | {
+        name: tuple(suite.invariants) for name, suite in ALL_SUITES.items()
+    }
+    yield table(
+        ("Suite", "Invariant", "Severity"),
+        (
+            (name, invariant.description, invariant.severity)
+            for name, invariants in suites.items()
+            for invariant in invariants
+        ),
+    )
 
 
 def docstring(value: Any) -> str:
@@ -206,6 +232,7 @@ PAGES = {
     "cli": cli_page,
     "configuration": configuration_page,
     "errors": errors_page,
+    "invariants": invariants_page,
     "python": python_page,
     "tables": tables_page,
 }

@@ -16,7 +16,7 @@ from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.maintenance.validate import appends, caches, lineage, records, state
+from commitlake.pipelines.maintenance.validate import appends, caches, lineage, records, state, targets
 from commitlake.pipelines.maintenance.validate.damage import FILES, LOST
 from commitlake.pipelines.maintenance.validate.erasures import ERASED
 from commitlake.pipelines.maintenance.validate.expectations import Finding
@@ -278,8 +278,8 @@ def test_each_suite_lists_its_invariants() -> None:
 
 @pytest.mark.quick
 def test_docs_list_every_invariant() -> None:
-    page = (PROJECT / "docs" / "validation.md").read_text(encoding="utf-8")
-    row = r"^\| \w+ \| (.+?)(?: \(listed only where .+\))? \| (critical|warning|info) \|$"
+    page = (PROJECT / "docs" / "reference" / "invariants.md").read_text(encoding="utf-8")
+    row = r"^\| \w+ \| (.+?) \| (critical|warning|info) \|$"
     listed = re.findall(row, page, re.MULTILINE)
-    invariants = [*INVARIANTS, FILES, LOST, ERASED]
+    invariants = [*INVARIANTS, FILES, LOST, ERASED, targets.COMPARABLE, targets.MATCHES]
     assert sorted(listed) == sorted((invariant.description, invariant.severity) for invariant in invariants)
