@@ -13,6 +13,9 @@ from pathlib import Path
 
 PROJECT = Path(__file__).resolve().parent.parent
 SITE = PROJECT / "build" / "site"
+# These pages are for contributors, and would crowd the guides out of a user's search results.
+SPECIFICATIONS = PROJECT / "docs" / "rocketmq"
+UNSEARCHED = "---\nsearch:\n  exclude: true\n---\n\n"
 LINK_TARGET = re.compile(r"\]\((?!\w+:)([^)#\s]+)")
 REMOTE_RESOURCE = re.compile(
     r'<(?:script|img|iframe|source|link(?![^>]*"canonical"))\b[^>]*\b(?:src|srcset|href)="(?:https?:)?//[^"]*"'
@@ -55,7 +58,8 @@ def main() -> None:
         copy = SITE / "source" / file.relative_to(PROJECT)
         copy.parent.mkdir(parents=True, exist_ok=True)
         if file.suffix == ".md":
-            copy.write_text(with_plain_pipes(file.read_text("utf-8")), "utf-8")
+            front_matter = UNSEARCHED if file.parent == SPECIFICATIONS else ""
+            copy.write_text(front_matter + with_plain_pipes(file.read_text("utf-8")), "utf-8")
         else:
             shutil.copyfile(file, copy)
     (SITE / "zensical.toml").write_text(configuration(), "utf-8")
