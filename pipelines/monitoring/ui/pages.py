@@ -7,6 +7,7 @@ from jinja2 import ChoiceLoader, Environment, PackageLoader, StrictUndefined
 
 from commitlake.pipelines import formatting
 from commitlake.pipelines.monitoring.report.links import message_link, search_link
+from commitlake.pipelines.monitoring.ui.highlights import split_at_key, split_at_text
 from commitlake.pipelines.monitoring.ui.request import SEARCH_VIEWS
 from commitlake.pipelines.monitoring.ui.states import EXPLANATIONS
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED
@@ -34,6 +35,8 @@ def _templates() -> Environment:
         "moment": formatting.moment,
         "count": formatting.count,
         "plural": formatting.plural,
+        "split_at_key": split_at_key,
+        "split_at_text": split_at_text,
     }
     templates.tests["compressed"] = lambda record: bool(record.sys_flag & COMPRESSED)
     templates.globals.update(

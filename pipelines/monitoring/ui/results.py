@@ -7,12 +7,12 @@ those on the page get their history and body read.
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from pyspark.sql import DataFrame
+from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.monitoring.ui.history import MessageHistory, group_by_message
-from commitlake.pipelines.monitoring.ui.matching import ScanLimit, matching_records, scan_limit
+from commitlake.pipelines.monitoring.ui.matching import ScanLimit, matching_records, scan_limit, spellings
 from commitlake.pipelines.monitoring.ui.positions import ReadPositions
 from commitlake.pipelines.monitoring.ui.records import LogRecord
 from commitlake.pipelines.monitoring.ui.related import is_among, newest_records, read_histories
@@ -153,20 +153,28 @@ def _summaries(
 
 
 def _previews(snapshot: Snapshot, offsets: Sequence[int], text: str | None) -> dict[int, str | None]:
-    """Read an excerpt of each body: its start, or the part around the text that was searched for."""
+    """Read an excerpt of each body, by physical offset."""
     if not offsets:
         return {}
-    body, start = F.col("body_text"), F.lit(1)
-    if text is not None:
-        start = F.greatest(F.position(F.lower(F.lit(text)), F.lower(body)) - CHARS_BEFORE_MATCH, start)
-    excerpt = F.concat(
-        F.when(start > 1, "…").otherwise(""),
-        F.substring(body, start, PREVIEW_CHARS),
-        F.when(F.length(body) >= start + PREVIEW_CHARS, "…").otherwise(""),
-    )
+    excerpt = body_excerpt(F.col("body_text"), text)
     rows = messages_at_offsets(snapshot, offsets).select("physical_offset", excerpt).collect()
     # Browsers drop NUL characters, which would make binary data look like text.
     return {offset: None if preview is None or "\0" in preview else preview for offset, preview in rows}
+
+
+def body_excerpt(body: Column, text: str | None) -> Column:
+    """Return the start of a body, or the part around the text that was searched for."""
+    start, length = F.lit(1), PREVIEW_CHARS
+    if text is not None:
+        positions = (F.position(F.lower(F.lit(each)), F.lower(body)) for each in spellings(text))
+        position = F.coalesce(*(F.when(each > 0, each) for each in positions))
+        start = F.greatest(position - CHARS_BEFORE_MATCH, start)
+        length = max(length, CHARS_BEFORE_MATCH + len(text))  # only a whole match is highlighted
+    return F.concat(
+        F.when(start > 1, "…").otherwise(""),
+        F.substring(body, start, length),
+        F.when(F.length(body) >= start + length, "…").otherwise(""),
+    )
 
 
 def _expect_group(snapshot: Snapshot, positions: ReadPositions, group: str) -> None:

@@ -264,6 +264,18 @@ def test_body_search_ignores_case_and_compression(page):
     assert (download.value.path().read_bytes(), download.value.suggested_filename[-4:]) == (PACKED, ".txt")
 
 
+def test_matches_are_highlighted(page):
+    search(page, topic="Orders", key="order-1042", text="ada BYRNE")
+    assert texts(page, "mark") == ["order-1042", "Ada Byrne"]
+    assert texts(page, ".preview code")[0].endswith(ORDER[10:])
+
+
+def test_highlighted_markup_stays_text(page):
+    search(page, topic="Notes", text="<I>{{7*7}}")
+    assert (texts(page, "mark"), texts(page, ".preview code")) == (["<i>{{7*7}}"], [MARKUP])
+    assert page.locator("i").count() == 0
+
+
 def test_body_search_states_its_bound_and_continues(page, monkeypatch):
     monkeypatch.setattr(matching, "MAX_SCANNED_BODIES", 10)
     search(page, topic="Ticks", text="4")

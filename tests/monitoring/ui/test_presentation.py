@@ -6,6 +6,7 @@ import pytest
 
 from commitlake import BadInput
 from commitlake.pipelines.monitoring.ui.bodies import MAX_TEXT_CHARS, display_body
+from commitlake.pipelines.monitoring.ui.highlights import split_at_key, split_at_text
 from commitlake.pipelines.monitoring.ui.history import MessageHistory
 from commitlake.pipelines.monitoring.ui.matching import spellings
 from commitlake.pipelines.monitoring.ui.request import SearchRequest
@@ -138,3 +139,22 @@ def test_deeply_nested_json_is_shown():
 )
 def test_text_copied_from_indented_json_is_also_searched_in_compact_form(text, compact):
     assert spellings(text) == [text, *compact]
+
+
+@pytest.mark.parametrize(
+    ("split", "shown", "searched", "matches"),
+    [
+        (split_at_text, "a.c abc (A.C)", "a.c", ["a.c", "A.C"]),
+        (split_at_text, "(x) [y", "(x) [", ["(x) ["]),
+        (split_at_text, '{"city":"Oslo"}', '"city": "oslo"', ['"city":"Oslo"']),
+        (split_at_text, "İİ 订单 x", "订单", ["订单"]),
+        (split_at_text, "body", None, []),
+        (split_at_key, "Order-1 order-12 my-order-1 order-1", "order-1", ["order-1"]),
+        (split_at_key, "in New York", "New York", ["New York"]),
+        (split_at_key, "", "unique", []),
+    ],
+)
+def test_matches_are_split_out_and_the_text_is_kept(split, shown, searched, matches):
+    parts = split(shown, searched)
+    assert [part for part, is_match in parts if is_match] == matches
+    assert "".join(part for part, _ in parts) == shown
