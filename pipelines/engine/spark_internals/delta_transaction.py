@@ -30,6 +30,8 @@ _COMMIT_SETTINGS = {
     "spark.databricks.delta.maxCommitAttempts": "0",
     # Each consumer group has a transaction version, and by default the checksum file lists only 100.
     "spark.databricks.delta.setTransactionsInCrc.maxAllowed": "1000",
+    # Outside UTC, Delta would replay the log to check timestamps in file statistics. Ours have none.
+    "spark.databricks.delta.allFilesInCrc.verificationMode.forceOnNonUTC.enabled": "false",
 }
 _USER_METADATA = "spark.databricks.delta.commitInfo.userMetadata"
 

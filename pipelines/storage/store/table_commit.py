@@ -22,7 +22,7 @@ from commitlake.pipelines.engine.spark_internals.delta_transaction import (
     changed_metadata,
     commit_after,
 )
-from commitlake.pipelines.errors import CommitConflictError, StoreError
+from commitlake.pipelines.errors import CommitConflictError
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.old_files import delete_files
 from commitlake.pipelines.storage.store.retries import retry_conflicts
@@ -75,7 +75,7 @@ def commit_change(
         return retry_conflicts(attempt, conflict=VersionTakenError)
     except CommitConflictError:
         # VACUUM would keep the files for a week, and they may hold messages that the winner has erased.
-        with suppress(StoreError):
+        with suppress(Exception):
             _delete_uncommitted(table, change.added)
         raise
 

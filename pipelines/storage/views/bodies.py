@@ -22,6 +22,10 @@ _BATCH_BYTES = 16 * 1024**2
 _MAY_BE_COMPRESSED = f"sys_flag < 0 OR sys_flag >= 64 OR sys_flag IN {tuple(range(COMPRESSED, 64, 2))}"
 
 
+# Most log files to scan for a compressed message.
+MAX_CHECKED_FILES = 50
+
+
 @runtime_checkable
 class LogMetadata(Protocol):
     """The methods of a store snapshot that views use to decide whether message bodies need decompressing."""
@@ -40,14 +44,14 @@ class LogMetadata(Protocol):
 def may_be_compressed(snapshot: LogMetadata) -> bool:
     """Return whether the commit log may contain a message with a compressed body.
 
-    A log with many files is assumed to, because checking could cost more than running the decompression UDF.
+    A log with many files and any flags is assumed to, because checking could cost more than running the decompression UDF.
     """
-    if snapshot.listed_files(COMMITLOG) is None:
+    if (files := snapshot.listed_files(COMMITLOG)) is None:
         return True
     greatest = snapshot.greatest_by_statistics(COMMITLOG, "sys_flag")
     if greatest in (-1, 0):  # an empty log, or only plain messages
         return False
-    if greatest is not None and greatest & COMPRESSED:
+    if len(files) > MAX_CHECKED_FILES or (greatest is not None and greatest & COMPRESSED):
         return True
     return snapshot.cached(
         "has compressed messages",

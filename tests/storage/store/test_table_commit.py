@@ -9,12 +9,14 @@ from deltalake import DeltaTable
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.engine.spark_internals.delta_commits import DeltaCommit
 from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
+from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.errors import CommitConflictError, StoreError
 from commitlake.pipelines.storage.store import table_commit
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.old_files import FENCE_PROPERTY, truncate_history
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.row_filter import between
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.table_commit import incompatibility, set_properties
 from commitlake.pipelines.storage.store.tables import create_missing
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, CUTS, INGESTIONS, JOB_RUNS
@@ -100,7 +102,10 @@ def test_writer_conflicts_if_the_winners_history_was_deleted(store, monkeypatch)
     assert sorted(row.group for row in store.snapshot().rows(CONSUMER_OFFSETS)) == ["a", "b"]
 
 
-def test_bookkeeping_runs_no_spark_job(store, monkeypatch):
+@pytest.mark.parametrize("zone", ["UTC", "Asia/Shanghai"])
+def test_bookkeeping_runs_no_spark_job(store, monkeypatch, zone):
+    store = StoreTables(cloned(store.spark), store.uri)
+    store.spark.conf.set("spark.sql.session.timeZone", zone)
     monkeypatch.setattr("commitlake.pipelines.storage.store.commit.under_lock", lambda _, __, work: work())
     append_cuts(store, 0)
     with expect_jobs(store.spark, 0):

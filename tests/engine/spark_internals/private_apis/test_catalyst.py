@@ -8,6 +8,7 @@ import pyarrow as pa
 import pytest
 from pyspark.errors import PySparkTypeError, PySparkValueError
 from pyspark.sql import functions as F
+from pyspark.sql.types import IntegerType, StructType
 
 from commitlake.pipelines.engine.spark_internals import (
     arrow,
@@ -47,6 +48,14 @@ def test_arrow_over_columns(spark):
         return pa.array([2 * number.as_py() for number in numbers])
 
     assert evaluate(spark, arrow.over_columns(doubled, "long", F.lit(21).cast("long"))) == 42
+
+
+def test_arrow_table_of():
+    """Uses to_arrow_schema and _make_type_verifier of pyspark.sql."""
+    schema = StructType().add("number", IntegerType())
+    assert arrow.table_of([(1,), {}], schema).to_pylist() == [{"number": 1}, {"number": None}]
+    with pytest.raises(TypeError):
+        arrow.table_of([(1.5,)], schema)
 
 
 def test_arrow_frame_of(spark):

@@ -134,9 +134,9 @@ def test_jvm_per_application_by(spark):
 def test_jvm_cache_jvm_lookups(spark):
     """Uses `__getattr__` of py4j's JVMView, JavaPackage and JavaClass."""
     jvm.cache_jvm_lookups()
-    math = jvm.jvm(spark).java.lang.Math
+    math = spark._jvm.java.lang.Math
     assert isinstance(math, JavaClass)
-    assert jvm.jvm(spark).java.lang.Math is math
+    assert spark._jvm.java.lang.Math is math
 
 
 def test_jvm_skip_pandas_import(spark):
