@@ -35,7 +35,7 @@ def row_limited_batches(spark: SparkSession, largest_row: int) -> Iterator[None]
     if rows < MIN_BATCH_ROWS:
         yield
         return
-    configured = spark.sparkContext.getConf()
+    configured = spark.sparkContext._conf  # getConf() would copy every setting, one JVM call at a time
     spark.conf.set(MAX_RECORDS_PER_BATCH, min(rows, int(configured.get(MAX_RECORDS_PER_BATCH, "10000"))))
     spark.conf.set(MAX_BYTES_PER_BATCH, NO_LIMIT)
     try:

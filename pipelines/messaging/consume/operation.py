@@ -238,7 +238,7 @@ def _read(
     # Locating raises if a start position is invalid, so it precedes the first write.
     unread = {queue for tracker in trackers for queue in tracker.locate(snapshot).unread}
     undispatched = awaiting_dispatch(snapshot, {topic for each in assigned for topic, _ in each.queues})
-    if warning := speculation_warning(context.spark.sparkContext.getConf().get("spark.speculation", "false")):
+    if warning := speculation_warning(str(context.spark.conf.get("spark.speculation", "false"))):
         context.warn(warning)
     membership.commit(context)
     with _locked(run, unread):
