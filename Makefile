@@ -19,12 +19,13 @@ PYTEST := $(VENV)/python -m pytest
 # tests/conftest.py, which starts the longest first.
 PYTEST_PARALLEL := $(PYTEST) -n 2 --dist loadfile --no-loadscope-reorder
 SHARD ?= core
+SINCE ?= HEAD
 export PYTHON
 # Packages are installed uncompiled. Without cached bytecode, every process that a test starts recompiles its imports.
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup setup-dev demo airflow airflow-demo package wheel test test-quick test-slow test-all test-nightly \
-	test-shard test-install test-engine minio prepare-slow soak bench docs site lint types audit clean
+	test-shard test-changed test-install coverage minio prepare-slow soak bench docs site lint types audit clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-14s %s\n", $$1, $$2}' Makefile
@@ -68,12 +69,14 @@ test-nightly: prepare-slow ## Run the longest scenarios, including crashes and c
 test-shard: prepare-slow ## Run part of the slow and nightly tests: SHARD=core, 3/36 or core,3/36
 	$(PYTEST_PARALLEL) -m "not install" --shard "$(SHARD)" --durations=15
 
+test-changed: prepare-slow ## Run the slow and nightly tests of the packages that differ from a commit: SINCE=main
+	$(PYTEST_PARALLEL) -m "(slow or nightly) and not install" --changed-since "$(SINCE)" || test $$? = 5
+
 test-install: setup-dev ## Install and run the package on the oldest and newest supported engine
 	$(PYTEST) -n 2 --dist loadscope -m install --durations=10 tests/install
 
-test-engine: setup-dev ## Run the consumer and delivery tests with code generation and adaptive execution
-	COMMITLAKE_TEST_ENGINE=users $(PYTEST) -m "not nightly" --durations=15 \
-		tests/messaging/consume tests/messaging/delay tests/messaging/retry tests/messaging/transaction
+coverage: setup-dev ## Run the default tests with branch coverage; the report is in build/coverage
+	$(PYTEST_PARALLEL) -m "not slow and not nightly and not install" --cov --cov-report=term:skip-covered --cov-report=html
 
 minio: ## Install MinIO for the S3 tests
 	@scripts/minio.sh
@@ -113,5 +116,5 @@ audit: ## Check the lock files for known vulnerabilities (needs PyPI)
 
 clean: ## Delete environments, build output and caches in this checkout
 	rm -rf .venv .airflow .setup jars build dist *.egg-info src/*.egg-info spark-warehouse metastore_db derby.log
-	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -25,10 +25,10 @@ from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import STORE_SETTINGS
-from tests import shards
+from tests import changed, shards
 from tests.paths import PROJECT
 
-# Of Spark's settings those about how it runs a query.
+# Prefixes of the Spark settings that control query execution.
 ENGINE = ("spark.sql.codegen.", "spark.sql.adaptive.")
 TEST_SETTINGS_FILE = PROJECT / "spark-conf" / "test.conf"
 os.environ["COMMITLAKE_SPARK_CONF"] = str(TEST_SETTINGS_FILE)
@@ -37,19 +37,22 @@ os.environ["SPARK_LOCAL_IP"] = "127.0.0.1"
 # Processes that tests start use the class archive from `make setup`, and never build their own.
 os.environ["COMMITLAKE_CLASS_ARCHIVE"] = "read-only"
 
-# JVMs that tests start live for seconds, and no test measures their speed: without Java's second compiler they start a
-# third sooner. Java's launcher reads it, whoever starts it: spark-submit, a cluster's worker, a task of Airflow.
+# Subprocess JVMs are short-lived and start a third faster without the C2 compiler. Every Java launcher reads this
+# variable, so it also reaches spark-submit, cluster workers and Airflow tasks.
 JAVA_OPTIONS = "JDK_JAVA_OPTIONS"
 os.environ[JAVA_OPTIONS] = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m"
 
 
-# What a platform cannot do. Another test that is skipped in CI lacks what .ci/run should have prepared.
+# The only skip reasons allowed in CI. Any other skip means that .ci/run did not install a prerequisite.
 PLATFORM_SKIPS = ("the option is Linux's",)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--shard", help="slow and nightly tests to run: core, N/COUNT, or a comma-separated list"
+    )
+    parser.addoption(
+        "--changed-since", metavar="COMMIT", help="run only the tests of the packages that differ from COMMIT"
     )
     parser.addoption(
         "--record-seconds",
@@ -70,11 +73,16 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """What the rest relies on comes first; then long files, so that of two processes none has one left at the end."""
+    """Select tests, then order them: private APIs first, then the longest files, which balances the two workers."""
     if wanted := config.getoption("--shard"):
         items[:] = shards.select(items, wanted)
+    if since := config.getoption("--changed-since"):
+        prefixes = changed.covering_tests(changed.files_since(since))
+        items[:] = [item for item in items if item.nodeid.startswith(prefixes)]
     length = Counter[Path]()
     for item in items:
+        if item.nodeid.startswith(shards.SCENARIOS) and "production_engine" not in item.fixturenames:
+            item.fixturenames.insert(0, "production_engine")
         length[item.path] += shards.expected_seconds(item)
     items.sort(key=lambda item: (item.path.parent.name != "private_apis", -length[item.path]))
 
@@ -100,10 +108,7 @@ def spark() -> SparkSession:
 
 @pytest.fixture(scope="module")
 def production_engine(spark: SparkSession) -> Iterator[None]:
-    """The engine that users run: test.conf switches compiled code and plans that adapt off, for speed.
-
-    What decides where messages lie, and that each goes once, is tested as it runs for users.
-    """
+    """Enable code generation and adaptive execution, which users have and test.conf disables for speed."""
     with production_settings(spark):
         yield
 
@@ -126,14 +131,6 @@ def production_settings(spark: SparkSession) -> Iterator[None]:
         spark.conf.set(name, value)
 
 
-@pytest.fixture(scope="module")
-def configured_engine(request: pytest.FixtureRequest) -> None:
-    """The engine that users run where COMMITLAKE_TEST_ENGINE=users asks for it (`make test-engine`): compiling the plans
-    of these modules' many small jobs takes several times as long as the jobs."""
-    if os.environ.get("COMMITLAKE_TEST_ENGINE") == "users":
-        request.getfixturevalue("production_engine")
-
-
 MadeOnce = Callable[[str, Callable[[Path], object]], Path]
 
 
@@ -141,7 +138,7 @@ MadeOnce = Callable[[str, Callable[[Path], object]], Path]
 def made_once(tmp_path_factory: pytest.TempPathFactory) -> MadeOnce:
     """`made_once(name, make)` returns a directory that `make` fills once per run, across processes. Do not modify it."""
     own = tmp_path_factory.getbasetemp()
-    # Processes side by side have a folder each, in one that they share.
+    # Each xdist worker has its own directory under a shared parent.
     shared = (own.parent if "PYTEST_XDIST_WORKER" in os.environ else own) / "made-once"
     shared.mkdir(exist_ok=True)
 
@@ -150,7 +147,7 @@ def made_once(tmp_path_factory: pytest.TempPathFactory) -> MadeOnce:
         with (shared / f"{name}.lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             if not done.exists():
-                shutil.rmtree(directory, ignore_errors=True)  # of one that failed
+                shutil.rmtree(directory, ignore_errors=True)  # left by a failed attempt
                 directory.mkdir()
                 make(directory)
                 done.touch()
@@ -184,7 +181,7 @@ def store_template(spark: SparkSession, made_once: MadeOnce) -> Callable[..., Pa
 def new_store(
     spark: SparkSession, store_template: Callable[..., Path], tmp_path: Path
 ) -> Callable[..., StoreTables]:
-    """A fresh store with these settings, as `create_store` makes it."""
+    """Return a function that creates an empty store with the given settings."""
     count = 0
 
     def fresh(**settings: str) -> StoreTables:
@@ -254,7 +251,7 @@ def imported_broker(
         conf = directory / "broker.conf"
         conf.write_text(GOLDEN_CONF)
         arguments = ["--store", str(directory / "store"), "--from", str(golden_broker(name))]
-        # A short log is read on the driver, a long one on executors: one of the two stores each.
+        # Store a is read on the driver and store b on the executors, to cover both paths.
         limit = {"a": survey.BYTES_ON_THE_DRIVER, "b": 0}[name]
         with production_settings(spark), patch.object(survey, "BYTES_ON_THE_DRIVER", limit):
             run = run_job(["import_store", *arguments, "--broker-conf", str(conf)])
@@ -339,7 +336,7 @@ def harness(
     """`harness(messageDelayLevel="1s 5s")` returns a StoreHarness over a new store with these settings."""
     from tests.harness import StoreHarness
 
-    # The record of each run is a commit of its own, which only warns where it fails, and no part of a life.
+    # Skip the commit to job_runs, which has its own tests and cannot fail a job.
     monkeypatch.setattr("commitlake.jobs.launch.job.record_run", lambda *_: None)
 
     return lambda **settings: StoreHarness(commitlake, new_store(**settings), tmp_path)

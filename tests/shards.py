@@ -8,6 +8,21 @@ from pathlib import Path
 
 import pytest
 
+# One scenario per feature that can lose data. They run with the engine settings that users have.
+SCENARIOS = (
+    "tests/scenarios/test_put.py::test_killed_put_resumes",
+    "tests/messaging/delay/test_lifecycle_agrees_with_the_model.py::test_random_histories_match_the_model[1-",
+    "tests/messaging/consume/test_consume.py::test_failures_are_retried_then_dead_lettered",
+    "tests/messaging/transaction/test_transactions.py::test_end_resolves_the_newest_copy",
+    "tests/maintenance/retention/test_expire.py::test_pending_messages_are_rolled_and_delivered_once",
+    "tests/maintenance/erase/test_erase.py",
+    "tests/replication/replicate/test_promote.py::test_old_master_rejoins_and_keeps_its_truncated_rows",
+    "tests/brokers/archive/test_archive.py::test_kills_and_races_append_once",
+    "tests/brokers/publish/test_publish.py::test_replay_resumes_and_sends_once",
+    "tests/reading/materialize/test_exactly_once.py::test_interrupted_and_concurrent_runs",
+    "tests/s3/test_commands.py::test_concurrent_put_deliver_and_consume",
+)
+# Besides the scenarios, the core set has the slow tests of these files.
 CORE = (
     "tests/api/",
     "tests/test_quickstart.py",
@@ -51,6 +66,11 @@ def is_long(item):
     return bool(marks & {"slow", "nightly"}) and "install" not in marks
 
 
+def is_core(item):
+    is_listed = item.nodeid.startswith(CORE) and not item.get_closest_marker("nightly")
+    return is_listed or item.nodeid.startswith(SCENARIOS)
+
+
 def expected_seconds(item):
     if not is_long(item):
         return DEFAULT_TEST_SECONDS
@@ -81,7 +101,7 @@ def parts_of(items):
 def select(items, wanted):
     """Return the tests of `wanted`, a comma-separated list of `core` and `N/COUNT`."""
     long = [item for item in items if is_long(item)]
-    core = {item for item in long if item.nodeid.startswith(CORE) and not item.get_closest_marker("nightly")}
+    core = set(filter(is_core, long))
     parts = parts_of(item for item in long if item not in core)
     weights = {part: sum(map(expected_seconds, tests)) for part, tests in parts.items()}
     chosen = set()

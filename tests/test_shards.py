@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests import shards
+from tests import changed, shards
 from tests.conftest import PROJECT
-from tests.shards import CORE, assign, select
+from tests.shards import CORE, SCENARIOS, assign, select
 
 pytestmark = pytest.mark.quick
 
@@ -73,9 +73,39 @@ def test_unknown_shard_is_rejected():
         select([], "4/3")
 
 
-@pytest.mark.parametrize("prefix", CORE)
+@pytest.mark.parametrize("prefix", [*CORE, *SCENARIOS])
 def test_core_entry_exists(prefix):
-    assert list(PROJECT.glob(f"{prefix.partition('::')[0]}*"))
+    path, _, test = prefix.partition("::")
+    assert (PROJECT / path).exists()
+    assert not test or f"def {test.partition('[')[0]}" in (PROJECT / path).read_text()
+
+
+def test_scenario_is_in_the_core_set_even_if_nightly():
+    scenario, other = Item(SCENARIOS[0], "nightly"), Item("tests/api/test_store.py::test_it", "nightly")
+    assert select([scenario, other], "core") == [scenario]
+
+
+@pytest.mark.parametrize(
+    ("file", "tests"),
+    [
+        ("pipelines/maintenance/erase/purge.py", ("tests/maintenance/erase/",)),
+        ("pipelines/storage/provisioning/create.py", ("tests/storage/",)),
+        ("pipelines/storage/store/commit.py", ("tests/s3/", "tests/scenarios/", "tests/storage/store/")),
+        ("pipelines/errors.py", ("tests/",)),
+        ("jobs/launch/cli.py", ("tests/jobs/",)),
+        ("tests/s3/test_erase.py", ("tests/s3/test_erase.py",)),
+        ("tests/s3/server.py", ("tests/s3/",)),
+        ("tests/shard_seconds.json", ()),
+        ("CHANGELOG.md", ()),
+    ],
+)
+def test_changed_file_selects_its_tests(file, tests):
+    assert changed.covering_tests([file]) == tests
+
+
+def test_unknown_commit_is_rejected():
+    with pytest.raises(pytest.UsageError, match="no-such-commit"):
+        changed.files_since("no-such-commit")
 
 
 def test_workflow_runs_every_shard():

@@ -24,7 +24,7 @@ jobs:
       fail-fast: false
       matrix:
         target:
-          - lint types site test
+          - lint types site coverage
           - test-install
           - test-shard SHARD=core
           - test-shard SHARD=1/36

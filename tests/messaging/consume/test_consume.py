@@ -14,8 +14,6 @@ from commitlake.schemas import CONSUMER_OFFSETS
 from tests.harness import SCHEDULE, START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
 
-pytestmark = pytest.mark.usefixtures("configured_engine")
-
 
 @pytest.fixture
 def listeners(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Listeners:

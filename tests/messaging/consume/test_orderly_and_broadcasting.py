@@ -10,8 +10,6 @@ from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
 from tests.messaging.consume.test_consume import consume, fill, offsets
 
-pytestmark = pytest.mark.usefixtures("configured_engine")
-
 
 @pytest.fixture
 def listeners(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Listeners:

@@ -9,8 +9,6 @@ from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, SUBSCRIPTION_GROUPS,
 from tests.harness import START_MS, StoreHarness, raw
 from tests.messaging.consume.listeners import Listeners
 
-pytestmark = pytest.mark.usefixtures("configured_engine")
-
 
 @pytest.fixture
 def listeners(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Listeners:

@@ -13,8 +13,6 @@ from commitlake.pipelines.storage.store.plan import Plan
 from tests.harness import HALF, SCHEDULE, START_MS, WHEEL, StoreHarness, place, raw
 from tests.model.log import read_properties
 
-pytestmark = pytest.mark.usefixtures("configured_engine")
-
 
 def test_due_messages_reach_their_target_once(
     harness: Callable[..., StoreHarness],

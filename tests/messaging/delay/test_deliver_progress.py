@@ -19,8 +19,6 @@ from tests.messaging.delay.test_deliver import timed
 from tests.races import killed_before_writing
 from tests.storage.store.earlier_versions import keep_clocks_as_rows
 
-pytestmark = pytest.mark.usefixtures("configured_engine")
-
 
 @pytest.mark.slow
 def test_late_put_with_a_slow_clock_is_delivered(

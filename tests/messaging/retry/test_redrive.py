@@ -7,8 +7,6 @@ import pytest
 from tests.harness import START_MS, StoreHarness, lineage, place, raw
 from tests.model.log import read_properties
 
-pytestmark = pytest.mark.usefixtures("configured_engine")
-
 
 @pytest.mark.slow
 def test_dead_letters_are_redriven_to_their_topic_once(harness: Callable[..., StoreHarness]) -> None:

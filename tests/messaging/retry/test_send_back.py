@@ -12,8 +12,6 @@ from commitlake.pipelines.storage.store.commit import commit
 from tests.harness import SCHEDULE, START_MS, StoreHarness, lineage, place, raw
 from tests.model.log import read_properties
 
-pytestmark = pytest.mark.usefixtures("configured_engine")
-
 RETRY_G, DEAD_G = "%RETRY%g", "%DLQ%g"
 
 

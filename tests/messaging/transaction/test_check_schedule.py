@@ -18,8 +18,6 @@ from tests.model.log import read_properties
 from tests.races import killed_before_writing
 from tests.storage.store.earlier_versions import keep_clocks_as_rows
 
-pytestmark = pytest.mark.usefixtures("configured_engine")
-
 
 @pytest.fixture
 def answers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

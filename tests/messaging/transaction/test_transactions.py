@@ -19,8 +19,6 @@ from commitlake.pipelines.messaging.transaction.requests import (
 from tests.harness import DISCARDED, HALF, OP, START_MS, StoreHarness, lineage, place, raw
 from tests.model.log import read_properties
 
-pytestmark = pytest.mark.usefixtures("configured_engine")
-
 ANSWERS = """
 from commitlake.pipelines.messaging.transaction import TransactionState
 

@@ -1,0 +1,47 @@
+"""Choose the tests for the files that differ from a commit."""
+
+import subprocess
+from pathlib import PurePosixPath
+
+import pytest
+
+from tests.paths import PROJECT
+
+# Tests of code that has no test folder of the same name, or that other folders test too.
+OTHER_TESTS = {
+    "pipelines/storage/store/": ("tests/s3/", "tests/scenarios/"),
+    "benchmarks/": ("tests/test_benchmarks.py",),
+    "dags/": ("tests/dags/",),
+    "docs/": ("tests/test_document", "tests/test_quickstart.py", "tests/test_tutorial.py"),
+    "java/": ("tests/s3/",),
+    "jobs/": ("tests/jobs/",),
+    "schemas/": ("tests/storage/",),
+    "spark-conf/": ("tests/engine/",),
+    "src/": ("tests/api/",),
+}
+
+
+def files_since(commit):
+    """List the files that differ between a commit and the working tree, including untracked ones."""
+
+    def git(*arguments):
+        done = subprocess.run(["git", *arguments], cwd=PROJECT, capture_output=True, text=True)
+        if done.returncode:
+            raise pytest.UsageError(f"--changed-since is {commit!r}; git failed: {done.stderr.strip()}")
+        return [name for name in done.stdout.split("\0") if name]
+
+    differing = git("diff", "-z", "--name-only", "--no-renames", "--end-of-options", commit, "--")
+    return [*differing, *git("ls-files", "-z", "--others", "--exclude-standard")]
+
+
+def covering_tests(files):
+    """Return the prefixes of the test ids that cover these files."""
+    prefixes = set()
+    for file in map(PurePosixPath, files):
+        prefixes.update(*(tests for folder, tests in OTHER_TESTS.items() if str(file).startswith(folder)))
+        if file.parts[0] == "pipelines":
+            folders = (PurePosixPath("tests", *parent.parts[1:]) for parent in file.parents)
+            prefixes.add(next(f"{folder}/" for folder in folders if (PROJECT / folder).is_dir()))
+        elif file.parts[0] == "tests" and file.suffix == ".py":
+            prefixes.add(str(file) if file.name.startswith("test_") else f"{file.parent}/")
+    return tuple(sorted(prefixes))
