@@ -15,6 +15,7 @@ from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddActi
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import STRICT_READ
 from commitlake.pipelines.engine.spark_internals.files import read_bytes
 from commitlake.pipelines.engine.spark_internals.jvm import per_application_by
+from commitlake.pipelines.storage.store.threads import map_files
 from commitlake.pipelines.storage.store.tiny_files import TinyFileReader
 from commitlake.pipelines.uris import literal_path
 from commitlake.schemas import COMMITLOG, DERIVED, Table
@@ -88,16 +89,18 @@ def collect_files(
     `kept` caches the rows by file name. Returns None if a file is unreadable, so that Spark reports it in the usual way.
     """
     assert all(table.columns[name].dataType == StringType() for name in table.partition_by), table.name
-    row_of, rows = Row(*table.names), list[Row]()
-    for file in files:
-        if (of_file := kept.get(file.name)) is None:
-            try:
-                content = pa.BufferReader(read_bytes(spark, f"{path}/{file.name}", file.size))
-                stored = pq.ParquetFile(content).read(use_threads=False).to_pylist(maps_as_pydicts="strict")
-            except (pa.ArrowException, OSError):
-                return None
-            of_file = kept[file.name] = [
-                row_of(*map({**row, **file.partition}.get, table.names)) for row in stored
-            ]
-        rows += of_file
-    return rows
+    row_of = Row(*table.names)
+
+    def rows_of(file: AddAction) -> Sequence[Row]:
+        content = pa.BufferReader(read_bytes(spark, f"{path}/{file.name}", file.size))
+        stored = pq.ParquetFile(content).read(use_threads=False).to_pylist(maps_as_pydicts="strict")
+        return [row_of(*map({**row, **file.partition}.get, table.names)) for row in stored]
+
+    known = dict(kept)  # another thread may drop entries meanwhile
+    unread = [file for file in files if file.name not in known]
+    try:
+        known |= zip((file.name for file in unread), map_files(spark, rows_of, unread), strict=True)
+    except (pa.ArrowException, OSError):
+        return None
+    kept.update({file.name: known[file.name] for file in unread})
+    return [row for file in files for row in known[file.name]]

@@ -18,12 +18,10 @@ from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
 from commitlake.pipelines.engine.spark_internals.files import write_bytes
-from commitlake.pipelines.storage.store.threads import spark_thread_pool
+from commitlake.pipelines.storage.store.threads import map_files
 
 # Delta's defaults: the number of leading columns with statistics, and the characters that it keeps of a string.
 INDEXED_COLUMNS, STRING_PREFIX = 32, 32
-# Concurrent uploads if the rows span many partitions.
-WRITER_THREADS = 8
 
 # The characters that Hive and Spark escape in the name of a partition's directory.
 _ESCAPED = re.compile(r"""[\x00-\x1f\x7f"#%'*/:=?\\{\[\]^]""")
@@ -37,11 +35,7 @@ def write_local_rows(
     spark: SparkSession, path: str, rows: pa.Table, partition_by: Sequence[str], indexed: Collection[str]
 ) -> list[AddAction]:
     """Write one file per partition under the table at `path`, with statistics of the `indexed` columns only."""
-    parts, write = list(_partitions(rows, partition_by)), partial(_write_file, spark, path, indexed)
-    if len(parts) <= WRITER_THREADS:
-        return list(map(write, parts))
-    with spark_thread_pool(spark, WRITER_THREADS) as pool:
-        return list(pool.map(write, parts))
+    return map_files(spark, partial(_write_file, spark, path, indexed), list(_partitions(rows, partition_by)))
 
 
 def indexed_columns(columns: Sequence[str], properties: dict[str, str]) -> list[str]:

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, reduce
 from itertools import accumulate
+from numbers import Number
 from operator import and_
 from typing import Any
 
@@ -76,7 +77,7 @@ class _SortedRanges:
         bounds = sorted((_bound(first, _LOWEST), _bound(last, _HIGHEST)) for first, last in ranges)
         self._firsts = [first for first, _ in bounds]
         self._farthest = list(accumulate((last for _, last in bounds), max))
-        self.are_numbers = any(isinstance(value, int) for each in ranges for value in each)
+        self.are_numbers = any(isinstance(value, Number) for each in ranges for value in each)
 
     def cover(self, start: _Bound, end: _Bound) -> bool:
         """Return whether some range begins at or before `start` and ends at or after `end`."""

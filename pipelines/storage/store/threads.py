@@ -2,9 +2,10 @@
 
 import threading
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from typing import TypeVar
 
 from pyspark.sql import SparkSession
 
@@ -12,6 +13,18 @@ from commitlake.pipelines.engine.spark_internals.sessions import make_active
 
 # Cancellation repeats at this interval, because a thread may start another job after one is cancelled.
 CANCEL_INTERVAL_SECONDS = 0.1
+FILE_THREADS = 8
+
+T = TypeVar("T")
+U = TypeVar("U")
+
+
+def map_files(spark: SparkSession, transfer: Callable[[T], U], files: Sequence[T]) -> list[U]:
+    """Read or write small files from the driver, concurrently if there are many, because each waits for a round trip."""
+    if len(files) <= FILE_THREADS:
+        return list(map(transfer, files))
+    with spark_thread_pool(spark, FILE_THREADS) as pool:
+        return list(pool.map(transfer, files))
 
 
 @contextmanager

@@ -2,6 +2,7 @@
 
 import json
 
+import numpy as np
 import pyarrow as pa
 import pytest
 from hypothesis import given, settings
@@ -55,6 +56,7 @@ def test_statistics_agree_with_rows(values, kind, data):
         (one_of("c", []), False, False),
         (between("unknown", 6), True, False),
         (between("segment", last=99), False, False),
+        (one_of("segment", [np.int64(100)]), True, True),
         (equal_to(segment=100) & between("c"), True, True),
     ],
 )
