@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from commitlake.pipelines.storage.store.backup_switch import STAGING_DIRECTORY
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG
 from tests.harness import START_MS, StoreHarness
@@ -64,7 +65,7 @@ def test_backups_during_writes_are_valid_stores(
                 time.sleep(0.2)
             if backups == 1:  # one that is killed while it copies, wherever it is by then
                 killed = start("backup", "--store", store.store.uri, "--to", to)
-                kill_once(killed, lambda: '"copying"' in (to / "_backup.json").read_text(), with_jvm=True)
+                kill_once(killed, (to / STAGING_DIRECTORY).exists, with_jvm=True)
             appends = store.job("backup", START_MS, "--to", to).result["append_seq"]
         assert all(writer.poll() is None for writer in writers)
     finally:

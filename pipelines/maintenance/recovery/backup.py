@@ -5,8 +5,8 @@ is pinned before the tables it refers to: progress, then derived tables and cons
 topics, settings and the ingestion journal. The backup is therefore crash-consistent, and every job can resume from it. A
 local store is pinned under its lock, which gives a single point in time.
 
-Data files are copied before the Delta logs that refer to them. The log of `store_settings` comes last, so an incomplete
-backup cannot be opened as a store. Just before it, a backup of a store with erasures drops the files of earlier runs.
+Data files are copied first, and the Delta logs that refer to them are staged. Neither changes the previous backup, which
+`backup_switch` then replaces. In that switch, a backup of a store with erasures drops the files of earlier runs.
 """
 
 import json
@@ -16,21 +16,28 @@ from dataclasses import asdict, dataclass
 from typing import Any
 from urllib.parse import unquote
 
-from commitlake.pipelines.engine.spark_internals.delta_log import TableLog, has_commit
-from commitlake.pipelines.engine.spark_internals.files import copy_file, hadoop_path, length_of, read_text
+from commitlake.pipelines.engine.spark_internals.delta_log import has_commit
+from commitlake.pipelines.engine.spark_internals.files import (
+    copy_file,
+    hadoop_path,
+    length_of,
+    read_text,
+    write_text,
+)
 from commitlake.pipelines.errors import BadInput, StoreError, with_period
+from commitlake.pipelines.storage.store.backup_switch import (
+    BACKUP_FILE,
+    SETTINGS_LOG,
+    STAGING_DIRECTORY,
+    BackupSwitch,
+    switch_backup,
+)
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.lock import under_lock
-from commitlake.pipelines.storage.store.old_files import (
-    REDACTION_APP_ID,
-    data_files,
-    delete_files,
-    redacted_version,
-    truncate_history,
-)
+from commitlake.pipelines.storage.store.old_files import REDACTION_APP_ID, data_files, delete_files
 from commitlake.pipelines.storage.store.result import OperationResult
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import BACKUP_FILE, StoreTables, absolute
+from commitlake.pipelines.storage.store.store import StoreTables, absolute
 from commitlake.schemas import (
     COMMITLOG,
     CONSUMER_OFFSETS,
@@ -41,7 +48,6 @@ from commitlake.schemas import (
     PROGRESS,
     QUEUE_BOUNDS,
     REJECTED_MESSAGES,
-    STORE_SETTINGS,
     TABLES,
     TABLES_BY_NAME,
     Table,
@@ -75,7 +81,8 @@ class BackupResult(OperationResult):
 def backup(context: JobContext, to: str) -> BackupResult:
     """Copy the store to a directory that can then be opened as a store.
 
-    Other jobs may write meanwhile. Running it again resumes an interrupted backup or updates a complete one.
+    Other jobs may write meanwhile. Running it again resumes an interrupted backup or updates a complete one. If an update
+    is interrupted, the directory still opens as a complete backup.
 
     Args:
         to: Path or URI of an empty directory, or of an earlier backup of this store.
@@ -92,10 +99,11 @@ def backup(context: JobContext, to: str) -> BackupResult:
 
 @dataclass(frozen=True)
 class BackupFile:
-    """A file to copy: its path relative to the store, and its size in bytes."""
+    """A file to copy: its path relative to the store, its size in bytes, and whether it is staged until the switch."""
 
     name: str
     size: int
+    is_staged: bool = False
 
 
 @dataclass(frozen=True)
@@ -126,6 +134,7 @@ class Backup:
     def __init__(self, store: StoreTables, to: str, now_ms: int) -> None:
         self.store, self.to, self.now_ms = store, absolute(store.spark, to), now_ms
         self._expect_no_overlap()
+        self._finish_earlier_switch()
         self.before = self._read_manifest()
         self._snapshot = _pinned(store)
         self._present = [table for table in TABLES if self._snapshot.version(table) >= 0]
@@ -145,34 +154,50 @@ class Backup:
 
     def copy(self, advance: Callable[[int], None]) -> CopyCounts:
         """Copy the files that the destination lacks. Calls `advance` with the size of each finished data file."""
-        copied = CopyCounts()
+        spark, copied = self.store.spark, CopyCounts()
         if self.before is None:
-            self._write_manifest("copying")
+            write_text(spark, f"{self.to}/{BACKUP_FILE}", json.dumps(self._manifest("copying"), indent=1))
+        delete_files(spark, self.to, [STAGING_DIRECTORY])
         with ThreadPoolExecutor(COPY_THREADS) as pool:
             self._copy_all(pool, self.data, copied, advance)
-            # The destination cannot be opened as a store until the last Delta log has been copied.
-            self._write_manifest("copying")
-            self.store.remove(f"{self.to}/{STORE_SETTINGS.name}/_delta_log")
-            for table in sorted(self._present, key=lambda table: table == STORE_SETTINGS):
-                if table == STORE_SETTINGS and not self._snapshot.is_empty(ERASURES):
-                    self._delete_history()
-                self._copy_all(pool, list(self._log_files(table)), copied, lambda _: None)
-        self._write_manifest("complete")
+            logs = [file for table in self._present for file in self._log_files(table)]
+            staged = [file for file, new in zip(logs, pool.map(self._is_needed, logs), strict=True) if new]
+            copied.already += len(logs) - len(staged)
+            self._copy_all(pool, staged, copied, lambda _: None)
+        has_erasures = not self._snapshot.is_empty(ERASURES)
+        switch = BackupSwitch(
+            self._manifest("complete"),
+            {file.name: file.size for file in staged},
+            self._obsolete_files() if has_erasures else [],
+            self._redacted_tables() if has_erasures else {},
+        )
+        switch_backup(spark, self.to, switch)
         return copied
 
-    def _delete_history(self) -> None:
-        """Delete the destination's files that the pinned versions do not need, because they may hold erased data."""
-        spark, needed = self.store.spark, {file.name for file in self.data}
-        for table in self._present:
-            names = (f"{table.name}/{file.name}" for file in data_files(spark, f"{self.to}/{table.name}"))
-            delete_files(spark, self.to, [name for name in names if name not in needed])
-        for table in (REJECTED_MESSAGES, MESSAGE_INDEX):  # their statistics quote texts and key hashes
-            if table not in self._present or self._snapshot.application_version(table, REDACTION_APP_ID) < 0:
-                continue
-            path = f"{self.to}/{table.name}"
-            # If the redaction's commit was not copied, it precedes the checkpoint.
-            oldest = max(redacted_version(TableLog(spark, path)), self._snapshot.checkpoint_version(table))
-            truncate_history(spark, path, oldest)
+    def _is_needed(self, log_file: BackupFile) -> bool:
+        """Return whether the destination lacks a Delta log file, or deletes it during the switch."""
+        return (
+            log_file.name.startswith(SETTINGS_LOG)
+            or length_of(self.store.spark, f"{self.to}/{log_file.name}") != log_file.size
+        )
+
+    def _obsolete_files(self) -> list[str]:
+        """List the destination's data files that the pinned versions do not need."""
+        needed = {file.name for file in self.data}
+        names = (
+            f"{table.name}/{file.name}"
+            for table in self._present
+            for file in data_files(self.store.spark, f"{self.to}/{table.name}")
+        )
+        return [name for name in names if name not in needed]
+
+    def _redacted_tables(self) -> dict[str, int]:
+        """Return the checkpoint version of each redacted table whose statistics quote texts or key hashes."""
+        return {
+            table.name: self._snapshot.checkpoint_version(table)
+            for table in (REJECTED_MESSAGES, MESSAGE_INDEX)
+            if table in self._present and self._snapshot.application_version(table, REDACTION_APP_ID) >= 0
+        }
 
     def _copy_all(
         self,
@@ -190,7 +215,8 @@ class Backup:
     def copy_one(self, file: BackupFile) -> bool:
         """Copy a file unless the destination has it at full size. Return whether it was copied."""
         spark = self.store.spark
-        source, target = (f"{uri}/{file.name}" for uri in (self.store.uri, self.to))
+        directory = f"{self.to}/{STAGING_DIRECTORY}" if file.is_staged else self.to
+        source, target = f"{self.store.uri}/{file.name}", f"{directory}/{file.name}"
         try:
             if length_of(spark, target) == file.size:
                 return False
@@ -222,7 +248,7 @@ class Backup:
                 row.log_version for row in self._snapshot.rows(PROGRESS) if row.log_version is not None
             ]
         for name, size in self._snapshot.log_files(table, min(versions)):
-            yield BackupFile(f"{table.name}/_delta_log/{name}", size)
+            yield BackupFile(f"{table.name}/_delta_log/{name}", size, is_staged=True)
 
     def _expect_no_overlap(self) -> None:
         source, target = self.store.uri, self.to
@@ -231,6 +257,11 @@ class Backup:
                 f"The backup destination {target} overlaps the store at {source}; choose a separate directory.",
                 code="BACKUP_OVERLAPS_STORE",
             )
+
+    def _finish_earlier_switch(self) -> None:
+        """Open the destination if an earlier run left staged files. That completes a switch that the run committed."""
+        if length_of(self.store.spark, f"{self.to}/{STAGING_DIRECTORY}") is not None:
+            StoreTables(self.store.spark, self.to).exists()
 
     def _read_manifest(self) -> dict[str, PinnedVersion] | None:
         """Return the table versions of the previous backup, complete or not, or None without a readable manifest.
@@ -261,13 +292,9 @@ class Backup:
         are_known = all(name in TABLES_BY_NAME or name.startswith(("_", ".")) for name in names)
         return are_known and not any(files.exists(log) for log in logs)
 
-    def _write_manifest(self, status: str) -> None:
-        path, files = hadoop_path(self.store.spark, f"{self.to}/{BACKUP_FILE}")
-        manifest: dict[str, Any] = {"status": status, "store": self.store.uri, "made_ms": self.now_ms}
-        manifest["tables"] = {name: asdict(pinned) for name, pinned in self.tables.items()}
-        stream = files.create(path, True)
-        stream.write(bytearray(json.dumps(manifest, indent=1).encode()))
-        stream.close()
+    def _manifest(self, status: str) -> dict[str, Any]:
+        tables = {name: asdict(pinned) for name, pinned in self.tables.items()}
+        return {"status": status, "store": self.store.uri, "made_ms": self.now_ms, "tables": tables}
 
     def _expect_same_store(self) -> None:
         """Raise BadInput unless the destination's existing backup is an unmodified, earlier state of this store."""

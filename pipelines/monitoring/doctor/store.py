@@ -239,10 +239,10 @@ def leftovers(store: StoreTables) -> Check:
     )
     if not runs:
         return ok("leftovers", "none")
-    found = f"{plural(len(runs), 'directory', 'directories')} in {staging}, from running or interrupted puts"
+    found = f"{plural(len(runs), 'directory', 'directories')} in {staging}, from running or interrupted jobs"
     return warn(
         "leftovers",
         found,
         "repeat interrupted DataFrame puts, which resume from the batch-* directories; "
-        "remove the others when no put is running",
+        "remove the others when no put or backup is running",
     )

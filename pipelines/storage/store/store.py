@@ -13,6 +13,7 @@ from commitlake.pipelines.engine.spark_internals.delta_log import TableLog, is_d
 from commitlake.pipelines.engine.spark_internals.files import default_scheme, hadoop_path, move_path
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.storage.rocketmq.settings import Settings
+from commitlake.pipelines.storage.store.backup_switch import BACKUP_FILE, finish_backup_switch
 from commitlake.pipelines.storage.store.cache import StoreCache
 from commitlake.pipelines.storage.store.commit_safety import expect_safe_commits
 from commitlake.pipelines.storage.store.connect import ConnectTable, is_connect
@@ -29,9 +30,6 @@ from commitlake.pipelines.storage.views.read import VIEWS, read_view
 from commitlake.pipelines.times import format_time
 from commitlake.pipelines.uris import S3_SCHEMES, expect_no_secret, local_path, scheme_of
 from commitlake.schemas import COMMITLOG, STORE_SETTINGS, TABLES_BY_NAME, Table
-
-# A backup's manifest, with its status and table versions.
-BACKUP_FILE = "_backup.json"
 
 
 class StoreTables:
@@ -81,9 +79,22 @@ class StoreTables:
 
     def exists(self) -> bool:
         """Return whether the store has been fully created. Committing its settings is the last step of creation."""
-        return self.has_table(STORE_SETTINGS) and (
+        return self._has_settings() and (
             is_connect(self.spark) or self.snapshot().transaction_version(STORE_SETTINGS) >= 0
         )
+
+    def _has_settings(self) -> bool:
+        """Return whether store_settings exists, after completing a backup that was interrupted while replacing it."""
+        if is_connect(self.spark):
+            return self.has_table(STORE_SETTINGS)
+        try:
+            if self.has_table(STORE_SETTINGS):
+                return True
+        except Exception:  # Delta rejects a log without its first commits
+            if not finish_backup_switch(self.spark, self.uri):
+                raise
+            return True
+        return finish_backup_switch(self.spark, self.uri)
 
     def has_table(self, table: Table) -> bool:
         """Return whether the table currently exists."""
@@ -97,7 +108,7 @@ class StoreTables:
     @cached_property
     def format_version(self) -> int:
         """The storage format version. Raises StoreError if this release does not support it."""
-        if not self.has_table(STORE_SETTINGS):
+        if not self._has_settings():
             return FORMAT_VERSION
         path = self.path(STORE_SETTINGS)
         table = (

@@ -11,9 +11,10 @@ from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.maintenance.recovery import backup as module
 from commitlake.pipelines.maintenance.recovery.backup import Backup
 from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
+from commitlake.pipelines.storage.store.backup_switch import BACKUP_FILE
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import BACKUP_FILE, StoreTables
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, PROGRESS, QUEUE_BOUNDS, TABLES, Table
 from tests.conftest import JobRun
 from tests.harness import START_MS, StoreHarness
@@ -113,7 +114,7 @@ def test_backup_during_commits_is_crash_consistent(
 
 
 @pytest.mark.slow
-def test_killed_backup_is_unusable_until_repeated(
+def test_killed_first_backup_is_unusable_until_repeated(
     filled: StoreHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     to = tmp_path / "backup"
