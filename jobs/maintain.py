@@ -4,8 +4,11 @@ from typing import Annotated
 
 import typer
 
+from commitlake.jobs.launch.confirmation import confirm, is_interactive
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.maintenance.maintain import operation
 
 
@@ -25,7 +28,8 @@ def maintain(
         typer.Option(
             "--force",
             help="Apply retention outside the deleteWhen hours, and accept a --now over 31 days ahead. If "
-            "fileReservedTime is unset, 72 hours apply, except in an imported store or with topicExpiryEnable.",
+            "fileReservedTime is unset, 72 hours apply, except in an imported store or with topicExpiryEnable. "
+            "At a terminal, that default needs confirmation.",
         ),
     ] = False,
     dry_run: Annotated[
@@ -47,6 +51,8 @@ def maintain(
     ] = False,
 ) -> operation.MaintainResult:
     """Apply retention, compact and sort files, vacuum and write Delta checkpoints."""
+    if force and retention_hours is None and not dry_run and is_interactive():
+        _confirm_default_retention(run, scheduled)
     return operation.maintain(
         run,
         retention_hours=retention_hours,
@@ -55,6 +61,20 @@ def maintain(
         forget_replica=forget_replica,
         scheduled=scheduled,
     )
+
+
+def _confirm_default_retention(run: Run, scheduled: bool) -> None:
+    """Raise BadInput unless the user accepts what --force would delete by a retention that nobody set."""
+    segments = operation.preview_default_retention(run, scheduled=scheduled)
+    if not segments:
+        return
+    hours = run.store.settings["fileReservedTime"]
+    if not confirm(f"No retention is set. Delete {plural(segments, 'segment')} older than {hours} hours?"):
+        raise BadInput(
+            "The deletion was not confirmed, and nothing was changed. Omit --force to keep every message, or choose a "
+            "period with --retention-hours.",
+            code="NOT_CONFIRMED",
+        )
 
 
 if __name__ == "__main__":

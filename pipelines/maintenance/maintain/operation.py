@@ -170,9 +170,7 @@ def hours_kept(context: JobContext, retention_hours: int | None, force: bool) ->
     settings = context.store.settings
     if retention_hours is not None:
         return retention_hours
-    if "fileReservedTime" not in settings.given and (
-        not force or settings["topicExpiryEnable"] or read_floors(context.store.snapshot())
-    ):
+    if "fileReservedTime" not in settings.given and not (force and _has_default_retention(context)):
         context.info(
             "segment retention is off because fileReservedTime is not set; use --retention-hours N to delete old segments"
         )
@@ -189,6 +187,24 @@ def hours_kept(context: JobContext, retention_hours: int | None, force: bool) ->
         "--retention-hours to apply it now"
     )
     return None
+
+
+def preview_default_retention(context: JobContext, *, scheduled: bool) -> int:
+    """Report what `force` would delete because no retention is set, and return the number of segments."""
+    settings = context.store.settings
+    if not _has_default_retention(context) or (scheduled and not is_delete_hour(settings, context.now_ms)):
+        return 0
+    return would_expire(context, int(settings["fileReservedTime"])).segments
+
+
+def _has_default_retention(context: JobContext) -> bool:
+    """Return whether `force` applies RocketMQ's default retention. See `hours_kept`."""
+    settings = context.store.settings
+    return not (
+        "fileReservedTime" in settings.given
+        or settings["topicExpiryEnable"]
+        or read_floors(context.store.snapshot())
+    )
 
 
 def _compact_derived(context: JobContext, table: Table, dry_run: bool) -> int:
