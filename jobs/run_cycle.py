@@ -1,6 +1,5 @@
 """The `run_cycle` command."""
 
-from functools import partial
 from typing import Annotated
 
 import typer
@@ -83,9 +82,7 @@ def run_cycle(
         raise BadInput(
             "--metrics-port needs --every. To print the metrics once, use `commitlake metrics`.", code="USAGE"
         )
-    cycle = partial(
-        operation.run_cycle,
-        run,
+    cycle = operation.Cycle(
         messages=input_ or None,
         batch_id=batch_id,
         on_bad=on_bad,
@@ -101,12 +98,12 @@ def run_cycle(
         materialize=materialize,
     )
     if every is None:
-        return _with_exit_status(run, cycle())
+        return _with_exit_status(run, cycle.run(run))
     if any(is_stream(path) for paths in (input_, ends, outcomes) for path in paths or ()):
         raise BadInput(
             "--every reads its inputs repeatedly, so they cannot be stdin or pipes.", code="INVALID_OPTION"
         )
-    cycles = RepeatingCycle(run, cycle, puts_once=batch_id is not None)
+    cycles = RepeatingCycle(run, cycle)
     with serve_metrics(run, metrics_port, metrics_host) as round_succeeded:
 
         def tick() -> None:

@@ -29,7 +29,10 @@ class TableMissingError(StoreError):
 
 
 class BadInput(StoreError):
-    """An argument or the input is invalid, and nothing was written. The CLI exits with status 2."""
+    """An argument or the input is invalid, and nothing was written. The CLI exits with status 2.
+
+    `run_cycle` raises it after running the steps that do not need that input.
+    """
 
     code = "BAD_INPUT"
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from commitlake import BadInput, Store
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.messaging.cycle.operation import CycleResult, _run_round
 from commitlake.pipelines.messaging.delay.operation import DeliverResult
@@ -250,3 +251,48 @@ def test_every_tick_reads_new_files_and_outcomes(
     )
     assert [bytes(row.body) for row in store.rows() if row.topic == "T"] == [b"half", b"arrived"]
     assert next(successes) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("option", "code"),
+    [("--input", "INVALID_ROWS"), ("--ends", "INVALID_REQUESTS"), ("--outcomes", "INVALID_REQUESTS")],
+)
+def test_invalid_input_fails_after_due_messages_are_delivered(
+    harness: Callable[..., StoreHarness], option: str, code: str
+) -> None:
+    store = harness()
+    store.put(START_MS, {"topic": "T", "body": "due", "delay_level": 1})
+    invalid = {
+        "--input": {"topic": "no good", "body": "b"},
+        "--ends": {"producer_group": "p", "physical_offset": 0, "state": "PERHAPS"},
+        "--outcomes": {"unique_key": "u", "state": "PERHAPS"},
+    }
+    inputs = ("--input", store.input({"topic": "T", "body": "valid"}), option, store.input(invalid[option]))
+    run = store.job("run_cycle", START_MS + 1_000, *inputs, exit_status=2)
+    assert run.result["error_code"] == code
+    assert [(row.topic, bytes(row.body)) for row in store.rows()] == [(SCHEDULE, b"due"), ("T", b"due")]
+    assert store.store.consume_queue.where("topic = 'T'").count() == 1
+
+
+@pytest.mark.slow
+def test_missing_input_does_not_hold_up_transactions(
+    harness: Callable[..., StoreHarness], tmp_path: Path
+) -> None:
+    store = harness()
+    store.put(START_MS, {"topic": "T", "transaction": True, "producer_group": "p"})
+    ends = store.input({"producer_group": "p", "physical_offset": 0, "state": "COMMIT"})
+    with pytest.raises(BadInput) as failure:
+        Store(store.store.spark, store.store.uri).run_cycle(tmp_path / "missing", ends=ends, now_ms=START_MS)
+    assert failure.value.code == "PATH_NOT_FOUND"
+    assert store.store.consume_queue.where("topic = 'T'").count() == 1
+
+
+@pytest.mark.slow
+def test_mistyped_clock_delivers_nothing(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
+    store = harness()
+    store.put(START_MS, {"topic": "T", "delay_level": 18})
+    inputs = ("--input", store.input({"topic": "T", "body": "b"}), "--ends", tmp_path / "missing")
+    run = store.job("run_cycle", 2 * START_MS, *inputs, exit_status=2)
+    assert run.result["error_code"] == "CLOCK_AHEAD"
+    assert [row.topic for row in store.rows()] == [SCHEDULE]

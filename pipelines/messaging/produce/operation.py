@@ -178,7 +178,7 @@ def put_messages(
     execute = load_local_transaction(local_transaction, transaction_arg)
     expect_accepts_puts(context.store.snapshot())
     if not force_clock:
-        _expect_clock_near_log(context)
+        expect_clock_near_log(context)
     if check_body:
         options = replace(options, body_schemas=_schemas_to_check(context, topic))
     if trace:
@@ -308,7 +308,7 @@ def _expect_at_least(option: str, value: int | None, minimum: int) -> None:
         )
 
 
-def _expect_clock_near_log(context: JobContext) -> None:
+def expect_clock_near_log(context: JobContext) -> None:
     """Reject a fixed clock that is far ahead of the log, because store timestamps can never decrease again.
 
     The system clock is trusted, since a store may have been idle for a week. Other jobs accept any fixed clock, which
