@@ -55,7 +55,7 @@ def ingest_files(
 
     def put_files(chosen: Sequence[InputFile], resumes: JournalBatch | None = None) -> BatchCounts:
         with spark_thread_pool(context.spark) as thread:
-            entries = thread.submit(_entries, context, chosen, identity)
+            entries = thread.submit(file_entries, context, chosen, identity)
             copies = thread.submit(lambda: earlier_copies(snapshot, entries.result()))
             counts = puts.put(listing.with_files(chosen), entries.result, resumes=resumes)
             if counts.appended:
@@ -78,7 +78,8 @@ def ingest_files(
         yield put_files(new)
 
 
-def _entries(context: JobContext, files: Sequence[InputFile], identity: str) -> list[JournalInput]:
+def file_entries(context: JobContext, files: Sequence[InputFile], identity: str) -> list[JournalInput]:
+    """Describe the files for the journal, in their order. Reads them to compute checksums."""
     checksums = fingerprints(context.spark, files)
     return [
         JournalInput(

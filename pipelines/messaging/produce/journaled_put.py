@@ -57,8 +57,8 @@ class JournaledPut:
         """
 
         def journal_batch(put: Put) -> None:
-            batch = JournalBatch(put.batch_id, _end_row(put.counted), resumes.appends if resumes else ())
-            self.record(_with_counts(entries(), put), batch)
+            batch = JournalBatch(put.batch_id, end_row_of(put.counted), resumes.appends if resumes else ())
+            self.record(with_counts(entries(), put), batch)
 
         return put_input(
             self._context,
@@ -118,7 +118,7 @@ def _appended_rows(batch: JournalBatch) -> dict[InputRows, int]:
     return {(0, first_row): 0, **parts} if first_row else parts
 
 
-def _end_row(counted: CountedInput) -> int:
+def end_row_of(counted: CountedInput) -> int:
     """Return the input row number that the appends must reach for the put to be complete.
 
     Trailing file splits without valid rows are excluded, because they may never be appended.
@@ -127,7 +127,8 @@ def _end_row(counted: CountedInput) -> int:
     return max((end for end, split in zip(ends, counted.splits, strict=True) if split.good_rows), default=0)
 
 
-def _with_counts(entries: Sequence[JournalInput], put: Put) -> list[JournalInput]:
+def with_counts(entries: Sequence[JournalInput], put: Put) -> list[JournalInput]:
+    """Assign the entries to the put's batch, with their numbers of valid and invalid rows."""
     valid, invalid = Counter[int](), Counter[int]()
     if len(entries) == 1:
         valid[0], invalid[0] = put.counted.good_rows, put.counted.bad_rows

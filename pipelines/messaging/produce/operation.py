@@ -115,7 +115,8 @@ def put_messages(
     Args:
         messages: A Spark DataFrame, the path of a Delta table, or one or more files, directories or globs.
         batch_id: Idempotency key. A DataFrame is skipped if its id is already complete. Paths are put as a whole
-            instead of incrementally, and reusing their id for other content is an error.
+            instead of incrementally, and reusing their id for other content is an error. A later put without an id
+            skips them.
         on_bad: "reject" writes nothing if any row is invalid. "quarantine" stores such rows in `rejected_messages`.
         check_body: Treat a row as invalid if its body does not fit its topic's schema. Topics without one are not checked.
         dispatch: Dispatch afterwards, so that consumers see the messages.

@@ -12,6 +12,8 @@ from commitlake.pipelines.messaging.produce.ingest_delta import DeltaOptions, in
 from commitlake.pipelines.messaging.produce.ingest_files import ingest_files
 from commitlake.pipelines.messaging.produce.journaled_put import JournalChangedError
 from commitlake.pipelines.messaging.produce.put_input import BatchCounts, PutOptions, put_input
+from commitlake.pipelines.messaging.produce.whole_inputs import put_whole
+from commitlake.pipelines.storage.log.ingestions import input_name
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.schemas.ingestions import INGESTIONS
 
@@ -37,12 +39,14 @@ def put_paths(
             return []
         if listing.version is not None:
             listing = DeltaSource(context.spark, listing).in_commit_order(listing)
-        counts = put_input(context, listing, options, batch_id or f"stdin-{uuid.uuid4().hex}")
-    if counts.appended and not all(streams):
-        context.info(
-            "--batch-id does not record the input as ingested; a put without this id appends it again"
-        )
-    return [counts]
+        if all(streams):
+            return [put_input(context, listing, options, batch_id or f"stdin-{uuid.uuid4().hex}")]
+        assert batch_id is not None
+        spools = [path for path, is_spool in zip(files, streams, strict=True) if is_spool]
+        temporary = {
+            input_name(file.uri, "") for path in spools for file in list_input(context.spark, path).files
+        }
+        return [put_whole(context, listing, options, batch_id, temporary)]
 
 
 def expect_no_delta_options(delta: DeltaOptions) -> None:

@@ -30,6 +30,8 @@ from commitlake.schemas.ingestions import INGESTIONS
 
 FILE, DELTA, DATAFRAME = "file", "delta", "dataframe"
 _BATCH, _LEGACY = "batch", "legacy"
+# The `position` of an input that was put as a whole under a user's batch id, and of one that left such a batch unappended.
+WHOLE, WITHDRAWN = -1, -2
 # Beyond this many batch ids, scanning the log's append ids is cheaper than planning one predicate per id.
 _MAX_PREDICATES = 32
 # New files per put that are compared with ingested ones. Each adds a literal to the query.
@@ -135,7 +137,8 @@ class Journal:
         """Return the batch that must be resumed to finish putting this input, or None if the input is fully stored.
 
         Raises:
-            StoreError: If retention may have deleted the batch's messages before its progress was recorded.
+            StoreError: If retention may have deleted the batch's messages before its progress was recorded, or if only a
+                put with the user's batch id can resume the batch.
         """
         batch = self.batches.get(entry.batch_id or "")
         if batch is None or batch.is_complete:
@@ -147,6 +150,12 @@ class Journal:
                 "continue, remove the file from the input, or skip the Delta commits with --starting-version. If "
                 "messages turn out to be missing, put that input again under a new --batch-id.",
                 code="INGEST_STATE_UNKNOWN",
+            )
+        if entry.position == WHOLE:
+            raise StoreError(
+                f"{entry.uri} is partly stored by a put with --batch-id {batch.batch_id}, which was interrupted or is "
+                "still running. Nothing was written. Finish that put by repeating it with the same id and input.",
+                code="BATCH_NOT_RESUMABLE",
             )
         return batch
 
@@ -181,14 +190,45 @@ def read_journal(snapshot: Snapshot, kind: str = "", names: Collection[str] = ()
     latest[bounds] = stored
     seq, inputs, batches, legacy = stored
     wanted = set(names)
+    verified = snapshot.cached(
+        "journal batches", (INGESTIONS, COMMITLOG), lambda: _verified(snapshot, batches)
+    )
+    incomplete = [batch for batch in verified.values() if not batch.is_complete]
+    log_start = read_log_offsets(snapshot).min_offset if incomplete else 0
     return Journal(
         snapshot,
         seq,
-        [entry for entry in inputs if entry.name in wanted],
-        snapshot.cached("journal batches", (INGESTIONS, COMMITLOG), lambda: _verified(snapshot, batches)),
+        entries_in_effect([entry for entry in inputs if entry.name in wanted], incomplete, log_start),
+        verified,
         legacy if seq >= 0 else snapshot.cached("legacy batches", (COMMITLOG,), lambda: _legacy(snapshot)),
         {entry.uri for entry in inputs if entry.name not in wanted and entry.batch_id},
     )
+
+
+def entries_in_effect(
+    history: Sequence[JournalInput], incomplete: Sequence[JournalBatch], log_start: int
+) -> list[JournalInput]:
+    """Drop the void entries of puts with a user's batch id, so that the earlier entries of their inputs apply again.
+
+    Such an entry is void if it was withdrawn or recorded again, if its batch has appended nothing, or if its batch is
+    incomplete and another one has taken over the input.
+    """
+    unfinished = {batch.batch_id for batch in incomplete}
+    unstarted = {
+        each.batch_id for each in incomplete if not each.appends and each.verified_offset >= log_start
+    }
+    kept: list[JournalInput] = []
+    seen, taken = set[tuple[str, str | None]](), set[str]()
+    for entry in reversed(history):
+        if entry.position in (WHOLE, WITHDRAWN):
+            is_latest = (entry.name, entry.batch_id) not in seen
+            seen.add((entry.name, entry.batch_id))
+            is_taken_over = entry.batch_id in unfinished and entry.name in taken
+            if not is_latest or entry.position == WITHDRAWN or entry.batch_id in unstarted or is_taken_over:
+                continue
+        taken.add(entry.name)
+        kept.append(entry)
+    return kept[::-1]
 
 
 def name_range(names: Collection[str]) -> tuple[str, str]:
