@@ -203,7 +203,7 @@ def topics(
 
 def _list(run: Run, action: TopicsAction, name: str | None, output: Output) -> OperationResult:
     if name:
-        raise BadInput(f"topics {action} takes no name, found {name}; omit it.", code="CONFLICTING_OPTIONS")
+        raise BadInput(f"topics {action} takes no name, found {name!r}; omit it.", code="CONFLICTING_OPTIONS")
     return _list_topics(run, output) if action == TopicsAction.list else _list_groups(run, output)
 
 

@@ -1,4 +1,4 @@
-"""Error messages are in sentence case and end with a period. The check reads the source, so it needs no Spark."""
+"""Error messages are sentences, and quote the values that they reject. The checks read the source, without Spark."""
 
 import ast
 import re
@@ -14,6 +14,11 @@ FORWARDERS = {"conflict": 0, "end_with": 1}
 # Names keep their case: camelCase, snake_case, dotted and hyphenated ones, and these commands, options and columns.
 NAME = re.compile(r"[a-z]+[A-Z_.-]\w|(arrival|namesrv|query|report|sql|stream|topics) ")
 VALUE = "{}"
+# A name that was looked up in vain may have a stray space, which only quotes show.
+UNQUOTED = re.compile(
+    r"There is (no (topic|group|store at|table or view)|nothing at) \{\}"
+    r"|(?<!') is \{\}; expected one of|(Topic|Group) \{\} does not"
+)
 
 
 def error_classes(trees):
@@ -27,6 +32,8 @@ def error_classes(trees):
 def template(node):
     if isinstance(node, ast.JoinedStr):
         return "".join(map(template, node.values))
+    if isinstance(node, ast.FormattedValue) and node.conversion == ord("r"):
+        return f"'{VALUE}'"
     return node.value if isinstance(node, ast.Constant) else VALUE
 
 
@@ -52,6 +59,10 @@ def test_error_messages_are_sentences():
     found = list(messages())
     assert len(found) > 400
     assert [(place, text) for place, text in found if not is_sentence(text)] == []
+
+
+def test_rejected_names_are_quoted():
+    assert [(place, text) for place, text in messages() if UNQUOTED.search(text)] == []
 
 
 @pytest.mark.parametrize(

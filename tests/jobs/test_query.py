@@ -119,7 +119,7 @@ def test_table_output_goes_to_stderr(commitlake, golden_a):
         (("by-key", "x", "--keys-from", "f", "--topic", "PayTopic"), "takes --keys-from or --key, not both"),
         (
             ("by-key", "--keys-from", "/none", "--topic", "PayTopic"),
-            "There is nothing at /none; expected a file",
+            "There is nothing at '/none'; expected a file",
         ),
         (("by-id", "7F00"), "'7F00' is not a valid message id"),
         (("by-id", "--offset", "5", "7F00"), "query by-id does not take --offset"),

@@ -43,7 +43,7 @@ def test_create_update_and_delete_a_topic(topics, store):
     row = store.topics.where("topic = 'orders'").first()
     assert (row.read_queue_nums, row.perm, row.order, row.attributes) == (8, 4, True, {})
     assert topics("delete", "orders").result["topics"] == 1
-    assert topics("delete", "orders").stderr.strip() == "topic orders does not exist"
+    assert topics("delete", "orders").stderr.strip() == "topic 'orders' does not exist"
     assert store.topics.where("topic = 'orders'").count() == 0
 
 

@@ -128,16 +128,16 @@ def _resolve(option: str, target: Any, others: str = "") -> Any:
     except Exception as failure:
         if isinstance(failure, ModuleNotFoundError) and f"{module_name}.".startswith(f"{failure.name}."):
             raise BadInput(
-                f"{option} {target}: there is no module {module_name} in the current directory or on PYTHONPATH.",
+                f"{option} {target!r}: there is no module {module_name!r} in the current directory or on PYTHONPATH.",
                 code="USER_CODE_NOT_FOUND",
             ) from failure
         raise BadInput(
-            f"{option} {target}: module {module_name} cannot be imported ({describe_exception(failure)}).",
+            f"{option} {target!r}: module {module_name} cannot be imported ({describe_exception(failure)}).",
             code="USER_CODE_IMPORT_FAILED",
         ) from failure
     if not hasattr(module, name):
         raise BadInput(
-            f"{option} {target}: module {module_name} has no function or class {name}.",
+            f"{option} {target!r}: module {module_name} has no function or class {name!r}.",
             code="USER_CODE_NOT_FOUND",
         )
     return getattr(module, name)

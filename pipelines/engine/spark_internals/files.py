@@ -56,7 +56,7 @@ def existing_path(spark: SparkSession, path: str, expected: str) -> tuple[Any, A
     """Like `hadoop_path`, but raise BadInput if the path does not exist. `expected` describes it in the message."""
     target, files = hadoop_path(spark, path)
     if not files.exists(target):
-        raise BadInput(f"There is nothing at {path}; expected {expected}.", code="PATH_NOT_FOUND")
+        raise BadInput(f"There is nothing at {path!r}; expected {expected}.", code="PATH_NOT_FOUND")
     return target, files
 
 

@@ -138,7 +138,7 @@ def _forget_replica(context: JobContext, replica_id: str, dry_run: bool) -> None
     )
     if uri is None:
         raise BadInput(
-            f"--forget-replica: no slave has the id {replica_id}; registered slaves: {', '.join(sorted(slaves)) or 'none'}"
+            f"--forget-replica: no slave has the id {replica_id!r}; registered slaves: {', '.join(sorted(slaves)) or 'none'}"
             + (f"; former replicas: {', '.join(former)}." if former else "."),
             code="REPLICA_NOT_FOUND",
         )

@@ -79,6 +79,6 @@ def _expect_queues(client: str, owned: Sequence[str], queues: Sequence[str]) -> 
     unknown = next((queue for queue in owned if queue not in queues), None)
     if unknown is not None:
         raise BadInput(
-            f"--config assigns queue {unknown} to {client}, but the topic has {queues[0]} to {queues[-1]}.",
+            f"--config assigns queue {unknown} to {client!r}, but the topic has {queues[0]} to {queues[-1]}.",
             code="QUEUE_NOT_FOUND",
         )

@@ -76,7 +76,7 @@ def join(
             subscriptions = [new]
     elif not subscriptions:
         raise BadInput(
-            f"Group {group} has no subscription. Pass --topic, or run `subscribe` first.",
+            f"Group {group!r} has no subscription. Pass --topic, or run `subscribe` first.",
             code="SUBSCRIPTION_NOT_FOUND",
         )
     topics = [each.topic for each in subscriptions]

@@ -69,7 +69,9 @@ class ClientOptions:
         if self.client_id is not None and not self.client_id.strip():
             raise BadInput("--client-id is empty; expected a client name.", code="INVALID_OPTION")
         if self.clients and self.client_id is not None and self.client_id not in self.clients:
-            raise conflict(f"--client-id {self.client_id} is not one of --clients {', '.join(self.clients)}.")
+            raise conflict(
+                f"--client-id {self.client_id!r} is not one of --clients {', '.join(map(repr, self.clients))}."
+            )
 
     @property
     def offsets_id(self) -> str:

@@ -93,7 +93,7 @@ def reset_offsets(
         path, broker = os.fspath(offsets_file), context.store.settings["brokerName"]
         if not (before := read_broker_offsets(path, broker)):
             raise BadInput(
-                f"{path} has no offsets of broker {broker} to reset. Check the --offsets-file path. If the client has "
+                f"{path} has no offsets of broker {broker!r} to reset. Check the --offsets-file path. If the client has "
                 "never consumed, choose its start position with `consume --from` instead.",
                 code="OFFSETS_NOT_FOUND",
             )
@@ -143,7 +143,7 @@ def _cloned(snapshot: Snapshot, source: str, topic: str | None, queue_id: int | 
     if not offsets:
         for_topic = "" if topic is None else f" for topic {topic}"
         raise BadInput(
-            f"--clone-from {source}: that group has no offsets{for_topic}.", code="OFFSETS_NOT_FOUND"
+            f"--clone-from {source!r}: that group has no offsets{for_topic}.", code="OFFSETS_NOT_FOUND"
         )
     return offsets
 

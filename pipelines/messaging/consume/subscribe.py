@@ -85,6 +85,6 @@ def _read_class(topic: str, group: str, filter_class: str) -> UploadedClass:
         source = Path(path).read_text(encoding="utf-8-sig")
     except (OSError, UnicodeDecodeError) as failure:
         raise BadInput(
-            f"--filter-class {filter_class}: {path} cannot be read ({failure}).", code="USER_CODE_NOT_FOUND"
+            f"--filter-class {filter_class!r}: {path} cannot be read ({failure}).", code="USER_CODE_NOT_FOUND"
         ) from failure
     return UploadedClass.of(topic, group, class_name, source)

@@ -60,7 +60,9 @@ def expect_subscription(subscription: Subscription, settings: Settings) -> None:
     """Raise BadInput if a broker with these settings would reject the subscription."""
     kind = subscription.expression_type
     if kind not in TYPES:
-        raise BadInput(f"--filter-type is {kind}; expected one of {', '.join(TYPES)}.", code="INVALID_OPTION")
+        raise BadInput(
+            f"--filter-type is {kind!r}; expected one of {', '.join(TYPES)}.", code="INVALID_OPTION"
+        )
     if kind == SQL92 and not settings["enablePropertyFilter"]:
         raise BadInput(
             "SQL92 filters are disabled (enablePropertyFilter is false). Filter by tag, or run "

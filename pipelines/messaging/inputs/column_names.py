@@ -181,7 +181,7 @@ def _explicit_sources(
             warnings.append(f"{option} has no effect: no row has the field {source!r}.")
         else:
             raise BadInput(
-                f"{option}: the input has no column {source!r}; it has {', '.join(found[:50])}.",
+                f"{option}: the input has no column {source!r}; it has {', '.join(map(repr, found[:50]))}.",
                 code="INPUT_MISSING_COLUMN",
             )
     return sources, tuple(warnings)
@@ -194,5 +194,5 @@ def _expect_unambiguous(mapping: ColumnMapping, found: Sequence[str]) -> None:
     ]
     if repeated:
         raise BadInput(
-            f"The input has the column {repeated[0]} twice. Remove or rename one.", code="INPUT_AMBIGUOUS"
+            f"The input has the column {repeated[0]!r} twice. Remove or rename one.", code="INPUT_AMBIGUOUS"
         )

@@ -148,8 +148,9 @@ class _FileParser:
             return not record.is_empty
         if not self._is_header(record):
             raise BadInput(
-                f"{self._name} has a different header than the input's first file, which has {', '.join(self._header)}. "
-                "Use the same columns in the same order, or pass this file separately.",
+                f"{self._name} has a different header than the input's first file, which has "
+                f"{', '.join(map(repr, self._header))}. Use the same columns in the same order, or pass this file "
+                "separately.",
                 code="INPUT_SCHEMA_MISMATCH",
             )
         self._has_header = True

@@ -17,7 +17,7 @@ from commitlake.pipelines.messaging.inputs.files import InputFile
 from commitlake.pipelines.messaging.inputs.json_text import protect_decimals, restore_decimals
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.inputs.scan import SPLIT_COLUMNS, FileScan
-from commitlake.pipelines.messaging.inputs.values import ConvertedValue, row_as_json, single_tag
+from commitlake.pipelines.messaging.inputs.values import ConvertedValue, quoted, row_as_json, single_tag
 
 # In these columns, as in the body, a quoted empty string is a value. Elsewhere it means null, like an empty field.
 _MAY_BE_EMPTY = ("properties_raw", "sharding_key")
@@ -89,8 +89,8 @@ def open_csv(
         raise BadInput(f"The header of {name} is {NOT_UTF8}.", code="INPUT_ENCODING") from None
     if not dialect.known_names and not options.row_as_body and not options.columns:
         raise BadInput(
-            f"The first row of {name} ({', '.join(names)[:200]}) names no known column; expected a header with columns "
-            f"such as {', '.join(spec.names[:3])}. Add a header, or use --column or --delimiter.",
+            f"The first row of {name} ({', '.join(map(repr, names))[:200]}) names no known column; expected a "
+            f"header with columns such as {', '.join(spec.names[:3])}. Add a header, or use --column or --delimiter.",
             code="INPUT_MISSING_COLUMN",
         )
     mapping = map_columns(
@@ -121,7 +121,7 @@ def _list_cell(name: str, cell: Column) -> ConvertedValue:
     items = F.from_json(protect_decimals(cell), "array<string>")
     value, problem = single_tag(items) if name == "tags" else (F.array_join(items, " "), F.lit(None))
     unreadable = F.format_string(
-        f'{name} is %s, which is not a valid list; expected ["a", "b"] or plain text', cell
+        f'{name} is %s, which is not a valid list; expected ["a", "b"] or plain text', quoted(cell)
     )
     # Spark would ignore text after the first closing bracket.
     is_valid = items.isNotNull() & (F.json_array_length(F.concat(F.lit("["), cell, F.lit("]"))) == 1)

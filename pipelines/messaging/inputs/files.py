@@ -121,7 +121,7 @@ def list_input(
         return InputListing(names[0], delta_files(spark, names[0], version), version)
     if format_ == "delta":
         raise BadInput(
-            f"There is no Delta table at {', '.join(names)}; expected one directory that contains _delta_log.",
+            f"There is no Delta table at {', '.join(map(repr, names))}; expected one directory that contains _delta_log.",
             code="INPUT_FORMAT_MISMATCH",
         )
     files, skipped = _distinct_files(spark, names)
@@ -255,7 +255,7 @@ def _glob(spark: SparkSession, system: Any, pattern: Any, given: str) -> Iterato
         if "Illegal file pattern" not in str(failure):
             raise
         raise BadInput(
-            f"{given} is neither an existing path nor a valid glob: {with_period(innermost_text(failure))}",
+            f"{given!r} is neither an existing path nor a valid glob: {with_period(innermost_text(failure))}",
             code="INVALID_OPTION",
         ) from failure
     root, prefix = pattern.toString(), _directory_prefix(base)

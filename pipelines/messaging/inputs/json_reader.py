@@ -24,7 +24,7 @@ from commitlake.pipelines.messaging.inputs.json_parser import json_records
 from commitlake.pipelines.messaging.inputs.json_survey import JsonSurvey, survey_json
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.inputs.scan import SPLIT_COLUMNS, FileScan, in_batches
-from commitlake.pipelines.messaging.inputs.values import key_words, single_tag
+from commitlake.pipelines.messaging.inputs.values import key_words, quoted, single_tag
 
 # Other fields are read as strings and converted later, so that an error can name the field. Keys may be a list, and a
 # sharding key's type determines its hash.
@@ -154,7 +154,7 @@ class JsonReader:
         )
         if self.survey.has_repeated_names:
             repeated = F.filter(names, lambda name, index: F.array_position(names, name) <= index)
-            yield F.concat(F.lit("field "), F.get(repeated, 0), F.lit(" is given twice"))
+            yield F.concat(F.lit("field "), quoted(F.get(repeated, 0)), F.lit(" is given twice"))
         if unknown := self.mapping.unknown:
             others = F.array_except(
                 names, F.lit(sorted(set(self.survey.names).difference(unknown))).cast("array<string>")
@@ -165,7 +165,7 @@ class JsonReader:
             ]
             message = F.format_string(
                 "unknown column %s; %s",
-                F.array_join(others, ", "),
+                F.array_join(F.transform(others, quoted), ", "),
                 F.coalesce(*advice, F.lit(self.spec.advice(""))),
             )
             yield F.when(F.size(others) > 0, message)

@@ -175,7 +175,7 @@ def open_input(
     """
     options = options or InputOptions()
     if not listing.files:
-        raise BadInput(f"There are no files at {listing.path}, or only empty ones.", code="INPUT_EMPTY")
+        raise BadInput(f"There are no files at {listing.path!r}, or only empty ones.", code="INPUT_EMPTY")
     format_, reader = open_reader(spark, listing, MESSAGE_COLUMNS, options)
     columns = set(reader.mapping.sources)
     # JSON has no schema, so a missing topic or body is reported per row.

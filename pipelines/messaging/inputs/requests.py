@@ -16,7 +16,7 @@ from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.inputs.reader import open_reader
 from commitlake.pipelines.messaging.inputs.scan import SPLIT_COLUMNS, translating_read_errors
 from commitlake.pipelines.messaging.inputs.table_reader import mapped_rows
-from commitlake.pipelines.messaging.inputs.values import identifier, whole_number
+from commitlake.pipelines.messaging.inputs.values import identifier, quoted, whole_number
 from commitlake.pipelines.storage.log.claims import in_spans, spans_of_offsets
 from commitlake.pipelines.storage.log.park import is_parking_topic
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id, offset_in_id
@@ -161,7 +161,7 @@ def refuse_missing(found: DataFrame, path: str) -> None:
 
 def missing_message() -> Column:
     """Build a column with the error text for requests whose message is not in the log; null for the others."""
-    name = F.coalesce(F.col("message_id"), F.col("physical_offset").cast("string"))
+    name = F.coalesce(quoted(F.col("message_id")), F.col("physical_offset").cast("string"))
     nameless = F.lit("a request names no message: give physical_offset or message_id")
     missing = F.col("source_offset").isNull()
     return F.when(name.isNull(), nameless).when(missing, F.format_string("no message %s is in the log", name))

@@ -59,9 +59,8 @@ def whole_number(name: str, column: Column, kind: DataType, target: str) -> Conv
         value = F.when(column.try_cast(target).try_cast(kind) == column, column.try_cast(target))
     else:
         value = (column if isinstance(kind, NumericType) else F.lit(None)).try_cast(target)
-    message = F.format_string(
-        f"{name} is %s; expected a whole number of type {target}", column.cast("string")
-    )
+    found = column.cast("string") if isinstance(kind, NumericType) else quoted(column)
+    message = F.format_string(f"{name} is %s; expected a whole number of type {target}", found)
     return ConvertedValue(value, F.when(column.isNotNull() & value.isNull(), message))
 
 
@@ -91,8 +90,16 @@ def epoch_time(
         text.rlike(_ISO_TIME) & part(4, zone).isNull(),
         "it has no time zone, so add an offset or pass --time-zone",
     ).otherwise("expected a whole number of milliseconds, or an ISO time such as 2026-09-21T14:13:20Z")
-    message = F.format_string(f"{name} is %s; %s", text, advice)
+    message = F.format_string(f"{name} is %s; %s", quoted(text), advice)
     return ConvertedValue(value, F.when(text.isNotNull() & value.isNull(), message))
+
+
+def quoted(value: Column) -> Column:
+    """Quote a value for an error message, so that surrounding spaces show and it fits on one line. Null stays null."""
+    escaped = value.cast("string")
+    for character, escape in (("\n", r"\n"), ("\r", r"\r"), ("\t", r"\t")):
+        escaped = F.replace(escaped, F.lit(character), F.lit(escape))
+    return F.concat(F.lit('"'), escaped, F.lit('"'))
 
 
 def as_text(column: Column, kind: DataType) -> Column:

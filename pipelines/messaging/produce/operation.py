@@ -222,7 +222,7 @@ def _schemas_to_check(context: JobContext, topic: str | None) -> dict[str, Schem
     schemas = {name: history for name, history in recorded.items() if topic in (None, name)}
     if not schemas:
         raise BadInput(
-            f"--check-body needs a body schema, but {f'topic {topic}' if topic else 'this store'} has none. "
+            f"--check-body needs a body schema, but {f'topic {topic!r}' if topic else 'this store'} has none. "
             "Record one with `commitlake topics body-schema`.",
             code="BODY_SCHEMA_NOT_FOUND",
         )

@@ -67,7 +67,7 @@ class PutTopics:
             return None
         if not self.settings["autoCreateSubscriptionGroup"]:
             return (
-                f"topic {topic} holds retries of group {group}, which does not exist, and autoCreateSubscriptionGroup is "
+                f"topic {topic} holds retries of group {group!r}, which does not exist, and autoCreateSubscriptionGroup is "
                 "false; create it with `topics create-group`"
             )
         return group_name_violation(group)
@@ -83,7 +83,7 @@ class PutTopics:
             config = self.config(topic)
             if topic not in self.existing and not self.settings["autoCreateTopicEnable"]:
                 violations[topic] = (
-                    f"topic {topic} does not exist and autoCreateTopicEnable is false; create it first"
+                    f"topic {topic!r} does not exist and autoCreateTopicEnable is false; create it first"
                 )
             elif not config.is_writable:
                 violations[topic] = (

@@ -8,6 +8,7 @@ from commitlake.pipelines.messaging.delay.level_lists import (
     levels_of,
 )
 from commitlake.pipelines.messaging.inputs.messages import MessageInput
+from commitlake.pipelines.messaging.inputs.values import quoted
 from commitlake.pipelines.messaging.produce.divert import cancelled_name, cancels_by_key
 from commitlake.pipelines.messaging.produce.windows import is_valid_window
 from commitlake.pipelines.storage.log.park import (
@@ -41,7 +42,7 @@ def diversion_violations(
             F.when(
                 text.isNotNull() & levels_of(text).isNull(),
                 F.format_string(
-                    'deliver_through is "%s"; expected level numbers separated by commas: 8,7,12', text
+                    "deliver_through is %s; expected level numbers separated by commas: 8,7,12", quoted(text)
                 ),
             )
         )
@@ -54,7 +55,7 @@ def diversion_violations(
         violations.append(
             F.when(
                 text.isNotNull() & ~F.lower(text).isin("true", "false"),
-                F.format_string('transaction is "%s"; expected true or false', text),
+                F.format_string("transaction is %s; expected true or false", quoted(text)),
             )
         )
     violations += _half_violations(source)
@@ -72,7 +73,7 @@ def diversion_violations(
 def _window_violations(source: MessageInput) -> list[Column]:
     window = F.col("deliver_window")
     malformed = F.format_string(
-        'deliver_window is "%s"; expected two different times of day, such as 09:00-18:00', window
+        "deliver_window is %s; expected two different times of day, such as 09:00-18:00", quoted(window)
     )
     # Rejected even while the window is open, so that a row's validity does not depend on the clock.
     conflicts: dict[str, Column] = {
@@ -91,7 +92,7 @@ def _time_of_day_violations(settings: Settings, is_whole: bool) -> list[Column]:
     has_no_list = text.isNotNull() & F.col("level_list").isNull()
     wrong = F.when(
         is_wrong,
-        F.format_string('deliver_at_time is "%s"; expected a time from 00:00:00 to 23:59:59', text),
+        F.format_string("deliver_at_time is %s; expected a time from 00:00:00 to 23:59:59", quoted(text)),
     )
     if is_whole:
         return [wrong]  # the delay until that time of day has changed since the original put
@@ -117,7 +118,10 @@ def _timer_violations(source: MessageInput, settings: Settings, now_ms: int, has
             value = property_value(F.col("properties_raw"), name)
             is_wrong = value.isNotNull() & value.try_cast("int" if name == "DELAY" else "long").isNull()
             violations.append(
-                F.when(is_wrong, F.format_string(f"property {name} is %s; expected a whole number", value))
+                F.when(
+                    is_wrong,
+                    F.format_string(f"property {name} is %s; expected a whole number", quoted(value)),
+                )
             )
     time, now = F.col("requested_time"), F.lit(now_ms)
     is_timed = ~F.col("is_half") & (F.coalesce("requested_level", F.lit(0)) <= 0) & time.isNotNull()

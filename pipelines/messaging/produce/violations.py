@@ -12,6 +12,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.catalyst import number_of
 from commitlake.pipelines.messaging.inputs.messages import MessageInput
+from commitlake.pipelines.messaging.inputs.values import quoted
 from commitlake.pipelines.messaging.produce.divert import may_divert
 from commitlake.pipelines.messaging.produce.schedule_violations import (
     diversion_violations,
@@ -146,7 +147,7 @@ def violations_of(source: MessageInput, rules: AcceptRules, properties_bytes: Co
             F.when(
                 is_wrong,
                 F.format_string(
-                    "born_host is %s; expected ip:port or [ipv6]:port", shown(F.col("born_host"))
+                    "born_host is %s; expected ip:port or [ipv6]:port", quoted(F.col("born_host"))
                 ),
             )
         )
@@ -203,11 +204,6 @@ def _size_violations(source: MessageInput, settings: Settings) -> list[Column]:
     ]
 
 
-def shown(text: Column) -> Column:
-    """Escape line breaks, so that a value fits on one line of an error message."""
-    return F.replace(F.replace(text, F.lit("\n"), F.lit(r"\n")), F.lit("\r"), F.lit(r"\r"))
-
-
 def _topic_violations(rules: AcceptRules) -> list[Column]:
     topic = F.col("topic")
     is_long_kind = topic.startswith(RETRY_PREFIX) | topic.startswith(DEAD_LETTER_PREFIX)
@@ -220,14 +216,15 @@ def _topic_violations(rules: AcceptRules) -> list[Column]:
         F.when(
             ~topic.rlike(rf"\A{TOPIC_PATTERN}\z"),
             F.format_string(
-                "topic %s has a character other than letters, digits and %%|-_; rename it with --map-topic",
-                shown(topic),
+                "topic %s has a character other than letters, digits and %%|-_ (U+%04X); rename it with --map-topic",
+                quoted(topic),
+                F.ascii(F.regexp_extract(topic, f"[^{NAME_CHARS}]", 0)),
             ),
         ),
         F.when(
             F.octet_length(topic) > at_most,
             F.format_string(
-                "topic %s… has %d bytes; the limit is %d",
+                'topic "%s…" has %d bytes; the limit is %d',
                 F.left(topic, F.lit(40)),
                 F.octet_length(topic),
                 at_most,

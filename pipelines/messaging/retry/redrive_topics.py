@@ -40,7 +40,7 @@ def target_topics(snapshot: Snapshot, names: Set[str]) -> tuple[dict[str, TopicC
             missing.append(auto_created_topic(name, default_topic(topics, settings)))
         else:
             raise BadInput(
-                f"Topic {name} does not exist and autoCreateTopicEnable is false. Create it with `topics create`.",
+                f"Topic {name!r} does not exist and autoCreateTopicEnable is false. Create it with `topics create`.",
                 code="TOPIC_NOT_FOUND",
             )
     targets = {name: topics[name] for name in names & set(topics)} | {

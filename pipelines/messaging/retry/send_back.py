@@ -70,7 +70,8 @@ def group_config(snapshot: Snapshot, group: str) -> SubscriptionGroupConfig:
     groups = read_groups(snapshot)
     if group not in groups and not snapshot.store.settings["autoCreateSubscriptionGroup"]:
         raise BadInput(
-            f"Group {group} does not exist and autoCreateSubscriptionGroup is false. Create it with `topics create-group`.",
+            f"Group {group!r} does not exist and autoCreateSubscriptionGroup is false. Create it with "
+            "`topics create-group`.",
             code="GROUP_NOT_FOUND",
         )
     return groups.get(group) or with_group_created(groups, SubscriptionGroupConfig(group))[group]

@@ -12,6 +12,7 @@ from pyspark.sql import Column, DataFrame, Window, WindowSpec
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.inputs.requests import missing_message
+from commitlake.pipelines.messaging.inputs.values import quoted
 from commitlake.pipelines.messaging.transaction.halves import (
     COMMIT,
     ROLLBACK,
@@ -80,7 +81,8 @@ def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
         F.when(
             ~is_end,
             F.format_string(
-                "its state is %s; expected COMMIT or ROLLBACK", F.coalesce("state", F.lit("missing"))
+                "its state is %s; expected COMMIT or ROLLBACK",
+                F.coalesce(quoted(F.col("state")), F.lit("missing")),
             ),
         ),
         missing_message(),  # the remaining checks need the message's row
@@ -92,7 +94,9 @@ def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
         F.when(
             F.col("producer_group").isNotNull() & ~F.col("producer_group").eqNullSafe(group),
             F.format_string(
-                "its producer group is %s, not %s", F.coalesce(group, F.lit("missing")), "producer_group"
+                "its producer group is %s, not %s",
+                F.coalesce(quoted(group), F.lit("missing")),
+                quoted(F.col("producer_group")),
             ),
         ),
         F.when(

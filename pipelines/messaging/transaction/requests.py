@@ -15,6 +15,7 @@ from commitlake.pipelines.messaging.inputs.requests import (
     read_requests,
     refuse,
 )
+from commitlake.pipelines.messaging.inputs.values import quoted
 from commitlake.pipelines.messaging.transaction.end import REQUEST_COLUMNS
 from commitlake.pipelines.messaging.transaction.halves import (
     CHECK,
@@ -111,7 +112,7 @@ def _with_offset(id_text: Column, offset: Column) -> Column:
 def _state_violation() -> Column:
     """Build a column with an error message if a row's `state` is not a valid transaction state, and null otherwise."""
     is_known = F.coalesce(F.col("state").isin(*STATES), F.lit(False))
-    given = F.coalesce("state", F.lit("missing"))
+    given = F.coalesce(quoted(F.col("state")), F.lit("missing"))
     return F.when(~is_known, F.format_string(f"state is %s; expected one of {', '.join(STATES)}", given))
 
 

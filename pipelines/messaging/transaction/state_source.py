@@ -100,7 +100,7 @@ def state_source(
         return StateSource(load_function("--checker", checker), groups, timeout_seconds)
     if missing := sorted(set(groups or ()) - set(checker)):
         raise BadInput(
-            f"Producer group {missing[0]} has no checker. Add --checker {missing[0]}=MODULE:NAME.",
+            f"Producer group {missing[0]!r} has no checker. Add --checker {missing[0]}=MODULE:NAME.",
             code="INVALID_OPTION",
         )
     checkers = {group: load_function("--checker", checker[group]) for group in groups or checker}

@@ -85,7 +85,7 @@ class UploadedClass:
         found = getattr(module, self.class_name, None)
         if not isinstance(found, type):
             raise BadInput(
-                f"The uploaded source has no class {self.class_name}. Check the name and upload it again.",
+                f"The uploaded source has no class {self.class_name!r}. Check the name and upload it again.",
                 code="USER_CODE_NOT_FOUND",
             )
         return found

@@ -48,7 +48,7 @@ class TagFilter:
         parts = expression.split(SEPARATOR)
         if not any(parts):
             raise FilterSyntaxError(
-                f"Expected tags with {SEPARATOR} between them, or {ALL} for all messages; found only {expression}."
+                f"Expected tags with {SEPARATOR} between them, or {ALL} for all messages; found only {expression!r}."
             )
         return cls(frozenset(part.strip(BLANKS) for part in parts) - {""})
 

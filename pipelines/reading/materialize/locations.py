@@ -64,7 +64,7 @@ def _table_location(spark: SparkSession, name: str) -> str:
     database, _, table = name.partition(".")
     if not spark.catalog.databaseExists(f"`{database}`"):
         raise BadInput(
-            f"--to {name} names a table, but the catalog has no database {database}. Run `CREATE DATABASE {database}` "
+            f"--to {name} names a table, but the catalog has no database {database!r}. Run `CREATE DATABASE {database}` "
             f"in spark-sql, or write ./{name} if you mean a directory. Without a configured metastore, each working "
             "directory has its own catalog.",
             code="DATABASE_NOT_FOUND",

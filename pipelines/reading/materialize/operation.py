@@ -122,7 +122,7 @@ def materialize(
     if to is None:
         result = refresh_registered(context, topic)
         if topic is not None and not result.targets and not result.errors:
-            raise BadInput(f"Topic {topic} has no target yet; name one with --to.", code="MISSING_OPTION")
+            raise BadInput(f"Topic {topic!r} has no target yet; name one with --to.", code="MISSING_OPTION")
         result.expect_no_failure()
         return result
     if unregister:
@@ -174,7 +174,7 @@ def _materialize(context: JobContext, to: str, request: RefreshRequest) -> Mater
         target = Target(context.spark, location.uri)
     elif target.definition is None and location.uri not in (known := all_registrations(store.snapshot())):
         raise BadInput(
-            f"There is no materialized table at {location.uri}; the store's targets are: {', '.join(known) or 'none'}. "
+            f"There is no materialized table at {location.uri!r}; the store's targets are: {', '.join(known) or 'none'}. "
             "To create one, add --topic.",
             code="TARGET_NOT_FOUND",
         )
@@ -217,7 +217,7 @@ def _unregister(context: JobContext, to: str) -> MaterializeResult:
     uri, known = resolve(snapshot, to, use_catalog=False).uri, all_registrations(snapshot)
     if uri not in known:
         raise BadInput(
-            f"{to} is not registered; the store's targets are: {', '.join(known) or 'none'}.",
+            f"{to!r} is not registered; the store's targets are: {', '.join(known) or 'none'}.",
             code="TARGET_NOT_FOUND",
         )
     context.commit(lambda latest: plan_unregister(latest, uri))

@@ -98,7 +98,7 @@ def requested_definition(target: Target, store_uri: str, request: RefreshRequest
         )
     if request.topic not in (None, stored.topic):
         raise BadInput(
-            f"{target.uri} holds topic {stored.topic}, not {request.topic}; choose another location.",
+            f"{target.uri} holds topic {stored.topic!r}, not {request.topic!r}; choose another location.",
             code="TARGET_OF_ANOTHER_TOPIC",
         )
     if not request.take_over and not target.belongs_to(store_uri):

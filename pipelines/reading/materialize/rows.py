@@ -184,7 +184,7 @@ def named_columns(schema: t.StructType, option: str, names: Sequence[str]) -> li
             found = f"a {by_name[name].dataType.typeName()}" if name in by_name else "not a column"
             usable = ", ".join(field.name for field in schema if isinstance(field.dataType, t.AtomicType))
             raise BadInput(
-                f"{option}: {name} is {found}; expected one of {usable}. To use a nested field or an expression, make "
+                f"{option}: {name!r} is {found}; expected one of {usable}. To use a nested field or an expression, make "
                 "it a column with --select.",
                 code="INVALID_TARGET_COLUMN",
             )

@@ -42,7 +42,7 @@ def file_format(out: Path, requested: str | None) -> str:
     chosen = requested or by_extension
     if chosen is None or chosen not in _FORMATS.values():
         raise BadInput(
-            f"Cannot tell the format of {out}; use the extension .csv, .jsonl or .parquet, or --output csv, "
+            f"Cannot tell the format of {str(out)!r}; use the extension .csv, .jsonl or .parquet, or --output csv, "
             "json or parquet.",
             code="INVALID_OPTION",
         )

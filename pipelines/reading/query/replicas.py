@@ -89,7 +89,7 @@ def replica_by_id(store: StoreTables, replica_id: str) -> StoreTables:
     slaves = _known_slaves(store)
     if replica_id not in slaves:
         raise BadInput(
-            f"--replica is {replica_id}; expected master, auto or one of {', '.join(sorted(slaves)) or '(no slaves)'}.",
+            f"--replica is {replica_id!r}; expected master, auto or one of {', '.join(sorted(slaves)) or '(no slaves)'}.",
             code="REPLICA_NOT_FOUND",
         )
     uri = slaves[replica_id].uri

@@ -129,6 +129,6 @@ def open_master(slave: StoreTables, uri: str) -> StoreTables:
     if not master.exists():
         master.expect_no_backup()
         raise BadInput(
-            f"--master: there is no store at {master.uri}; nothing was written.", code="STORE_NOT_FOUND"
+            f"--master: there is no store at {master.uri!r}; nothing was written.", code="STORE_NOT_FOUND"
         )
     return master

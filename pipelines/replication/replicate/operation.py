@@ -113,7 +113,7 @@ def _open_old_master(context: JobContext, uri: str) -> StoreTables:
     old = StoreTables(context.spark, uri)
     if not old.exists():
         raise BadInput(
-            f"--old-master: there is no store at {old.uri}; omit the option if that store is lost.",
+            f"--old-master: there is no store at {old.uri!r}; omit the option if that store is lost.",
             code="STORE_NOT_FOUND",
         )
     return old

@@ -122,7 +122,7 @@ def _newest(snapshot: Snapshot, topic: str, count: int) -> tuple[DataFrame, int]
     if not found:
         hint = "" if topic in read_topics(snapshot) else nearest(topic, read_topics(snapshot))
         raise BadInput(
-            f"Topic {topic} has no messages to infer a schema from{hint or '.'}", code="NO_JSON_BODIES"
+            f"Topic {topic!r} has no messages to infer a schema from{hint or '.'}", code="NO_JSON_BODIES"
         )
     bodies = with_payload(rows.where(offset >= first_offset), snapshot.store.settings["maxUnpackedBytes"])
     return bodies.select("topic", "physical_offset", "store_timestamp", "payload"), found

@@ -75,7 +75,7 @@ def _convert(node: Any, document: Mapping[str, Any], references: tuple[str, ...]
 def _resolve(reference: str, document: Mapping[str, Any], enclosing: tuple[str, ...]) -> Any:
     if reference in enclosing or not reference.startswith("#/"):
         raise InvalidSchemaError(
-            f"The JSON Schema's $ref {reference} is recursive or points to another file. Inline it, or replace it "
+            f"The JSON Schema's $ref {reference!r} is recursive or points to another file. Inline it, or replace it "
             "with {} to read the value as JSON text."
         )
     target: Any = document

@@ -95,7 +95,7 @@ def _expect_known_zone(spark: SparkSession, zone: str) -> None:
         return
     if spark.sql(f"SELECT try_cast('2026-01-01 00:00:00 {zone}' AS TIMESTAMP_LTZ) IS NULL").collect()[0][0]:
         raise BadInput(
-            f"Spark does not know --time-zone {zone}; use a region such as Asia/Shanghai, or an offset such as +08:00.",
+            f"Spark does not know --time-zone {zone!r}; use a region such as Asia/Shanghai, or an offset such as +08:00.",
             code="INVALID_OPTION",
         )
 

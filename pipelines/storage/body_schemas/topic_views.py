@@ -74,7 +74,7 @@ class TopicViews:
         if not by_broker:
             hint = nearest(topic, [name for known in self._histories.values() for name in known])
             raise BadInput(
-                f"Topic {topic} has no body schema{hint or '.'} Record one with `commitlake topics body-schema`.",
+                f"Topic {topic!r} has no body schema{hint or '.'} Record one with `commitlake topics body-schema`.",
                 code="BODY_SCHEMA_NOT_FOUND",
             )
         definitions = {version.definition for history in by_broker.values() for version in history}

@@ -144,7 +144,8 @@ def with_group_created(groups: Groups, config: SubscriptionGroupConfig) -> Group
 def with_group_updated(groups: Groups, name: str, changes: Mapping[str, Any]) -> Groups:
     if name not in groups:
         raise BadInput(
-            f"There is no group {name}{nearest(name, groups) or '; create it first.'}", code="GROUP_NOT_FOUND"
+            f"There is no group {name!r}{nearest(name, groups) or '; create it first.'}",
+            code="GROUP_NOT_FOUND",
         )
     new = replace(groups[name], **changes)
     _check_group(new)

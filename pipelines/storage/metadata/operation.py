@@ -146,7 +146,7 @@ def delete_topic(context: JobContext, name: str) -> MetadataChangeResult:
         BadInput: If it is a system topic, or the store is a slave.
     """
     result = _commit(
-        context, lambda snapshot: plan_delete_topic(snapshot, name), f"topic {name} does not exist"
+        context, lambda snapshot: plan_delete_topic(snapshot, name), f"topic {name!r} does not exist"
     )
     if result.topics:
         for warning in deletion_warnings(context.store.snapshot(), name):
@@ -259,7 +259,7 @@ def delete_group(context: JobContext, name: str) -> MetadataChangeResult:
         BadInput: If it is a system group, or the store is a slave.
     """
     return _commit(
-        context, lambda snapshot: plan_delete_group(snapshot, name), f"group {name} does not exist"
+        context, lambda snapshot: plan_delete_group(snapshot, name), f"group {name!r} does not exist"
     )
 
 

@@ -323,7 +323,8 @@ def with_topic_updated(
 ) -> Topics:
     if name not in topics:
         raise BadInput(
-            f"There is no topic {name}{nearest(name, topics) or '; create it first.'}", code="TOPIC_NOT_FOUND"
+            f"There is no topic {name!r}{nearest(name, topics) or '; create it first.'}",
+            code="TOPIC_NOT_FOUND",
         )
     old = topics[name]
     new = replace(old, **changes, attributes=altered_attributes(old.attributes, attributes))

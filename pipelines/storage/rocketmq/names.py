@@ -134,7 +134,11 @@ def topic_name_violation(name: str | None) -> str | None:
 
 
 def group_name_violation(name: str | None) -> str | None:
-    """Return why a group name is invalid, or None if it is valid."""
+    """Return why a group name is invalid, or None if it is valid.
+
+    >>> group_name_violation("billing\\N{NO-BREAK SPACE}").partition(" has ")[2]
+    'the character U+00A0; allowed are letters, digits, and the characters % | - _'
+    """
     return _name_violation("group", name, GROUP_CHARS)
 
 
@@ -143,8 +147,9 @@ def _name_violation(kind: str, name: str | None, at_most: int) -> str | None:
         return f"the {kind} has no name"
     illegal = re.search(rf"[^{NAME_CHARS}]", name)
     if illegal:
+        character = f'"{illegal[0]}"' if illegal[0].isprintable() else f"U+{ord(illegal[0]):04X}"
         return (
-            f'{kind} "{name}" has the character "{illegal[0]}"; '
+            f'{kind} "{name}" has the character {character}; '
             "allowed are letters, digits, and the characters % | - _"
         )
     if name == MISSING_PARTITION_VALUE:

@@ -73,7 +73,7 @@ class StoreTables:
             store.expect_no_backup()
             store.expect_no_messages()
         raise BadInput(
-            f"There is no store at {store.uri}: create it with `commitlake create_store --store {uri}`.",
+            f"There is no store at {store.uri!r}: create it with `commitlake create_store --store {uri}`.",
             code="STORE_NOT_FOUND",
         )
 
@@ -130,7 +130,7 @@ class StoreTables:
 
     def _expect_history(self, timestamp_ms: int) -> None:
         if not self.has_table(STORE_SETTINGS):
-            raise BadInput(f"There is no store at {self.uri}; check the location.", code="STORE_NOT_FOUND")
+            raise BadInput(f"There is no store at {self.uri!r}; check the location.", code="STORE_NOT_FOUND")
         path = self.path(STORE_SETTINGS)
         table = ConnectTable(self.spark, path) if is_connect(self.spark) else TableLog(self.spark, path)
         first_ms = table.first_commit_ms()

@@ -93,7 +93,7 @@ class QuerySession:
             )
         if (rows := self._topic_view(name.lower())) is None:
             raise BadInput(
-                f"There is no table or view {name} in a store; expected one of {', '.join(sorted(RELATIONS))}, or the "
+                f"There is no table or view {name!r} in a store; expected one of {', '.join(sorted(RELATIONS))}, or the "
                 "view of a topic that has a body schema (SHOW VIEWS lists those).",
                 code="SQL_UNKNOWN_TABLE",
             )

@@ -118,7 +118,7 @@ OUT_OF_YEARS = {
     "longest delay": ({"delay_ms": 2**63 - 1}, f"delay_ms is {2**63 - 1}, which from now ({NOW}) ends outside"),
     "shortest delay": ({"delay_ms": -(2**63)}, f"delay_ms is {-(2**63)}, which from now"),
     "raw seconds": ({"properties_raw": f"TIMER_DELAY_SEC\x01{2**63 - 1}\x02"}, "delivery time is"),
-    "raw level": ({"properties_raw": "DELAY\x015000000000\x02"}, "property DELAY is 5000000000; expected a whole number"),
+    "raw level": ({"properties_raw": "DELAY\x015000000000\x02"}, 'property DELAY is "5000000000"; expected a whole number'),
     "immunity": (
         {"transaction": True, "producer_group": "p", "properties": {"CHECK_IMMUNITY_TIME_IN_SECONDS": str(2**62)}},
         f"CHECK_IMMUNITY_TIME_IN_SECONDS is {2**62}: its transaction would be checked at",
@@ -316,7 +316,7 @@ def test_newline_in_a_name_is_preserved(harness: Callable[..., StoreHarness]) ->
     run = one.job("put_messages", NOW, "--input", source, "--on-bad", "quarantine")
     reasons = {json.loads(row.raw)["body"]: row.reason for row in one.store.rejected_messages.collect()}
     assert set(reasons) == set(cases)
-    assert reasons["Orders\n"].startswith(r"topic Orders\n has a character other than letters")
+    assert reasons["Orders\n"].startswith(r'topic "Orders\n" has a character other than letters')
     assert run.result["appended"] == len(good)
     assert len(one.store.messages.collect()) == len(good)
 

@@ -105,7 +105,7 @@ def test_quarantine_puts_the_good_rows_and_keeps_the_others(
         (1, '{"topic": "or.ders", "body": "b"}'),
         (2, "nonsense"),
     ]
-    assert kept[0].reason.startswith("topic or.ders has a character")
+    assert kept[0].reason.startswith('topic "or.ders" has a character')
     assert kept[1].reason == "not a JSON object"
 
 
@@ -190,7 +190,7 @@ def test_each_bad_row_is_reported_with_its_line(
     for line, complaint in (
         (1, "body is 1001 bytes; the limit is 1000 (maxMessageSize)"),
         (3, "queue_id is 4; topic T has queues 0 to 3"),
-        (4, "unknown column tagz"),
+        (4, 'unknown column "tagz"'),
     ):
         assert f"a.jsonl line {line}: {complaint}" in run.stderr
     assert "line 2:" not in run.stderr
@@ -207,7 +207,7 @@ def test_topic_is_auto_created_with_four_queues_or_rejected(
     strict = new_store(autoCreateTopicEnable="false")
     refused = put(commitlake, strict, source)
     assert refused.exit_status == 2
-    assert "topic new does not exist and autoCreateTopicEnable is false" in refused.stderr
+    assert "topic 'new' does not exist and autoCreateTopicEnable is false" in refused.stderr
 
 
 def test_round_robin_continues_across_puts(
@@ -247,7 +247,7 @@ def test_retry_topic_put_needs_a_group_and_no_batch(
     closed = new_store(autoCreateSubscriptionGroup="false")
     refused = put(commitlake, closed, alone)
     assert refused.exit_status == 2
-    assert "topic %RETRY%billing holds retries of group billing, which does not exist" in refused.stderr
+    assert "topic %RETRY%billing holds retries of group 'billing', which does not exist" in refused.stderr
     assert closed.topics.where("topic = '%RETRY%billing'").isEmpty()
 
 
@@ -278,7 +278,7 @@ def test_bad_row_without_arrival_does_not_block_the_others(
         )
     assert bodies(store) == ["first", "second"]
     reasons = {row.reason for row in store.rejected_messages.collect()}
-    assert {reason.partition(";")[0] for reason in reasons} == {"not a JSON object", "arrival is abc"}
+    assert {reason.partition(";")[0] for reason in reasons} == {"not a JSON object", 'arrival is "abc"'}
 
 
 def test_bodies_are_compressed_only_when_asked(

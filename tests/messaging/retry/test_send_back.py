@@ -141,7 +141,7 @@ def test_request_for_an_unknown_message_is_rejected(harness: Callable[..., Store
     )
     run = store.job("send_back", START_MS, "--group", "g", "--input", path, exit_status=2)
     assert "no message 12345 is in the log" in run.stderr
-    assert "no message 00000000000000000000000000000000 is in the log" in run.stderr
+    assert 'no message "00000000000000000000000000000000" is in the log' in run.stderr
     run = store.job(
         "send_back", START_MS, "--group", "g", "--input", store.input({"offset": 0}), exit_status=2
     )

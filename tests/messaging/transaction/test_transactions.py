@@ -141,7 +141,7 @@ def test_end_that_mismatches_its_half_message_is_rejected(harness: Callable[...,
     assert (result["committed"], result["rolled_back"], result["refused"]) == (0, 0, len(REFUSED))
     reasons = [line for line in run.stderr.splitlines() if line.startswith("refused: ")]
     assert "refused: no message 7777 is in the log" in reasons
-    assert "refused: no message nonsense is in the log" in reasons
+    assert 'refused: no message "nonsense" is in the log' in reasons
     assert "refused: a request names no message: give physical_offset or message_id" in reasons
     assert len(store.rows()) == len(rows)
 
@@ -179,7 +179,7 @@ def test_invalid_state_is_rejected(harness: Callable[..., StoreHarness]) -> None
     store = harness()
     bad = store.input({"producer_group": "pg", "physical_offset": 0, "state": "MAYBE"})
     refused = store.job("end_transactions", START_MS, "--input", bad, exit_status=2)
-    assert "state is MAYBE; expected one of COMMIT" in refused.stderr
+    assert 'state is "MAYBE"; expected one of COMMIT' in refused.stderr
 
 
 @pytest.mark.parametrize(
@@ -208,7 +208,7 @@ def test_unknown_state_ends_nothing(harness: Callable[..., StoreHarness]) -> Non
     result = plan_end(at, with_log_rows(at, requests), START_MS + 1_000, "run").result
     assert (result["committed"], result["rolled_back"], result["refused"]) == (1, 0, 1)
     assert result["reasons"] == [
-        f"message at {offsets[0]}: its state is COMMITTED; expected COMMIT or ROLLBACK"
+        f'message at {offsets[0]}: its state is "COMMITTED"; expected COMMIT or ROLLBACK'
     ]
 
 

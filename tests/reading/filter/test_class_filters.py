@@ -121,8 +121,8 @@ def test_tampered_source_is_not_run() -> None:
     [
         ("Large", "class Large:\nmatch", "Large.*IndentationError"),
         ("Large", "import no_such_module", "ModuleNotFoundError: .*no_such_module"),
-        ("Missing", SOURCE, "no class Missing"),
-        ("not_a_class", SOURCE, "no class not_a_class"),
+        ("Missing", SOURCE, "no class 'Missing'"),
+        ("not_a_class", SOURCE, "no class 'not_a_class'"),
         ("NoFilter", SOURCE, r"NoFilter has no method match\(self, message, context\)"),
         ("WantsMore", SOURCE, "WantsMore.*TypeError: .*size"),
     ],

@@ -173,7 +173,7 @@ def test_invalid_topics_are_rejected():
         "Topic orders exists with read_queue_nums 8, not 16; use update to change it": create(
             "orders", 16, 8
         ),
-        "There is no topic order; did you mean orders?": update("order", perm=4),
+        "There is no topic 'order'; did you mean orders?": update("order", perm=4),
         f"Topic TBW102 {own}": create("TBW102", 8, 8, 7),
         f"Topic SCHEDULE_TOPIC_XXXX {own}": update("SCHEDULE_TOPIC_XXXX", perm=4),
         f"Topic rmq_sys_wheel_timer {own}": lambda: with_topic_deleted(
@@ -216,7 +216,7 @@ def test_invalid_groups_are_rejected():
         "Group pay exists with retry_max_times 16, not 3; use update-group to change it": create(
             "pay", retry_max_times=3
         ),
-        "There is no group pays; did you mean pay?": update("pays", retry_max_times=3),
+        "There is no group 'pays'; did you mean pay?": update("pays", retry_max_times=3),
         "Group CID_RMQ_SYS_X starts with the reserved prefix CID_RMQ_SYS_; choose another name": create(
             "CID_RMQ_SYS_X"
         ),

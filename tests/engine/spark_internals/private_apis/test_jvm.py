@@ -55,7 +55,7 @@ def test_files_existing_path(spark, sample):
     """Uses Hadoop's FileSystem.exists."""
     path, _ = files.existing_path(spark, sample.path, "a table")
     assert str(path.toString()) == sample.path
-    with pytest.raises(BadInput, match=f"nothing at {sample.path}-none; expected a table"):
+    with pytest.raises(BadInput, match=f"nothing at '{sample.path}-none'; expected a table"):
         files.existing_path(spark, f"{sample.path}-none", "a table")
 
 
