@@ -41,7 +41,7 @@ class MaterializeResult(OperationResult):
         targets: Targets refreshed, or unregistered.
         written: Rows appended, or in an upsert target inserted or updated.
         deleted: Rows that `delete_where` removed.
-        body_errors: New messages whose body could not be decoded.
+        body_errors: Processed messages whose body could not be decoded.
         skipped: Rows not applied to an upsert target, because the key is NULL or they repeat an expired message.
         next_offset: The physical offset up to which all these targets are complete. None without targets.
         failed_targets: Targets that could not be refreshed. Only `run_cycle` returns this instead of raising.

@@ -1,8 +1,8 @@
 """Bring one target up to date with the log, in a single commit.
 
-A refresh normally processes the messages after the target's position. After a log truncation, or to rebuild, it first
-rewinds: it drops the rows that it is about to derive again. Rows of expired messages are kept, because they cannot be
-derived again.
+A refresh normally processes the messages after the target's position. After a log truncation, after a schema change that
+affects earlier messages, or to rebuild, it first rewinds: it drops the rows that it is about to derive again. Rows of
+expired messages are kept, because they cannot be derived again.
 """
 
 from collections.abc import Mapping, Sequence
@@ -27,6 +27,7 @@ from commitlake.pipelines.reading.materialize.position import (
     truncated_to,
 )
 from commitlake.pipelines.reading.materialize.rows import earliest_version, target_rows, topic_messages
+from commitlake.pipelines.reading.materialize.schema_changes import first_reinterpreted, rounded_columns
 from commitlake.pipelines.reading.materialize.target import Target, TargetChange, change_target, row_count
 from commitlake.pipelines.reading.materialize.upsert import (
     apply_changes,
@@ -36,6 +37,7 @@ from commitlake.pipelines.reading.materialize.upsert import (
 )
 from commitlake.pipelines.storage.body_schemas.compatibility import type_incompatibilities
 from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR
+from commitlake.pipelines.storage.body_schemas.versions import read_histories
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_log_offsets
 from commitlake.pipelines.storage.store.replicas import confirm_offset
@@ -66,6 +68,7 @@ class RefreshCounts:
     body_errors: int = 0
     skipped: int = 0
     truncated_to: int | None = None
+    reinterpreted_from: int | None = None
 
 
 def refresh(context: JobContext, uri: str, request: RefreshRequest) -> RefreshCounts:
@@ -74,6 +77,11 @@ def refresh(context: JobContext, uri: str, request: RefreshRequest) -> RefreshCo
     if counts.truncated_to is not None:
         context.warn(
             f"the log was truncated at byte {counts.truncated_to}, so the rows of later messages were removed from {uri}"
+        )
+    if counts.reinterpreted_from is not None:
+        context.info(
+            f"the new body schema changes the message at byte {counts.reinterpreted_from}, so rows of {uri} were "
+            "derived again"
         )
     if counts.body_errors:
         context.warn(
@@ -126,11 +134,18 @@ def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest)
     log = for_topic(snapshot, read_log_offsets(snapshot), definition.topic)
     is_rebuild = request.rebuild or not position.has_started
     cut = pending_cut(snapshot, log, target)
+    reinterpreted = None
     if not is_rebuild:
         expect_resumable(snapshot, log, target, cut)
+        reinterpreted = first_reinterpreted(snapshot, definition.topic, position, log.min_offset)
+    rewound_to = min((offset for offset in (cut, reinterpreted) if offset is not None), default=None)
     # Rewinding a key needs its earlier states, which may be anywhere in the log.
-    replays = is_rebuild or (cut is not None and bool(definition.upsert_key))
-    start = log.min_offset if replays else max(log.min_offset, position.offset if cut is None else cut)
+    replays = is_rebuild or (rewound_to is not None and bool(definition.upsert_key))
+    start = (
+        log.min_offset
+        if replays
+        else max(log.min_offset, position.offset if rewound_to is None else rewound_to)
+    )
     end = max(start, confirm_offset(snapshot, log.next_offset))
     body_schema = schema_hashes(snapshot, definition.topic)[-1]
     is_adopted = not target.belongs_to(context.store.uri)
@@ -145,17 +160,20 @@ def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest)
     old_schema = target.rows.schema
     messages = topic_messages(snapshot, change.spark, definition.topic, start, end)
     rows, schema = target_rows(snapshot, messages, definition, old_schema)
-    bounds = {} if cut is None else {OFFSET: cut}
+    bounds = {} if rewound_to is None else {OFFSET: rewound_to}
     if replays:
         column = VERSION if VERSION in old_schema.names else OFFSET
         bounds[column] = min(log.min_offset, bounds.get(column, log.min_offset))
     files, carried = _rewind(change, definition, schema, bounds, is_rebuild)
+    if carried is not None:
+        _expect_no_rounding(snapshot, target, definition, carried, schema)
+        carried = carried.to(schema)
     if is_adopted or (definition, schema) != (target.definition, old_schema):
         change.define(definition, context.store.uri, schema)
     with sql_errors():  # the user's expressions can fail on a message
         if definition.upsert_key:
             changes = _changes(snapshot, messages, rows, definition, schema, log.min_offset, start)
-            applied = apply_changes(change, changes, key_columns(rows, definition), files, carried)
+            applied = apply_changes(change, changes, key_columns(rows, definition), files, carried, schema)
             written, deleted, skipped = applied.written, applied.deleted, applied.skipped
             body_errors = _count_body_errors(messages)
         else:
@@ -168,7 +186,7 @@ def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest)
             body_errors = _count_body_errors(messages) if added or definition.select else 0
     change.commit(Position(end, fingerprint_before(snapshot, end), log.append_seq, body_schema))
     context.wrote = True
-    return RefreshCounts(end, written, deleted, body_errors, skipped, cut)
+    return RefreshCounts(end, written, deleted, body_errors, skipped, cut, reinterpreted)
 
 
 def pending_cut(snapshot: Snapshot, log: LogOffsets, target: Target) -> int | None:
@@ -219,7 +237,8 @@ def _rewind(
     """Remove the rows that are not below `bounds`, and the files that do not fit the new schema or partitioning.
 
     Returns:
-        The remaining files, unless an append needs no list of them, and the rows of removed files to write again.
+        The remaining files, unless an append needs no list of them, and the rows of removed files to write again, which
+        still have the old schema.
     """
     target, stored = change.target, change.target.definition
     assert stored is not None
@@ -249,8 +268,24 @@ def _rewind(
     change.remove([file for file in files if file not in kept])
     partial = [file for file in surviving if file not in kept]
     is_kept = reduce(Column.__and__, (F.col(name) < bound for name, bound in bounds.items()), F.lit(True))
-    carried = change.read(partial).where(is_kept).to(schema) if partial else None
+    carried = change.read(partial).where(is_kept) if partial else None
     return [file for file in files if file in kept], carried
+
+
+def _expect_no_rounding(
+    snapshot: Snapshot, target: Target, definition: Definition, carried: DataFrame, schema: StructType
+) -> None:
+    """Raise BadInput if widening would round kept rows, unless the schema or a new `select` asks for that."""
+    history = read_histories(snapshot).get(definition.topic)
+    assert target.definition is not None
+    if not history or history[-1].options.allow_rounding or definition.select != target.definition.select:
+        return
+    if columns := rounded_columns(carried, schema):
+        raise BadInput(
+            f"{target.uri} has rows of expired messages with integers that DOUBLE would round, in: {', '.join(columns)}. "
+            "Record the body schema again with --allow-rounding, or materialize to another location.",
+            code="TARGET_HAS_EXPIRED_ROWS",
+        )
 
 
 def _is_below(file: AddAction, side: str, bounds: Mapping[str, int], if_unknown: bool) -> bool:

@@ -67,21 +67,26 @@ def target_session(spark: SparkSession) -> SparkSession:
     return session
 
 
-def topic_messages(snapshot: Snapshot, spark: SparkSession, topic: str, start: int, end: int) -> DataFrame:
-    """Return the typed view of a topic's messages at the physical offsets [start, end), in the session `spark`.
-
-    Without a body schema, the body's columns are `body_text` and `body`, both decompressed.
-    """
+def stored_messages(snapshot: Snapshot, topic: str, start: int, end: int) -> DataFrame:
+    """Return a topic's messages at the physical offsets [start, end), with each uncompressed body as `payload`."""
     offset, segment = F.col("physical_offset"), F.col("segment")
     first_segment = start - start % snapshot.store.settings.segment_bytes
     messages = ViewReader(snapshot).with_payload("messages")
-    messages = messages.where(
+    return messages.where(
         (F.col("topic") == topic)
         & (segment >= first_segment)
         & (offset >= start)
         & (offset < end)
         & has_queue_entry()
     )
+
+
+def topic_messages(snapshot: Snapshot, spark: SparkSession, topic: str, start: int, end: int) -> DataFrame:
+    """Return the typed view of a topic's messages at the physical offsets [start, end), in the session `spark`.
+
+    Without a body schema, the body's columns are `body_text` and `body`, both decompressed.
+    """
+    messages = stored_messages(snapshot, topic, start, end)
     history = read_histories(snapshot).get(topic)
     if history is not None:
         return moved(typed_rows(messages, history), spark)

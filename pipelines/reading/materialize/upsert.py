@@ -11,6 +11,7 @@ from functools import reduce
 from pyspark import StorageLevel
 from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
+from pyspark.sql.types import StructType
 
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
 from commitlake.pipelines.reading.materialize.columns import OFFSET, VERSION
@@ -84,12 +85,14 @@ def apply_changes(
     keys: Sequence[str],
     files: Sequence[AddAction],
     carried: DataFrame | None,
+    schema: StructType,
 ) -> UpsertCounts:
     """Add to `change` the files that result from applying the output of `as_changes`.
 
     Args:
         files: Data files of the target. Those with a changed key are replaced.
         carried: Further rows of the target, whose files are already being removed.
+        schema: The schema to write, which may have more fields than `files`.
     """
     columns = [name for name in changes.columns if name not in (IS_DELETION, IS_SKIPPED, _SEQUENCE)]
     newest = newest_changes(changes, keys).persist(StorageLevel.DISK_ONLY)
@@ -112,10 +115,10 @@ def apply_changes(
         written, deleted = effective.agg(F.count_if(~F.col(IS_DELETION)), F.count_if(is_removal)).collect()[0]
         if written or touched or carried is not None:
             rows = effective.where(~F.col(IS_DELETION)).select(*map(_column, columns))
-            for old in (change.read(touched) if touched else None, carried):
+            for old in (change.read(touched).to(schema) if touched else None, carried):
                 if old is not None:
                     unchanged = old.join(_keys_of(effective, keys, is_small), list(keys), "left_anti")
-                    rows = rows.unionByName(unchanged, allowMissingColumns=True)
+                    rows = rows.unionByName(unchanged)
             change.add(rows)
             change.remove(touched)
         return UpsertCounts(written, deleted, skipped)

@@ -1,0 +1,85 @@
+"""After a compatible schema change, a refresh gives the rows that the new schema gives."""
+
+from decimal import Decimal
+
+import pytest
+from pyspark.sql import types as t
+
+from commitlake.pipelines.reading.materialize.schema_changes import rounded_columns, shared_type
+from tests.harness import START_MS
+from tests.reading.materialize.scenario import DAY_MS, TOPIC, Scenario
+
+ODD = 2**53 + 1  # the smallest integer that a double rounds
+
+
+def test_shared_type_has_the_old_fields_with_their_new_types():
+    def nested(*fields):
+        return t.StructType().add("m", t.MapType(t.StringType(), t.ArrayType(t.StructType(list(fields)))))
+
+    old = nested(t.StructField("n", t.IntegerType(), nullable=False))
+    new = nested(t.StructField("added", t.StringType()), t.StructField("n", t.LongType(), nullable=False))
+    assert shared_type(old, new) == nested(t.StructField("n", t.LongType()))
+
+
+def test_rounded_integers_are_found_at_any_depth(spark):
+    values = {
+        "exact": f"{2**60}L",
+        "missing": "CAST(NULL AS BIGINT)",
+        "odd": f"{ODD}L",
+        "largest": f"{2**63 - 1}L",
+        "nested": f"map('k', array(named_struct('n', 1L), named_struct('n', {-ODD}L)))",
+        "text": f"'{ODD}'",
+    }
+    rows = spark.range(1).selectExpr(*(f"{sql} AS {name}" for name, sql in values.items()))
+    doubles = t.StructType.fromDDL(rows.schema.simpleString().replace("bigint", "double"))
+    assert rounded_columns(rows, doubles) == ["odd", "largest", "nested"]
+    assert rounded_columns(rows, rows.schema) == []
+
+
+@pytest.mark.slow
+def test_widening_applies_the_bodies_that_did_not_fit(harness):
+    orders = Scenario(harness(), "id INT, amount DECIMAL(6, 2)")
+    current = Scenario(orders.harness, to=f"{orders.to}-current")
+    amounts = [(1, "900"), (1, "25000"), (2, "30000"), (2, "5"), (3, "40000"), (3, "0")]
+    orders.append(*({"id": key, "amount": int(amount)} for key, amount in amounts))
+    assert orders.materialize()["body_errors"] == 3
+    current.materialize("--upsert-key", "id", "--delete-where", "amount = 0", "--select", "id, amount")
+    orders.record("id INT, amount DECIMAL(18, 2)")
+    assert (orders.materialize()["body_errors"], current.materialize()["body_errors"]) == (0, 0)
+    assert orders.values("id", "amount") == [(key, Decimal(amount)) for key, amount in amounts]
+    assert current.state("id", "amount") == {1: 25_000, 2: 5}
+
+
+@pytest.mark.slow
+def test_widening_to_double_reports_what_it_would_round(harness):
+    orders = Scenario(harness(), "n BIGINT, ratio FLOAT")
+    orders.append({"n": 1}, {"n": 2, "ratio": 0.1}, {"n": ODD})
+    orders.materialize()
+    orders.record("n DOUBLE, ratio DOUBLE")
+    assert orders.materialize()["body_errors"] == 1
+    assert orders.values("n", "ratio") == [(1.0, None), (2.0, 0.1), (None, None)]
+
+
+@pytest.mark.slow
+def test_rows_of_expired_messages_are_rounded_only_on_request(harness):
+    orders = Scenario(harness(mappedFileSizeCommitLog="1024"), "n BIGINT")
+    orders.put({"n": ODD}, *({"n": 1},) * 11)
+    orders.materialize()
+    orders.harness.job("dispatch", START_MS)
+    assert orders.api.maintain(retention_hours=1, now_ms=START_MS + DAY_MS).segments_expired > 0
+    orders.record("n DOUBLE")
+    assert (orders.error(), orders.values("n")[0]) == ("TARGET_HAS_EXPIRED_ROWS", ODD)
+    orders.api.set_body_schema(TOPIC, "n DOUBLE", allow_rounding=True)
+    orders.materialize()
+    assert orders.values("n") == [float(ODD), *[1.0] * 11]
+
+
+@pytest.mark.slow
+def test_upsert_after_a_field_is_added_to_map_values(harness):
+    orders = Scenario(harness(), "id INT, items MAP<STRING, STRUCT<n: INT>>")
+    orders.append({"id": 1, "items": {"a": {"n": 1}}}, {"id": 2, "items": {"b": {"n": 2}}})
+    orders.materialize("--upsert-key", "id")
+    orders.record("id INT, items MAP<STRING, STRUCT<note: STRING, n: INT>>")
+    orders.append({"id": 2, "items": {"b": {"n": 3, "note": "x"}}})
+    assert orders.materialize()["written"] == 1
+    assert orders.state("id", "items") == {1: {"a": {"note": None, "n": 1}}, 2: {"b": {"note": "x", "n": 3}}}
