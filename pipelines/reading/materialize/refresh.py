@@ -42,7 +42,7 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_log_offsets
 from commitlake.pipelines.storage.store.replicas import confirm_offset
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.views.read_only_sql import sql_errors
+from commitlake.pipelines.storage.views.read_only_sql import is_predicate_over, sql_errors
 from commitlake.schemas import CUTS
 
 Options = Mapping[str, str | Sequence[str] | None]
@@ -173,8 +173,11 @@ def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest)
     with sql_errors():  # the user's expressions can fail on a message
         if definition.upsert_key:
             changes = _changes(snapshot, messages, rows, definition, schema, log.min_offset, start)
+            dropped = 0
+            if carried is not None and is_rebuild and definition.delete_where:
+                carried, dropped = _without_deletions(target, carried, definition.delete_where)
             applied = apply_changes(change, changes, key_columns(rows, definition), files, carried, schema)
-            written, deleted, skipped = applied.written, applied.deleted, applied.skipped
+            written, deleted, skipped = applied.written, applied.deleted + dropped, applied.skipped
             body_errors = _count_body_errors(messages)
         else:
             if carried is not None:
@@ -264,7 +267,9 @@ def _rewind(
             f"{'; '.join(problems)}. Materialize to another location, or delete this table first.",
             code="TARGET_HAS_EXPIRED_ROWS",
         )
-    kept = {file for file in surviving if fits and _is_below(file, "maxValues", bounds, if_unknown=False)}
+    # A rebuild must read the rows of expired messages to apply `delete_where` to them.
+    can_keep = fits and not (is_rebuild and definition.delete_where)
+    kept = {file for file in surviving if can_keep and _is_below(file, "maxValues", bounds, if_unknown=False)}
     change.remove([file for file in files if file not in kept])
     partial = [file for file in surviving if file not in kept]
     is_kept = reduce(Column.__and__, (F.col(name) < bound for name, bound in bounds.items()), F.lit(True))
@@ -286,6 +291,23 @@ def _expect_no_rounding(
             "Record the body schema again with --allow-rounding, or materialize to another location.",
             code="TARGET_HAS_EXPIRED_ROWS",
         )
+
+
+def _without_deletions(target: Target, expired: DataFrame, delete_where: str) -> tuple[DataFrame, int]:
+    """Return the rows of expired messages that do not match `delete_where`, and the number of those that do.
+
+    Raises:
+        BadInput: If rows match a predicate on a new column. They lack its values, and the target has their only copy.
+    """
+    is_deletion = F.coalesce(F.expr(delete_where), F.lit(False))
+    matches = expired.where(is_deletion).count()
+    if matches and not is_predicate_over(target.rows, delete_where):
+        raise BadInput(
+            f"--delete-where matches {plural(matches, 'row')} of expired messages in {target.uri}, but reads a new column "
+            "that is NULL in them. Rebuild with the new columns first, check those rows, and then add --delete-where.",
+            code="TARGET_HAS_EXPIRED_ROWS",
+        )
+    return expired.where(~is_deletion), matches
 
 
 def _is_below(file: AddAction, side: str, bounds: Mapping[str, int], if_unknown: bool) -> bool:

@@ -65,6 +65,20 @@ def test_retention_waits_and_rebuild_keeps_expired_rows(harness):
     assert violations(orders) == {}
 
 
+def test_rebuild_applies_a_new_delete_where_to_expired_rows(harness):
+    orders = Scenario(harness(mappedFileSizeCommitLog="1024"), "id INT, status STRING")
+    orders.put(*rows((0, "cancelled"), (1, "cancelled"), (2, None)))
+    orders.materialize("--upsert-key", "id")
+    orders.put(*rows(*((key, "open") for key in range(3, 12)), (1, "reopened"), (12, "cancelled")))
+    orders.materialize()
+    orders.harness.job("dispatch", START_MS)
+    assert orders.api.maintain(retention_hours=1, now_ms=START_MS + DAY_MS).segments_expired > 0
+    on_new_column = ("--select", "*, id AS copy", "--delete-where", "copy IS NULL")
+    assert orders.error("--rebuild", *on_new_column) == "TARGET_HAS_EXPIRED_ROWS"
+    assert orders.materialize("--rebuild", "--delete-where", "status = 'cancelled'")["deleted"] == 1
+    assert orders.state("id", "status") == dict.fromkeys(range(3, 12), "open") | {1: "reopened", 2: None}
+
+
 def test_unregistered_target_reports_what_retention_deleted(harness):
     orders = Scenario(harness(mappedFileSizeCommitLog="1024"), "id INT")
     orders.put({"id": 0})
