@@ -144,7 +144,7 @@ def _is_unmoved(current: ArchivePosition | None, seen: ArchivePosition | None) -
 def _after(position: ArchivePosition, pulled: PulledRange, last_offset: int | None) -> ArchivePosition:
     if pulled.next_offset == position.next_offset:
         return position
-    message_id, stored_ms = pulled.last or (None, None)
+    message_id, stored_ms = pulled.last[:2] if pulled.last else (None, None)
     if last_offset is not None:
         position = replace(position, physical_offset=last_offset, append_id=pulled.append_id)
     return replace(

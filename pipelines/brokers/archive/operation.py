@@ -3,9 +3,9 @@
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
-from functools import partial
+from functools import lru_cache, partial
 
 from commitlake.pipelines.brokers.archive.appending import plan_append, plan_positions, plan_topics
 from commitlake.pipelines.brokers.archive.staging import PullRules, staged_ranges
@@ -14,13 +14,14 @@ from commitlake.pipelines.brokers.archive.survey import (
     LAST,
     ArchiveRequest,
     Survey,
+    make_readable_command,
     survey_cluster,
 )
 from commitlake.pipelines.brokers.remoting import errors
 from commitlake.pipelines.brokers.remoting.access import Endpoint, resolve_access
 from commitlake.pipelines.brokers.remoting.client import Client
 from commitlake.pipelines.brokers.remoting.errors import RemotingError, raise_if_partial
-from commitlake.pipelines.brokers.remoting.pulling import PullRange
+from commitlake.pipelines.brokers.remoting.pulling import PullRange, fair_shares
 from commitlake.pipelines.brokers.remoting.routes import RemoteQueue
 from commitlake.pipelines.errors import BadInput, as_sentence
 from commitlake.pipelines.formatting import plural
@@ -37,7 +38,7 @@ from commitlake.pipelines.storage.rocketmq.names import (
 from commitlake.pipelines.storage.store.context import JobContext, resolve_time
 from commitlake.pipelines.storage.store.format_upgrade import require_format
 from commitlake.pipelines.storage.store.format_version import EXTENDED_FORMAT
-from commitlake.pipelines.storage.store.result import OperationResult
+from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, OperationResult
 from commitlake.pipelines.storage.store.role import expect_master, expect_not_mirror
 
 DEFAULT_MAX_MESSAGES = 10_000_000
@@ -57,12 +58,14 @@ class ArchiveResult(OperationResult):
         lost: Messages that the cluster deleted before they were archived.
         lag: Messages that still await archiving. For a queue that failed, the last known number.
         failed_queues: Upstream queues that could not be archived to their end.
+        write_only_topics: Dead-letter topics that `all_topics` left out because they are not readable, if any.
     """
 
     archived: int
     lost: int
     lag: int
     failed_queues: int
+    write_only_topics: int | None = field(default=None, metadata=OMIT_IF_NONE)
 
 
 def archive(
@@ -126,14 +129,10 @@ def _validate(topics: Sequence[str], all_topics: bool, group: str | None) -> Non
         raise BadInput(as_sentence(violation), code="INVALID_OPTION")
 
 
-def fair_shares(backlogs: Mapping[RemoteQueue, int], messages: int) -> dict[RemoteQueue, int]:
-    """Divide `messages` equally among queues. A short queue's unused share goes to the longer ones."""
-    waiting = sorted((backlog, queue) for queue, backlog in backlogs.items() if backlog > 0)
-    shares = {}
-    for index, (backlog, queue) in enumerate(waiting):
-        if share := min(backlog, messages // (len(waiting) - index)):
-            shares[queue], messages = share, messages - share
-    return shares
+@lru_cache(maxsize=16)
+def _reported_topics(_run_id: str) -> set[str]:
+    """Return the write-only topics that a run has warned of, so that the rounds of `--every` name each once."""
+    return set()
 
 
 class _ArchiveRun:
@@ -147,6 +146,7 @@ class _ArchiveRun:
         # Each queue's end offset when the run first reached it.
         self._targets: dict[RemoteQueue, int] = {}
         self._failures: dict[RemoteQueue, RemotingError] = {}
+        self._write_only: set[str] = set()
         # When a queue that stopped answering during the run is given up, on the monotonic clock.
         self._deadlines: dict[RemoteQueue, float] = {}
 
@@ -163,7 +163,10 @@ class _ArchiveRun:
                 time.sleep(RETRY_PAUSE_SECONDS)
         known = self._targets.keys() | self._failures.keys()
         lag = sum(self._positions[queue].lag for queue in known if queue in self._positions)
-        result = ArchiveResult(self._archived, self._lost.total(), lag, len(self._failures))
+        result = ArchiveResult(
+            self._archived, self._lost.total(), lag, len(self._failures), len(self._write_only) or None
+        )
+        self._warn_of_write_only()
         raise_if_partial(
             f"{plural(len(self._failures), 'queue')} could not be archived", self._failures, result
         )
@@ -173,7 +176,7 @@ class _ArchiveRun:
         self._positions = read_archive_positions(self._context.store.snapshot())
         given_up = {queue: failure for queue, failure in self._failures.items() if self._is_given_up(queue)}
         survey = survey_cluster(self._request, self._positions, given_up)
-        self._failures = survey.failures | given_up
+        self._failures, self._write_only = survey.failures | given_up, survey.write_only
         states = {queue: state for queue, state in survey.states.items() if state.address}
         for queue, state in states.items():
             # After a restart of the queue, the earlier target may be out of reach.
@@ -246,6 +249,16 @@ class _ArchiveRun:
                 "they were archived. Archive more often, or raise the brokers' fileReservedTime"
             )
         self._lost += lost
+
+    def _warn_of_write_only(self) -> None:
+        reported = _reported_topics(self._context.run_id)
+        if topics := sorted(self._write_only - reported):
+            self._context.warn(
+                f"left out {plural(len(topics), 'write-only dead-letter topic')}: {', '.join(topics[:WARNINGS_LISTED])}. "
+                "Each is archived from its oldest message once it is readable, as after "
+                f"`{make_readable_command(self._request.access, topics[0])}`"
+            )
+        reported.update(topics)
 
     def _commit_group_offsets(self, addresses: Mapping[RemoteQueue, str]) -> None:
         """Show the archive's progress to the cluster's consoles. The offsets are never read back."""

@@ -7,12 +7,17 @@ from dataclasses import dataclass, field, replace
 
 from commitlake.pipelines.brokers.remoting.access import Access
 from commitlake.pipelines.brokers.remoting.client import Client, unregistered
-from commitlake.pipelines.brokers.remoting.errors import RemotingError
-from commitlake.pipelines.brokers.remoting.pulling import PullRange, identity_at, offset_at_time
+from commitlake.pipelines.brokers.remoting.errors import RemotingError, UnreadableSlaveError
+from commitlake.pipelines.brokers.remoting.pulling import PullRange, identity_at, offset_at_time, queue_bounds
 from commitlake.pipelines.brokers.remoting.routes import BrokerRoute, RemoteQueue, Route
 from commitlake.pipelines.errors import capitalized
 from commitlake.pipelines.storage.log.archive_positions import ArchivePosition, Positions
-from commitlake.pipelines.storage.rocketmq.names import FIXED_SYSTEM_TOPICS, RETRY_PREFIX, SYSTEM_PREFIX
+from commitlake.pipelines.storage.rocketmq.names import (
+    DEAD_LETTER_PREFIX,
+    FIXED_SYSTEM_TOPICS,
+    RETRY_PREFIX,
+    SYSTEM_PREFIX,
+)
 
 FIRST, LAST = "first", "last"
 # The position that marks a store as archiving all topics. Topics that appear after it are new, not merely newly chosen.
@@ -60,10 +65,15 @@ class QueueState:
 
 @dataclass
 class Survey:
-    """The state of each queue that answered, and the error of each that did not."""
+    """The state of each queue that answered, and the error of each that did not.
+
+    Attributes:
+        write_only: Dead-letter topics that `--all-topics` left out because they have never been readable.
+    """
 
     states: dict[RemoteQueue, QueueState] = field(default_factory=dict)
     failures: dict[RemoteQueue, RemotingError] = field(default_factory=dict)
+    write_only: set[str] = field(default_factory=set)
 
 
 def is_user_topic(topic: str, route: Route | None = None) -> bool:
@@ -100,6 +110,13 @@ def survey_cluster(
                 if queue in skipped:
                     continue
                 seen = positions.get(queue)
+                if not broker.is_readable:
+                    # Brokers before 4.9.2 create every dead-letter topic write-only.
+                    if seen is None and not request.topics and queue.topic.startswith(DEAD_LETTER_PREFIX):
+                        survey.write_only.add(queue.topic)
+                    else:
+                        survey.failures[queue] = _write_only(request.access, queue)
+                    continue
                 # Starting a queue that was added later at its end would skip its first messages.
                 was_added = queue.topic in known_topics or (not request.topics and ALL_TOPICS in positions)
                 start = FIRST if request.start == LAST and seen is None and was_added else request.start
@@ -115,9 +132,22 @@ def survey_cluster(
     with ThreadPoolExecutor(THREADS) as threads:
         list(threads.map(survey_broker, by_broker.values()))
     _find_missing(request, positions, by_broker, survey)
-    if not request.topics and ALL_TOPICS not in positions and survey.states:
+    if not request.topics and ALL_TOPICS not in positions and (survey.states or not survey.failures):
         survey.states[ALL_TOPICS] = QueueState(None, ArchivePosition(*ALL_TOPICS))
     return survey
+
+
+def make_readable_command(access: Access, topic: str) -> str:
+    """Return the command with which an operator makes a write-only topic readable."""
+    return f"mqadmin updateTopicPerm -c CLUSTER -t {access.qualified(topic)} -p 6"
+
+
+def _write_only(access: Access, queue: RemoteQueue) -> RemotingError:
+    return RemotingError(
+        f"The topic {queue.topic} is not readable on {queue.broker_name}. Check the broker's permission, or run "
+        f"`{make_readable_command(access, queue.topic)}`.",
+        code="ROCKETMQ_ACCESS_DENIED",
+    )
 
 
 def _routes(request: ArchiveRequest, known_topics: Collection[str], survey: Survey) -> list[Route]:
@@ -146,11 +176,17 @@ def _find_missing(
     by_broker: Mapping[str, Sequence[tuple[RemoteQueue, BrokerRoute]]],
     survey: Survey,
 ) -> None:
-    """Handle archived queues that no route lists. If their broker is running, they were deleted; otherwise it is down."""
+    """Handle archived queues that no route lists. If their broker is running, they were deleted; otherwise it is down.
+
+    A slave that refuses pulls counts as down.
+    """
     routed = {queue for queues in by_broker.values() for queue, _ in queues}
     for key, seen in positions.items():
         queue = RemoteQueue(*key)
         is_wanted = queue.topic in request.topics if request.topics else is_user_topic(queue.topic)
+        if isinstance(survey.failures.get(queue), UnreadableSlaveError) and (seen.retired or request.recover):
+            del survey.failures[queue]
+            routed.discard(queue)
         if not is_wanted or seen.retired or queue in routed:
             continue
         if queue.broker_name in by_broker or request.recover:
@@ -173,10 +209,10 @@ def _locate(
     recover: bool,
 ) -> QueueState:
     address = broker.address
-    reply = client.pull_one(queue, address, 0 if seen is None else seen.next_offset)
-    first, end, warning = reply.min_offset, reply.max_offset, None
+    bounds = queue_bounds(client, queue, broker, 0 if seen is None else seen.next_offset)
+    first, end, warning = bounds.start, bounds.end, None
     if seen is not None:
-        change = _describe_change(client, PullRange(queue, address, first, end), seen, broker.is_master)
+        change = _describe_change(client, bounds, seen)
         if change is None:
             position = replace(seen, end_offset=max(end, seen.next_offset), retired=False)
             if seen.next_offset < first:
@@ -191,14 +227,13 @@ def _locate(
                 code="ROCKETMQ_QUEUE_CHANGED",
             )
         warning = f"{queue} {change}, so it restarts at --from"
+        bounds = queue_bounds(client, queue, broker)
+        first, end = bounds.start, bounds.end
+    offset = first if start == FIRST else end
     if isinstance(start, int):
-        offset = offset_at_time(client, PullRange(queue, address, first, end), start)
-    else:
-        offset = first if start == FIRST else end
-    message_id, stored_ms = (offset > first and identity_at(client, queue, address, offset - 1)) or (
-        None,
-        None,
-    )
+        offset = offset_at_time(client, bounds, start)
+    last = identity_at(client, queue, address, offset - 1) if offset > first else None
+    message_id, stored_ms = last[:2] if last else (None, None)
     position = replace(
         seen or ArchivePosition(*queue),
         first_offset=offset,
@@ -211,16 +246,18 @@ def _locate(
     return QueueState(seen, position, address, warning=warning)
 
 
-def _describe_change(client: Client, bounds: PullRange, seen: ArchivePosition, is_master: bool) -> str | None:
+def _describe_change(client: Client, bounds: PullRange, seen: ArchivePosition) -> str | None:
     """Describe how the upstream queue differs from the one that was archived, if it does."""
     if bounds.end < seen.next_offset:
         # A slave may merely lag behind its master.
         return (
-            f"ends at offset {bounds.end}, but was archived up to {seen.next_offset}" if is_master else None
+            f"ends at offset {bounds.end}, but was archived up to {seen.next_offset}"
+            if bounds.is_master
+            else None
         )
     if seen.message_id is None or seen.next_offset <= bounds.start:
         return None
     found = identity_at(client, bounds.queue, bounds.address, seen.next_offset - 1)
-    if found in (None, (seen.message_id, seen.store_timestamp)):
+    if found is None or found.store_timestamp == seen.store_timestamp:
         return None
     return f"has another message at offset {seen.next_offset - 1} than the archived {seen.message_id}"

@@ -7,14 +7,20 @@ from typing import NamedTuple, Self
 
 from commitlake.pipelines.brokers.remoting.access import ACCESS_KEY, SECRET_KEY, Access
 from commitlake.pipelines.brokers.remoting.connection import Connection
-from commitlake.pipelines.brokers.remoting.errors import RemotingError, invalid_reply
+from commitlake.pipelines.brokers.remoting.errors import RemotingError, UnreadableSlaveError, invalid_reply
 from commitlake.pipelines.brokers.remoting.frames import Frame
-from commitlake.pipelines.brokers.remoting.routes import RemoteQueue, Route, parse_route, parse_topics
+from commitlake.pipelines.brokers.remoting.routes import (
+    RemoteQueue,
+    Route,
+    parse_masterless,
+    parse_route,
+    parse_topics,
+)
 from commitlake.pipelines.errors import BadInput, capitalized
 from commitlake.pipelines.storage.rocketmq.names import DEFAULT_TOPIC
 
 # Request codes.
-PULL, COMMIT_OFFSET, ROUTE, LIST_TOPICS, SEND, SEND_BATCH = 11, 15, 105, 206, 310, 320
+PULL, COMMIT_OFFSET, ROUTE, LIST_BROKERS, LIST_TOPICS, SEND, SEND_BATCH = 11, 15, 105, 106, 206, 310, 320
 # Reply codes.
 SUCCESS, SYSTEM_ERROR, NOT_SUPPORTED, MESSAGE_ILLEGAL, NO_PERMISSION, NO_TOPIC = 0, 1, 3, 13, 16, 17
 AT_END, PULL_AGAIN, OFFSET_MOVED, NO_SUBSCRIPTION, NO_GROUP = 19, 20, 21, 24, 26
@@ -30,7 +36,15 @@ PRODUCER_GROUP = "commitlake"
 _HAS_SUBSCRIPTION = "4"
 # ACL 1.0 and the proxy report denials as system errors.
 _DENIAL = re.compile(r"(?i)AclException|authenticat|authoriz|signature|no permission|^User:|^username")
+# The remarks that blame a message itself. An oversized batch is reported as a system error.
+_BAD_MESSAGE = re.compile(r"(?i)message is illegal|key is missing|(body|properties|message) (size|length)")
+_OVERSIZED_BATCH = re.compile(r"message (body )?size exceeded")
+# The proxy's check of a topic's message type. The type is UNSPECIFIED if the proxy could not look it up.
+_TYPE_CHECK = re.compile(r"TopicMessageType validate failed, the expected type is (\w+)")
+# A broker rejects a pull unseen only if it is a slave, although the text goes on to blame flow control.
+_SLAVE_REFUSAL = "[REJECTREQUEST]"
 _REMARK_CHARS = 300
+ALL_TAGS = "*"
 
 
 class PullReply(NamedTuple):
@@ -116,6 +130,10 @@ class Client:
         names = map(self._access.unqualified, parse_topics(self._ask_name_servers(LIST_TOPICS, {}).body))
         return [name for name in names if name]
 
+    def masterless_brokers(self) -> dict[str, str]:
+        """Return the cluster of each broker of which only slaves are registered. A proxy does not answer this."""
+        return parse_masterless(self._ask_name_servers(LIST_BROKERS, {}).body)
+
     def broker(self, name: str, address: str, number: int = 0) -> Connection:
         """Return a connection to a broker. Each `number` is a separate socket."""
         if (name, address, number) not in self._connections:
@@ -127,13 +145,15 @@ class Client:
             self._connections[name, address, number] = connection
         return self._connections[name, address, number]
 
-    def start_pull(self, connection: Connection, queue: RemoteQueue, offset: int, messages: int) -> None:
-        """Request up to `messages` from an offset. `finish_pull` waits for the reply."""
+    def start_pull(
+        self, connection: Connection, queue: RemoteQueue, offset: int, messages: int, tags: str = ALL_TAGS
+    ) -> None:
+        """Request up to `messages` with matching tag hashes from an offset. `finish_pull` waits for the reply."""
         fields = {
             "queueOffset": str(offset),
             "maxMsgNums": str(messages),
             "sysFlag": _HAS_SUBSCRIPTION,
-            "subscription": "*",
+            "subscription": tags,
             "expressionType": "TAG",
             "subVersion": "0",
             "commitOffset": "0",
@@ -143,6 +163,11 @@ class Client:
 
     def finish_pull(self, connection: Connection, queue: RemoteQueue) -> PullReply:
         reply = connection.receive()
+        if reply.code != SUCCESS and reply.remark.startswith(_SLAVE_REFUSAL):
+            raise UnreadableSlaveError(
+                f"{capitalized(connection.server)} is a slave that refuses pulls. Start its master, or set "
+                "slaveReadEnable=true on the slave."
+            )
         if reply.code not in (SUCCESS, AT_END, PULL_AGAIN, OFFSET_MOVED):
             raise self._refusal(connection, f"pull {queue.topic} as group {self._group}", reply)
         return parse_pull(reply)
@@ -220,7 +245,7 @@ class Client:
                 if reply.code == SUCCESS:
                     return reply
                 if reply.code != NO_TOPIC:
-                    action = f"look up {fields['topic']}" if code == ROUTE else "list topics"
+                    action = f"look up {fields['topic']}" if code == ROUTE else "list topics or brokers"
                     raise self._refusal(connection, action, reply)
                 missing = reply
             except RemotingError as failure:
@@ -241,13 +266,17 @@ class Client:
                 if keys
                 else f"Check the topic's permission, and set {ACCESS_KEY} and {SECRET_KEY} if the cluster uses ACLs"
             )
-        elif reply.code in _BUSY:
-            code, advice = "ROCKETMQ_BUSY", "Check the server's health, then run this again"
-        elif reply.code == MESSAGE_ILLEGAL:
+        elif reply.code == MESSAGE_ILLEGAL and (check := _TYPE_CHECK.search(reply.remark)):
+            code, advice = _type_advice(check[1])
+        elif (reply.code == MESSAGE_ILLEGAL and _BAD_MESSAGE.search(reply.remark)) or (
+            reply.code == SYSTEM_ERROR and _OVERSIZED_BATCH.search(reply.remark)
+        ):
             code, advice = (
                 "ROCKETMQ_MESSAGE_REJECTED",
-                "Check the broker's size limit and the topic's message type",
+                "Check the broker's size limit and the topic's cleanup policy",
             )
+        elif reply.code in _BUSY:
+            code, advice = "ROCKETMQ_BUSY", "Check the server's health, then run this again"
         elif reply.code == NO_TOPIC:
             code, advice = "ROCKETMQ_TOPIC_NOT_FOUND", "Create the topic on this broker"
         elif reply.code == NO_GROUP:
@@ -264,3 +293,18 @@ class Client:
             f"(code {reply.code}). {advice}.",
             code=code,
         )
+
+
+def _type_advice(topic_type: str) -> tuple[str, str]:
+    """Return the error code and advice for a send that the proxy refused because of its topic's message type."""
+    if topic_type == "UNSPECIFIED":
+        return (
+            "ROCKETMQ_BUSY",
+            "The proxy cannot look up the topic's message type. Check that the topic's brokers are running, then run "
+            "this again",
+        )
+    return (
+        "ROCKETMQ_TOPIC_TYPE_MISMATCH",
+        "Published messages are NORMAL, or FIFO if they have a message group. Name a topic of that type or of the type "
+        "MIXED with --to-topic, or connect to a name server, because only the proxy checks types",
+    )

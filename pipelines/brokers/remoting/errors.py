@@ -1,7 +1,8 @@
 """Failures of requests to a RocketMQ cluster."""
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from tenacity import Retrying, retry_if_exception, wait_exponential
@@ -23,6 +24,12 @@ class RemotingError(StoreError):
     def is_transient(self) -> bool:
         """Whether the same request may succeed soon."""
         return self.code in ("ROCKETMQ_UNREACHABLE", "ROCKETMQ_BUSY")
+
+
+class UnreadableSlaveError(RemotingError):
+    """A broker has no master, and its slave refuses pulls. Such a broker is as good as absent."""
+
+    code = "ROCKETMQ_UNREACHABLE"
 
 
 class PartialFailureError(StoreError):
@@ -67,3 +74,14 @@ def patiently(request: Callable[[], T]) -> T:
         wait=wait_exponential(multiplier=0.05, max=2),
         reraise=True,
     )(request)
+
+
+@contextmanager
+def codes_in_messages() -> Iterator[None]:
+    """Put an error's code into its message, because Spark passes on only the text of a worker's exception."""
+    try:
+        yield
+    except StoreError as error:
+        if not str(error).startswith(prefix := f"[{error.code}] "):
+            error.args = (f"{prefix}{error}",)
+        raise

@@ -13,7 +13,7 @@ from commitlake.pipelines.brokers.remoting.errors import RemotingError, invalid_
 PREFIX_BYTES = 8
 # Four times RocketMQ's own default limit, which operators raise together with maxMessageSize.
 MAX_FRAME_BYTES = 64 * 1024**2
-# The protocol version of RocketMQ 5.3.3. To clients before 4.9.4, name servers send routes that are not valid JSON.
+# The protocol version of RocketMQ 5.3.3. Name servers choose the JSON dialect of a route by it.
 VERSION = 479
 
 _JSON, _BINARY = 0, 1

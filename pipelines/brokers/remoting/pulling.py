@@ -4,18 +4,18 @@ A pull returns at most 32 messages by default, so a range is read over several c
 """
 
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import numpy as np
 
 from commitlake.pipelines.brokers.broker_files.records import RecordFields, wrong_crc
-from commitlake.pipelines.brokers.remoting.client import PULL_AGAIN, SUCCESS, Client, PullReply
+from commitlake.pipelines.brokers.remoting.client import ALL_TAGS, PULL_AGAIN, SUCCESS, Client, PullReply
 from commitlake.pipelines.brokers.remoting.connection import Connection
 from commitlake.pipelines.brokers.remoting.errors import RemotingError, invalid_reply
 from commitlake.pipelines.brokers.remoting.pulled_records import message_ids, parse_records, selected
-from commitlake.pipelines.brokers.remoting.routes import RemoteQueue
+from commitlake.pipelines.brokers.remoting.routes import BrokerRoute, RemoteQueue
 from commitlake.pipelines.errors import capitalized
 
 CONNECTIONS = 8
@@ -43,7 +43,7 @@ class Window(NamedTuple):
 
     Attributes:
         next_offset: Where to continue.
-        lost: Offsets since the previous window whose messages the broker no longer has.
+        lost: Offsets since the previous window whose messages have expired or are corrupt. Compaction loses none.
         max_offset: The queue's end offset at the last reply.
     """
 
@@ -54,10 +54,15 @@ class Window(NamedTuple):
 
 
 class MessageIdentity(NamedTuple):
-    """Distinguishes a message from another one that later takes its queue offset."""
+    """Distinguishes a message from another one that later takes its queue offset.
+
+    Compare the store times. Tiered storage and compaction rewrite a record's physical offset, and with it the id.
+    """
 
     message_id: str
     store_timestamp: int
+    born_timestamp: int
+    body_crc: int
 
 
 @dataclass
@@ -69,34 +74,105 @@ class _Slice:
     stalls: int = 0
 
 
-def pull_range(client: Client, wanted: PullRange, skip_corrupt: bool = False) -> Iterator[Window]:
+def fair_shares(backlogs: Mapping[RemoteQueue, int], messages: int) -> dict[RemoteQueue, int]:
+    """Divide `messages` equally among queues. A short queue's unused share goes to the longer ones."""
+    waiting = sorted((backlog, queue) for queue, backlog in backlogs.items() if backlog > 0)
+    shares = {}
+    for index, (backlog, queue) in enumerate(waiting):
+        if share := min(backlog, messages // (len(waiting) - index)):
+            shares[queue], messages = share, messages - share
+    return shares
+
+
+def queue_bounds(client: Client, queue: RemoteQueue, broker: BrokerRoute, offset: int = 0) -> PullRange:
+    """Return the offsets that a queue holds, as seen from `offset`. Only 0 is sure to reveal those in tiered storage.
+
+    The range starts no later than `offset` if the messages from there on were only compacted.
+    """
+    reply = client.pull_one(queue, broker.address, offset)
+    start, end = reply.min_offset, reply.max_offset
+    if reply.code == SUCCESS:
+        start = min(start, offset)
+    if offset < end:
+        # A tier reports the end of what was uploaded. Beyond that, the local log answers.
+        end = max(end, client.pull_one(queue, broker.address, end).max_offset)
+    return PullRange(queue, broker.address, start, end, broker.is_master)
+
+
+def pull_range(
+    client: Client, wanted: PullRange, skip_corrupt: bool = False, tags: str = ALL_TAGS
+) -> Iterator[Window]:
     """Read a range in offset order, verifying each body's CRC.
 
     Args:
         skip_corrupt: Count a message with a wrong CRC as lost instead of failing at it.
+        tags: A tag filter for the broker. It compares only hashes, so other messages may be among the results.
 
     Raises:
         RemotingError: The windows yielded before it remain valid.
     """
     offset, messages = wanted.start, MIN_WINDOW_MESSAGES
     while offset < wanted.end:
-        data, end, max_offset = _pull_window(client, wanted._replace(start=offset), messages)
+        data, end, max_offset = _pull_window(client, wanted._replace(start=offset), messages, tags)
         records = _within(parse_records(data), wanted.queue, offset, end)
+        expired = _expired(
+            client, wanted._replace(start=offset, end=end), records.queue_offset, tags != ALL_TAGS
+        )
+        pulled = len(records.starts)
         while (corrupt := wrong_crc(records, by_property=False)) < len(records.starts):
             if not skip_corrupt:
                 end = int(records.queue_offset[corrupt])
-                yield Window(selected(records, slice(corrupt)), end, end - offset - corrupt, max_offset)
+                yield Window(
+                    selected(records, slice(corrupt)), end, min(expired, end - offset - corrupt), max_offset
+                )
                 raise RemotingError(
                     f"The body at offset {end} of {wanted.queue} does not match its CRC.",
                     code="ROCKETMQ_CORRUPT",
                 )
             records = selected(records, np.arange(len(records.starts)) != corrupt)
-        yield Window(records, end, end - offset - len(records.starts), max_offset)
+        yield Window(records, end, expired + pulled - len(records.starts), max_offset)
         messages = min(WINDOW_MESSAGES, max(CONNECTIONS, WINDOW_BYTES * (end - offset) // max(len(data), 1)))
         offset = end
 
 
-def _pull_window(client: Client, rest: PullRange, messages: int) -> tuple[bytes, int, int]:
+def _expired(client: Client, window: PullRange, found: np.ndarray, is_filtered: bool) -> int:
+    """Count the offsets of a window that were not `found` because they have expired, rather than been compacted or filtered.
+
+    A queue expires from its start, so an unfiltered pull at the first gap decides for all of them.
+    """
+    missing = window.end - window.start - len(found)
+    if not missing:
+        return 0
+    gap = window.start + int((found == window.start + np.arange(len(found))).sum())
+    reply, first = _first_from(client, window, gap)
+    if first is not None and first > gap and _is_compacted(client, window, gap, reply.min_offset):
+        return 0
+    if not is_filtered:
+        return missing
+    return min(missing, max(reply.min_offset, reply.next_offset if first is None else first, gap) - gap)
+
+
+def _is_compacted(client: Client, window: PullRange, gap: int, min_offset: int) -> bool:
+    """Return whether compaction explains why a pull at `gap` returned a later message.
+
+    An ordinary queue refuses a pull below its `min_offset`. It skips messages only for some seconds after their log file
+    was deleted, and then it lacks the message at `min_offset` too.
+    """
+    if gap < min_offset:
+        return True
+    reply, first = _first_from(client, window, min_offset)
+    # Compaction may have raised the minimum meanwhile.
+    return first is not None and first <= reply.min_offset
+
+
+def _first_from(client: Client, window: PullRange, offset: int) -> tuple[PullReply, int | None]:
+    """Pull one message. Return the reply and the message's offset, if there is one."""
+    reply = client.pull_one(window.queue, window.address, offset)
+    offsets = parse_records(reply.records).queue_offset
+    return reply, int(offsets[0]) if len(offsets) else None
+
+
+def _pull_window(client: Client, rest: PullRange, messages: int, tags: str) -> tuple[bytes, int, int]:
     """Pull about `messages` from the start of a range. Return the records, the next offset and the queue's end offset."""
     queue, end = rest.queue, min(rest.end, rest.start + messages)
     step = -(-(end - rest.start) // CONNECTIONS)
@@ -108,7 +184,9 @@ def _pull_window(client: Client, rest: PullRange, messages: int) -> tuple[bytes,
     ]
 
     def request(part: _Slice) -> None:
-        client.start_pull(part.connection, queue, part.offset, min(part.end - part.offset, MAX_PULL_MESSAGES))
+        client.start_pull(
+            part.connection, queue, part.offset, min(part.end - part.offset, MAX_PULL_MESSAGES), tags
+        )
 
     waiting, size_bytes, max_offset = list(slices), 0, 0
     for part in waiting:
@@ -125,8 +203,8 @@ def _pull_window(client: Client, rest: PullRange, messages: int) -> tuple[bytes,
     replies = []
     for part in slices:
         replies += part.replies
+        end = min(part.offset, rest.end)  # beyond the slice if its last reply crossed a gap
         if part.offset < part.end:
-            end = part.offset
             break
     return b"".join(replies), end, max_offset
 
@@ -185,7 +263,8 @@ def last_identity(records: RecordFields) -> MessageIdentity | None:
     if not len(records.starts):
         return None
     last = selected(records, slice(-1, None))
-    return MessageIdentity(message_ids(last)[0].as_py(), int(last.store_timestamp[0]))
+    fields = (last.store_timestamp, last.born_timestamp, last.body_crc)
+    return MessageIdentity(message_ids(last)[0].as_py(), *(int(each[0]) for each in fields))
 
 
 def offset_at_time(client: Client, bounds: PullRange, time_ms: int) -> int:

@@ -1,16 +1,19 @@
-"""Parse a name server's answers: the route of a topic, and the list of topics."""
+"""Parse a name server's answers: the route of a topic, and the lists of topics and brokers."""
 
 import json
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from commitlake.pipelines.brokers.remoting.errors import RemotingError, invalid_reply
 
 MASTER_ID = 0
 # More queues than any broker allows per topic. It bounds the memory that a corrupt route can take.
 MAX_QUEUES = 65_536
-_WRITE = 2
+_WRITE, _READ = 2, 4
+# Name servers before 4.9.4 write `"brokerAddrs":{0:"…"}`. Strings are matched too, so that their content is left alone.
+_STRING_OR_BARE_KEY = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|(?<=[{,])(-?\d++)(?=:)', re.DOTALL)
 _MALFORMED = (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError)
 
 
@@ -38,14 +41,20 @@ class BrokerRoute:
     cluster: str
     read_queues: int
     write_queues: int
+    is_readable: bool = True
 
 
 @dataclass(frozen=True)
 class Route:
-    """The brokers that hold a topic, by name."""
+    """The brokers that hold a topic, by name.
+
+    Attributes:
+        unregistered: Brokers that the route names without an address. Usually a stopped broker leaves no such trace.
+    """
 
     topic: str
     brokers: Mapping[str, BrokerRoute]
+    unregistered: frozenset[str] = frozenset()
 
     @property
     def read_queues(self) -> list[RemoteQueue]:
@@ -70,13 +79,18 @@ class Route:
 def parse_route(topic: str, body: bytes) -> Route:
     """Parse the body of a route reply."""
     try:
-        route = json.loads(body)
+        route = _loads(body)
         is_static = bool(route.get("topicQueueMappingByBroker"))
         registered = {each["brokerName"]: each for each in route["brokerDatas"] if each["brokerAddrs"]}
         brokers = {
             _text(queues["brokerName"]): _broker_route(registered[queues["brokerName"]], queues)
             for queues in route["queueDatas"]
             if queues["brokerName"] in registered
+        }
+        # An ordered topic's configuration, `broker-a:4;broker-b:4`, outlasts its brokers' registrations.
+        ordered = (each.partition(":")[0].strip() for each in (route.get("orderTopicConf") or "").split(";"))
+        named = {
+            _text(name) for name in (*ordered, *(each["brokerName"] for each in route["queueDatas"])) if name
         }
     except _MALFORMED:
         raise invalid_reply(f"the route of {topic} is malformed") from None
@@ -85,7 +99,7 @@ def parse_route(topic: str, body: bytes) -> Route:
             f"{topic} is a static topic, whose logical queues are not supported. Use an ordinary topic.",
             code="ROCKETMQ_UNSUPPORTED",
         )
-    return Route(topic, brokers)
+    return Route(topic, brokers, frozenset(named - brokers.keys()))
 
 
 def parse_topics(body: bytes) -> list[str]:
@@ -96,6 +110,24 @@ def parse_topics(body: bytes) -> list[str]:
         raise invalid_reply("the list of topics is malformed") from None
 
 
+def parse_masterless(body: bytes) -> dict[str, str]:
+    """Parse the body of a cluster information reply. Return the cluster of each broker that has only slaves."""
+    try:
+        return {
+            _text(name): str(broker.get("cluster"))
+            for name, broker in _loads(body)["brokerAddrTable"].items()
+            if str(MASTER_ID) not in broker["brokerAddrs"]
+        }
+    except _MALFORMED:
+        raise invalid_reply("the list of brokers is malformed") from None
+
+
+def _loads(body: bytes) -> Any:
+    return json.loads(
+        _STRING_OR_BARE_KEY.sub(lambda found: b'"%s"' % found[1] if found[1] else found[0], body)
+    )
+
+
 def _broker_route(broker: dict, queues: dict) -> BrokerRoute:
     broker_id, address = min((int(key), _text(value)) for key, value in broker["brokerAddrs"].items())
     read, write, permission = (int(queues[name]) for name in ("readQueueNums", "writeQueueNums", "perm"))
@@ -103,7 +135,7 @@ def _broker_route(broker: dict, queues: dict) -> BrokerRoute:
         raise ValueError
     is_master = broker_id == MASTER_ID
     write = write if is_master and permission & _WRITE else 0
-    return BrokerRoute(address, is_master, str(broker.get("cluster")), read, write)
+    return BrokerRoute(address, is_master, str(broker.get("cluster")), read, write, bool(permission & _READ))
 
 
 def _text(value: str) -> str:

@@ -16,6 +16,8 @@ from commitlake.pipelines.brokers.remoting.access import (
 )
 from commitlake.pipelines.brokers.remoting.routes import RemoteQueue
 from commitlake.pipelines.errors import BadInput, StoreError, capitalized
+from commitlake.pipelines.reading.filter.errors import FilterSyntaxError
+from commitlake.pipelines.reading.filter.tags import TagFilter
 from commitlake.pipelines.times import parse_time
 
 FIRST, LAST = "first", "last"
@@ -24,7 +26,7 @@ Offsets = dict[RemoteQueue, int]
 Boundary = str | int | Offsets
 
 NAMES = (
-    *("namesrv", "topic", "path", "brokers", "group", "failOnDataLoss"),
+    *("namesrv", "topic", "path", "brokers", "group", "tag", "maxOffsetsPerTrigger", "failOnDataLoss"),
     *("startingOffsets", "startingTime", "endingOffsets", "endingTime"),
     *("namespace", "namespaceV2", "tls", "tlsCa", "tlsServerName"),
 )
@@ -34,7 +36,12 @@ _WORDS = {FIRST: FIRST, "earliest": FIRST, LAST: LAST, "latest": LAST}
 
 @dataclass(frozen=True)
 class SourceOptions:
-    """The validated options."""
+    """The validated options.
+
+    Attributes:
+        tags: The tags to read; empty for all messages.
+        max_offsets: The most offsets per micro-batch.
+    """
 
     access: Access
     topics: tuple[str, ...]
@@ -43,6 +50,8 @@ class SourceOptions:
     start: Boundary
     end: Boundary
     allows_loss: bool
+    tags: frozenset[str] = frozenset()
+    max_offsets: int | None = None
 
     @classmethod
     def parse(cls, options: Mapping[str, str], is_stream: bool) -> "SourceOptions":
@@ -83,6 +92,8 @@ class SourceOptions:
             start,
             _boundary(given, "ending", LAST, now_ms),
             not _flag(given, "failOnDataLoss", default=True),
+            _tags(given.get("tag")),
+            _max_offsets(given.get("maxOffsetsPerTrigger")),
         )
 
     def accept_loss(self, description: str) -> None:
@@ -119,6 +130,26 @@ def unnested(topics: Mapping[str, Mapping[str, Mapping[str, int]]]) -> Offsets:
 
 def _names(text: str) -> list[str]:
     return [each.strip() for each in text.split(",") if each.strip()]
+
+
+def _tags(expression: str | None) -> frozenset[str]:
+    try:
+        parsed = TagFilter.parse(expression)
+    except FilterSyntaxError:
+        parsed = TagFilter()
+    if not (parsed.matches_all or parsed.tags) or parsed.resembling_sql92:
+        raise _invalid(
+            f"The option tag is {expression!r}; expected tags with || between them. Use `where` for other conditions."
+        )
+    for tag, advice in parsed.likely_mistakes.items():
+        warnings.warn(f"the option tag names the single tag {tag!r}. {advice}", stacklevel=2)
+    return parsed.tags
+
+
+def _max_offsets(text: str | None) -> int | None:
+    if text is not None and not (text.isdecimal() and int(text) > 0):
+        raise _invalid(f"maxOffsetsPerTrigger is {text!r}; expected a positive whole number.")
+    return None if text is None else int(text)
 
 
 def _boundary(given: Mapping[str, str], side: str, default: str, now_ms: int) -> Boundary:

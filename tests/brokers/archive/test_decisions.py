@@ -7,7 +7,6 @@ import pyarrow as pa
 import pytest
 
 from commitlake.pipelines.brokers.archive.appending import place_chunks
-from commitlake.pipelines.brokers.archive.operation import fair_shares
 from commitlake.pipelines.brokers.archive.staging import (
     PulledRange,
     PullRules,
@@ -18,7 +17,7 @@ from commitlake.pipelines.brokers.archive.staging import (
 from commitlake.pipelines.brokers.archive.survey import ArchiveRequest, survey_cluster
 from commitlake.pipelines.brokers.remoting.access import resolve_access
 from commitlake.pipelines.brokers.remoting.pulled_records import parse_records
-from commitlake.pipelines.brokers.remoting.pulling import PullRange
+from commitlake.pipelines.brokers.remoting.pulling import PullRange, fair_shares
 from commitlake.pipelines.brokers.remoting.routes import RemoteQueue
 from commitlake.pipelines.storage.log.archive_positions import ArchivePosition, reconciled
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets
@@ -64,6 +63,51 @@ def test_from_last_reads_added_topics_whole(cluster, caught_up):
     cluster.a.add("U", 0, "m")
     assert positions[A].next_offset == 3
     assert survey(cluster, positions, (), start="last").states["U", "broker-a", 0].position.next_offset == 0
+
+
+def test_from_last_on_an_empty_cluster_reads_the_first_topic_whole(cluster):
+    positions = positions_of(survey(cluster, topics=(), start="last"))
+    cluster.create("T")
+    cluster.a.add("T", 0, "m")
+    assert survey(cluster, positions, (), start="last").states[A].position.next_offset == 0
+
+
+def test_all_topics_waits_for_write_only_dead_letters(cluster):
+    cluster.create("%DLQ%g", brokers="a")
+    cluster.a.add("%DLQ%g", 0, "dead")
+    cluster.a.write_only.add("%DLQ%g")
+    found = survey(cluster, topics=(), start="last")
+    assert (found.failures, found.write_only) == ({}, {"%DLQ%g"})
+    (named,) = survey(cluster, topics=("%DLQ%g",)).failures.values()
+    assert (named.code, "updateTopicPerm" in str(named)) == ("ROCKETMQ_ACCESS_DENIED", True)
+    cluster.a.write_only.clear()
+    later = survey(cluster, positions_of(found), (), start="last")
+    assert later.states["%DLQ%g", "broker-a", 0].position.lag == 1
+
+
+def test_default_slave_counts_as_an_absent_broker(cluster, caught_up):
+    cluster.slaves.add("broker-b")
+    found = survey(cluster, caught_up)
+    assert (list(found.states), found.failures[B].code) == ([A], "ROCKETMQ_UNREACHABLE")
+    retired = positions_of(survey(cluster, caught_up, recover=True))
+    assert (retired[B].retired, survey(cluster, retired).failures) == (True, {})
+    cluster.b.slave_read_enable = True
+    assert positions_of(survey(cluster, retired)) == caught_up
+
+
+@pytest.mark.parametrize("recover", [False, True])
+def test_upload_to_a_tier_is_no_change(cluster, caught_up, recover):
+    cluster.a.add("T", 0, *"mmm")
+    cluster.a.uploaded["T", 0] = 4
+    position = survey(cluster, caught_up, recover=recover).states[A].position
+    assert (position.next_offset, position.end_offset) == (3, 6)
+
+
+def test_compacted_messages_are_not_lost(cluster, caught_up):
+    cluster.a.add("T", 0, *"mmmm")
+    cluster.a.compact("T", 0, [5, 6])
+    state = survey(cluster, caught_up).states[A]
+    assert (state.lost, state.position.end_offset) == (0, 7)
 
 
 def test_all_topics_omits_internal_ones(cluster):

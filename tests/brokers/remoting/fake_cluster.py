@@ -1,6 +1,7 @@
 """An in-process name server and brokers on loopback, with the faults that real ones cannot produce on demand."""
 
 import json
+import re
 import socket
 import socketserver
 import struct
@@ -8,9 +9,14 @@ import threading
 import zlib
 from collections import defaultdict
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+
+from commitlake.pipelines.storage.rocketmq.hashing import java_hash_of
 
 STORED_MS = 1_700_000_000_000
+# The queue entries that one filtered pull examines.
+FILTERED_ENTRIES = 800
+TOO_LARGE = "the message is illegal, maybe msg body or properties length not matched"
 
 
 @dataclass
@@ -93,8 +99,21 @@ class FakeServer(socketserver.ThreadingTCPServer):
 
 
 class FakeBroker(FakeServer):
+    """A broker. Its replies and their remarks are those of RocketMQ 5.3.3.
+
+    Attributes:
+        compacted: The topics with cleanup.policy=COMPACTION. None in a queue is a message that compaction removed.
+        uploaded: By queue, the offset below which messages are served from tiered storage.
+        deleted_below: By queue, the offset below which the log is deleted although `min_offsets` is not yet corrected.
+        topic_types: By topic, the message type that a proxy enforces.
+        light_queues: The bodies that were dispatched to each light queue.
+    """
+
     def __init__(self):
         super().__init__()
+        self.compacted, self.write_only, self.topic_types = set(), set(), {}
+        self.uploaded, self.deleted_below = defaultdict(int), defaultdict(int)
+        self.light_queues, self.slave_read_enable, self.is_slave = defaultdict(list), False, lambda: False
         self.topics, self.queues, self.min_offsets = {}, defaultdict(list), defaultdict(int)
         self.group_offsets, self.log_end, self.pull_limit, self.max_body_bytes = {}, 0, 32, 4 * 1024**2
 
@@ -109,6 +128,12 @@ class FakeBroker(FakeServer):
                 Stored(body.encode() if isinstance(body, str) else body, **own | fields)
             )
 
+    def compact(self, topic, queue_id, kept):
+        """Remove all messages except those at the offsets `kept`."""
+        self.compacted.add(topic)
+        stored = self.queues[topic, queue_id]
+        stored[:] = [each if offset in kept else None for offset, each in enumerate(stored)]
+
     def bodies(self, topic, queue_id):
         return [each.body.decode() for each in self.queues[topic, queue_id]]
 
@@ -119,23 +144,76 @@ class FakeBroker(FakeServer):
         if code == 15:
             self.group_offsets[fields["consumerGroup"], *queue] = int(fields["commitOffset"])
             return (0,)
-        offset, first, end = int(fields["queueOffset"]), self.min_offsets[queue], len(self.queues[queue])
+        if self.is_slave() and not self.slave_read_enable:
+            return 2, {}, b"", "[REJECTREQUEST]system busy, start flow control for a while"
+        if queue[0] in self.write_only:
+            return 16, {}, b"", f"the topic[{queue[0]}] pulling message is forbidden"
+        return self._pull(
+            queue, int(fields["queueOffset"]), int(fields["maxMsgNums"]), fields["subscription"]
+        )
+
+    def _pull(self, queue, offset, most, subscription):
+        stored, is_compacted = self.queues[queue], queue[0] in self.compacted
+        is_tiered = offset < self.uploaded[queue]
+        first, end = self.min_offsets[queue], self.uploaded[queue] if is_tiered else len(stored)
+        if is_compacted:
+            first = next((number for number, each in enumerate(stored) if each), end)
         bounds = {"minOffset": first, "maxOffset": end}
-        if not first <= offset < end:
+        if offset >= end or (offset < first and not is_compacted):
             return 19 if offset == end else 21, bounds | {"nextBeginOffset": min(max(offset, first), end)}
-        found = self.queues[queue][offset : offset + min(int(fields["maxMsgNums"]), self.pull_limit)]
-        records = b"".join(each.record(*queue, number) for number, each in enumerate(found, offset))
-        return 0, bounds | {"nextBeginOffset": offset + len(found)}, records
+        # A broker compares hashes, and does not filter a compaction topic at all.
+        hashes = {java_hash_of(tag.strip()) for tag in subscription.split("||")}
+        is_filtered = subscription != "*" and not is_compacted
+        records, status, next_offset = [], "NO_MATCHED_MESSAGE", offset
+        for number in range(offset, min(end, offset + FILTERED_ENTRIES) if is_filtered else end):
+            if len(records) == min(most, self.pull_limit):
+                break
+            each, next_offset = stored[number], number + 1
+            if not each or (is_filtered and java_hash_of(each.property_map.get("TAGS", "")) not in hashes):
+                continue
+            if number < self.deleted_below[queue]:
+                status = "MESSAGE_WAS_REMOVING"
+            else:
+                records.append(
+                    (replace(each, physical_offset=number) if is_tiered else each).record(*queue, number)
+                )
+        bounds["nextBeginOffset"] = next_offset
+        return (0, bounds, b"".join(records), "FOUND") if records else (20, bounds, b"", status)
+
+    def _refuse(self, fields, body):
+        """Return the reply to a send that the proxy or the broker does not accept."""
+        topic, is_batch, properties = (
+            fields["b"],
+            fields["m"] == "true",
+            Stored(b"", fields["i"]).property_map,
+        )
+        actual = "FIFO" if "__SHARDINGKEY" in properties else "NORMAL"
+        if (expected := self.topic_types.get(topic, "MIXED")) not in ("MIXED", actual):
+            remark = f"TopicMessageType validate failed, the expected type is {expected}, but actual type is {actual}"
+            return 13, {}, b"", remark
+        if is_batch and topic.startswith("%RETRY%"):
+            return 13, {}, b"", f"batch request does not support retry group {topic}"
+        if is_batch and len(body) > self.max_body_bytes:
+            return 1, {}, b"", "java.lang.RuntimeException: message body size exceeded"
+        if len(body) > self.max_body_bytes or len(fields["i"].encode()) > 32_767 - 64:
+            return 13, {}, b"", TOO_LARGE
+        if not is_batch and topic in self.compacted and not properties.get("KEYS", "").strip():
+            return 13, {}, b"", "Required message key is missing"
+        return None
 
     def _store(self, fields, body):
-        if len(body) > self.max_body_bytes:
-            return 13, {}, b"", "the message is illegal"
+        if refusal := self._refuse(fields, body):
+            return refusal
         messages = [] if fields["m"] == "true" else [(int(fields["h"]), body, fields["i"])]
         while fields["m"] == "true" and body:
             size, _, _, flag, body_bytes = struct.unpack_from(">5i", body)
             messages.append((flag, body[20 : 20 + body_bytes], body[22 + body_bytes : size].decode()))
             body = body[size:]
         for flag, own, properties in messages:
+            # Only a single send is dispatched to light queues.
+            names = Stored(own, properties).property_map.get("INNER_MULTI_DISPATCH")
+            for name in names.split(",") if names and fields["m"] == "false" else ():
+                self.light_queues[name].append(own.decode())
             self.add(
                 fields["b"],
                 int(fields["e"]),
@@ -148,12 +226,18 @@ class FakeBroker(FakeServer):
 
 
 class FakeCluster(FakeServer):
-    """The name server. `advertised` overrides a broker's address; None unregisters it."""
+    """The name server. `advertised` overrides a broker's address; None unregisters it.
+
+    `slaves` names the brokers whose master is down. With `is_before_494`, numeric keys in replies are not quoted.
+    """
 
     def __init__(self):
         super().__init__()
         self.a, self.b, self.slaves = FakeBroker(), FakeBroker(), set()
         self.brokers, self.advertised = {"broker-a": self.a, "broker-b": self.b}, {}
+        self.is_before_494, self.order_topics = False, {}
+        for name, broker in self.brokers.items():
+            broker.is_slave = lambda name=name: name in self.slaves
 
     def create(self, topic, queues=1, brokers="ab"):
         for name in brokers:
@@ -165,24 +249,36 @@ class FakeCluster(FakeServer):
         if code == 206:
             topics = {topic for each in registered.values() for topic in each.topics}
             return 0, {}, json.dumps({"topicList": list(topics)}).encode()
-        counts = {
-            name: count for name, each in registered.items() if (count := each.topics.get(fields["topic"]))
+        groups = {
+            name: {
+                "brokerName": name,
+                "cluster": "DefaultCluster",
+                "brokerAddrs": {int(name in self.slaves): addresses[name]},
+            }
+            for name in registered
         }
+        if code == 106:
+            return 0, {}, self._json({"brokerAddrTable": groups})
+        topic = fields["topic"]
+        counts = {name: count for name, each in registered.items() if (count := each.topics.get(topic))}
         route = {
-            "brokerDatas": [
+            "brokerDatas": [groups[name] for name in counts],
+            "queueDatas": [
                 {
                     "brokerName": name,
-                    "cluster": "DefaultCluster",
-                    "brokerAddrs": {int(name in self.slaves): addresses[name]},
+                    "readQueueNums": count,
+                    "writeQueueNums": count,
+                    "perm": 2 if topic in self.brokers[name].write_only else 6,
                 }
-                for name in counts
-            ],
-            "queueDatas": [
-                {"brokerName": name, "readQueueNums": count, "writeQueueNums": count, "perm": 6}
                 for name, count in counts.items()
             ],
+            "orderTopicConf": self.order_topics.get(topic),
         }
-        return (0, {}, json.dumps(route).encode()) if counts else (17,)
+        return (0, {}, self._json(route)) if counts else (17,)
+
+    def _json(self, value):
+        text = json.dumps(value, separators=(",", ":"))
+        return (re.sub(r'"(\d+)":', r"\1:", text) if self.is_before_494 else text).encode()
 
 
 @contextmanager

@@ -247,3 +247,40 @@ def test_tls_verifies_certificates(cluster, tmp_path):
         == "ROCKETMQ_TLS_FAILED"
     )
     assert failure_of(lambda: route(tls_ca=key)).code == "INVALID_OPTION"
+
+
+def test_route_of_a_name_server_before_494(client, cluster):
+    cluster.is_before_494 = True
+    assert client.route("T").brokers["broker-a"].address == cluster.a.address
+    body = (
+        b'{"brokerDatas":[{"brokerAddrs":{1:"h:1",0:"h:0"},"brokerName":"a,1:"}],'
+        b'"queueDatas":[{"brokerName":"a,1:","perm":6,"readQueueNums":1,"writeQueueNums":1}]}'
+    )
+    assert parse_route("T", body).brokers["a,1:"].address == "h:0"
+
+
+def test_default_slave_is_unreachable(client, cluster):
+    cluster.slaves.add("broker-a")
+    failure = pickle.loads(pickle.dumps(failure_of(client.pull_one, QUEUE, cluster.a.address, 0)))
+    assert failure.code == "ROCKETMQ_UNREACHABLE"
+    assert "slaveReadEnable" in str(failure)
+
+
+@pytest.mark.parametrize("kept", [[0, 7, 50, 51, 99], [60, 99], [99]])
+def test_gaps_of_compaction_are_not_lost(client, cluster, kept):
+    fill(cluster, 100)
+    cluster.a.compact("T", 0, kept)
+    assert pulled(client, cluster, 0, 100) == (kept, 0)
+
+
+def test_long_gap_is_crossed_at_once(client, cluster):
+    cluster.a.compacted.add("T")
+    cluster.a.queues["T", 0] = [Stored(b"0"), *[None] * 100_000, Stored(b"1")]
+    assert pulled(client, cluster, 0, 100_002) == ([0, 1], 0)
+    assert len(cluster.a.requests) < 10
+
+
+def test_deleted_log_is_lost_before_min_offset_shows_it(client, cluster):
+    fill(cluster, 100)
+    cluster.a.deleted_below["T", 0] = 70
+    assert pulled(client, cluster, 10, 100) == (list(range(70, 100)), 60)

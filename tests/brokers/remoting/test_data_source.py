@@ -1,6 +1,5 @@
 """The `rocketmq` data source against a fake cluster. Most tests drive its readers as Spark does, without a session."""
 
-import json
 import zlib
 
 import pytest
@@ -8,6 +7,9 @@ import pytest
 from commitlake import RocketmqSource
 from commitlake.pipelines.errors import BadInput, StoreError
 from tests.brokers.remoting.fake_cluster import STORED_MS
+from tests.brokers.remoting.source_calls import Stream, read
+
+pytestmark = pytest.mark.filterwarnings("ignore:reading .* from broker-")
 
 
 @pytest.fixture
@@ -17,33 +19,6 @@ def options(cluster):
         cluster.a.add("T", 0, f"a{number}", stored_ms=STORED_MS + number)
     cluster.b.add("T", 0, "b0")
     return {"namesrv": cluster.address, "topic": "T"}
-
-
-def bodies(reader, partitions):
-    return [
-        body.decode()
-        for each in partitions
-        for batch in reader.read(each)
-        for body in batch["body"].to_pylist()
-    ]
-
-
-def read(options):
-    reader = RocketmqSource(options).reader(None)
-    return bodies(reader, reader.partitions())
-
-
-class Stream:
-    """Makes Spark's calls in Spark's order. A new instance with the last `offset` is a restarted query."""
-
-    def __init__(self, options, offset=None):
-        self.reader, self.offset = RocketmqSource(options).streamReader(None), offset
-
-    def next_batch(self):
-        end = json.loads(json.dumps(self.reader.latestOffset()))
-        found = bodies(self.reader, self.reader.partitions(self.offset or self.reader.initialOffset(), end))
-        self.offset = end
-        return found
 
 
 @pytest.mark.parametrize(
@@ -75,6 +50,9 @@ def test_batch_range(options, more, expected):
         {"startingOffsets": '{"T": {"broker-z": {"0": 0}}}'},
         {"startingOffsets": "first", "startingTime": "-1h"},
         {"failOnDataLoss": "no"},
+        {"tag": "||"},
+        {"tag": "amount > 5"},
+        {"maxOffsetsPerTrigger": "0"},
         {"topic": "Missing"},
     ],
 )
@@ -138,6 +116,7 @@ def test_stream_waits_for_a_lagging_slave(options, cluster):
     stream.next_batch()
     on_master = list(cluster.a.queues["T", 0])
     cluster.slaves.add("broker-a")
+    cluster.a.slave_read_enable = True
     del cluster.a.queues["T", 0][1:]
     stream = Stream(options, stream.offset)
     with pytest.warns(UserWarning, match="lagging slave"):
@@ -181,6 +160,106 @@ def test_stream_continues_after_its_last_message_expired(options, cluster):
     cluster.a.min_offsets["T", 0] = 4
     cluster.a.add("T", 0, "a4")
     assert Stream(options, stream.offset).next_batch() == ["a4"]
+
+
+def test_stream_goes_on_without_a_default_slave(options, cluster):
+    stream = Stream(options)
+    stream.next_batch()
+    cluster.slaves.add("broker-a")
+    cluster.a.add("T", 0, "a4")
+    cluster.b.add("T", 0, "b1")
+    with pytest.warns(UserWarning, match="slaveReadEnable"):
+        assert stream.next_batch() == ["b1"]
+    stream = Stream(options, stream.offset)
+    with pytest.warns(UserWarning, match="slaveReadEnable|broker-a is down"):
+        assert stream.next_batch() == stream.next_batch() == []
+    cluster.slaves.clear()
+    assert Stream(options, stream.offset).next_batch() == ["a4"]
+
+
+@pytest.mark.parametrize("revealed_by", ["slave", "order"])
+def test_batch_fails_if_the_cluster_reveals_a_stopped_broker(options, cluster, revealed_by):
+    if revealed_by == "slave":
+        cluster.slaves.add("broker-a")
+    else:
+        cluster.advertised["broker-a"], cluster.order_topics["T"] = None, "broker-a:1;broker-b:1"
+    for more in ({}, {"brokers": "broker-a", "failOnDataLoss": "false"}):
+        with pytest.raises(StoreError, match=r"^\[ROCKETMQ_UNREACHABLE\] .*broker-a"):
+            read(options | more)
+    for more in ({"brokers": "broker-b"}, {"failOnDataLoss": "false"}):
+        with pytest.warns(UserWarning, match="broker-a"):
+            assert read(options | more) == ["b0"]
+
+
+def test_batch_reports_its_brokers(options, cluster):
+    cluster.advertised["broker-b"] = None
+    with pytest.warns(UserWarning, match=r"reading T from broker-a\."):
+        assert len(read(options)) == 4
+
+
+def test_batch_names_a_masterless_broker_outside_the_route(options, cluster):
+    cluster.slaves.add("broker-b")
+    del cluster.b.topics["T"]  # a slave does not register its topics with a restarted name server
+    with pytest.warns(UserWarning, match="broker-b has no master"):
+        assert len(read(options)) == 4
+
+
+def test_batch_reads_beyond_the_tier(options, cluster):
+    cluster.a.uploaded["T", 0] = 2
+    assert read(options) == ["a0", "a1", "a2", "a3", "b0"]
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_stream_continues_after_an_upload(options, cluster, restarts):
+    stream = Stream(options)
+    stream.next_batch()
+    cluster.a.uploaded["T", 0] = 4
+    stream = Stream(options, stream.offset) if restarts else stream
+    assert stream.next_batch() == []
+    cluster.a.add("T", 0, "a4")
+    assert stream.next_batch() == ["a4"]
+
+
+@pytest.mark.parametrize("added", [[], ["a4"]])
+def test_stream_resumes_checkpoint_of_0_3_0(options, cluster, added):
+    checksum = zlib.crc32(f"0A00000100002A9F{4_000:016X} {STORED_MS + 3}".encode())
+    offset = {
+        "queues": {"T": {"broker-a": {"0": 4}, "broker-b": {"0": 1}}},
+        "last": {"T": {"broker-a": {"0": checksum}}},
+        "absent": {},
+        "slaves": [],
+    }
+    cluster.a.add("T", 0, *added)
+    assert Stream(options, offset).next_batch() == added
+
+
+def test_compaction_is_no_data_loss(options, cluster):
+    stream = Stream(options)
+    stream.next_batch()
+    cluster.a.add("T", 0, "a4", "a5", "a6", "a7")
+    cluster.a.compact("T", 0, [5, 7])
+    assert read(options) == ["a5", "a7", "b0"]
+    assert stream.next_batch() == ["a5", "a7"]
+
+
+def test_broker_applies_the_tag_filter(options, cluster):
+    # "Aa" and "BB" have the same hash.
+    for tag, count in (("Aa", 1), ("other", 3_000), ("BB", 1), ("paid", 1), ("other", 5)):
+        cluster.a.add("T", 0, *[tag] * count, properties=f"TAGS\x01{tag}\x02")
+    options |= {"tag": "paid || Aa"}
+    assert read(options) == ["Aa", "paid"]
+    assert len(cluster.a.requests) < 40
+    assert Stream(options).next_batch() == ["Aa", "paid"]
+
+
+def test_tag_filter_does_not_hide_expired_messages(options, cluster):
+    stream = Stream(options | {"tag": "paid"})
+    assert stream.next_batch() == []
+    cluster.a.add("T", 0, "expires", "kept", properties="TAGS\x01paid\x02")
+    cluster.a.min_offsets["T", 0] = 5
+    with pytest.raises(StoreError) as raised:
+        stream.next_batch()
+    assert raised.value.code == "ROCKETMQ_DATA_LOSS"
 
 
 @pytest.mark.slow
