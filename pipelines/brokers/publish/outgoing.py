@@ -31,6 +31,9 @@ STRIPPED = (
     *("RETRY_TOPIC", "ORIGIN_MESSAGE_ID", "RECONSUME_TIME", "MAX_RECONSUME_TIMES", "CONSUME_START_TIME"),
     *("POP_CK", "POP_CK_OFFSET", "1ST_POP_TIME", "DLQ_ORIGIN_TOPIC", "DLQ_ORIGIN_MESSAGE_ID"),
 )
+# Names the light (MQTT) queues to which a broker also dispatches a message.
+LIGHT_QUEUES = "INNER_MULTI_DISPATCH"
+_STRIPPED_FROM_MEMBERS = frozenset(name.encode() for name in (*STRIPPED, LIGHT_QUEUES))
 
 
 def digest(*parts: object) -> str:
@@ -48,9 +51,25 @@ def is_echo(published_by: Column, mark: str) -> Column:
     return is_archived() & F.coalesce(published_by.contains(mark), F.lit(False))
 
 
-def outgoing_rows(log: DataFrame, target: Column, mark: str) -> DataFrame:
-    """Project log rows onto the columns that `send_messages` takes."""
+def stripped(properties: bytes) -> bytes:
+    """Strip the properties of an inner batch's member. The broker that stored the batch ignored its LIGHT_QUEUES."""
+    pairs = filter(None, properties.decode(errors="replace").encode().split(b"\x02"))
+    return b"".join(
+        pair + b"\x02" for pair in pairs if pair.partition(b"\x01")[0] not in _STRIPPED_FROM_MEMBERS
+    )
+
+
+def outgoing_rows(log: DataFrame, target: Column, mark: str, is_copy: Column) -> DataFrame:
+    """Project log rows onto the columns that `send_messages` takes.
+
+    Args:
+        is_copy: Whether a row may have reached its LIGHT_QUEUES before. If so, it keeps them only in its own topic.
+    """
     properties = F.col("properties")
+    is_redirected = is_copy & (target != F.col("topic")) & properties.contains(LIGHT_QUEUES)
+    log = log.withColumn(
+        "properties", F.when(is_redirected, without(properties, LIGHT_QUEUES)).otherwise(properties)
+    )
     # Consumers deduplicate by the unique key, so a repeated send must not get a new one from the broker.
     key = F.when(property_value(properties, "UNIQ_KEY").isNull(), property_pair("UNIQ_KEY", message_id()))
     marks = property_pair(

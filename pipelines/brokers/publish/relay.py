@@ -19,6 +19,7 @@ from commitlake.pipelines.reading.query.queues import awaiting_dispatch
 from commitlake.pipelines.storage.dispatch.operation import dispatch
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.upstream import is_archived
+from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.storage.store.progress import expect_intact
 from commitlake.schemas import CONSUME_QUEUE
 
@@ -73,6 +74,7 @@ def _relay_queues(
         if target == subscription.topic
         else is_echo(property_value(F.col("properties"), PUBLISHED_BY), mark)
     )
+    is_from_broker = is_archived() | F.col("append_id").startswith(IMPORT_PREFIX)
     passed = 0
     while True:
         starts = {
@@ -88,7 +90,7 @@ def _relay_queues(
             snapshot, CONSUME_QUEUE
         )  # an invalid table reads as empty, which would skip the backlog
         rows = fetch_batch(snapshot, ranges, None, selection).rows
-        progress = publisher.send(outgoing_rows(rows.where(~is_there), F.lit(target), mark))
+        progress = publisher.send(outgoing_rows(rows.where(~is_there), F.lit(target), mark, is_from_broker))
         stops = {queue: each.stopped_at for queue, each in progress.items() if each.stopped_at is not None}
         reached = {each.queue: stops.get(each.queue, each.to_offset) for each in ranges}
         passed += sum(reached[each.queue] - each.from_offset for each in ranges)

@@ -103,7 +103,7 @@ class Replay:
         log = snapshot.read_in_tasks(COMMITLOG).where(in_window)
         rows = log.join(F.broadcast(chosen.select("physical_offset", "target")), "physical_offset")
         progress = publisher.send(
-            outgoing_rows(rows, F.col("target"), publisher_mark(snapshot, self.publish_id))
+            outgoing_rows(rows, F.col("target"), publisher_mark(snapshot, self.publish_id), F.lit(True))
         )
         if sent := {queue: each.last for queue, each in progress.items() if each.last is not None}:
             publisher.context.commit(partial(self._plan_positions, sent=sent))

@@ -4,9 +4,10 @@ One task owns each queue and waits for each reply. A queue stops at its first fa
 """
 
 import pickle
+import re
 import time
 import zlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby
@@ -17,16 +18,18 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.brokers.publish.outgoing import stripped
 from commitlake.pipelines.brokers.remoting.access import Access
-from commitlake.pipelines.brokers.remoting.batches import batch_entry
+from commitlake.pipelines.brokers.remoting.batches import batch_entry, batch_messages
 from commitlake.pipelines.brokers.remoting.client import Client
 from commitlake.pipelines.brokers.remoting.errors import RemotingError, patiently
 from commitlake.pipelines.brokers.remoting.frames import MAX_FRAME_BYTES
-from commitlake.pipelines.brokers.remoting.routes import Route
+from commitlake.pipelines.brokers.remoting.routes import RemoteQueue, Route
 from commitlake.pipelines.engine.spark_internals.partitioning import repartition_by_id
 from commitlake.pipelines.errors import capitalized
 from commitlake.pipelines.storage.rocketmq.compression import unpacked
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED, COMPRESSION_BITS, INNER_BATCH
+from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX
 from commitlake.pipelines.storage.rocketmq.properties import LONGEST
 from commitlake.pipelines.storage.store.log_offsets import Queue
 
@@ -37,6 +40,9 @@ COMMIT_SECONDS = 15.0
 REJECTIONS_LISTED = 20
 _REJECTED = "ROCKETMQ_MESSAGE_REJECTED"
 _WAIT = "WAIT\x01true\x02"
+# A broker adds its own properties to a batch's messages without checking the sum, which corrupts an overlong record.
+_BATCHED_PROPERTIES_BYTES = LONGEST - 4_096
+_HAS_KEY = re.compile(rb"(?<![^\x02])KEYS\x01\s*[^\s\x02]")
 
 
 class OutgoingMessage(NamedTuple):
@@ -118,19 +124,29 @@ def send_messages(messages: Iterable[OutgoingMessage], rules: SendRules) -> dict
         return {queue: sender.send_queue(own) for queue, own in groupby(messages, itemgetter(0, 1))}
 
 
-def batches_of(messages: Iterable[OutgoingMessage], most: int) -> Iterator[list[OutgoingMessage]]:
-    """Group consecutive messages that can share a request."""
+def needs_single_send(message: OutgoingMessage) -> bool:
+    """Return whether a batch would bypass something that a broker or proxy does for this message."""
+    return bool(
+        # A batch has one sys_flag.
+        message.sys_flag & (COMPRESSED | INNER_BATCH)
+        # The proxy infers the message type from the request's own properties.
+        or b"__SHARDINGKEY\x01" in message.properties
+        # Only single sends are dispatched to light queues.
+        or b"INNER_MULTI_DISPATCH\x01" in message.properties
+        or not message.body
+        or len(message.properties) > _BATCHED_PROPERTIES_BYTES
+        or message.target.startswith(RETRY_PREFIX)
+    )
+
+
+def batches_of(
+    messages: Iterable[OutgoingMessage], most: int, is_single: Callable[[OutgoingMessage], bool]
+) -> Iterator[list[OutgoingMessage]]:
+    """Group consecutive messages that can share a request. `is_single` may depend on the batches yielded so far."""
     batch: list[OutgoingMessage] = []
     size_bytes = 0
     for message in messages:
-        own_bytes = len(message.body) + len(message.properties)
-        # A batch has one sys_flag, and the proxy infers the message type from the request's own properties.
-        is_alone = (
-            message.sys_flag & (COMPRESSED | INNER_BATCH)
-            or b"__SHARDINGKEY\x01" in message.properties
-            or not message.body
-            or len(message.properties) > LONGEST
-        )
+        own_bytes, is_alone = len(message.body) + len(message.properties), is_single(message)
         if batch and (
             is_alone
             or len(batch) >= most
@@ -155,13 +171,15 @@ class _Sender:
         self._client, self._rules = client, rules
         self._queues = {topic: route.write_queues for topic, route in rules.routes.items()}
         self._outages: dict[str, RemotingError] = {}
+        # The target queues that have accepted a keyless message, and so do not belong to a compaction topic.
+        self._takes_keyless: set[RemoteQueue] = set()
         self._began: float | None = None
         self._sent = 0
 
     def send_queue(self, messages: Iterable[OutgoingMessage]) -> QueueProgress:
         progress, rate = QueueProgress(), self._rules.rate
         most = BATCH_MESSAGES if rate is None else max(1, min(BATCH_MESSAGES, int(rate / 10)))
-        for batch in batches_of(messages, most):
+        for batch in batches_of(messages, most, self._is_single):
             if self._began is None:
                 self._began = time.monotonic()
             elif time.monotonic() - self._began >= COMMIT_SECONDS:
@@ -205,10 +223,35 @@ class _Sender:
         )
         return True
 
+    def _queue_of(self, message: OutgoingMessage) -> RemoteQueue:
+        queues = self._queues[message.target]
+        return queues[message.queue_id % len(queues)]
+
+    def _is_single(self, message: OutgoingMessage) -> bool:
+        """A compaction topic rejects a keyless message only if it is sent alone. In a batch, it would stop compaction."""
+        return needs_single_send(message) or not (
+            self._queue_of(message) in self._takes_keyless or _HAS_KEY.search(message.properties)
+        )
+
+    def _request_members(self, inner_batch: OutgoingMessage) -> bool:
+        """Send the messages of a producer's batch, which was imported as one row from a batch consume queue."""
+        is_confirmed, rejection = True, None
+        for batch in batches_of(_members(inner_batch), BATCH_MESSAGES, self._is_single):
+            try:
+                is_confirmed &= self._request(batch)
+            except RemotingError as failure:
+                if failure.code != _REJECTED or not self._rules.skip_rejected:
+                    raise
+                rejection = failure
+        if rejection is not None:
+            raise rejection
+        return is_confirmed
+
     def _request(self, batch: Sequence[OutgoingMessage]) -> bool:
         first = batch[0]
-        queues = self._queues[first.target]
-        queue = queues[first.queue_id % len(queues)]
+        if first.sys_flag & INNER_BATCH:
+            return self._request_members(first)
+        queue = self._queue_of(first)
         if queue.broker_name in self._outages:
             raise self._outages[queue.broker_name]
         send = partial(
@@ -217,10 +260,6 @@ class _Sender:
         if len(batch) > 1:
             entries = b"".join([batch_entry(each.flag, each.body, each.properties) for each in batch])
             request = partial(send, entries, _WAIT, is_batch=True)
-        elif (
-            first.sys_flag & INNER_BATCH
-        ):  # imported from a batch consume queue; the body is the producer's batch
-            request = partial(send, _inner_batch(first), _WAIT, is_batch=True)
         else:
             _expect_sendable(first)
             sys_flag = first.sys_flag & (COMPRESSED | COMPRESSION_BITS)
@@ -228,11 +267,14 @@ class _Sender:
                 send, first.body, first.properties.decode() + _WAIT, flag=first.flag, sys_flag=sys_flag
             )
         try:
-            return patiently(request)
+            is_confirmed = patiently(request)
         except RemotingError as failure:
             if failure.is_transient:
                 self._outages[queue.broker_name] = failure
             raise
+        if not _HAS_KEY.search(first.properties):
+            self._takes_keyless.add(queue)
+        return is_confirmed
 
 
 def _expect_sendable(message: OutgoingMessage) -> None:
@@ -243,10 +285,15 @@ def _expect_sendable(message: OutgoingMessage) -> None:
         raise RemotingError(f"Its properties exceed {LONGEST:,} bytes. Exclude it.", code=_REJECTED)
 
 
-def _inner_batch(message: OutgoingMessage) -> bytes:
+def _members(batch: OutgoingMessage) -> list[OutgoingMessage]:
     try:
-        return unpacked(message.body, message.sys_flag, MAX_FRAME_BYTES)
+        return [
+            batch._replace(flag=flag, sys_flag=0, body=body, properties=stripped(properties))
+            for flag, body, properties in batch_messages(
+                unpacked(batch.body, batch.sys_flag, MAX_FRAME_BYTES)
+            )
+        ]
     except (ValueError, OSError, zlib.error) as failure:
         raise RemotingError(
-            f"Its batch cannot be decompressed: {failure}. Exclude it.", code=_REJECTED
+            f"Its batch cannot be decoded: {failure}. Exclude it.", code=_REJECTED
         ) from failure

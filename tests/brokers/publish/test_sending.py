@@ -23,7 +23,9 @@ def rules(cluster):
 
 def messages(*bodies, queue_id=0):
     return [
-        OutgoingMessage("T", queue_id, "T", 100 * offset, offset, 5, offset, 0, body.encode(), b"K\x01v\x02")
+        OutgoingMessage(
+            "T", queue_id, "T", 100 * offset, offset, 5, offset, 0, body.encode(), b"KEYS\x01k\x02"
+        )
         for offset, body in enumerate(bodies)
     ]
 
@@ -31,7 +33,9 @@ def messages(*bodies, queue_id=0):
 def test_order_is_kept_around_single_sends(cluster, rules):
     rows = messages(*"abcdef")
     rows[2] = rows[2]._replace(sys_flag=0x339)
-    rows[5] = rows[5]._replace(sys_flag=0x80, body=batch_entry(0, b"f", b"") + batch_entry(0, b"g", b""))
+    rows[5] = rows[5]._replace(
+        sys_flag=0x80, body=b"".join(batch_entry(0, each, b"KEYS\x01k\x02") for each in (b"f", b"g"))
+    )
     progress = send_messages(rows, rules)["T", 0]
     assert (progress.published, progress.last, progress.stopped_at) == (6, (500, 5), None)
     assert cluster.a.bodies("T", 0) == [*"abcdefg"]
@@ -110,3 +114,72 @@ def test_every_skipped_offset_is_recorded(rules):
 def test_position_has_the_latest_store_time(rules):
     first, second = messages("a", "b")
     assert send_messages([first._replace(store_timestamp=9), second], rules)["T", 0].last == (100, 9)
+
+
+def test_unknown_topic_type_is_retried(cluster, rules):
+    types = ["NORMAL", "UNSPECIFIED", "UNSPECIFIED"]
+
+    def learn_type(*_):
+        cluster.a.topic_types["T"] = types.pop()
+        return False
+
+    cluster.a.fault = learn_type
+    progress = send_messages(messages("a", "b"), replace(rules, skip_rejected=True))["T", 0]
+    assert (progress.published, progress.rejected, cluster.a.bodies("T", 0)) == (2, 0, ["a", "b"])
+
+
+@pytest.mark.parametrize(
+    ("topic_type", "code"),
+    [
+        ("UNSPECIFIED", "ROCKETMQ_BUSY"),
+        *((each, "ROCKETMQ_TOPIC_TYPE_MISMATCH") for each in ("DELAY", "TRANSACTION", "FIFO")),
+    ],
+)
+def test_topic_type_is_never_skipped(cluster, rules, monkeypatch, topic_type, code):
+    monkeypatch.setattr(errors, "PATIENCE_SECONDS", 0)
+    cluster.a.topic_types["T"] = topic_type
+    progress = send_messages(messages(*"abc"), replace(rules, skip_rejected=True))["T", 0]
+    assert (progress.rejected, progress.stopped_at, progress.failure.code) == (0, 0, code)
+    assert len(cluster.a.requests) == 1
+
+
+def test_unexplained_rejection_is_never_skipped(cluster, rules):
+    cluster.a.fault = lambda *_: (13, {}, b"", "message topic length too long 130")
+    progress = send_messages(messages("a"), replace(rules, skip_rejected=True))["T", 0]
+    assert (progress.rejected, progress.failure.code) == (0, "ROCKETMQ_REFUSED")
+
+
+@pytest.mark.parametrize("keys", [b"", b"KEYS\x01 \x02", b"OTHER_KEYS\x01k\x02"])
+def test_compaction_topic_gets_no_keyless_message(cluster, rules, keys):
+    cluster.a.compacted.add("T")
+    rows = [each._replace(properties=keys) if each.body in b"bde" else each for each in messages(*"abcdef")]
+    progress = send_messages(rows, replace(rules, skip_rejected=True))["T", 0]
+    assert (progress.rejected, cluster.a.bodies("T", 0)) == (3, [*"acf"])
+
+
+def test_keyless_messages_are_batched_once_one_is_accepted(cluster, rules):
+    rows = [each._replace(properties=b"") for each in messages(*"abcdef")]
+    assert send_messages(rows, rules)["T", 0].published == 6
+    assert [code for code, _ in cluster.a.requests] == [310, 320]
+
+
+def test_light_queues_get_their_messages(cluster, rules):
+    properties = b"KEYS\x01k\x02INNER_MULTI_DISPATCH\x01%LMQ%door\x02"
+    send_messages([each._replace(properties=properties) for each in messages("a", "b")], rules)
+    assert cluster.a.light_queues == {"%LMQ%door": ["a", "b"]}
+
+
+def test_properties_near_the_limit_are_checked_by_the_broker(cluster, rules):
+    rows = messages(*"abc")
+    rows[1] = rows[1]._replace(properties=b"KEYS\x01" + b"k" * 32_740 + b"\x02")
+    progress = send_messages(rows, replace(rules, skip_rejected=True))["T", 0]
+    assert (progress.rejected, cluster.a.bodies("T", 0)) == (1, ["a", "c"])
+
+
+def test_inner_batch_follows_the_same_rules(cluster, rules):
+    cluster.a.compacted.add("T")
+    entries = batch_entry(0, b"a", b"KEYS\x01k\x02DELAY\x013\x02") + batch_entry(0, b"b", b"")
+    (row,) = messages("")
+    progress = send_messages([row._replace(sys_flag=0x80, body=entries)], rules)["T", 0]
+    assert (progress.failure.code, progress.stopped_at) == ("ROCKETMQ_MESSAGE_REJECTED", 0)
+    assert [each.property_map for each in cluster.a.queues["T", 0]] == [{"KEYS": "k", "WAIT": "true"}]
