@@ -47,11 +47,11 @@ class RocketmqSource(DataSource):
     @codes_in_messages()
     def streamReader(self, schema: StructType) -> RocketmqStreamReader:
         options = SourceOptions.parse(self.options, is_stream=True)
-        if options.max_offsets is None:
-            return RocketmqStreamReader(options)
         try:
             from commitlake.pipelines.brokers.remoting.source_limit import LimitedStreamReader
         except ImportError:
+            if options.max_offsets is None:
+                return RocketmqStreamReader(options)
             raise BadInput(
                 "The option maxOffsetsPerTrigger needs Spark 4.2 or later. Upgrade Spark, or remove the option.",
                 code="INVALID_OPTION",

@@ -1,4 +1,7 @@
-"""The stream reader for `maxOffsetsPerTrigger`. It needs Spark 4.2, the first to tell a source where a batch starts."""
+"""The stream reader for Spark 4.2 and later, which tell a source where a micro-batch starts.
+
+That allows `maxOffsetsPerTrigger`, and lets every offset repeat those of absent brokers, even right after a restart.
+"""
 
 from typing import Any
 
@@ -23,7 +26,7 @@ from commitlake.pipelines.brokers.remoting.source_stream import (
 
 
 class LimitedStreamReader(RocketmqStreamReader, SupportsTriggerAvailableNow):
-    """Divides a micro-batch's offsets equally among the queues that have a backlog."""
+    """Divides a micro-batch's limit, if there is one, equally among the queues that have a backlog."""
 
     # With `trigger(availableNow=True)`, each queue's end when the query started.
     _targets: Offsets | None = None
@@ -51,22 +54,15 @@ class LimitedStreamReader(RocketmqStreamReader, SupportsTriggerAvailableNow):
             shares = {queue: max(ends.get(queue, 0) - offset, 0) for queue, offset in starts.items()}
             if isinstance(limit, ReadMaxRows):
                 shares = fair_shares(shares, limit.max_rows)
-            if not self._ends:
-                # After a restart, this keeps the offsets of absent brokers.
-                self._ends = dict(read)
-                self._last = {
-                    queue: each for (queue, at), each in checksums_of(start).items() if at == read[queue]
-                }
             limited = {
                 queue: each._replace(end=min(each.end, starts[queue] + shares.get(queue, 0)))
                 for queue, each in bounds.items()
+                # The end of a lagging slave must not move its queue back.
+                if each.is_master or each.end >= read.get(queue, 0)
             }
-            # The end of a lagging slave must not move its queue back.
-            return self._offset_at(
-                client,
-                {
-                    queue: each
-                    for queue, each in limited.items()
-                    if each.is_master or each.end >= read.get(queue, 0)
-                },
-            )
+            checksums = checksums_of(start)
+            for queue in read.keys() - limited.keys() - self._ends.keys():
+                self._ends[queue] = read[queue]
+                if (checksum := checksums.get((queue, read[queue]))) is not None:
+                    self._last[queue] = checksum
+            return self._offset_at(client, limited)

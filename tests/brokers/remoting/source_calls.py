@@ -2,6 +2,7 @@
 
 import inspect
 import json
+import sys
 
 from commitlake import RocketmqSource
 
@@ -26,8 +27,12 @@ class Stream:
     def __init__(self, options, offset=None):
         self.reader, self.offset = RocketmqSource(options).streamReader(None), offset
 
+    @property
+    def knows_start(self):
+        return bool(inspect.signature(self.reader.latestOffset).parameters)
+
     def next_batch(self):
-        if inspect.signature(self.reader.latestOffset).parameters:
+        if self.knows_start:
             self.offset = self.offset or self.reader.initialOffset()
             end = self.reader.latestOffset(self.offset, self.reader.getDefaultReadLimit())
         else:
@@ -36,3 +41,9 @@ class Stream:
         found = bodies(self.reader, self.reader.partitions(self.offset or self.reader.initialOffset(), end))
         self.offset = end
         return found
+
+
+def as_before_spark_4_2(monkeypatch):
+    """Hide the API by which Spark tells a source where a micro-batch starts."""
+    monkeypatch.delitem(sys.modules, "commitlake.pipelines.brokers.remoting.source_limit", raising=False)
+    monkeypatch.setitem(sys.modules, "pyspark.sql.streaming.datasource", None)

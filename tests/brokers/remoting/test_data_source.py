@@ -1,19 +1,22 @@
 """The `rocketmq` data source against a fake cluster. Most tests drive its readers as Spark does, without a session."""
 
 import zlib
+from contextlib import nullcontext
 
 import pytest
 
 from commitlake import RocketmqSource
 from commitlake.pipelines.errors import BadInput, StoreError
 from tests.brokers.remoting.fake_cluster import STORED_MS
-from tests.brokers.remoting.source_calls import Stream, read
+from tests.brokers.remoting.source_calls import Stream, as_before_spark_4_2, read
 
 pytestmark = pytest.mark.filterwarnings("ignore:reading .* from broker-")
 
 
-@pytest.fixture
-def options(cluster):
+@pytest.fixture(params=["installed Spark", "Spark 4.0"])
+def options(cluster, request, monkeypatch):
+    if request.param == "Spark 4.0":
+        as_before_spark_4_2(monkeypatch)
     cluster.create("T")
     for number in range(4):
         cluster.a.add("T", 0, f"a{number}", stored_ms=STORED_MS + number)
@@ -103,7 +106,7 @@ def test_stream_keeps_position_of_absent_broker_across_restarts(options, cluster
     cluster.advertised["broker-b"] = None
     for _ in range(2):
         stream = Stream(options, stream.offset)
-        with pytest.warns(UserWarning, match="broker-b is down"):
+        with nullcontext() if stream.knows_start else pytest.warns(UserWarning, match="broker-b is down"):
             assert stream.next_batch() == []
         assert stream.next_batch() == []
     del cluster.advertised["broker-b"]
@@ -119,7 +122,7 @@ def test_stream_waits_for_a_lagging_slave(options, cluster):
     cluster.a.slave_read_enable = True
     del cluster.a.queues["T", 0][1:]
     stream = Stream(options, stream.offset)
-    with pytest.warns(UserWarning, match="lagging slave"):
+    with nullcontext() if stream.knows_start else pytest.warns(UserWarning, match="lagging slave"):
         assert stream.next_batch() == []
     assert stream.next_batch() == []
     cluster.slaves.clear()

@@ -1,12 +1,10 @@
 """The data source's `maxOffsetsPerTrigger`, against a fake cluster."""
 
-import sys
-
 import pytest
 
 from commitlake import RocketmqSource
 from commitlake.pipelines.errors import BadInput, StoreError
-from tests.brokers.remoting.source_calls import Stream
+from tests.brokers.remoting.source_calls import Stream, as_before_spark_4_2
 
 pytest.importorskip("pyspark.sql.streaming.datasource", reason="needs Spark 4.2")
 
@@ -72,8 +70,7 @@ def test_available_now_ends_at_the_first_backlog(options, cluster):
 
 
 def test_limit_is_refused_before_spark_4_2(options, monkeypatch):
-    monkeypatch.delitem(sys.modules, "commitlake.pipelines.brokers.remoting.source_limit", raising=False)
-    monkeypatch.setitem(sys.modules, "pyspark.sql.streaming.datasource", None)
+    as_before_spark_4_2(monkeypatch)
     with pytest.raises(BadInput) as raised:
         Stream(options)
     assert raised.value.code == "INVALID_OPTION"
@@ -90,3 +87,16 @@ def test_micro_batches_in_spark(spark, options, tmp_path):
     finally:
         query.stop()
     assert [each.numInputRows for each in query.recentProgress] == [2, 2, 1]
+
+
+def test_one_micro_batch_keeps_the_position_of_a_default_slave(options, cluster):
+    del options["maxOffsetsPerTrigger"]
+    stream = Stream(options)
+    stream.next_batch()
+    cluster.slaves.add("broker-a")
+    stream = Stream(options, stream.offset)
+    with pytest.warns(UserWarning, match="slaveReadEnable"):
+        assert stream.next_batch() == []
+    cluster.slaves.clear()
+    cluster.a.add("T", 0, "a4")
+    assert Stream(options, stream.offset).next_batch() == ["a4"]
