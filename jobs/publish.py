@@ -9,6 +9,7 @@ from commitlake.jobs.launch import remote_options as remote
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.brokers.publish import operation
+from commitlake.pipelines.brokers.publish.spread import Spread
 from commitlake.pipelines.brokers.remoting.access import Endpoint
 
 
@@ -44,6 +45,13 @@ def publish(
             "--skip-rejected", help="Report a rejected message and go on, instead of stopping its queue."
         ),
     ] = False,
+    spread: Annotated[
+        Spread | None,
+        typer.Option(
+            help="Keep in order, in one target queue: each message group or original queue, also each key, or only each "
+            "queue of the store. Default: as in earlier runs, or origin."
+        ),
+    ] = None,
     every: remote.Every = None,
     lasting: remote.For = None,
     namespace: remote.Namespace = None,
@@ -65,6 +73,7 @@ def publish(
         dry_run=dry_run,
         rate=rate,
         skip_rejected=skip_rejected,
+        spread=spread,
     )
     # A replay counts its skipped messages afresh in each round.
     return remote.run_rounds(

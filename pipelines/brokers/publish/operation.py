@@ -9,6 +9,7 @@ from commitlake.pipelines.brokers.publish.publisher import Publisher
 from commitlake.pipelines.brokers.publish.relay import relay
 from commitlake.pipelines.brokers.publish.replay import Replay
 from commitlake.pipelines.brokers.publish.sending import SendRules
+from commitlake.pipelines.brokers.publish.spread import Spread
 from commitlake.pipelines.brokers.remoting.access import Endpoint, resolve_access
 from commitlake.pipelines.brokers.remoting.errors import raise_if_partial
 from commitlake.pipelines.errors import BadInput, as_sentence
@@ -30,7 +31,7 @@ class PublishResult(OperationResult):
         published: Messages that the cluster accepted; 0 in a dry run.
         rejected: Messages that the cluster rejected and that `skip_rejected` passed over.
         skipped: Messages that are not meant to be sent: filtered, internal, or archived from the target.
-        failed_queues: Queues of the store that stopped at a failure.
+        failed_queues: Queues of a relay, or lanes of a replay, that stopped at a failure.
         matched: For a replay, the messages that match the predicate.
         already: For a replay, those that an earlier run with this id had sent.
         publish_id: For a replay, its idempotency key.
@@ -57,11 +58,12 @@ def publish(
     dry_run: bool = False,
     rate: float | None = None,
     skip_rejected: bool = False,
+    spread: str | None = None,
 ) -> PublishResult:
     """Send messages to a running RocketMQ cluster: replay a selection, or relay a topic as a consumer group.
 
-    Delivery is at-least-once and in order within each queue. Progress is committed about every 15 seconds, and the next
-    run resumes from it. Keys are read from ROCKETMQ_ACCESS_KEY, ROCKETMQ_SECRET_KEY and ROCKETMQ_SECURITY_TOKEN.
+    Delivery is at-least-once, and in order as `spread` defines it. Progress is committed about every 15 seconds, and the
+    next run resumes from it. Keys are read from ROCKETMQ_ACCESS_KEY, ROCKETMQ_SECRET_KEY and ROCKETMQ_SECURITY_TOKEN.
 
     Args:
         namesrv: HOST:PORT of the name servers or of a remoting proxy, or an `Endpoint` for TLS and namespaces.
@@ -72,7 +74,11 @@ def publish(
         publish_id: A replay's idempotency key. Default: derived from `where`, `to_topic`, `namesrv` and the namespace.
         dry_run: Count a replay's messages and look up their topics, without sending.
         rate: Send at most this many messages per second.
-        skip_rejected: Report a message that the cluster rejects and go on. By default its queue stops at it.
+        skip_rejected: Report a message that the cluster rejects for its own fault, and go on. By default its queue
+            stops at it.
+        spread: Which messages stay in order in one queue of the target. "origin": those of a message group, else of an
+            upstream queue, else of a queue of the store. "keys": also those with the same first key. "queue": only
+            those of a queue of the store. Default: as in earlier runs, or "origin".
 
     Raises:
         BadInput: If an option is invalid, or a target topic does not exist.
@@ -85,6 +91,9 @@ def publish(
         raise conflict("--dry-run and --publish-id need --where.")
     _validate(to_topic or topic, publish_id)
     expect_number("--rate", rate, 0.1)
+    if spread is not None and spread not in Spread.__members__:
+        raise BadInput(f"--spread is {spread!r}; expected one of {', '.join(Spread)}.", code="INVALID_OPTION")
+    wanted = None if spread is None else Spread(spread)
     access = resolve_access(namesrv)
     expect_master(context.store.snapshot())
     if speculation_warning(context.spark.sparkContext.getConf().get("spark.speculation", "false")):
@@ -93,13 +102,13 @@ def publish(
         )
     publisher = Publisher(context, SendRules(access, {}, rate, skip_rejected))
     if where is None:
-        skipped = relay(publisher, group or "", topic or "", to_topic)
+        skipped = relay(publisher, group or "", topic or "", to_topic, wanted)
         result = PublishResult(publisher.published, publisher.rejected, skipped, len(publisher.failures))
     else:
         cluster = (sorted(access.name_servers), access.namespace, access.namespace_v2)
         name = publish_id or digest(where.strip(), to_topic, cluster)
         with sql_errors():  # the predicate may fail on a value
-            counts = Replay(where, to_topic, name).run(publisher, dry_run)
+            counts = Replay(where, to_topic, name, wanted).run(publisher, dry_run)
         result = PublishResult(
             publisher.published,
             publisher.rejected,

@@ -59,10 +59,11 @@ def stripped(properties: bytes) -> bytes:
     )
 
 
-def outgoing_rows(log: DataFrame, target: Column, mark: str, is_copy: Column) -> DataFrame:
-    """Project log rows onto the columns that `send_messages` takes.
+def outgoing_rows(log: DataFrame, target: Column, sequence: Column, mark: str, is_copy: Column) -> DataFrame:
+    """Project log rows with a `lane` onto the columns that `send_messages` takes.
 
     Args:
+        sequence: The number under which a topic's progress is recorded: the queue id or the lane.
         is_copy: Whether a row may have reached its LIGHT_QUEUES before. If so, it keeps them only in its own topic.
     """
     properties = F.col("properties")
@@ -77,7 +78,9 @@ def outgoing_rows(log: DataFrame, target: Column, mark: str, is_copy: Column) ->
     )
     return log.select(
         "topic",
+        sequence.alias("sequence"),
         "queue_id",
+        "lane",
         target.alias("target"),
         *("physical_offset", "queue_offset", "store_timestamp", "flag", "sys_flag", "body"),
         F.concat_ws("", without(properties, *STRIPPED, PUBLISHED_BY), key, marks)

@@ -21,7 +21,7 @@ from commitlake.pipelines.storage.store.log_offsets import Queue
 
 @dataclass
 class Publisher:
-    """Sends rows and keeps the run's totals. A queue in `failures` must not be sent again in this run."""
+    """Sends rows and keeps the run's totals. A sequence in `failures` must not be sent again in this run."""
 
     context: JobContext
     rules: SendRules
@@ -48,8 +48,11 @@ class Publisher:
             for rejection in each.rejections[: max(REJECTIONS_LISTED - self.rejected, 0)]:
                 self.context.warn(f"skipped {rejection}")
             if each.rejected and self.rejected + each.rejected > REJECTIONS_LISTED:
-                offsets = ", ".join(f"{a}" if a == b else f"{a}-{b}" for a, b in each.rejected_ranges)
-                self.context.warn(f"skipped the rejected offsets {offsets} of queue {queue[1]} of {queue[0]}")
+                for queue_id, ranges in sorted(each.rejected_ranges.items()):
+                    offsets = ", ".join(f"{a}" if a == b else f"{a}-{b}" for a, b in ranges)
+                    self.context.warn(
+                        f"skipped the rejected offsets {offsets} of queue {queue_id} of {queue[0]}"
+                    )
             self.published += each.published
             self.rejected += each.rejected
             if each.failure is not None:

@@ -1,11 +1,18 @@
 """Send a topic's messages as a consumer group, with the group's offsets, locks and stored filter."""
 
 from collections.abc import Sequence
+from functools import partial
 
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.brokers.publish.outgoing import PUBLISHED_BY, is_echo, outgoing_rows, publisher_mark
 from commitlake.pipelines.brokers.publish.publisher import Publisher
+from commitlake.pipelines.brokers.publish.spread import (
+    Layout,
+    Spread,
+    current_layout,
+    plan_layout,
+)
 from commitlake.pipelines.messaging.consume.assignment import queues_of
 from commitlake.pipelines.messaging.consume.fetch import fetch_batch, next_ranges
 from commitlake.pipelines.messaging.consume.held_queues import HeldQueues
@@ -19,6 +26,7 @@ from commitlake.pipelines.reading.query.queues import awaiting_dispatch
 from commitlake.pipelines.storage.dispatch.operation import dispatch
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.upstream import is_archived
+from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.storage.store.progress import expect_intact
 from commitlake.schemas import CONSUME_QUEUE
@@ -26,7 +34,7 @@ from commitlake.schemas import CONSUME_QUEUE
 FETCH_MESSAGES = 500_000
 
 
-def relay(publisher: Publisher, group: str, topic: str, to_topic: str | None) -> int:
+def relay(publisher: Publisher, group: str, topic: str, to_topic: str | None, spread: Spread | None) -> int:
     """Send the messages that the group has not consumed, and commit its offsets. Return the number skipped."""
     context = publisher.context
     snapshot = context.store.snapshot()
@@ -43,17 +51,35 @@ def relay(publisher: Publisher, group: str, topic: str, to_topic: str | None) ->
     selection, queues = Selection(membership.subscriptions[0], ()), queues_of(snapshot, topic)
     client = ClientQueues(selection, queues, StartOptions.for_group(membership.group), context.store, False)
     tracker, locks = OffsetTracker(context, client, "", None), HeldQueues(context, group)
-    if unread := tracker.locate(snapshot).unread:
-        locks.lock(unread)
+    position = tracker.locate(snapshot)
+    spread = _record_spread(
+        context, f"{group} {topic}", spread, any(each in position.committed for each in queues)
+    )
+    if position.unread:
+        locks.lock(position.unread)
     try:
         free = [queue for queue in queues if queue not in locks.left]
-        skipped = _relay_queues(publisher, tracker, locks, free, selection, to_topic or topic)
+        skipped = _relay_queues(publisher, tracker, locks, free, selection, to_topic or topic, spread)
     except BaseException as failure:
         # After Ctrl-C, tasks may still be sending, so the locks are left to expire.
         locks.stop_renewing() if context.is_interruption(failure) else locks.unlock()
         raise
     locks.unlock()
     return skipped
+
+
+def _record_spread(context: JobContext, name: str, wanted: Spread | None, has_offsets: bool) -> Spread:
+    """Return the relay's spread. Record it before the first offsets, which alone would suggest an older relay."""
+    current = current_layout(context.store.snapshot(), name, has_offsets)
+    spread = wanted or (current.spread if current else Spread.origin)
+    if current is None or spread != current.spread:
+        context.commit(partial(plan_layout, name=name, spread=spread, topics=()))
+    if current is not None and spread != current.spread:
+        context.warn(
+            f"changed --spread from {current.spread} to {spread}. Messages may overtake earlier ones of their key that "
+            "the cluster's consumers have not read yet"
+        )
+    return spread
 
 
 def _relay_queues(
@@ -63,6 +89,7 @@ def _relay_queues(
     queues: Sequence[Queue],
     selection: Selection,
     target: str,
+    spread: Spread,
 ) -> int:
     position, subscription = tracker.start(queues), selection.subscription
     starts = {queue: position.starts[queue] for queue in queues}
@@ -75,6 +102,12 @@ def _relay_queues(
         else is_echo(property_value(F.col("properties"), PUBLISHED_BY), mark)
     )
     is_from_broker = is_archived() | F.col("append_id").startswith(IMPORT_PREFIX)
+    layout = Layout(spread)
+    if spread != Spread.queue and target != subscription.topic:
+        name = f"{subscription.group} {subscription.topic}"
+        layout = publisher.context.commit(
+            partial(plan_layout, name=name, spread=spread, topics=[subscription.topic])
+        ).result["layout"]
     passed = 0
     while True:
         starts = {
@@ -89,8 +122,8 @@ def _relay_queues(
         expect_intact(
             snapshot, CONSUME_QUEUE
         )  # an invalid table reads as empty, which would skip the backlog
-        rows = fetch_batch(snapshot, ranges, None, selection).rows
-        progress = publisher.send(outgoing_rows(rows.where(~is_there), F.lit(target), mark, is_from_broker))
+        rows = layout.with_lane(fetch_batch(snapshot, ranges, None, selection).rows.where(~is_there))
+        progress = publisher.send(outgoing_rows(rows, F.lit(target), F.col("queue_id"), mark, is_from_broker))
         stops = {queue: each.stopped_at for queue, each in progress.items() if each.stopped_at is not None}
         reached = {each.queue: stops.get(each.queue, each.to_offset) for each in ranges}
         passed += sum(reached[each.queue] - each.from_offset for each in ranges)

@@ -1,6 +1,6 @@
 """Send the messages that match a predicate, once per publish id.
 
-`publish_positions` has the last sent message of each queue. It is committed after the messages are sent.
+`publish_positions` has the last sent message of each lane. It is committed after the messages are sent.
 """
 
 from collections import Counter
@@ -11,10 +11,18 @@ from functools import partial
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.brokers.publish import sending
 from commitlake.pipelines.brokers.publish.outgoing import PUBLISHED_BY, is_echo, outgoing_rows, publisher_mark
 from commitlake.pipelines.brokers.publish.publisher import Publisher
+from commitlake.pipelines.brokers.publish.spread import (
+    Layout,
+    Spread,
+    current_layout,
+    plan_layout,
+)
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.messaging.consume.options import conflict
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
@@ -29,14 +37,23 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import read_view
 from commitlake.pipelines.storage.views.read_only_sql import expect_predicate, matching_rows
 from commitlake.pipelines.storage.views.retries import GROUP_SQL, POP_RETRY_TOPICS_SQL, original_topic_sql
-from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, PUBLISH_POSITIONS, SUBSCRIPTION_GROUPS, TOPICS
+from commitlake.schemas import (
+    ARCHIVE_POSITIONS,
+    COMMITLOG,
+    CONSUMER_OFFSETS,
+    PUBLISH_POSITIONS,
+    SUBSCRIPTION_GROUPS,
+    TOPICS,
+)
 
 # Matches are counted per bucket of the log. Buckets are merged into windows, each of which is shuffled and sent at once.
 BUCKET_BYTES, WINDOW_MESSAGES = 16 * 1024**2, 500_000
 TARGETS_LISTED = 20
 
-# The physical offset of each queue's last sent message, and the latest store timestamp up to it.
+# The physical offset of each lane's last sent message, and the latest store timestamp up to it.
 Positions = Mapping[Queue, tuple[int, int]]
+# The first and last physical offset of some pending messages, and their number.
+Bucket = tuple[int, int, int]
 
 
 @dataclass(frozen=True)
@@ -55,17 +72,18 @@ class Replay:
     where: str
     to_topic: str | None
     publish_id: str
+    spread: Spread | None = None
 
     def run(self, publisher: Publisher, dry_run: bool) -> ReplayCounts:
         """Send the matching messages that are not sent yet. Return the counts from before sending."""
         context = publisher.context
         snapshot = context.store.snapshot()
         expect_predicate(context.spark, "--where", self.where)
-        offset = F.col("physical_offset")
-        # One row per bucket, target and state.
+        offset, layout = F.col("physical_offset"), self._layout(snapshot)
+        # One row per bucket, state, topic and target.
         buckets = (
-            self._matches(snapshot)
-            .groupBy(F.floor(offset / BUCKET_BYTES), "state", "target")
+            self._matches(snapshot, layout)
+            .groupBy(F.floor(offset / BUCKET_BYTES), "state", "topic", "target")
             .agg(F.min(offset).alias("first"), F.max(offset).alias("last"), F.count("*").alias("messages"))
             .collect()
         )
@@ -84,50 +102,77 @@ class Replay:
         if dry_run:
             for target, messages in targets.most_common(TARGETS_LISTED):
                 context.info(f"{plural(messages, 'message')} would go to {target}")
-        else:
-            for first, last in windows([(row.first, row.last, row.messages) for row in pending]):
-                while self._send_part(publisher, offset.between(first, last)):
-                    pass
+        elif pending:
+            topics = {row.topic for row in pending}
+            plan = partial(plan_layout, name=self.publish_id, spread=layout.spread, topics=topics)
+            self._send(
+                publisher,
+                context.commit(plan).result["layout"],
+                [(row.first, row.last, row.messages) for row in pending],
+            )
         return ReplayCounts(states["pending"], states["already"], states["internal"] + states["echo"])
 
-    def _send_part(self, publisher: Publisher, in_window: Column) -> bool:
+    def _layout(self, snapshot: Snapshot) -> Layout:
+        current = current_layout(snapshot, self.publish_id, bool(self._positions(snapshot)))
+        if current is not None and self.spread not in (None, current.spread):
+            raise conflict(
+                f"The replay {self.publish_id} began with --spread {current.spread}, by which it keeps its progress. Omit "
+                "--spread, or pass a new --publish-id to send all matches again."
+            )
+        return current or Layout(self.spread or Spread.origin)
+
+    def _send(self, publisher: Publisher, layout: Layout, buckets: Sequence[Bucket]) -> None:
+        """Send the buckets window by window. Each part reads its whole window, so windows are sized to fit one part."""
+        rate = publisher.rules.rate
+        most = WINDOW_MESSAGES if rate is None else min(WINDOW_MESSAGES, int(rate * sending.COMMIT_SECONDS))
+        while buckets:
+            window, before = first_window(buckets, most), publisher.published + publisher.rejected
+            in_window = F.col("physical_offset").between(window[0][0], max(last for _, last, _ in window))
+            if self._send_part(publisher, layout, in_window):
+                most = publisher.published + publisher.rejected - before
+            else:
+                buckets, most = buckets[len(window) :], most if rate else min(2 * most, WINDOW_MESSAGES)
+
+    def _send_part(self, publisher: Publisher, layout: Layout, in_window: Column) -> bool:
         """Send pending messages of a window and commit the positions. Return whether it has more."""
         # A new snapshot has the latest positions, and omits messages that were erased meanwhile.
         snapshot = publisher.context.store.snapshot()
         is_wanted = in_window & (F.col("state") == "pending") & F.col("target").isin(*publisher.rules.routes)
-        failed = [f"{topic} {queue_id}" for topic, queue_id in publisher.failures]
-        chosen = self._matches(snapshot).where(
-            is_wanted & ~F.concat_ws(" ", "topic", "queue_id").isin(failed)
-        )
+        chosen = self._matches(snapshot, layout).where(is_wanted).select("physical_offset", "target")
         # The view has the properties as a map. The log has them in their original order, ready to send.
         log = snapshot.read_in_tasks(COMMITLOG).where(in_window)
-        rows = log.join(F.broadcast(chosen.select("physical_offset", "target")), "physical_offset")
-        progress = publisher.send(
-            outgoing_rows(rows, F.col("target"), publisher_mark(snapshot, self.publish_id), F.lit(True))
-        )
+        failed = [f"{topic} {lane}" for topic, lane in publisher.failures]
+        rows = layout.with_lane(log.join(F.broadcast(chosen), "physical_offset"))
+        rows = rows.where(~F.concat_ws(" ", "topic", "lane").isin(failed))
+        mark = publisher_mark(snapshot, self.publish_id)
+        progress = publisher.send(outgoing_rows(rows, F.col("target"), F.col("lane"), mark, F.lit(True)))
         if sent := {queue: each.last for queue, each in progress.items() if each.last is not None}:
             publisher.context.commit(partial(self._plan_positions, sent=sent))
         return any(each.stopped_at is not None and each.failure is None for each in progress.values())
 
-    def _matches(self, snapshot: Snapshot) -> DataFrame:
+    def _matches(self, snapshot: Snapshot, layout: Layout) -> DataFrame:
         """Return the matching messages with their `target` topic and `state`: pending, already, internal or echo."""
         positions = [(*queue, *last) for queue, last in self._positions(snapshot).items()]
         messages = read_view(snapshot, "messages")
         matched = matching_rows(messages, "--where", self.where, "the view messages")
         topic, is_sent = F.col("topic"), F.lit(False)
-        # A second scan of the raw properties is much cheaper than parsing the view's map of every message.
-        published_by = property_value(F.col("properties"), PUBLISHED_BY)
-        echoes = snapshot.read(COMMITLOG).where(
-            is_echo(published_by, publisher_mark(snapshot, self.publish_id))
-        )
-        matched = matched.join(
-            echoes.select("physical_offset", F.lit(True).alias("is_echo")), "physical_offset", "left"
-        )
+        if snapshot.is_empty(ARCHIVE_POSITIONS) and not positions:
+            matched = matched.withColumn("is_echo", F.lit(False))
+        else:
+            # A second scan of the raw properties is much cheaper than parsing the view's map of every message.
+            properties, mark = F.col("properties"), publisher_mark(snapshot, self.publish_id)
+            marked = snapshot.read(COMMITLOG).select(
+                "physical_offset",
+                is_echo(property_value(properties, PUBLISHED_BY), mark).alias("is_echo"),
+                (layout.key_of(properties) if positions else F.lit(None).cast("string")).alias("lane_key"),
+            )
+            matched = matched.join(marked.where("is_echo OR lane_key IS NOT NULL"), "physical_offset", "left")
         if positions:
             last = frame_of(
-                snapshot.store.spark, positions, "topic string, queue_id int, sent_to long, sent_ms long"
+                snapshot.store.spark, positions, "topic string, lane int, sent_to long, sent_ms long"
             )
-            matched = matched.join(F.broadcast(last), ["topic", "queue_id"], "left")
+            matched = layout.with_lane(matched, F.col("lane_key"))
+            matched = matched.join(F.broadcast(last), ["topic", "lane"], "left")
             is_sent = (F.col("physical_offset") <= F.col("sent_to")) & (
                 F.col("store_timestamp") <= F.col("sent_ms")
             )
@@ -151,9 +196,7 @@ class Replay:
             .otherwise("pending")
         )
         target = own_topic if self.to_topic is None else F.lit(self.to_topic)
-        return matched.select(
-            "physical_offset", "topic", "queue_id", target.alias("target"), state.alias("state")
-        )
+        return matched.select("physical_offset", "topic", target.alias("target"), state.alias("state"))
 
     def _positions(self, snapshot: Snapshot) -> Positions:
         rows = () if snapshot.is_empty(PUBLISH_POSITIONS) else snapshot.rows(PUBLISH_POSITIONS)
@@ -174,7 +217,7 @@ class Replay:
 
 
 def merged_position(saved: tuple[int, int], sent: tuple[int, int]) -> tuple[int, int]:
-    """Combine two (physical offset, latest store time) positions of a queue.
+    """Combine two (physical offset, latest store time) positions of a lane.
 
     A concurrent run may be ahead, and imported store times may go backwards. After a truncation, offsets do.
 
@@ -184,18 +227,16 @@ def merged_position(saved: tuple[int, int], sent: tuple[int, int]) -> tuple[int,
     return sent if sent[1] > saved[1] else (max(saved[0], sent[0]), saved[1])
 
 
-def windows(buckets: Sequence[tuple[int, int, int]]) -> list[tuple[int, int]]:
-    """Merge sorted (first offset, last offset, messages) into inclusive offset ranges of a bounded number of messages.
+def first_window(buckets: Sequence[Bucket], most: int) -> Sequence[Bucket]:
+    """Return the first of the sorted buckets, up to `most` messages. It has at least one, and all that overlap it.
 
-    >>> windows([(0, 50, 400_000), (10, 20, 400_000), (60, 70, 1), (80, 90, 1)])
-    [(0, 50), (60, 90)]
+    >>> buckets = [(0, 50, 4), (10, 20, 4), (60, 70, 1), (80, 90, 1)]
+    >>> len(first_window(buckets, 1)), len(first_window(buckets, 9))
+    (2, 3)
     """
-    merged: list[tuple[int, int]] = []
-    size = 0
-    for first, last, messages in buckets:
-        if merged and (first <= merged[-1][1] or size + messages <= WINDOW_MESSAGES):
-            merged[-1], size = (merged[-1][0], max(merged[-1][1], last)), size + messages
-        else:
-            merged.append((first, last))
-            size = messages
-    return merged
+    size, end = 0, buckets[0][0]
+    for index, (first, last, messages) in enumerate(buckets):
+        if first > end and size + messages > most:
+            return buckets[:index]
+        size, end = size + messages, max(end, last)
+    return buckets

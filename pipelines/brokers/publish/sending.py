@@ -1,6 +1,6 @@
-"""Send rows to a cluster from the executors, in order within each queue of the store.
+"""Send rows to a cluster from the executors, in order within each sequence: a queue of a relay, or a lane of a replay.
 
-One task owns each queue and waits for each reply. A queue stops at its first failure, so progress is one offset.
+One task owns each sequence and waits for each reply. A sequence stops at its first failure, so progress is one offset.
 """
 
 import pickle
@@ -49,7 +49,9 @@ class OutgoingMessage(NamedTuple):
     """A row of `outgoing_rows`."""
 
     topic: str
+    sequence: int
     queue_id: int
+    lane: int
     target: str
     physical_offset: int
     queue_offset: int
@@ -65,7 +67,7 @@ class SendRules:
     """Where and how to send.
 
     Attributes:
-        routes: By target topic. They are fixed for a run, so that each queue keeps its target queue.
+        routes: By target topic. They are fixed for a run, so that each lane keeps its target queue.
         rate: The most messages per second.
     """
 
@@ -77,12 +79,12 @@ class SendRules:
 
 @dataclass
 class QueueProgress:
-    """The outcome of sending one queue's rows.
+    """The outcome of sending one sequence's rows.
 
     Attributes:
         unconfirmed: Messages whose flush or replication the broker could not confirm.
         rejections: Descriptions of the first rejected messages that were skipped.
-        rejected_ranges: The first and last queue offset of each run of skipped messages.
+        rejected_ranges: By queue id, the first and last queue offset of each run of skipped messages.
         last: Physical offset of the last message that was sent or skipped, and the latest store timestamp up to it.
         stopped_at: Queue offset of the first message that was not, if any.
     """
@@ -91,18 +93,18 @@ class QueueProgress:
     rejected: int = 0
     unconfirmed: int = 0
     rejections: list[str] = field(default_factory=list)
-    rejected_ranges: list[tuple[int, int]] = field(default_factory=list)
+    rejected_ranges: dict[int, list[tuple[int, int]]] = field(default_factory=dict)
     last: tuple[int, int] | None = None
     stopped_at: int | None = None
     failure: RemotingError | None = None
 
 
 def send_rows(rows: DataFrame, rules: SendRules) -> dict[Queue, QueueProgress]:
-    """Send as many of `outgoing_rows` as fit into COMMIT_SECONDS. Queues without rows are not in the result."""
+    """Send as many of `outgoing_rows` as fit into COMMIT_SECONDS. The result has each topic and sequence with rows."""
     tasks = 1 if rules.rate else rows.sparkSession.sparkContext.defaultParallelism
-    task = F.pmod(F.hash("topic"), F.lit(tasks)) + F.pmod("queue_id", F.lit(tasks))
+    task = F.pmod(F.hash("topic"), F.lit(tasks)) + F.pmod("sequence", F.lit(tasks))
     ordered = repartition_by_id(rows, tasks, task).sortWithinPartitions(
-        "topic", "queue_id", "physical_offset"
+        "topic", "sequence", "physical_offset"
     )
     results = ordered.mapInArrow(partial(_send_task, rules=rules), "progress binary").collect()
     # Trusted: pickled by _send_task.
@@ -118,7 +120,7 @@ def _send_task(batches: Iterable[pa.RecordBatch], rules: SendRules) -> Iterator[
 
 
 def send_messages(messages: Iterable[OutgoingMessage], rules: SendRules) -> dict[Queue, QueueProgress]:
-    """Send messages that are sorted by queue and offset."""
+    """Send messages that are sorted by topic, sequence and offset."""
     with Client(rules.access) as client:
         sender = _Sender(client, rules)
         return {queue: sender.send_queue(own) for queue, own in groupby(messages, itemgetter(0, 1))}
@@ -152,6 +154,7 @@ def batches_of(
             or len(batch) >= most
             or size_bytes + own_bytes > BATCH_BYTES
             or message.target != batch[0].target
+            or message.lane != batch[0].lane
         ):
             yield batch
             batch, size_bytes = [], 0
@@ -213,7 +216,7 @@ class _Sender:
                 progress.stopped_at, progress.failure = first.queue_offset, failure
                 return False
             progress.rejected += 1
-            offset, ranges = first.queue_offset, progress.rejected_ranges
+            offset, ranges = first.queue_offset, progress.rejected_ranges.setdefault(first.queue_id, [])
             ranges.append((ranges.pop()[0] if ranges and ranges[-1][1] == offset - 1 else offset, offset))
             progress.rejections = [*progress.rejections, text][:REJECTIONS_LISTED]
         latest_ms = max(each.store_timestamp for each in batch)
@@ -225,7 +228,7 @@ class _Sender:
 
     def _queue_of(self, message: OutgoingMessage) -> RemoteQueue:
         queues = self._queues[message.target]
-        return queues[message.queue_id % len(queues)]
+        return queues[message.lane % len(queues)]
 
     def _is_single(self, message: OutgoingMessage) -> bool:
         """A compaction topic rejects a keyless message only if it is sent alone. In a batch, it would stop compaction."""

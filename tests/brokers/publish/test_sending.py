@@ -24,7 +24,7 @@ def rules(cluster):
 def messages(*bodies, queue_id=0):
     return [
         OutgoingMessage(
-            "T", queue_id, "T", 100 * offset, offset, 5, offset, 0, body.encode(), b"KEYS\x01k\x02"
+            "T", *[queue_id] * 3, "T", 100 * offset, offset, 5, offset, 0, body.encode(), b"KEYS\x01k\x02"
         )
         for offset, body in enumerate(bodies)
     ]
@@ -108,7 +108,7 @@ def test_rate_is_not_exceeded(rules):
 
 def test_every_skipped_offset_is_recorded(rules):
     progress = send_messages(messages("", "a", *[""] * 30), replace(rules, skip_rejected=True))["T", 0]
-    assert progress.rejected_ranges == [(0, 0), (2, 31)]
+    assert progress.rejected_ranges == {0: [(0, 0), (2, 31)]}
 
 
 def test_position_has_the_latest_store_time(rules):
@@ -183,3 +183,11 @@ def test_inner_batch_follows_the_same_rules(cluster, rules):
     progress = send_messages([row._replace(sys_flag=0x80, body=entries)], rules)["T", 0]
     assert (progress.failure.code, progress.stopped_at) == ("ROCKETMQ_MESSAGE_REJECTED", 0)
     assert [each.property_map for each in cluster.a.queues["T", 0]] == [{"KEYS": "k", "WAIT": "true"}]
+
+
+def test_queue_of_several_lanes_stops_at_one_offset(cluster, rules):
+    cluster.b.max_body_bytes = 1
+    bodies, lanes = ("a", "b", "c", "too long", "d"), (0, 1, 2, 3, 0)
+    rows = [each._replace(lane=lane) for each, lane in zip(messages(*bodies), lanes, strict=True)]
+    assert send_messages(rows, rules)["T", 0].stopped_at == 3
+    assert (cluster.a.bodies("T", 0), cluster.b.bodies("T", 0)) == (["a", "c"], ["b"])

@@ -1,0 +1,127 @@
+"""Divide messages into lanes. A lane is sent in order, and lane N goes to the target's queue N modulo its queue count.
+
+Moving a key to another lane would let its later messages overtake earlier ones. Each replay and relay therefore records its
+`Spread` and its numbering of upstream queues in `publish_positions`, under ids with a space, which no replay can have.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.engine.spark_internals.arrow import frame_of
+from commitlake.pipelines.storage.log.archive_positions import UpstreamQueue, read_archive_positions
+from commitlake.pipelines.storage.rocketmq.properties import property_value
+from commitlake.pipelines.storage.rocketmq.upstream import is_archived, upstream_sql
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import PUBLISH_POSITIONS
+
+# A replay keeps one position per lane, so keys share a fixed number of them. Changing it would move keys.
+KEY_LANES = 256
+
+
+class Spread(StrEnum):
+    """The messages that stay together in one queue of the target."""
+
+    origin = "origin"
+    keys = "keys"
+    queue = "queue"
+
+
+@dataclass(frozen=True)
+class Layout:
+    """How one replay or relay assigns lanes.
+
+    Attributes:
+        lanes: The lane of each upstream queue whose archived messages it sends.
+    """
+
+    spread: Spread
+    lanes: Mapping[UpstreamQueue, int] = field(default_factory=dict)
+
+    def including(self, queues: Iterable[UpstreamQueue]) -> "Layout":
+        """Give new upstream queues their topic's next lanes, alternating between brokers as a target's queues do."""
+        if self.spread == Spread.queue:
+            return self
+        lanes, counts = dict(self.lanes), Counter(topic for topic, _, _ in self.lanes)
+        for queue in sorted(set(queues) - lanes.keys(), key=lambda queue: (queue[2], queue[1])):
+            lanes[queue] = counts[queue[0]]
+            counts[queue[0]] += 1
+        return Layout(self.spread, lanes)
+
+    def key_of(self, properties: Column) -> Column:
+        """Return the key by which a log row is spread, or null if it has none."""
+        if self.spread == Spread.queue:
+            return F.lit(None).cast("string")
+        group = property_value(properties, "__SHARDINGKEY")
+        if self.spread == Spread.origin:
+            return group
+        first_key = F.substring_index(F.trim(property_value(properties, "KEYS")), " ", 1)
+        return F.coalesce(group, F.nullif(first_key, F.lit("")))
+
+    def with_lane(self, rows: DataFrame, key: Column | None = None) -> DataFrame:
+        """Add `lane` to rows of the log, or to rows of `messages` whose `key_of` is given."""
+        key = self.key_of(F.col("properties")) if key is None else key
+        by_key = (F.crc32(key.cast("binary")) % KEY_LANES).cast("int")
+        if self.spread == Spread.queue or not self.lanes:
+            return rows.withColumn("lane", F.coalesce(by_key, "queue_id"))
+        known = frame_of(
+            rows.sparkSession,
+            [
+                (f"{topic} {broker} {queue_id}", lane)
+                for (topic, broker, queue_id), lane in self.lanes.items()
+            ],
+            "origin string, origin_lane int",
+        )
+        parts = (F.expr(upstream_sql(name)) for name in ("broker_name", "queue_id"))
+        origin = F.when(is_archived(), F.concat_ws(" ", "topic", *parts))
+        return (
+            rows.join(F.broadcast(known), origin == F.col("origin"), "left")
+            .withColumn("lane", F.coalesce(by_key, "origin_lane", "queue_id"))
+            .drop("origin", "origin_lane")
+        )
+
+
+def read_layout(snapshot: Snapshot, name: str) -> Layout | None:
+    """Return the layout that a replay or relay has recorded, if any."""
+    rows = () if snapshot.is_empty(PUBLISH_POSITIONS) else snapshot.rows(PUBLISH_POSITIONS)
+    spreads = [Spread(row.topic) for row in rows if row.publish_id == f"spread {name}"]
+    lanes = {}
+    for row in rows:
+        if row.publish_id == f"lanes {name}":
+            topic, _, broker = row.topic.partition(" ")
+            lanes[topic, broker, row.queue_id] = row.physical_offset
+    return Layout(spreads[0], lanes) if spreads else None
+
+
+def current_layout(snapshot: Snapshot, name: str, has_progress: bool) -> Layout | None:
+    """Return the layout by which a replay or relay has sent so far. Release 0.3.0 recorded none, and sent by queue."""
+    return read_layout(snapshot, name) or (Layout(Spread.queue) if has_progress else None)
+
+
+def plan_layout(
+    snapshot: Snapshot, name: str, spread: Spread, topics: Collection[str]
+) -> Plan[dict[str, Layout]]:
+    """Plan recording a spread, and lanes for the upstream queues from which `topics` are archived. Returns `layout`."""
+    recorded = read_layout(snapshot, name)
+    archived = read_archive_positions(snapshot) if topics and spread != Spread.queue else {}
+    layout = Layout(spread, recorded.lanes if recorded else {})
+    layout = layout.including(queue for queue in archived if queue[0] in topics)
+    if layout == recorded:
+        return Plan((), {"layout": layout})
+    rows = [(f"spread {name}", spread.value, 0, 0, 0)]
+    rows += [
+        (f"lanes {name}", f"{topic} {broker}", queue_id, lane, 0)
+        for (topic, broker, queue_id), lane in sorted(layout.lanes.items())
+    ]
+    others = snapshot.read(PUBLISH_POSITIONS).where(
+        ~F.col("publish_id").isin(f"spread {name}", f"lanes {name}")
+    )
+    own = frame_of(snapshot.store.spark, rows, PUBLISH_POSITIONS.columns)
+    return Plan(
+        (snapshot.replace(PUBLISH_POSITIONS, others.unionByName(own).coalesce(1)),), {"layout": layout}
+    )
