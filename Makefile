@@ -89,6 +89,7 @@ prepare-slow: setup-dev airflow package minio
 	@scripts/test_jars.sh hdfs tests/scenarios/pom.xml
 	@scripts/test_jars.sh broker tests/brokers/import_store/pom.xml
 	@scripts/test_jars.sh cluster4 tests/brokers/remoting/cluster4/pom.xml
+	@scripts/test_jars.sh cluster48 tests/brokers/remoting/cluster48/pom.xml
 	@scripts/test_jars.sh cluster5 tests/brokers/remoting/cluster5/pom.xml
 
 soak: setup ## Run the soak test; pass options in ARGS

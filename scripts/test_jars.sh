@@ -4,6 +4,7 @@
 #
 #   broker    a complete RocketMQ broker, for the live import test: tests/brokers/import_store/pom.xml
 #   cluster4  RocketMQ 4 servers, for the archive and publish tests: tests/brokers/remoting/cluster4/pom.xml
+#   cluster48 the same for RocketMQ 4.8, whose routes are not valid JSON: tests/brokers/remoting/cluster48/pom.xml
 #   cluster5  the same for RocketMQ 5, with the proxy: tests/brokers/remoting/cluster5/pom.xml
 #   hdfs      Hadoop's minicluster, for the HDFS and YARN tests: tests/scenarios/pom.xml
 #   rocketmq  RocketMQ's message store, for the tests that open an export: tests/brokers/export_store/pom.xml

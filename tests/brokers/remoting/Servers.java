@@ -9,9 +9,11 @@ import java.net.InetSocketAddress;
 import java.net.SocketAddress;
 import java.nio.charset.StandardCharsets;
 import java.util.Map;
+import java.util.Properties;
 import java.util.TreeMap;
 import org.apache.rocketmq.broker.BrokerController;
 import org.apache.rocketmq.common.BrokerConfig;
+import org.apache.rocketmq.common.MixAll;
 import org.apache.rocketmq.common.TopicConfig;
 import org.apache.rocketmq.remoting.netty.NettyRemotingServer;
 import org.apache.rocketmq.remoting.netty.NettyServerConfig;
@@ -45,6 +47,21 @@ public abstract class Servers {
         return LOOPBACK + ":" + port("namesrv");
     }
 
+    /** The test's own entries of a broker's broker.conf. */
+    Properties settings(String name) {
+        Properties settings = new Properties();
+        JSONObject given = options.getJSONObject("settings").getJSONObject(name);
+        if (given != null) {
+            given.forEach((key, value) -> settings.setProperty(key, value.toString()));
+        }
+        return settings;
+    }
+
+    TopicConfig topicConfig(JSONObject command) {
+        int queues = command.getIntValue("queues");
+        return new TopicConfig(command.getString("topic"), queues, queues, 6);
+    }
+
     NettyServerConfig serverConfig(String name) {
         NettyServerConfig config = new NettyServerConfig();
         config.setListenPort(port(name));
@@ -60,6 +77,7 @@ public abstract class Servers {
         config.setFetchNamesrvAddrByAddressServer(false);
         config.setAutoCreateTopicEnable(false);
         config.setBrokerFastFailureEnable(false);
+        MixAll.properties2Object(settings(name), config);
         return config;
     }
 
@@ -71,6 +89,7 @@ public abstract class Servers {
         config.setMaxIndexNum(1_000_000);
         config.setCleanFileForciblyEnable(false);
         config.setOsPageCacheBusyTimeOutMills(60_000);
+        MixAll.properties2Object(settings(name), config);
         return config;
     }
 
@@ -119,11 +138,12 @@ public abstract class Servers {
             case "create":
                 int queues = command.getIntValue("queues");
                 for (BrokerController broker : brokers.values()) {
-                    broker.getTopicConfigManager().updateTopicConfig(new TopicConfig(topic, queues, queues, 6));
+                    broker.getTopicConfigManager().updateTopicConfig(topicConfig(command));
                     broker.registerBrokerAll(true, false, true);
                 }
+                long masters = brokers.values().stream().filter(each -> each.getBrokerConfig().getBrokerId() == 0).count();
                 // A registration can take effect late, or only with the periodic one after it.
-                for (int waits = 0; client.queueCount(topic) < queues * brokers.size(); waits++) {
+                for (int waits = 0; client.queueCount(topic) < queues * masters; waits++) {
                     if (waits == 600) {
                         throw new IllegalStateException("no route for " + topic);
                     }
@@ -134,6 +154,9 @@ public abstract class Servers {
                 for (BrokerController broker : brokers.values()) {
                     deleteTopic(broker, topic);
                 }
+                return null;
+            case "register":
+                brokers.values().forEach(broker -> broker.registerBrokerAll(true, false, true));
                 return null;
             case "stop":
                 brokers.remove(name).shutdown();

@@ -12,10 +12,11 @@ def start_cluster(tmp_path_factory):
     """Start real servers, which run until the module's tests end."""
     with ExitStack() as started:
 
-        def start(version, *brokers):
+        def start(version, *brokers, settings=None):
             if not jars(version).exists():
                 pytest.skip("no RocketMQ servers; run `make prepare-slow`")
-            return started.enter_context(real_cluster(version, tmp_path_factory.mktemp("rocketmq"), brokers))
+            directory = tmp_path_factory.mktemp("rocketmq")
+            return started.enter_context(real_cluster(version, directory, brokers, settings=settings))
 
         yield start
 

@@ -104,12 +104,19 @@ class RealCluster:
 
 
 @contextmanager
-def real_cluster(version, directory, brokers, java_options=("-Xmx1g", "-XX:TieredStopAtLevel=1")):
+def real_cluster(
+    version, directory, brokers, java_options=("-Xmx1g", "-XX:TieredStopAtLevel=1"), settings=None
+):
+    """`version` is 4, 48 or 5. `settings` has entries of broker.conf, by broker."""
     ports = free_ports(["namesrv", "proxy", "grpc", *brokers])
     certificate, key = make_certificate(directory)
     hosts = directory / "hosts"  # replaces DNS
     hosts.write_text(f"127.0.0.1 localhost {os.uname().nodename}\n")
-    sources = [HERE / "Servers.java", HERE / "Client.java", HERE / f"cluster{version}" / "Cluster.java"]
+    sources = [
+        HERE / "Servers.java",
+        HERE / "Client.java",
+        HERE / f"cluster{str(version)[0]}" / "Cluster.java",
+    ]
     javac = ["javac", "-J-XX:TieredStopAtLevel=1", "-proc:none", "-cp", f"{jars(version)}/*", "-d", directory]
     subprocess.run([*javac, *sources], check=True)
     properties = {
@@ -129,7 +136,9 @@ def real_cluster(version, directory, brokers, java_options=("-Xmx1g", "-XX:Tiere
         *(f"--add-opens=java.base/{package}=ALL-UNNAMED" for package in OPENED),
         *(f"-D{name}={value}" for name, value in properties.items()),
         *("-cp", f"{directory}:{jars(version)}/*", "Cluster"),
-        json.dumps({"directory": str(directory), "ports": ports, "brokers": brokers}),
+        json.dumps(
+            {"directory": str(directory), "ports": ports, "brokers": brokers, "settings": settings or {}}
+        ),
     ]
     log = directory / "stderr.log"
     with (

@@ -3,8 +3,11 @@ import io.grpc.netty.shaded.io.grpc.netty.NettyServerBuilder;
 import java.net.InetSocketAddress;
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.util.HashMap;
 import java.util.HashSet;
 import java.util.List;
+import java.util.Map;
+import java.util.Properties;
 import org.apache.rocketmq.auth.authentication.model.User;
 import org.apache.rocketmq.auth.authentication.provider.LocalAuthenticationMetadataProvider;
 import org.apache.rocketmq.auth.authorization.enums.Decision;
@@ -13,6 +16,8 @@ import org.apache.rocketmq.auth.authorization.model.Resource;
 import org.apache.rocketmq.auth.authorization.provider.LocalAuthorizationMetadataProvider;
 import org.apache.rocketmq.auth.config.AuthConfig;
 import org.apache.rocketmq.broker.BrokerController;
+import org.apache.rocketmq.broker.slave.SlaveSynchronize;
+import org.apache.rocketmq.common.TopicConfig;
 import org.apache.rocketmq.common.action.Action;
 import org.apache.rocketmq.common.namesrv.NamesrvConfig;
 import org.apache.rocketmq.namesrv.NamesrvController;
@@ -24,8 +29,12 @@ import org.apache.rocketmq.proxy.processor.DefaultMessagingProcessor;
 import org.apache.rocketmq.proxy.remoting.RemotingProtocolServer;
 import org.apache.rocketmq.remoting.netty.NettyClientConfig;
 import org.apache.rocketmq.store.DefaultMessageStore;
+import org.apache.rocketmq.store.MessageStore;
 import org.apache.rocketmq.store.config.MessageStoreConfig;
 import org.apache.rocketmq.store.ha.DefaultHAService;
+import org.apache.rocketmq.tieredstore.TieredMessageStore;
+import org.apache.rocketmq.tieredstore.core.MessageStoreDispatcher;
+import org.apache.rocketmq.tieredstore.file.FlatMessageFile;
 
 /** RocketMQ 5: a name server, brokers with ACL 2.0, and on request the remoting proxy and a gRPC port. */
 public class Cluster extends Servers {
@@ -95,6 +104,8 @@ public class Cluster extends Servers {
         store.setTimerWheelEnable(false);
         BrokerController broker =
             new BrokerController(brokerConfig(name), serverConfig(name), new NettyClientConfig(), store, auth);
+        Properties settings = settings(name);
+        broker.getConfiguration().registerConfig(settings);
         if (!broker.initialize()) {
             throw new IllegalStateException("the broker did not initialize");
         }
@@ -104,11 +115,30 @@ public class Cluster extends Servers {
         broker.getAuthorizationMetadataManager().createAcl(acl).join();
         confine(broker.getRemotingServer(), port(name));
         confine(broker.getFastRemotingServer(), 0);
+        MessageStore local = broker.getMessageStore() instanceof TieredMessageStore tiered
+            ? tiered.getDefaultStore()
+            : broker.getMessageStore();
         // The replication service has no bind address setting and would listen on all interfaces.
-        field(DefaultMessageStore.class, "haService").set(broker.getMessageStore(), new DefaultHAService() {
-            @Override public void start() {}
-            @Override public void shutdown() {}
-        });
+        if (settings.containsKey("brokerRole")) {
+            store.setHaListenPort(0);
+            field(DefaultMessageStore.class, "haService").set(local, new DefaultHAService() {
+                @Override public void start() throws Exception {
+                    Object acceptor = acceptSocketService;
+                    field(acceptor.getClass().getSuperclass(), "socketAddressListen").set(acceptor, new InetSocketAddress(LOOPBACK, 0));
+                    super.start();
+                }
+            });
+            // A slave would copy settings from the port two below its master's, which is not ours.
+            field(BrokerController.class, "slaveSynchronize").set(broker, new SlaveSynchronize(broker) {
+                @Override public void syncAll() {}
+                @Override public void syncTimerCheckPoint() {}
+            });
+        } else {
+            field(DefaultMessageStore.class, "haService").set(local, new DefaultHAService() {
+                @Override public void start() {}
+                @Override public void shutdown() {}
+            });
+        }
         broker.start();
         return broker;
     }
@@ -118,11 +148,50 @@ public class Cluster extends Servers {
         broker.getMessageStore().deleteTopics(new HashSet<>(List.of(topic)));
     }
 
-    @Override Object execute(Client client, JSONObject command) throws Exception {
-        if (!command.getString("do").equals("start_proxy")) {
-            return super.execute(client, command);
+    @Override TopicConfig topicConfig(JSONObject command) {
+        TopicConfig config = super.topicConfig(command);
+        Map<String, String> attributes = new HashMap<>();
+        if (command.containsKey("attributes")) {
+            command.getJSONObject("attributes").forEach((name, value) -> attributes.put("+" + name, (String) value));
         }
-        startProxy();
-        return null;
+        config.setAttributes(attributes);
+        return config;
+    }
+
+    /** Copies a topic's messages to the tier now, instead of within 30 seconds. Then deletes all local log files but the last. */
+    void upload(TieredMessageStore store, String topic) throws Exception {
+        MessageStoreDispatcher dispatcher = (MessageStoreDispatcher) field(TieredMessageStore.class, "dispatcher").get(store);
+        for (FlatMessageFile file : store.getFlatFileStore().deepCopyFlatFileToList()) {
+            if (file.getMessageQueue().getTopic().equals(topic)) {
+                long end = store.getDefaultStore().getMaxOffsetInQueue(topic, file.getMessageQueue().getQueueId());
+                for (int waits = 0; file.getConsumeQueueCommitOffset() < end && waits < 300; waits++) {
+                    dispatcher.doScheduleDispatch(file, true).join();
+                    Thread.sleep(100);
+                }
+            }
+        }
+        for (int waits = 0; store.getCommitLog().getMinOffset() == 0 && waits < 300; waits++) {
+            store.getCommitLog().deleteExpiredFile(0, 0, 0, true);
+            Thread.sleep(100);
+        }
+    }
+
+    @Override Object execute(Client client, JSONObject command) throws Exception {
+        String topic = command.getString("topic");
+        switch (command.getString("do")) {
+            case "start_proxy":
+                startProxy();
+                return null;
+            case "upload":
+                upload((TieredMessageStore) brokers.get(command.getString("broker")).getMessageStore(), topic);
+                return null;
+            case "end_offset":
+                return brokers.get(command.getString("broker")).getMessageStore().getMaxOffsetInQueue(topic, 0);
+            case "slave_reads":
+                brokers.get(command.getString("broker")).getBrokerConfig().setSlaveReadEnable(true);
+                return null;
+            default:
+                return super.execute(client, command);
+        }
     }
 }
