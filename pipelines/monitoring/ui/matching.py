@@ -20,7 +20,7 @@ from commitlake.pipelines.storage.rocketmq.names import (
 )
 from commitlake.pipelines.storage.rocketmq.properties import properties_map, property_value
 from commitlake.pipelines.storage.rocketmq.redaction import has_content, is_erased
-from commitlake.pipelines.storage.rocketmq.upstream import upstream_message_id
+from commitlake.pipelines.storage.rocketmq.upstream import is_first_stored_between, upstream_message_id
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.bodies import (
     decompressed_body,
@@ -47,10 +47,8 @@ class ScanLimit:
 def matching_records(snapshot: Snapshot, request: SearchRequest) -> tuple[DataFrame, ScanLimit | None]:
     """Return the records that match, ignoring the page cursor, and where a body search stopped if it hit its bound."""
     rows = _candidates(snapshot, request)
-    if request.begin is not None:
-        rows = rows.where(F.col("store_timestamp") >= request.begin)
-    if request.end is not None:
-        rows = rows.where(F.col("store_timestamp") <= request.end)
+    if request.begin is not None or request.end is not None:
+        rows = rows.where(is_first_stored_between(request.begin, request.end))
     if request.below is not None:
         rows = rows.where(F.col("physical_offset") < request.below)
     if request.text is None:

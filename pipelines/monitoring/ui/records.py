@@ -123,6 +123,11 @@ class LogRecord:
         return UpstreamPosition(message_id, int(stored_ms), int(queue_id), int(queue_offset), broker_name)
 
     @property
+    def first_stored_ms(self) -> int:
+        """The store time, on the upstream broker if the record was archived."""
+        return (self.upstream or self).store_timestamp
+
+    @property
     def is_from_broker(self) -> bool:
         """Whether a RocketMQ broker wrote the record, in which case it has no lineage columns."""
         return self.is_imported or self.upstream is not None

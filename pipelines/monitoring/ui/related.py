@@ -9,6 +9,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.messaging.consume.subscriptions import SQL92, TAG, Selection, Subscription
 from commitlake.pipelines.monitoring.ui.history import MessageHistory, group_by_message
+from commitlake.pipelines.monitoring.ui.order import BY_OFFSET, ResultOrder
 from commitlake.pipelines.monitoring.ui.positions import ReadPositions
 from commitlake.pipelines.monitoring.ui.records import CANCELS, RECORD_COLUMNS, LogRecord
 from commitlake.pipelines.reading.filter.tags import TagFilter
@@ -46,10 +47,10 @@ def read_histories(
 
 
 def newest_records(
-    rows: DataFrame, positions: ReadPositions, limit: int = MAX_RELATED_ROWS
+    rows: DataFrame, positions: ReadPositions, limit: int = MAX_RELATED_ROWS, order: ResultOrder = BY_OFFSET
 ) -> list[LogRecord]:
     """Collect the newest rows of the log or of a view, newest first and without bodies."""
-    newest = rows.select(*RECORD_COLUMNS).orderBy(F.desc("physical_offset")).limit(limit)
+    newest = rows.select(*RECORD_COLUMNS).orderBy(*order.newest_first()).limit(limit)
     return [LogRecord.of(row, positions.pop_groups) for row in newest.collect()]
 
 

@@ -34,7 +34,7 @@ class SearchRequest:
         id: The id that the store or an upstream broker assigned, or the unique key that the producer generated.
         topic: The topic that the message was sent to, or a system topic that holds one of its records.
         begin, end: Inclusive bounds of the store time, in epoch milliseconds.
-        before: The cursor of the next page: only messages whose newest matching record is below this physical offset.
+        before: The cursor of the next page: only messages whose newest matching record is older than the one at this offset.
         text: Text that the body contains, in any case.
         view: One of SEARCH_VIEWS.
         group: The consumer group whose state is shown. With one of GROUP_VIEWS, only its retries or dead letters.

@@ -12,7 +12,8 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.monitoring.ui.history import MessageHistory, group_by_message
-from commitlake.pipelines.monitoring.ui.matching import ScanLimit, matching_records, scan_limit, spellings
+from commitlake.pipelines.monitoring.ui.matching import ScanLimit, matching_records, spellings
+from commitlake.pipelines.monitoring.ui.order import ResultOrder, SortKey
 from commitlake.pipelines.monitoring.ui.positions import ReadPositions
 from commitlake.pipelines.monitoring.ui.records import LogRecord
 from commitlake.pipelines.monitoring.ui.related import is_among, newest_records, read_histories
@@ -75,15 +76,17 @@ def find_messages(snapshot: Snapshot, request: SearchRequest) -> ResultPage:
     if request.group is not None and request.view not in GROUP_VIEWS:  # a deleted group can have dead letters
         _expect_group(snapshot, positions, request.group)
     rows, limit = matching_records(snapshot, request)
-    newest, is_exact = _newest_per_message(rows, request, positions)
+    order = ResultOrder.of(snapshot)
+    before = None if request.before is None else order.key_at(snapshot, request.before)
+    newest, is_exact = _newest_per_message(rows, request, positions, order)
     total, has_older = len(newest), not is_exact
     skipped: int | None = 0
-    if request.before is not None and is_exact:
-        newest = [record for record in newest if record.physical_offset < request.before]
+    if before is not None and is_exact:
+        newest = [record for record in newest if order.key(record) < before]
         skipped = total - len(newest)
-    elif request.before is not None:
-        older = rows.where(F.col("physical_offset") < request.before)
-        (newest, is_rest), skipped = _newest_per_message(older, request, positions), None
+    elif before is not None:
+        older = rows.where(order.is_before(before))
+        (newest, is_rest), skipped = _newest_per_message(older, request, positions, order), None
         has_older = not is_rest
 
     page = newest[:PAGE_SIZE]
@@ -92,37 +95,36 @@ def find_messages(snapshot: Snapshot, request: SearchRequest) -> ResultPage:
     # A history can link records that did not look related among the matches alone.
     distinct = {id(histories[record.physical_offset]): record for record in reversed(page)}
     total -= len(page) - len(distinct)
-    page = sorted(distinct.values(), key=lambda record: -record.physical_offset)
+    page = sorted(distinct.values(), key=order.key, reverse=True)
     found = [(record, histories[record.physical_offset]) for record in page]
-    if request.before is not None and not is_exact:
-        found = _without_earlier_pages(rows, found, request.before)
+    if before is not None and not is_exact:
+        found = _without_earlier_pages(rows, found, order, before)
     return ResultPage(
         _summaries(snapshot, request, positions, found), total, is_exact, skipped, next_before, limit
     )
 
 
 def _newest_per_message(
-    rows: DataFrame, request: SearchRequest, positions: ReadPositions
+    rows: DataFrame, request: SearchRequest, positions: ReadPositions, order: ResultOrder
 ) -> tuple[list[LogRecord], bool]:
     """Return the newest record of each message in `rows`, newest first, and whether all rows were considered."""
-    lists_topic = not (request.key or request.id or request.text or request.view)
-    # Sorting a whole topic is cheaper by its offsets alone.
-    if lists_topic and (limit := scan_limit(rows, MAX_COUNTED_RECORDS + 1)) is not None:
-        rows = rows.where(F.col("physical_offset") >= limit.physical_offset)
-    records = newest_records(rows, positions, MAX_COUNTED_RECORDS + 1)
-    newest = [message[-1] for message in group_by_message(records[:MAX_COUNTED_RECORDS])]
-    return sorted(newest, key=lambda record: -record.physical_offset), len(records) <= MAX_COUNTED_RECORDS
+    # Sorting a whole topic is cheaper by its keys alone.
+    if not (request.key or request.id or request.text or request.view):
+        rows = order.newest(rows, MAX_COUNTED_RECORDS + 1)
+    records = newest_records(rows, positions, MAX_COUNTED_RECORDS + 1, order)
+    newest = [max(message, key=order.key) for message in group_by_message(records[:MAX_COUNTED_RECORDS])]
+    return sorted(newest, key=order.key, reverse=True), len(records) <= MAX_COUNTED_RECORDS
 
 
 def _without_earlier_pages(
-    rows: DataFrame, found: list[tuple[LogRecord, MessageHistory]], before: int
+    rows: DataFrame, found: list[tuple[LogRecord, MessageHistory]], order: ResultOrder, before: SortKey
 ) -> list[tuple[LogRecord, MessageHistory]]:
     """Drop the messages that an earlier page has listed, because they also have a matching record above the cursor."""
     newer = {
         record.physical_offset
         for _, history in found
         for record in history.records
-        if record.physical_offset >= before
+        if order.key(record) >= before
     }
     if not newer:
         return found

@@ -15,6 +15,7 @@ from commitlake.pipelines.reading.materialize.columns import DATE, OFFSET, RESER
 from commitlake.pipelines.reading.materialize.definition import Definition
 from commitlake.pipelines.storage.body_schemas.decoding import typed_rows
 from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR, MESSAGE, default_view_name
+from commitlake.pipelines.storage.body_schemas.upstream_field import names_upstream, with_upstream
 from commitlake.pipelines.storage.body_schemas.versions import read_histories
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -128,6 +129,7 @@ def target_rows(
     if definition.select:
         history = read_histories(snapshot).get(definition.topic)
         view = history[-1].view_name if history else default_view_name(definition.topic)
+        messages = with_upstream(messages) if names_upstream(definition.select) else messages
         shaped = _selected(messages, view, definition.select, hidden)
     else:
         shaped = messages.selectExpr(*hidden, "*")

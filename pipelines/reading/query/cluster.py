@@ -43,13 +43,16 @@ class StoreCluster:
                 frames[broker] = getattr(store, name)
         return union_by_broker(frames)
 
-    def topic(self, name: str) -> DataFrame:
+    def topic(self, name: str, *, upstream: bool = False) -> DataFrame:
         """Return a topic's messages from all brokers, as the body's fields, `message`, `body_error` and `broker_name`.
+
+        Args:
+            upstream: Add `message.upstream`, the origin of an archived message as in `archived_messages`.
 
         Raises:
             BadInput: If no broker has a body schema for the topic, or the brokers' schemas differ.
         """
-        return TopicViews(self._stores()).read_topic(name)
+        return TopicViews(self._stores()).read_topic(name, upstream)
 
     def _stores(self) -> dict[str, StoreTables]:
         stores = {}

@@ -4,6 +4,7 @@ import re
 from dataclasses import dataclass, field
 from datetime import datetime
 from fnmatch import fnmatchcase
+from functools import partial
 
 from pyspark.sql import DataFrame, SparkSession
 
@@ -11,6 +12,7 @@ from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.reading.query.cluster import ClusterSpec
 from commitlake.pipelines.reading.query.sources import resolve_as_of, stores_to_read
 from commitlake.pipelines.storage.body_schemas.topic_views import TopicViews
+from commitlake.pipelines.storage.body_schemas.upstream_field import names_upstream
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.result import PYTHON_ONLY, OperationResult
 from commitlake.pipelines.storage.store.store import StoreTables
@@ -65,7 +67,8 @@ def sql(
         stores = {broker: StoreTables(context.spark, store.uri, as_of_ms) for broker, store in stores.items()}
     snapshots = {broker: store.snapshot() for broker, store in stores.items()}
     topic_views = TopicViews(snapshots)
-    session = QuerySession(context.spark, snapshots, topic_views.read_view, decompress)
+    read_typed = partial(topic_views.read_view, upstream=names_upstream(statement))
+    session = QuerySession(context.spark, snapshots, read_typed, decompress)
     bare = _LEADING_COMMENTS.sub("", statement).rstrip("; \t\r\n")
     if show := _SHOW.fullmatch(bare):
         return SqlResult(

@@ -8,6 +8,7 @@ from pyspark.sql import DataFrame
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.storage.body_schemas.decoding import typed_rows
 from commitlake.pipelines.storage.body_schemas.names import VIEW_PREFIX
+from commitlake.pipelines.storage.body_schemas.upstream_field import with_upstream
 from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory, histories_of, read_histories
 from commitlake.pipelines.storage.metadata.topics import nearest
 from commitlake.pipelines.storage.store.connect import is_connect
@@ -87,17 +88,18 @@ class TopicViews:
             code="BODY_SCHEMA_CONFLICT",
         )
 
-    def read_topic(self, topic: str) -> DataFrame:
-        """Return a topic's typed view. Raises the same errors as `history`."""
+    def read_topic(self, topic: str, upstream: bool = False) -> DataFrame:
+        """Return a topic's typed view, optionally with `message.upstream`. Raises the same errors as `history`."""
         history, frames = self.history(topic), {}
         for broker, source in self._sources.items():
             frames[broker] = typed_rows(ViewReader(source).with_payload("messages"), history)
-        return union_by_broker(frames)
+        rows = union_by_broker(frames)
+        return with_upstream(rows) if upstream else rows
 
-    def read_view(self, view: str) -> DataFrame | None:
+    def read_view(self, view: str, upstream: bool = False) -> DataFrame | None:
         """Return the typed view with this lowercase name, or None if there is none."""
         topic = self.topic_of(view)
-        return None if topic is None else self.read_topic(topic)
+        return None if topic is None else self.read_topic(topic, upstream)
 
 
 def _read_histories(source: StoreTables | Snapshot) -> Mapping[str, SchemaHistory]:

@@ -8,6 +8,8 @@ Batch ids cannot contain spaces, so no other append has such an id.
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
+
 ARCHIVE_WORD = "archive"
 # A range, because Delta skips files by it.
 IS_ARCHIVED_SQL = f"(append_id >= '{ARCHIVE_WORD} ' AND append_id < '{ARCHIVE_WORD}!')"
@@ -21,12 +23,36 @@ def is_archived() -> Column:
     return F.expr(IS_ARCHIVED_SQL)
 
 
-def upstream_sql(name: str) -> str:
+def upstream_sql(name: str, append_id: str = "append_id") -> str:
     """Return SQL for one field of an archived row's origin."""
-    field = f"get(split(append_id, ' ', {len(_FIELDS) + 1}), {_FIELDS.index(name) + 1})"
+    field = f"get(split({append_id}, ' ', {len(_FIELDS) + 1}), {_FIELDS.index(name) + 1})"
     return f"try_cast({field} AS {_TYPES[name]})" if name in _TYPES else field
 
 
 def upstream_message_id() -> Column:
     """Return the id that the upstream broker assigned, or null if the row was not archived."""
     return F.when(is_archived(), F.expr(upstream_sql("message_id")))
+
+
+def upstream_struct_sql(append_id: str = "append_id") -> str:
+    """Return SQL for the struct `upstream` of an archived row."""
+    fields = {name: upstream_sql(name, append_id) for name in ("broker_name", "queue_id", "queue_offset")}
+    fields["store_time"] = timestamp_sql(upstream_sql("store_timestamp", append_id))
+    fields["message_id"] = upstream_sql("message_id", append_id)
+    return "named_struct(" + ", ".join(f"'{name}', {value}" for name, value in fields.items()) + ")"
+
+
+def first_stored_ms() -> Column:
+    """Return when a row was first stored: by its upstream broker if it was archived, otherwise by this store."""
+    return F.when(is_archived(), F.expr(upstream_sql("store_timestamp"))).otherwise(F.col("store_timestamp"))
+
+
+def is_first_stored_between(begin_ms: int | None, end_ms: int | None) -> Column:
+    """Match the rows whose `first_stored_ms` is within inclusive bounds, each of which is optional."""
+
+    def is_between(time_ms: Column) -> Column:
+        is_late_enough = F.lit(True) if begin_ms is None else time_ms >= begin_ms
+        return is_late_enough if end_ms is None else is_late_enough & (time_ms <= end_ms)
+
+    # The first condition is implied by the second. Delta skips files by it.
+    return (is_archived() | is_between(F.col("store_timestamp"))) & is_between(first_stored_ms())

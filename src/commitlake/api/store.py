@@ -104,17 +104,20 @@ class Store(StoreTables):
         store._create(settings=settings, broker_conf=broker_conf)
         return store
 
-    def topic(self, name: str) -> DataFrame:
+    def topic(self, name: str, *, upstream: bool = False) -> DataFrame:
         """Return a topic's messages with the body's fields as columns, followed by `message` and `body_error`.
 
         `message` is a struct of the columns of `messages`. If a body does not fit the topic's schema, its fields are
         NULL and `body_error` says why.
 
+        Args:
+            upstream: Add `message.upstream`, the origin of an archived message as in `archived_messages`.
+
         Raises:
             BadInput: If the topic has no body schema. Record one with `set_body_schema`.
         """
         self.open(self.spark, self.uri)  # raises STORE_NOT_FOUND
-        return TopicViews({STANDALONE: self}).read_topic(name)
+        return TopicViews({STANDALONE: self}).read_topic(name, upstream)
 
     _create = OperationMethod(create_store)
     put_messages = OperationMethod(put_messages)
