@@ -211,9 +211,8 @@ class Replay:
         for queue, last in sent.items():
             positions[queue] = merged_position(positions.get(queue, last), last)
         rows = [(self.publish_id, *queue, *last) for queue, last in sorted(positions.items())]
-        others = snapshot.read(PUBLISH_POSITIONS).where(F.col("publish_id") != self.publish_id)
-        own = frame_of(snapshot.store.spark, rows, PUBLISH_POSITIONS.columns)
-        return Plan((snapshot.replace(PUBLISH_POSITIONS, others.unionByName(own).coalesce(1)),))
+        others = [row for row in snapshot.rows(PUBLISH_POSITIONS) if row.publish_id != self.publish_id]
+        return Plan((snapshot.replace(PUBLISH_POSITIONS, [*others, *rows]),))
 
 
 def merged_position(saved: tuple[int, int], sent: tuple[int, int]) -> tuple[int, int]:

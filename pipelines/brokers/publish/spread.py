@@ -118,10 +118,6 @@ def plan_layout(
         (f"lanes {name}", f"{topic} {broker}", queue_id, lane, 0)
         for (topic, broker, queue_id), lane in sorted(layout.lanes.items())
     ]
-    others = snapshot.read(PUBLISH_POSITIONS).where(
-        ~F.col("publish_id").isin(f"spread {name}", f"lanes {name}")
-    )
-    own = frame_of(snapshot.store.spark, rows, PUBLISH_POSITIONS.columns)
-    return Plan(
-        (snapshot.replace(PUBLISH_POSITIONS, others.unionByName(own).coalesce(1)),), {"layout": layout}
-    )
+    own_ids = (f"spread {name}", f"lanes {name}")
+    others = [row for row in snapshot.rows(PUBLISH_POSITIONS) if row.publish_id not in own_ids]
+    return Plan((snapshot.replace(PUBLISH_POSITIONS, [*others, *rows]),), {"layout": layout})
