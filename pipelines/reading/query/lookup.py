@@ -20,7 +20,11 @@ from commitlake.pipelines.reading.query.queues import coverage_if_behind, expect
 from commitlake.pipelines.storage.dispatch.entries import is_indexed
 from commitlake.pipelines.storage.rocketmq.hashing import java_hash_of
 from commitlake.pipelines.storage.rocketmq.message_ids import is_message_id, offset_of_id
-from commitlake.pipelines.storage.rocketmq.upstream import upstream_message_id
+from commitlake.pipelines.storage.rocketmq.upstream import (
+    first_stored_ms,
+    is_first_stored_between,
+    upstream_message_id,
+)
 from commitlake.pipelines.storage.store.progress import followed_rows
 from commitlake.pipelines.storage.store.row_filter import equal_to, one_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -66,7 +70,7 @@ def messages_by_unique_key(snapshot: Snapshot, unique_key: str, topic: str | Non
     if topic is not None:
         expect_topic(snapshot, topic)
     found = rows_with_key(snapshot, unique_key, topic).where(F.col("unique_key") == unique_key)
-    return LookupResult(found.orderBy(F.desc("physical_offset")))
+    return LookupResult(found.orderBy(*_newest_first(snapshot)))
 
 
 def messages_by_key(
@@ -74,11 +78,11 @@ def messages_by_key(
 ) -> LookupResult:
     """Find a topic's messages by one of their keys or by their producer-generated id, newest first.
 
-    `begin` and `end` are inclusive store times in epoch milliseconds.
+    `begin` and `end` are inclusive store times in epoch milliseconds. An archived message has its upstream broker's.
     """
     expect_topic(snapshot, topic)
     found = _between(rows_with_key(snapshot, key, topic), begin, end)
-    return LookupResult(found.orderBy(F.desc("physical_offset")))
+    return LookupResult(found.orderBy(*_newest_first(snapshot)))
 
 
 def read_keys(spark: SparkSession, path: str) -> DataFrame:
@@ -99,7 +103,7 @@ def messages_by_keys(
     """Find a topic's messages by many keys at once. Sorted by the matched key (column `key`), then newest first."""
     expect_topic(snapshot, topic)
     found = _between(rows_with_keys(snapshot, keys, topic), begin, end)
-    return LookupResult(found.orderBy("key", F.desc("physical_offset")))
+    return LookupResult(found.orderBy("key", *_newest_first(snapshot)))
 
 
 def messages_by_unique_keys(snapshot: Snapshot, keys: DataFrame, topic: str | None = None) -> LookupResult:
@@ -107,15 +111,17 @@ def messages_by_unique_keys(snapshot: Snapshot, keys: DataFrame, topic: str | No
     if topic is not None:
         expect_topic(snapshot, topic)
     found = rows_with_keys(snapshot, keys, topic).where(F.col("unique_key") == F.col("key"))
-    return LookupResult(found.orderBy("key", F.desc("physical_offset")))
+    return LookupResult(found.orderBy("key", *_newest_first(snapshot)))
+
+
+def _newest_first(snapshot: Snapshot) -> list[Column]:
+    """Order by the log, or by the first store time if the log has archived messages, which are older than their rows."""
+    by_time = [] if snapshot.is_empty(ARCHIVE_POSITIONS) else [first_stored_ms().desc()]
+    return [*by_time, F.desc("physical_offset")]
 
 
 def _between(found: DataFrame, begin: int | None, end: int | None) -> DataFrame:
-    if begin is not None:
-        found = found.where(F.col("store_timestamp") >= begin)
-    if end is not None:
-        found = found.where(F.col("store_timestamp") <= end)
-    return found
+    return found if begin is None and end is None else found.where(is_first_stored_between(begin, end))
 
 
 def message_at(snapshot: Snapshot, topic: str, queue_id: int, queue_offset: int) -> LookupResult:

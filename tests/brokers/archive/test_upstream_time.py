@@ -1,4 +1,4 @@
-"""Archived messages by their upstream store time: in the browser, typed views and targets."""
+"""Archived messages by their upstream store time: in the browser, lookups, typed views and targets."""
 
 from dataclasses import replace
 
@@ -59,6 +59,17 @@ def test_browser_searches_and_orders_by_upstream_time(backfilled, monkeypatch):
     assert pages(SearchRequest(key="k")) == ["43", "21"]
     monkeypatch.setattr(results, "MAX_COUNTED_RECORDS", 2)
     assert pages(SearchRequest(topic="T")) == ["43", "21"]
+
+
+@pytest.mark.slow
+def test_lookups_filter_and_order_by_upstream_time(backfilled):
+    def ids(**times):
+        return "".join(
+            row.body_text[-2] for row in backfilled.query("by-key", "k", topic="T", **times).rows.collect()
+        )
+
+    assert ids() == "4321"
+    assert ids(begin=STORED_MS + DAY_MS, end=STORED_MS + 2 * DAY_MS) == "21"
 
 
 @pytest.mark.slow
