@@ -41,8 +41,9 @@ def has_python_name(entry):
 
 
 def test_released_options_exist():
-    # `--s` is the list's truncated form of `--s3`.
-    options = [entry + "3" if entry == "install_jars --s" else entry for entry in released("cli")]
+    # The lists truncate an option at its first digit.
+    digits = {"--s": "3", "--namespace-v": "2"}
+    options = [entry + digits.get(entry.rpartition(" ")[2], "") for entry in released("cli")]
     assert [entry for entry in options if not has_option(entry)] == []
 
 

@@ -56,7 +56,9 @@ def test_newer_format_is_rejected(store: StoreTables, commitlake: Commitlake) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("release", "format_version"), [("6894987", 2), ("6c987a8", 2), ("837cb15", 3)])
+@pytest.mark.parametrize(
+    ("release", "format_version"), [("6894987", 2), ("6c987a8", 2), ("837cb15", 3), ("d50e76f", 4)]
+)
 def test_released_store_keeps_working(
     spark: SparkSession,
     commitlake: Commitlake,
