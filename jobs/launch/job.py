@@ -28,7 +28,7 @@ from commitlake.jobs.launch.command_line import (
 )
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.size_of_work import Workload
-from commitlake.pipelines.engine.spark_internals.files import write_text
+from commitlake.pipelines.engine.spark_internals.files import write_bytes
 from commitlake.pipelines.errors import BadInput, StoreError, with_period
 from commitlake.pipelines.monitoring.execution.failures import as_store_error, first_line
 from commitlake.pipelines.monitoring.execution.history import record_run
@@ -164,4 +164,4 @@ def _write_result(run: Run, path: str, line: dict[str, Any]) -> None:
     if len(urlparse(path).scheme) <= 1:
         Path(path).write_text(text, encoding="utf-8")
         return
-    write_text(run.spark, path, text)
+    write_bytes(run.spark, path, text.encode())

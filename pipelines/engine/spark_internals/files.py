@@ -81,16 +81,6 @@ def read_text(spark: SparkSession, path: str) -> str | None:
         stream.close()
 
 
-def write_text(spark: SparkSession, path: str, text: str) -> None:
-    """Write a small UTF-8 file, overwriting the target. The write is not atomic on every file system."""
-    target, files = hadoop_path(spark, path)
-    stream = files.create(target, True)
-    try:
-        stream.write(bytearray(text.encode()))
-    finally:
-        stream.close()
-
-
 def read_bytes(spark: SparkSession, path: str, size_bytes: int | None = None) -> bytes:
     """Read a small file on the driver, or raise OSError. A known size saves a HEAD request on object stores."""
     target, files = hadoop_path(spark, path)
@@ -108,7 +98,7 @@ def read_bytes(spark: SparkSession, path: str, size_bytes: int | None = None) ->
 
 
 def write_bytes(spark: SparkSession, path: str, content: bytes) -> None:
-    """Write a small file from the driver, creating its directory. An existing file is overwritten."""
+    """Write a small file from the driver, creating its directory. It overwrites an existing file, not always atomically."""
     target, files = hadoop_path(spark, path)
     stream = files.create(target, True)
     try:

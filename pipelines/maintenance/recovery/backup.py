@@ -22,7 +22,7 @@ from commitlake.pipelines.engine.spark_internals.files import (
     hadoop_path,
     length_of,
     read_text,
-    write_text,
+    write_bytes,
 )
 from commitlake.pipelines.errors import BadInput, StoreError, with_period
 from commitlake.pipelines.storage.store.backup_switch import (
@@ -156,7 +156,9 @@ class Backup:
         """Copy the files that the destination lacks. Calls `advance` with the size of each finished data file."""
         spark, copied = self.store.spark, CopyCounts()
         if self.before is None:
-            write_text(spark, f"{self.to}/{BACKUP_FILE}", json.dumps(self._manifest("copying"), indent=1))
+            write_bytes(
+                spark, f"{self.to}/{BACKUP_FILE}", json.dumps(self._manifest("copying"), indent=1).encode()
+            )
         delete_files(spark, self.to, [STAGING_DIRECTORY])
         with ThreadPoolExecutor(COPY_THREADS) as pool:
             self._copy_all(pool, self.data, copied, advance)

@@ -17,7 +17,7 @@ from commitlake.pipelines.engine.spark_internals.files import (
     length_of,
     move_path,
     read_text,
-    write_text,
+    write_bytes,
 )
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.old_files import (
@@ -56,7 +56,7 @@ def switch_backup(spark: SparkSession, uri: str, switch: BackupSwitch) -> None:
     """Record, commit and complete a switch whose files are all staged."""
 
     def commit_and_complete() -> None:
-        write_text(spark, f"{uri}/{_SWITCH_FILE}", json.dumps(asdict(switch)))
+        write_bytes(spark, f"{uri}/{_SWITCH_FILE}", json.dumps(asdict(switch)).encode())
         # Oldest first: Delta cannot read the remainder as an earlier version.
         log = f"{uri}/{SETTINGS_LOG}"
         delete_files(spark, log, sorted(file.name for file in list_files(spark, log)))
@@ -101,7 +101,7 @@ def _complete(spark: SparkSession, uri: str, switch: BackupSwitch) -> None:
         path = f"{uri}/{table}"
         # If the redaction's commit was not copied, it precedes the checkpoint.
         truncate_history(spark, path, max(redacted_version(TableLog(spark, path)), checkpoint_version))
-    write_text(spark, f"{uri}/{BACKUP_FILE}", json.dumps(switch.manifest, indent=1))
+    write_bytes(spark, f"{uri}/{BACKUP_FILE}", json.dumps(switch.manifest, indent=1).encode())
     # Newest first: the settings are unreadable until they are complete.
     for name in sorted(settings, reverse=True):
         _move_into_place(spark, uri, name, switch.staged[name])

@@ -114,7 +114,7 @@ def test_requests_are_accepted_unchanged_or_rejected(harness: Any, tmp_path: Pat
     halves = write_jsonl(tmp_path / "a.jsonl", [{"physical_offset": offsets[1] + 0.5}])
     run = one.job("send_back", START_MS, "--group", "g", "--input", halves, exit_status=2)
     assert run.result["error_code"] == "INVALID_REQUESTS"
-    assert f"physical_offset is {offsets[1]}.5" in run.stderr
+    assert f'physical_offset is "{offsets[1]}.5"' in run.stderr
     fractions = one.store.spark.createDataFrame([(offsets[1] + 0.5,)], "physical_offset double")
     fractions.write.parquet(str(tmp_path / "a.parquet"))
     run = one.job("send_back", START_MS, "--group", "g", "--input", tmp_path / "a.parquet", exit_status=2)

@@ -78,7 +78,7 @@ def test_kill_at_each_step_of_the_switch_leaves_a_complete_backup(
 
     delete = keeping_the_state(backup_switch.delete_files)
     with monkeypatch.context() as patch:
-        for name in ("move_path", "write_text"):
+        for name in ("move_path", "write_bytes"):
             patch.setattr(backup_switch, name, keeping_the_state(getattr(backup_switch, name)))
         patch.setattr(
             backup_switch, "delete_files", lambda _, at, names: [delete(spark, at, [each]) for each in names]

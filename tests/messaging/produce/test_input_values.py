@@ -243,7 +243,7 @@ def test_csv_files_have_one_header(
     assert refused.exit_status == 2, refused
     assert refused.result["error_code"] == "INPUT_SCHEMA_MISMATCH"
     assert "b.csv" in refused.stderr
-    assert "topic, body, tags" in refused.stderr
+    assert "'topic', 'body', 'tags'" in refused.stderr
     assert store.commitlog.count() == 0
 
 

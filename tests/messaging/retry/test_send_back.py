@@ -145,7 +145,7 @@ def test_request_for_an_unknown_message_is_rejected(harness: Callable[..., Store
     run = store.job(
         "send_back", START_MS, "--group", "g", "--input", store.input({"offset": 0}), exit_status=2
     )
-    assert (run.result["error_code"], "column offset;" in run.stderr) == ("INVALID_REQUESTS", True)
+    assert (run.result["error_code"], 'column "offset";' in run.stderr) == ("INVALID_REQUESTS", True)
     assert len(store.rows()) == 1
 
 
