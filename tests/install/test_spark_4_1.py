@@ -1,0 +1,13 @@
+"""The installed package on Spark 4.1, which one shard of the slow tests covers."""
+
+import pytest
+
+from tests.install.test_installed import EveryEngine
+
+pytestmark = pytest.mark.slow
+
+
+class TestMiddle(EveryEngine):
+    @pytest.fixture
+    def installation(self, middle):
+        return middle
