@@ -84,6 +84,7 @@ def measure(work: Path, rounds: int, only: set[str], is_optimizing: bool, with_c
         ),
         "report": lambda: run(["report", "--store", store, "--out", str(work / "page.html")], is_optimizing),
         "validate": lambda: run(["validate", "--store", store], is_optimizing),
+        "demo": lambda: expect_done([*COMMITLAKE, "demo", "--dir", next(new_store)]),
     }
     names = [name for name in commands if not only or name in only]
     installed: dict[str, list[float]] = {name: [] for name in names}

@@ -4,8 +4,7 @@
 
 The 300-byte messages are spread over 20 topics × 8 queues, then skewed with 90 % in one queue. The DataFrame reads the same
 Parquet files. The baseline appends to an identically partitioned Delta table at Parquet's default zstd level (3) and at the
-level in spark-conf (1). All variants alternate in one warm session. The Parquet put has a batch id, so it omits the file
-checksums and the journal commit of incremental ingestion.
+level in spark-conf (1). All variants alternate in one warm session.
 --small instead times a put of ten messages to logs of 50 and 1,000 appends.
 """
 
