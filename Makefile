@@ -66,7 +66,7 @@ test-all: prepare-slow ## Run the default and integration tests together, sharin
 test-nightly: prepare-slow ## Run the longest scenarios, including crashes and clusters
 	$(PYTEST) -m "nightly and not install" -v
 
-test-shard: prepare-slow ## Run part of the slow and nightly tests: SHARD=core, 3/36 or core,3/36
+test-shard: prepare-slow ## Run part of the slow and nightly tests: SHARD=core, 3/8 or core,3/8
 	$(PYTEST_PARALLEL) -m "not install" --shard "$(SHARD)" --durations=15
 
 test-changed: prepare-slow ## Run the slow and nightly tests of the packages that differ from a commit: SINCE=main

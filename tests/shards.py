@@ -114,5 +114,5 @@ def select(items, wanted):
             shards = assign(weights, int(count))
             chosen |= {item for part, tests in parts.items() if shards[part] == int(number) for item in tests}
         else:
-            raise pytest.UsageError(f"--shard is {name!r}; expected core or N/COUNT, such as 3/36")
+            raise pytest.UsageError(f"--shard is {name!r}; expected core or N/COUNT, such as 3/8")
     return [item for item in items if item in chosen]
