@@ -9,6 +9,11 @@ from commitlake.pipelines.errors import BadInput
 
 # Read as seconds these are the years 2001 to 2286; read as milliseconds, the first four months of 1970.
 EPOCH_SECONDS = range(10**9, 10**10)
+# Options of Spark's JSON functions, whose default formats drop microseconds.
+JSON_TIME_FORMATS = {
+    "timestampFormat": "yyyy-MM-dd'T'HH:mm:ss.SSSSSSXXX",
+    "timestampNTZFormat": "yyyy-MM-dd'T'HH:mm:ss.SSSSSS",
+}
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _UNIT_MS = {

@@ -19,6 +19,8 @@ from pyspark.sql.types import (
     VariantType,
 )
 
+from commitlake.pipelines.times import JSON_TIME_FORMATS
+
 NESTED_TYPES = (ArrayType, MapType, StructType, VariantType)
 
 # `3.0` and `3.00` are 3, but `3.000` may have a thousands separator.
@@ -26,12 +28,7 @@ _ZERO_FRACTION = r"\A\s*([+-]?\d{1,15})\.00?\s*\z"
 _ISO_TIME = (
     r"\A\s*(\d{4}-\d\d-\d\d)(?:[T ](\d\d:\d\d)(:\d\d(?:\.\d{1,9})?)? ?(Z|UTC|[+-]\d\d(?::?\d\d)?)?)?\s*\z"
 )
-# Spark's default formats drop microseconds.
-_JSON_OPTIONS = {
-    "ignoreNullFields": "false",
-    "timestampFormat": "yyyy-MM-dd'T'HH:mm:ss.SSSSSSXXX",
-    "timestampNTZFormat": "yyyy-MM-dd'T'HH:mm:ss.SSSSSS",
-}
+_JSON_OPTIONS = {"ignoreNullFields": "false", **JSON_TIME_FORMATS}
 
 
 class ConvertedValue(NamedTuple):

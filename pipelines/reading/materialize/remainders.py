@@ -19,14 +19,10 @@ from commitlake.pipelines.storage.rocketmq.redaction import is_erased
 from commitlake.pipelines.storage.store.row_filter import EVERY_ROW, RowFilter, between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import as_messages
+from commitlake.pipelines.times import JSON_TIME_FORMATS
 from commitlake.schemas import COMMITLOG, ERASURES, REMAINDERS
 
-# Spark's default formats drop microseconds.
-JSON_OPTIONS = {
-    "timestampFormat": "yyyy-MM-dd'T'HH:mm:ss.SSSSSSXXX",
-    "timestampNTZFormat": "yyyy-MM-dd'T'HH:mm:ss.SSSSSS",
-    "timeZone": "UTC",
-}
+JSON_OPTIONS = {**JSON_TIME_FORMATS, "timeZone": "UTC"}
 _CORRUPT = "_commitlake_corrupt"
 # A generator's first argument, inside any calls such as `arrays_zip` or `filter`.
 _GENERATOR = re.compile(
