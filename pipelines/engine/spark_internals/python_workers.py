@@ -11,6 +11,7 @@ stopping their session. Relies on the private `worker` and `manager` functions o
 """
 
 import gc
+import os
 import socket
 import sys
 
@@ -46,7 +47,12 @@ def main() -> None:
 
     def run_task_with_quick_ack(sock: socket.socket, authenticated: bool) -> int:
         enable_quick_ack(sock)
-        return run_task(sock, authenticated)
+        try:
+            return run_task(sock, authenticated)
+        except ConnectionError:
+            # The JVM hangs up on a worker that it no longer needs. Since Spark 4.1, the worker's last flush then raises,
+            # and the daemon would print that on the user's terminal before it exits in the same way.
+            os._exit(1)
 
     daemon.worker = run_task_with_quick_ack
     gc.freeze()

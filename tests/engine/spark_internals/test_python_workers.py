@@ -1,8 +1,13 @@
 """The worker daemon enables quick TCP acknowledgements and freezes its imports for the garbage collector."""
 
+import os
 import socket
+import struct
+import subprocess
 import sys
+import time
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 
 import pyarrow as pa
 import pytest
@@ -29,6 +34,26 @@ def test_quick_ack_is_restored_after_a_reply() -> None:
         assert not is_quick(worker)  # it waits for an answer to go with
         enable_quick_ack(worker)
         assert is_quick(worker)
+
+
+def test_worker_exits_quietly_if_the_jvm_hangs_up() -> None:
+    settings = {"PYTHON_WORKER_FACTORY_SECRET": "s", "PYTHON_DAEMON_KILL_WORKER_ON_FLUSH_FAILURE": "1"}
+    command, pipe = [sys.executable, "-m", enable_quick_ack.__module__], subprocess.PIPE
+    with subprocess.Popen(command, env=os.environ | settings, stdin=pipe, stdout=pipe, stderr=pipe) as daemon:
+        assert daemon.stdout is not None
+        with socket.create_connection(("127.0.0.1", int.from_bytes(daemon.stdout.read(4)))) as jvm:
+            worker_id = int.from_bytes(jvm.recv(4, socket.MSG_WAITALL))
+            jvm.sendall(b"\0\0\0\1s")
+            assert jvm.recv(6, socket.MSG_WAITALL) == b"\0\0\0\2ok"
+            # Resets the connection, as closing it with unread results does.
+            jvm.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        deadline = time.monotonic() + 60
+        with suppress(ProcessLookupError):
+            while True:
+                os.kill(worker_id, 0)
+                assert time.monotonic() < deadline
+                time.sleep(0.05)
+        assert b"Traceback" not in daemon.communicate()[1]
 
 
 @pytest.mark.quick
