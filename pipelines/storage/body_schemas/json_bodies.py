@@ -8,16 +8,25 @@ from typing import Any
 
 from pyspark.sql import types as t
 
-from commitlake.pipelines.storage.body_schemas.conversion import bind, convert_sql, failure, shortened
+from commitlake.pipelines.storage.body_schemas.conversion import (
+    bind,
+    convert_sql,
+    failure,
+    scalar_types,
+    shortened,
+)
 from commitlake.pipelines.storage.body_schemas.json_schema import from_json_schema
 from commitlake.pipelines.storage.body_schemas.json_text import (
     MARK,
     charset_error_sql,
+    has_emoji_sql,
     lone_surrogate_sql,
     marked_sql,
+    separated_sql,
     shown_sql,
     syntax_error_sql,
     text_sql,
+    unescaped_sql,
     unmarked_sql,
 )
 from commitlake.pipelines.storage.body_schemas.json_values import convert_value, parsed_type
@@ -70,9 +79,15 @@ def decode_json_sql(version: SchemaVersion, body: str, header_error: str) -> str
     `header_error` is SQL for an error that, unless it is NULL, explains a body that is not JSON.
     """
     fields, options = version.fields, version.options
-    # Parsing the body as an array's element reveals text after the object, which `from_json` would ignore.
-    document = f'concat(\'{{"bodies":[\', {marked_sql("text", options)}, \'],"last":""}}\')'
     schema = text_literal(f"bodies ARRAY<{_ddl(parsed_type(fields))}>, last STRING, corrupt STRING")
+    text, values = "text", "parsed"
+    if any(isinstance(each, t.StringType) for each in scalar_types(fields)):
+        # Parsing such bodies twice is slower than unescaping each string, but keeps a view's SQL short.
+        has_emoji = has_emoji_sql("text")
+        text = f"IF({has_emoji}, {separated_sql('text')}, text)"
+        values = f"IF({has_emoji}, from_json({unescaped_sql('parsed')}, {schema}, {_OPTIONS}), parsed)"
+    # Parsing the body as an array's element reveals text after the object, which `from_json` would ignore.
+    document = f'concat(\'{{"bodies":[\', {marked_sql(text, options)}, \'],"last":""}}\')'
     is_one_object = (
         "parsed.last IS NOT NULL AND size(parsed.bodies) = 1 AND get(parsed.bodies, 0) IS NOT NULL"
     )
@@ -93,7 +108,7 @@ def decode_json_sql(version: SchemaVersion, body: str, header_error: str) -> str
         lost_surrogate: f"concat('a string has half of a surrogate pair, which is not a character: ', {surrogate})",
     }
     branches = " ".join(f"WHEN {test} THEN {failure(error)}" for test, error in errors.items())
-    outcome = f"CASE {branches} ELSE {bind('r', 'get(parsed.bodies, 0)', converted)} END"
+    outcome = f"CASE {branches} ELSE {bind('r', f'get({values}.bodies, 0)', converted)} END"
     parsed = f"from_json({document}, {schema}, {_OPTIONS})"
     return bind("text", text_sql(body, options.charset), bind("parsed", parsed, outcome))
 

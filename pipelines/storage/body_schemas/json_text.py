@@ -21,6 +21,12 @@ _KEY = rf"(?>{_LITERAL}|null)(?=\s*+:)"
 _NEXT_UNQUOTED_KEY = rf'\G((?:{_STRING}|[^"{{,]++|[{{,](?!\s*+{_KEY}))*+[{{,]\s*+)({_KEY})'
 _ESCAPED_BACKSLASH_OR_PAIR = r"(?i)\\\\|\\ud[89ab]..\\ud[c-f].."
 _SURROGATE = r"(?i)\\ud[89a-f].."
+# Emoji, and any other character beyond U+FFFF.
+_EMOJI = r"[\x{10000}-\x{10FFFF}]|\\u[dD][89abAB]"
+# Backslashes that are a string's own text, before what could be taken for the rest of an escape.
+_LITERAL_BACKSLASHES = r"(?<!\\)(?:\\\\)*+(?:\\u005[cC]|(?<=\\))(?=uD|u?\\u00)"
+_TWICE_ESCAPED_PAIR = r"\\(\\uD[89AB]..)\\(\\uD[C-F]..)"
+_SEPARATOR = f"{MARK}!"
 
 # For each character set, Java's name and the bytes that it maps. Spark fails the whole query on any other byte sequence.
 # GB18030 includes GBK and GB2312.
@@ -92,6 +98,22 @@ def marked_sql(text: str, options: BodyOptions) -> str:
 def unmarked_sql(value: str) -> str:
     """Return SQL that restores the original text of a marked value, or of those inside an object or array."""
     return replaced(value, f'"{MARK}([^"]*)"|^{MARK}', "$1")
+
+
+def has_emoji_sql(text: str) -> str:
+    """Return SQL that tests a JSON text for characters which `from_json` escapes in an object that it reads as a STRING."""
+    return matches(text, _EMOJI)
+
+
+def separated_sql(text: str) -> str:
+    """Return SQL that splits the text in a JSON text's strings which only looks like the escape of an emoji."""
+    return replaced(text, _LITERAL_BACKSLASHES, f"$0{_SEPARATOR}")
+
+
+def unescaped_sql(parsed: str) -> str:
+    """Return SQL that turns the parsed result of `separated_sql` back into JSON, whose strings have no escaped emoji."""
+    text = replaced(f"to_json({parsed}, map('ignoreNullFields', 'true'))", _TWICE_ESCAPED_PAIR, "$1$2")
+    return f"replace({text}, '{_SEPARATOR}')"
 
 
 def shown_sql(value: str) -> str:

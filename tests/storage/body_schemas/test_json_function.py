@@ -149,6 +149,33 @@ def test_common_bodies_need_no_sql_and_damaged_ones_agree(spark, options):
     assert [row for row in rows[: len(good)] if row.java is None][:3] == []
 
 
+def test_emoji_in_objects_stay_as_they_are(spark):
+    texts = [
+        "张三😀",
+        "\\😀\\",
+        r"😀 \uD83D\uDE00",
+        r"\\uD83D\\uDE00😀",
+        r'{"a":"\uD83D\uDE00"}',
+        "😀\n\u0001",
+    ]
+    orders = [
+        {"buyer": {text: [text, 1.5]}, "note": text, "by": {text: [text], "none": None}} for text in texts
+    ]
+    bodies = [json.dumps(order, ensure_ascii=escapes) for escapes in (False, True) for order in orders]
+    bodies += [body.replace("\\\\", "\\u005c").replace("uD", "\\u0075D") for body in bodies]
+    history = history_of(spark, "json", "buyer STRING, note STRING, by MAP<STRING, STRING>")
+    rows = compare_decoders(messages_of(spark, bodies), history)
+
+    def as_text(value):
+        return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+
+    expected = [
+        {"buyer": as_text({text: [text, 1.5]}), "note": text, "by": {text: as_text([text]), "none": None}}
+        for text in texts
+    ]
+    assert [json.loads(row.java)["fields"] for row in rows] == expected * 4
+
+
 def test_header_must_name_a_recorded_schema(spark):
     history = history_of(spark, "json", "id INT", framing="confluent", registry_id=7)
     bodies = [header + b'{"id":1}' for header in (b"\0\0\0\0\7", b"\0\0\0\0\6", b"\1\0\0\0\7", b"")]

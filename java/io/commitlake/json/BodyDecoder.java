@@ -8,10 +8,9 @@ import com.fasterxml.jackson.core.JsonToken;
 import com.fasterxml.jackson.core.StreamReadConstraints;
 import com.fasterxml.jackson.core.json.JsonReadFeature;
 import com.fasterxml.jackson.core.util.JsonParserDelegate;
-import java.io.ByteArrayOutputStream;
 import java.io.IOException;
+import java.io.StringWriter;
 import java.nio.charset.Charset;
-import java.nio.charset.StandardCharsets;
 import java.time.DateTimeException;
 import java.time.ZoneId;
 import java.util.ArrayList;
@@ -201,10 +200,10 @@ final class BodyDecoder {
         return text;
     }
 
-    /** Writes an object or array to bytes, as Spark does. Jackson escapes other characters when it writes to a string. */
+    /** Writes an object or array as text. Jackson would escape emoji if it wrote bytes. */
     private static String jsonText(JsonParser json) throws IOException {
-        ByteArrayOutputStream bytes = new ByteArrayOutputStream();
-        try (JsonGenerator copy = STRICT.createGenerator(bytes)) {
+        StringWriter text = new StringWriter();
+        try (JsonGenerator copy = STRICT.createGenerator(text)) {
             copy.copyCurrentEvent(json);
             for (int depth = 1; depth > 0; depth += depthChange(json.currentToken())) {
                 if (json.nextToken().isNumeric()) {
@@ -214,7 +213,7 @@ final class BodyDecoder {
                 }
             }
         }
-        return bytes.toString(StandardCharsets.UTF_8);
+        return text.toString();
     }
 
     private static int depthChange(JsonToken token) {
