@@ -120,6 +120,10 @@ def topics(
     unquoted_keys: Annotated[
         bool | None, typer.Option(help="Accept the unquoted numeric keys that fastjson writes.")
     ] = None,
+    quoted_numbers: Annotated[
+        bool | None,
+        typer.Option(help="Accept a plain number in quotes in an integer or floating-point field."),
+    ] = None,
     allow_rounding: Annotated[
         bool | None,
         typer.Option(help="Round numbers and timestamps to fit their column, instead of setting body_error."),
@@ -167,6 +171,7 @@ def topics(
         format=format,
         message=message,
         unquoted_keys=unquoted_keys,
+        quoted_numbers=quoted_numbers,
         allow_rounding=allow_rounding,
         framing=framing,
         registry_id=registry_id,

@@ -38,6 +38,7 @@ def record_inferred(
         known: The topic's latest version when its bodies were examined, if it had one.
         from_offset: The physical offset below which the messages have no values for the added fields.
     """
+    options = {**options, "quoted_numbers": True}  # as `widen` assumes
     ddl = with_options_line(", ".join(StructType([each]).toDDL() for each in fields), options)
     parsed = parse_schema(context, topic, BodyFormat.json, fields.json().encode(), None, options)
     proposed = replace(parsed, schema=ddl).as_inferred(from_offset)

@@ -12,7 +12,7 @@ from pyspark.sql import types as t
 from commitlake.pipelines.engine.runtime.java_functions import java_function
 from commitlake.pipelines.storage.body_schemas.framing import headers_of, unknown_id_sql
 from commitlake.pipelines.storage.body_schemas.json_text import JAVA_CHARSETS, MARK, utf8_sign
-from commitlake.pipelines.storage.body_schemas.json_values import FRACTION_DIGITS
+from commitlake.pipelines.storage.body_schemas.json_values import FRACTION_DIGITS, QUOTED_NUMBER
 from commitlake.pipelines.storage.body_schemas.options import BodyFormat
 from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory, SchemaVersion
 from commitlake.pipelines.storage.store.connect import is_connect
@@ -84,7 +84,8 @@ def _description(version: SchemaVersion) -> str:
     charset, characters = JAVA_CHARSETS.get(options.charset, ("UTF-8", ""))
     text = [MARK, charset, f"(?:{characters})*+", utf8_sign(options.charset), options.unquoted_keys]
     values = [options.time_zone, FRACTION_DIGITS[options.epoch_unit], options.allow_rounding]
-    return json.dumps([*text, *values, *_type_items(version.fields)], separators=(",", ":"))
+    quoted = QUOTED_NUMBER if options.quoted_numbers else "(?!)"
+    return json.dumps([*text, *values, quoted, *_type_items(version.fields)], separators=(",", ":"))
 
 
 def _type_items(data_type: t.DataType) -> Iterator[str | int | bool]:

@@ -20,6 +20,8 @@ _FROM_TEXT = (
 # The patterns have no backslash or dollar sign, which keeps them short in SQL. (?!.) is the end of the text.
 # Java takes minutes to scale a number with millions of digits, or with such an exponent.
 _DECIMAL = f"^({MARK})?[-+]?[0-9.]{{1,999}}([eE][-+]?[0-9]{{1,3}})?(?!.)"
+# The strings that `quoted_numbers` accepts. Text such as "007", "-0" or "12e3" is more likely to be a code.
+QUOTED_NUMBER = "(?:0|-?[1-9][0-9]*|-0(?=[.]))(?:[.][0-9]+)?"
 _NOT_FINITE = "'NaN', 'Infinity', '+Infinity', '-Infinity', '+INF', '-INF'"
 # Spark itself would complete "2026" or "10:30", and read the abbreviation CST as Chicago.
 _DATE = "^[-+]?[0-9]{4,5}-[0-9]{1,2}-[0-9]{1,2}"
@@ -58,7 +60,7 @@ def convert_value(options: BodyOptions, slot: Slot) -> Scalar:
         case t.BooleanType():
             return _typed(slot, f"CASE {raw} WHEN '{MARK}true' THEN true WHEN '{MARK}false' THEN false END")
         case t.IntegralType():
-            return _typed(slot, f"try_cast({_unquoted(raw)} AS {name})")
+            return _typed(slot, f"try_cast({_number(raw, options)} AS {name})")
         case t.FloatType() | t.DoubleType():
             return _floating_point(slot, options)
         case t.DecimalType():
@@ -92,6 +94,14 @@ def _unquoted(raw: str, otherwise: str = "NULL") -> str:
     return f"IF(startswith({raw}, '{MARK}'), substr({raw}, {len(MARK) + 1}), {otherwise})"
 
 
+def _number(raw: str, options: BodyOptions, otherwise: str = "NULL") -> str:
+    """Like `_unquoted`, but also for a quoted number if the options allow that."""
+    if options.quoted_numbers:
+        is_number = matches(raw, rf"^{QUOTED_NUMBER}\z")
+        otherwise = f"IF({is_number}, {raw}, {otherwise})"
+    return _unquoted(raw, otherwise)
+
+
 def _digits(number: str) -> str:
     """Return SQL for a number's significant digits. Rounding changes them, and a change of notation does not."""
     return f"btrim(replace(substring_index(upper({number}), 'E', 1), '.'), '+-0{MARK.upper()}')"
@@ -100,15 +110,14 @@ def _digits(number: str) -> str:
 def _floating_point(slot: Slot, options: BodyOptions) -> Scalar:
     """Convert to the nearest binary number, as JSON libraries do, but never alter an integer or leave the type's range."""
     raw, value, name = slot.raw, slot.value, slot.target.simpleString()
-    sql = f"try_cast({_unquoted(raw, f'IF({raw} IN ({_NOT_FINITE}), {raw}, NULL)')} AS {name})"
+    sql = f"try_cast({_number(raw, options, f'IF({raw} IN ({_NOT_FINITE}), {raw}, NULL)')} AS {name})"
     is_extreme = f"abs({value}) IN (0, DOUBLE('inf')) AND {matches(raw, '^[^eE]*[1-9]')}"
     checks = [Check(is_extreme, f"is beyond the range of {name}", raw)]
     if not options.allow_rounding:
         bits = 53 if isinstance(slot.target, t.DoubleType) else 24
         is_long_integer = f"abs({value}) >= {2**bits} AND NOT {matches(raw, '[.eEI]|NaN')}"
-        is_exact = (
-            f"abs({value}) < {2**63} AND try_cast({value} AS BIGINT) = try_cast({_unquoted(raw)} AS BIGINT)"
-        )
+        written = f"try_cast({_number(raw, options)} AS BIGINT)"
+        is_exact = f"abs({value}) < {2**63} AND try_cast({value} AS BIGINT) = {written}"
         problem = f"is an integer that {name} would round; use DECIMAL or --allow-rounding"
         checks.append(Check(f"{is_long_integer} AND ({is_exact}) IS NOT TRUE", problem, raw))
     return _typed(slot, sql, *checks)

@@ -58,6 +58,7 @@ def set_body_schema(
     epoch_unit: str | None = None,
     charset: str | None = None,
     unquoted_keys: bool | None = None,
+    quoted_numbers: bool | None = None,
     allow_rounding: bool | None = None,
     framing: str | None = None,
     registry_id: int | None = None,
@@ -77,6 +78,7 @@ def set_body_schema(
         epoch_unit: Unit of JSON timestamps that are numbers: `seconds` (default), `milliseconds` or `microseconds`.
         charset: Character set of JSON bodies: `utf-8` (default), `gbk`, `iso-8859-1` or `windows-1252`.
         unquoted_keys: Accept the unquoted numeric keys that fastjson writes.
+        quoted_numbers: Accept a plain number in quotes, such as `"12.5"`, in an integer or floating-point field.
         allow_rounding: Round numbers and timestamps that are more precise than their column, instead of setting
             `body_error`.
         framing: The schema registry whose header precedes each body: `confluent` or `rocketmq`.
@@ -98,6 +100,7 @@ def set_body_schema(
         epoch_unit=epoch_unit,
         charset=charset,
         unquoted_keys=unquoted_keys,
+        quoted_numbers=quoted_numbers,
         allow_rounding=allow_rounding,
         framing=framing,
         registry_id=registry_id,

@@ -42,7 +42,7 @@ _CHARSETS = {
     "iso8859-1": "iso-8859-1",
     "cp1252": "windows-1252",
 }
-_JSON_ONLY = ("time_zone", "epoch_unit", "charset", "unquoted_keys")
+_JSON_ONLY = ("time_zone", "epoch_unit", "charset", "unquoted_keys", "quoted_numbers")
 _ID_BITS: Mapping[str, int] = {Framing.confluent: 31, Framing.rocketmq: 63}
 
 
@@ -57,6 +57,7 @@ class BodyOptions:
     allow_rounding: bool = False
     framing: str | None = None
     registry_id: int | None = None
+    quoted_numbers: bool = False
 
     def non_default(self) -> dict[str, Any]:
         """Return the options that differ from their defaults."""
@@ -119,7 +120,7 @@ def _normalized(name: str, value: Any) -> Any:
             if value not in choices:
                 raise _invalid(name, value, f"one of {', '.join(choices)}")
             return str(value)
-        case "unquoted_keys" | "allow_rounding":
+        case "unquoted_keys" | "quoted_numbers" | "allow_rounding":
             if not isinstance(value, bool):
                 raise _invalid(name, value, "True or False")
             return value

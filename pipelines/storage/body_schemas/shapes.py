@@ -9,7 +9,7 @@ from decimal import Decimal
 from typing import Any
 
 from commitlake.pipelines.storage.body_schemas.framing import headers_of
-from commitlake.pipelines.storage.body_schemas.json_values import LOCAL_TIME, ZONED_TIME
+from commitlake.pipelines.storage.body_schemas.json_values import LOCAL_TIME, QUOTED_NUMBER, ZONED_TIME
 from commitlake.pipelines.storage.body_schemas.options import BodyFormat, EpochUnit
 from commitlake.pipelines.storage.rocketmq.fastjson import quote_number_keys
 
@@ -22,6 +22,7 @@ _EPOCH_RANGES = {
 }
 _LOCAL_TIME, _ZONED_TIME = re.compile(LOCAL_TIME), re.compile(ZONED_TIME)
 _DOUBLE_DIGITS = 17
+_QUOTED_NUMBER, _MAX_NUMBER_CHARACTERS = re.compile(QUOTED_NUMBER), 40
 _DECODER = json.JSONDecoder(parse_float=Decimal)
 # The character set of a body that both decode.
 UTF8_OR_GBK = "utf-8 or gbk"
@@ -40,6 +41,7 @@ class Shape:
         fields: The objects' fields, in the order of the bodies.
         overflow: The values of all fields beyond `MAX_KEYS`.
         items: The arrays' elements.
+        quoted: The numbers in those strings that consist of one.
     """
 
     kinds: Counter[str] = field(default_factory=Counter)
@@ -49,6 +51,7 @@ class Shape:
     fields: dict[str, "Shape"] = field(default_factory=dict)
     overflow: "Shape | None" = None
     items: "Shape | None" = None
+    quoted: "Shape | None" = None
 
     def add(self, value: Any, depth: int = 0) -> None:
         """Record a parsed value, whose fractions are Decimals."""
@@ -72,6 +75,13 @@ class Shape:
             if isinstance(value, str) and ":" in value[:17]:
                 self.traits["local time"] += bool(_LOCAL_TIME.match(value))
                 self.traits["zoned time"] += bool(_ZONED_TIME.match(value))
+            elif (
+                isinstance(value, str)
+                and len(value) <= _MAX_NUMBER_CHARACTERS
+                and _QUOTED_NUMBER.fullmatch(value)
+            ):
+                self.quoted = self.quoted or Shape()
+                self.quoted.add(Decimal(value) if "." in value else int(value))
 
     def merge(self, other: "Shape") -> None:
         """Record the values of another shape."""
@@ -89,6 +99,19 @@ class Shape:
         if other.items:
             self.items = self.items or Shape()
             self.items.merge(other.items)
+        if other.quoted:
+            self.quoted = self.quoted or Shape()
+            self.quoted.merge(other.quoted)
+
+    def unquoted(self) -> "Shape":
+        """Return the shape with its strings as numbers, if they all consist of one."""
+        if self.quoted is None or self.quoted.kinds.total() < self.kinds["string"]:
+            return self
+        numbers = Shape()
+        numbers.merge(self)
+        numbers.merge(self.quoted)
+        del numbers.kinds["string"]
+        return numbers
 
     def _shapes_of(self, keys: Mapping[str, Any]) -> list["Shape"]:
         """Return the shape of each key. A new key follows its predecessor, because serializers omit null fields."""

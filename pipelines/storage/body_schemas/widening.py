@@ -71,6 +71,9 @@ class _Widener:
         return t.StructType([t.StructField(name, data_type) for name, data_type in types.items()])
 
     def _type_of(self, known: t.DataType | None, found: Shape, recent: Shape, path: str) -> t.DataType | None:
+        # A field that has only ever had strings, such as postal codes, is text.
+        if isinstance(known, t.NumericType) or found.kinds.keys() & _NUMBERS:
+            found = found.unquoted()
         kinds = set(found.kinds)
         if not kinds:
             return known

@@ -35,6 +35,7 @@ OPTIONS = {
         "time_zone": "Europe/Berlin",
         "epoch_unit": "milliseconds",
         "allow_rounding": True,
+        "quoted_numbers": True,
     },
 }
 
@@ -147,6 +148,23 @@ def test_common_bodies_need_no_sql_and_damaged_ones_agree(spark, options):
     history = history_of(spark, "json", ORDER, **options)
     rows = compare_decoders(messages_of(spark, good + odd), history)
     assert [row for row in rows[: len(good)] if row.java is None][:3] == []
+
+
+def test_quoted_numbers_are_read_only_unchanged(spark):
+    codes = ["007", "-0", "+1", "12e3", " 1", "1\n", "1.", "", "true"]
+    expected = {
+        ("n", "-12"): -12,
+        ("n", str(2**53 + 1)): 2**53 + 1,
+        ("x", "12.50"): 12.5,
+        ("x", str(2**60)): float(2**60),
+        **dict.fromkeys([("n", "12.5"), ("n", str(2**63)), ("x", str(2**53 + 1))]),
+        **dict.fromkeys((name, code) for name in "nx" for code in codes),
+    }
+    history = history_of(spark, "json", "n BIGINT, x DOUBLE", quoted_numbers=True)
+    rows = compare_decoders(messages_of(spark, [json.dumps(dict([each])) for each in expected]), history)
+    values = [json.loads(row.sql).get("fields") for row in rows]
+    assert values == [value and {name: value} for (name, _), value in expected.items()]
+    assert [row.java is None for row in rows] == [value is None for value in values]
 
 
 def test_emoji_in_objects_stay_as_they_are(spark):

@@ -34,6 +34,16 @@ def one_by_one(bodies):
         (["0.1234567890123456789012", "0.5"], "decimal(38,22)"),
         (["0.30000000000000004", "1e-7", "NaN"], "double"),
         (["1", '"A-2"', "3"], "string"),
+        (["2.5", '"12.50"', '"3"'], "double"),
+        (["1", '"9007199254740993"'], "bigint"),
+        (["1", '"-0.5"'], "double"),
+        (["1", '"18446744073709551615"'], "decimal(38,0)"),
+        (["[1]", '["2", 3]'], "array<bigint>"),
+        (['"10115"', '"80331"'], "string"),
+        *(
+            (["1", '"2"', f'"{text}"'], "string")
+            for text in ("007", "-0", "+1", "12e3", "1.", "1\\n", "", "9" * 39)
+        ),
         (["true", "1"], "string"),
         (['{"a": 1}', "[1]"], "string"),
         (["null", "7"], "bigint"),
@@ -50,8 +60,9 @@ def test_type_does_not_depend_on_the_rounds(values, expected):
     assert one_by_one(bodies).simpleString() == at_once.simpleString() == f"struct<v:{expected}>"
 
 
-def test_double_becomes_text_rather_than_round():
-    assert one_by_one(['{"v": 0.5}', '{"v": 9007199254740993}']).simpleString() == "struct<v:string>"
+@pytest.mark.parametrize("value", ["9007199254740993", '"9007199254740993"', '"0.1234567890123456789"'])
+def test_double_becomes_text_rather_than_round(value):
+    assert one_by_one(['{"v": 0.5}', f'{{"v": {value}}}']).simpleString() == "struct<v:string>"
 
 
 def test_fields_without_values_wait_and_new_ones_come_last():

@@ -51,7 +51,11 @@ final class BodyDecoder {
                     Pattern.compile(items.nextTextValue()));
             unquotedKeys = items.nextBooleanValue();
             ZoneId zone = ZoneId.of(items.nextTextValue(), ZoneId.SHORT_IDS);
-            scalars = new Scalars(zone.getRules(), items.nextIntValue(0), items.nextBooleanValue());
+            scalars = new Scalars(
+                    zone.getRules(),
+                    items.nextIntValue(0),
+                    items.nextBooleanValue(),
+                    Pattern.compile(items.nextTextValue()));
             root = reader(items);
         }
     }
@@ -110,10 +114,10 @@ final class BodyDecoder {
             case "map" -> map(reader(items));
             case "string" -> this::string;
             case "boolean" -> Scalars::bool;
-            case "byte" -> json -> (byte) Scalars.integer(json, Byte.MAX_VALUE);
-            case "short" -> json -> (short) Scalars.integer(json, Short.MAX_VALUE);
-            case "integer" -> json -> (int) Scalars.integer(json, Integer.MAX_VALUE);
-            case "long" -> json -> Scalars.integer(json, Long.MAX_VALUE);
+            case "byte" -> json -> (byte) scalars.integer(json, Byte.MAX_VALUE);
+            case "short" -> json -> (short) scalars.integer(json, Short.MAX_VALUE);
+            case "integer" -> json -> (int) scalars.integer(json, Integer.MAX_VALUE);
+            case "long" -> json -> scalars.integer(json, Long.MAX_VALUE);
             case "float" -> json -> (float) scalars.floatingPoint(json, false);
             case "double" -> json -> scalars.floatingPoint(json, true);
             case "decimal" -> decimal(items.nextIntValue(0), items.nextIntValue(0));

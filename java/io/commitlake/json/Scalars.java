@@ -14,14 +14,16 @@ import java.time.temporal.ChronoUnit;
 import java.time.zone.ZoneRules;
 import java.util.Base64;
 import java.util.List;
+import java.util.regex.Pattern;
 
 /**
  * Converts the parser's current token to the value that body_schemas/json_values.py and time_range.py give it.
  *
  * @param zone the zone of a time without an offset
  * @param epochScale the decimal places of an epoch number down to microseconds
+ * @param quotedNumber matches the strings that count as numbers
  */
-record Scalars(ZoneRules zone, int epochScale, boolean allowRounding) {
+record Scalars(ZoneRules zone, int epochScale, boolean allowRounding, Pattern quotedNumber) {
     // Go and .NET write this for a time that is not set.
     private static final Instant UNSET = Instant.parse("0001-01-01T00:00:00Z");
     private static final LocalDate UNSET_DATE = LocalDate.of(1, 1, 1);
@@ -35,9 +37,9 @@ record Scalars(ZoneRules zone, int epochScale, boolean allowRounding) {
         return json.hasToken(JsonToken.VALUE_TRUE);
     }
 
-    static long integer(JsonParser json, long max) throws IOException {
-        Declined.unless(json.hasToken(JsonToken.VALUE_NUMBER_INT));
-        long value = json.getLongValue();
+    long integer(JsonParser json, long max) throws IOException {
+        boolean isUnquoted = json.hasToken(JsonToken.VALUE_NUMBER_INT);
+        long value = isUnquoted ? json.getLongValue() : Long.parseLong(numberInQuotes(json));
         Declined.unless(value <= max && value >= -max - 1);
         return value;
     }
@@ -55,13 +57,12 @@ record Scalars(ZoneRules zone, int epochScale, boolean allowRounding) {
     }
 
     double floatingPoint(JsonParser json, boolean isDouble) throws IOException {
-        Declined.unless(json.currentToken().isNumeric());
-        String text = json.getText();
+        String text = json.currentToken().isNumeric() ? json.getText() : numberInQuotes(json);
         double value = isDouble ? Double.parseDouble(text) : Float.parseFloat(text);
         Declined.unless(Double.isFinite(value) && (value != 0 || new BigDecimal(text).signum() == 0));
         boolean mayBeRounded = Math.abs(value) >= (isDouble ? 0x1p53 : 0x1p24);
-        if (mayBeRounded && !allowRounding && json.hasToken(JsonToken.VALUE_NUMBER_INT)) {
-            Declined.unless(Math.abs(value) < 0x1p63 && (long) value == json.getLongValue());
+        if (mayBeRounded && !allowRounding && isInteger(json)) {
+            Declined.unless(Math.abs(value) < 0x1p63 && (long) value == Long.parseLong(text));
         }
         return value;
     }
@@ -121,6 +122,16 @@ record Scalars(ZoneRules zone, int epochScale, boolean allowRounding) {
         int excess = time.getNano() % 1000;
         Declined.unless(excess == 0 || allowRounding);
         return time.minusNanos(excess);
+    }
+
+    private static boolean isInteger(JsonParser json) throws IOException {
+        return !json.hasToken(JsonToken.VALUE_NUMBER_FLOAT) && json.getText().indexOf('.') < 0;
+    }
+
+    private String numberInQuotes(JsonParser json) throws IOException {
+        String text = quoted(json);
+        Declined.unless(text.length() <= MAX_NUMBER_LENGTH && quotedNumber.matcher(text).matches());
+        return text;
     }
 
     private static String quoted(JsonParser json) throws IOException {
