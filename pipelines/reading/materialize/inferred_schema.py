@@ -16,7 +16,7 @@ from commitlake.pipelines.storage.body_schemas.proposal import detected_options
 from commitlake.pipelines.storage.body_schemas.sampling import SAMPLE_SIZE, newest_bodies, summarize_rows
 from commitlake.pipelines.storage.body_schemas.shapes import Sample
 from commitlake.pipelines.storage.body_schemas.versions import read_histories
-from commitlake.pipelines.storage.body_schemas.widening import widen
+from commitlake.pipelines.storage.body_schemas.widening import MAX_ID_COLUMNS, id_columns, widen
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.role import is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -29,7 +29,7 @@ def widen_inferred_schema(
 ) -> bool:
     """Make an inferred schema hold the messages at the physical offsets [start, end). Return whether it has changed.
 
-    A slave cannot record a schema. Its targets rewind when the master's next version arrives.
+    Call it again until it has not, because ids can hide other keys at first. A slave cannot record a schema. Its targets rewind when the master's next version arrives.
     """
     known = read_histories(snapshot).get(topic, [None])[-1]
     if known is None or known.inferred_from is None or start >= end or is_slave(snapshot):
@@ -60,13 +60,14 @@ def widen_inferred_schema(
         ):
             found = examine(log_start)
             widened, options = widen(known.fields, found.root, recent), options_for(found)
-    warned = _left_out_fields(context.run_id, topic)
-    for left_out in [each for each in widened.left_out if each not in warned][:_CHANGES_LISTED]:
-        context.warn(f"{topic}: no column for {left_out}; the values are in message.body_text")
-        warned.add(left_out)
     if (widened.fields, options) == (known.fields, known_options):
+        warned = _left_out_fields(context.run_id, topic)
+        for left_out in [each for each in widened.left_out if each not in warned][:_CHANGES_LISTED]:
+            context.warn(f"{topic}: no column for {left_out}; the values are in message.body_text")
+            warned.add(left_out)
         return False
-    if record_inferred(context, topic, widened.fields, options, known, start):
+    was_left_out = MAX_ID_COLUMNS <= len(id_columns(known.fields)) < len(id_columns(widened.fields))
+    if record_inferred(context, topic, widened.fields, options, known, log_start if was_left_out else start):
         added, retyped = type_changes(known.fields, widened.fields)
         if added:
             context.info(f"{topic}: added {_listed(added)}")

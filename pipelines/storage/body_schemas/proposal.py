@@ -13,7 +13,7 @@ from commitlake.pipelines.storage.body_schemas.shapes import MAX_KEYS, UTF8_OR_G
 
 _MAX_PRECISION = 38
 # Keys are data, such as SKUs, if there are this many and the average one is in less than this share of the objects.
-_MANY_KEYS, _RARE_SHARE = 20, 0.2
+_MANY_KEYS, RARE_SHARE = 20, 0.2
 # Whole bodies cannot become a map, so they need stronger evidence.
 _MANY_TOP_LEVEL_KEYS = 100
 # An id can have the magnitude of an epoch time, so the name must suggest a time too.
@@ -153,13 +153,13 @@ def has_data_keys(shape: Shape) -> bool:
         return True
     values = all_values(shape).kinds
     is_uniform = len(values) == 1 or set(values) == {"integer", "fraction"}
-    is_rare = values.total() < _RARE_SHARE * len(shape.fields) * shape.kinds["object"]
+    is_rare = values.total() < RARE_SHARE * len(shape.fields) * shape.kinds["object"]
     return len(shape.fields) >= _MANY_KEYS and is_uniform and is_rare
 
 
 def has_only_data_keys(root: Shape) -> bool:
     """Return whether the bodies' top-level keys are all data, so that each would become a nearly empty column."""
-    rare = _RARE_SHARE * root.kinds["object"]
+    rare = RARE_SHARE * root.kinds["object"]
     return (
         len(root.fields) >= _MANY_TOP_LEVEL_KEYS
         and has_data_keys(root)

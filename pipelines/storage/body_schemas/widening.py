@@ -4,6 +4,7 @@ Types only ever move towards STRING, which holds any value, so a body that once 
 with its first value that is neither null nor empty, because a guessed type could not be narrowed later.
 """
 
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
@@ -12,13 +13,23 @@ from typing import Any
 from pyspark.sql import types as t
 
 from commitlake.pipelines.storage.body_schemas.parsing import is_usable_name
-from commitlake.pipelines.storage.body_schemas.proposal import all_values, has_data_keys, number_type
+from commitlake.pipelines.storage.body_schemas.proposal import (
+    RARE_SHARE,
+    all_values,
+    has_data_keys,
+    number_type,
+)
 from commitlake.pipelines.storage.body_schemas.shapes import MAX_KEYS, Shape
 
 _NUMBERS = {"integer", "fraction"}
 _BIGINT_DIGITS = 19
 # A double holds every integer up to the first, and every fraction that is written with up to the second many characters.
 _EXACT_INTEGER, _EXACT_CHARACTERS = 2**53, 16
+# Bodies cannot become a map, so only this many top-level keys that look like ids get columns, unless bodies have many of them.
+MAX_ID_COLUMNS = 100
+_ID = re.compile("[0-9].*[0-9]|.@", re.DOTALL)
+# Stands for the further ones in the result of `unknown_parts`. No column can have this name.
+_MORE_IDS = "${ids}"
 
 
 @dataclass
@@ -55,10 +66,16 @@ class _Widener:
         spellings = {name.lower(): name for name in types}
         for name in sorted(found.fields, key=lambda name: -found.fields[name].kinds.total()):
             spellings.setdefault(name.lower(), name)
+        deferred = set() if prefix else _surplus_ids(known, found)
         for name, shape in found.fields.items():
             path = prefix + name
+            if path == _MORE_IDS:
+                self.left_out.append(
+                    f"the top-level keys that look like ids, after the first {MAX_ID_COLUMNS}"
+                )
+                continue
             data_type = self._type_of(types.get(name), shape, recent.fields.get(name, Shape()), path)
-            if data_type is None:
+            if data_type is None or name in deferred:
                 continue
             if not is_usable_name(name) or not name.isprintable():
                 self.left_out.append(f"{path!r}, whose name cannot be a column")
@@ -107,6 +124,24 @@ class _Widener:
         return None if values is None else t.MapType(t.StringType(), values)
 
 
+def id_columns(fields: t.StructType) -> set[str]:
+    """Return the names that look like ids, because they have several digits or are email addresses."""
+    return set(filter(_ID.search, fields.names))
+
+
+def _surplus_ids(known: t.StructType, found: Shape) -> set[str]:
+    """Return the rare keys beyond MAX_ID_COLUMNS. Once a schema has that many, `unknown_parts` decides for each body."""
+    columns, rare = id_columns(known), RARE_SHARE * found.kinds["object"]
+    if len(columns) >= MAX_ID_COLUMNS:
+        return set()
+    new = [
+        name
+        for name, shape in found.fields.items()
+        if _ID.search(name) and name not in columns and shape.kinds
+    ]
+    return {name for name in new[MAX_ID_COLUMNS - len(columns) :] if found.fields[name].kinds.total() < rare}
+
+
 def _wider_number(known: t.DataType | None, found: Shape) -> t.DataType:
     if isinstance(known, t.DoubleType):
         return t.StringType() if found.traits["beyond double"] else known
@@ -128,11 +163,27 @@ def _common_type(types: Sequence[t.DataType]) -> t.DataType | None:
     return t.DoubleType() if is_double else t.StringType()
 
 
-def unknown_parts(known: t.DataType) -> Callable[[Any], Any]:
-    """Build a function that reduces a parsed value to the parts that may need a wider type, or to None.
+def unknown_parts(known: t.StructType) -> Callable[[Any], Any]:
+    """Build a function that reduces a parsed body to the parts that may need a wider type, or to None.
 
     Summarizing a value takes ten times as long as this test. Large integers remain, because they rule out DOUBLE.
     """
+    of_body, columns = _unknown_values(known), id_columns(known)
+    if len(columns) < MAX_ID_COLUMNS:
+        return of_body
+
+    def without_ids(body: dict[str, Any]) -> Any:
+        parts = of_body(body)
+        # A body that fills many of those columns is a wide record with numbered fields.
+        if parts is None or len(columns.intersection(body)) >= RARE_SHARE * len(columns):
+            return parts
+        kept = {key: part for key, part in parts.items() if key in columns or not _ID.search(key)}
+        return kept if len(kept) == len(parts) else kept | {_MORE_IDS: True}
+
+    return without_ids
+
+
+def _unknown_values(known: t.DataType) -> Callable[[Any], Any]:
     if isinstance(known, t.StringType):
         return lambda _: None
     if isinstance(known, t.BooleanType):
@@ -142,11 +193,11 @@ def unknown_parts(known: t.DataType) -> Callable[[Any], Any]:
     if isinstance(known, t.DoubleType):
         return lambda value: None if _is_exact_double(value) else value
     if isinstance(known, t.ArrayType):
-        return _unknown_items(unknown_parts(known.elementType))
+        return _unknown_items(_unknown_values(known.elementType))
     if isinstance(known, t.MapType):
-        return _unknown_entries({}, unknown_parts(known.valueType))
+        return _unknown_entries({}, _unknown_values(known.valueType))
     if isinstance(known, t.StructType):
-        return _unknown_entries({each.name: unknown_parts(each.dataType) for each in known}, _whole)
+        return _unknown_entries({each.name: _unknown_values(each.dataType) for each in known}, _whole)
     return _whole
 
 

@@ -86,6 +86,31 @@ def test_top_level_fields_are_limited():
     assert (len(widened.fields), len(widened.left_out)) == (1000, 1)
 
 
+def in_rounds(*rounds):
+    """Widen as refreshes do, which repeat it until nothing changes. Return the last result."""
+    fields = StructType()
+    for bodies in ([json.dumps(each) for each in messages] for messages in rounds):
+        while (widened := widen(fields, shape(bodies, fields))).fields != fields:
+            fields = widened.fields
+    return widened
+
+
+@pytest.mark.parametrize("per_round", [1, 30, 1200])
+def test_ids_as_top_level_keys_get_few_columns(per_round):
+    bodies = [{"type": "stock", f"sku-{n}": n} for n in range(10, 1209)]
+    bodies.append({"type": "stock", "sku-10": "none", "sku-5000": 1, "address2": "x"})
+    widened = in_rounds(*(bodies[at : at + per_round] for at in range(0, len(bodies), per_round)))
+    assert set(widened.fields.names) == {"type", "address2", *(f"sku-{n}" for n in range(10, 110))}
+    assert (widened.fields["sku-10"].dataType.typeName(), len(widened.left_out)) == ("string", 1)
+
+
+def test_wide_records_and_many_kinds_of_events_get_every_column():
+    wide = {f"f{n}": n for n in range(300)}
+    assert in_rounds([wide], [wide] * 9 + [wide | {"f300": 1}]).fields.names == [*wide, "f300"]
+    events = [{"type": "x", first + second: 1} for first in "abcdefghijklmno" for second in "abcdefghijklmno"]
+    assert len(in_rounds(events).fields) == 226
+
+
 def test_known_values_are_not_summarized():
     body = '{"id": 1, "price": 2.5, "tags": ["a"], "buyer": {"vip": true}}'
     assert shape([body], one_by_one([body])).fields == {}
