@@ -25,7 +25,7 @@ _NUMBERS = {"integer", "fraction"}
 _BIGINT_DIGITS = 19
 # A double holds every integer up to the first, and every fraction that is written with up to the second many characters.
 _EXACT_INTEGER, _EXACT_CHARACTERS = 2**53, 16
-# Bodies cannot become a map, so only this many top-level keys that look like ids get columns, unless bodies have many of them.
+# Whole bodies cannot become a map, so only this many rare top-level keys that look like ids get columns.
 MAX_ID_COLUMNS = 100
 _ID = re.compile("[0-9].*[0-9]|.@", re.DOTALL)
 # Stands for the further ones in the result of `unknown_parts`. No column can have this name.
@@ -66,16 +66,13 @@ class _Widener:
         spellings = {name.lower(): name for name in types}
         for name in sorted(found.fields, key=lambda name: -found.fields[name].kinds.total()):
             spellings.setdefault(name.lower(), name)
-        deferred = set() if prefix else _surplus_ids(known, found)
+        ids = set() if prefix else _surplus_ids(known, found)
+        if ids:
+            self.left_out.append(f"the top-level keys that look like ids, after the first {MAX_ID_COLUMNS}")
         for name, shape in found.fields.items():
             path = prefix + name
-            if path == _MORE_IDS:
-                self.left_out.append(
-                    f"the top-level keys that look like ids, after the first {MAX_ID_COLUMNS}"
-                )
-                continue
             data_type = self._type_of(types.get(name), shape, recent.fields.get(name, Shape()), path)
-            if data_type is None or name in deferred:
+            if data_type is None or name in ids:
                 continue
             if not is_usable_name(name) or not name.isprintable():
                 self.left_out.append(f"{path!r}, whose name cannot be a column")
@@ -133,12 +130,13 @@ def _surplus_ids(known: t.StructType, found: Shape) -> set[str]:
     """Return the rare keys beyond MAX_ID_COLUMNS. Once a schema has that many, `unknown_parts` decides for each body."""
     columns, rare = id_columns(known), RARE_SHARE * found.kinds["object"]
     if len(columns) >= MAX_ID_COLUMNS:
-        return set()
+        return found.fields.keys() & {_MORE_IDS}
     new = [
         name
         for name, shape in found.fields.items()
         if _ID.search(name) and name not in columns and shape.kinds
     ]
+    new.sort(key=lambda name: -found.fields[name].kinds.total())
     return {name for name in new[MAX_ID_COLUMNS - len(columns) :] if found.fields[name].kinds.total() < rare}
 
 

@@ -97,11 +97,15 @@ def in_rounds(*rounds):
 
 @pytest.mark.parametrize("per_round", [1, 30, 1200])
 def test_ids_as_top_level_keys_get_few_columns(per_round):
-    bodies = [{"type": "stock", f"sku-{n}": n} for n in range(10, 1209)]
-    bodies.append({"type": "stock", "sku-10": "none", "sku-5000": 1, "address2": "x"})
+    bodies = [{"type": 1, f"sku-{n}": n} for n in range(10, 1209)]
+    bodies.append({"type": "stock", "sku-5000": 1, "address2": "x"})
     widened = in_rounds(*(bodies[at : at + per_round] for at in range(0, len(bodies), per_round)))
-    assert set(widened.fields.names) == {"type", "address2", *(f"sku-{n}" for n in range(10, 110))}
-    assert (widened.fields["sku-10"].dataType.typeName(), len(widened.left_out)) == ("string", 1)
+    others = {each.name: each.dataType.typeName() for each in widened.fields if "sku" not in each.name}
+    assert (others, len(widened.fields), len(widened.left_out)) == (
+        {"type": "string", "address2": "string"},
+        102,
+        1,
+    )
 
 
 def test_wide_records_and_many_kinds_of_events_get_every_column():
