@@ -86,6 +86,13 @@ def materialize(
     unregister: Annotated[
         bool, typer.Option("--unregister", help="Make the store forget the target. Its files remain.")
     ] = False,
+    ignore_unreadable: Annotated[
+        int | None,
+        typer.Option(
+            metavar="OFFSET",
+            help="Declare a feed's unreadable message harmless, with the earlier ones of its topic.",
+        ),
+    ] = None,
     every: Annotated[
         float | None,
         typer.Option(metavar="SECONDS", min=0.1, help="Keep running, and refresh at this interval."),
@@ -133,6 +140,7 @@ def materialize(
             rebuild=rebuild,
             take_over=take_over,
             unregister=unregister,
+            ignore_unreadable=ignore_unreadable,
         )
 
     if every is None:

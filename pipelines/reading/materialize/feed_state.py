@@ -77,6 +77,8 @@ class FeedState:
     Attributes:
         topic_patterns: The topics that match one join the feed when they appear.
         unreadable: By topic, the offset of the last message that could not be attributed to a table.
+        unreadable_counts: By topic, the number of those messages.
+        ignored: By topic, the offset up to which the user has declared them harmless.
         skipped: By topic, the offset up to which messages have expired that the feed may not have applied.
         has_snapshot: Whether any table has had a snapshot.
         must_replay: Whether the next round derives every table again, including those that are not listed yet.
@@ -85,6 +87,8 @@ class FeedState:
     tables: dict[TableName, TableEntry] = field(default_factory=dict)
     topic_patterns: list[str] = field(default_factory=list)
     unreadable: dict[str, int] = field(default_factory=dict)
+    unreadable_counts: dict[str, int] = field(default_factory=dict)
+    ignored: dict[str, int] = field(default_factory=dict)
     skipped: dict[str, int] = field(default_factory=dict)
     has_snapshot: bool = False
     must_replay: bool = False
@@ -108,6 +112,18 @@ class FeedState:
     def awaits_replay(self) -> bool:
         """Whether a table that is not stopped has to be derived again."""
         return self.must_replay or any(each.must_replay and not each.stop for each in self.tables.values())
+
+    def note_unreadable(self, topic: str, last_offset: int, count: int) -> None:
+        """Record unreadable messages in the order of their last offsets, unless they are known or ignored."""
+        if last_offset > max(self.unreadable.get(topic, -1), self.ignored.get(topic, -1)):
+            earlier = self.unreadable_counts.get(topic, 1) if topic in self.unreadable else 0
+            self.unreadable[topic], self.unreadable_counts[topic] = last_offset, earlier + count
+
+    def ignore_unreadable(self, offset: int) -> bool:
+        """Stop reporting the unreadable messages of a topic whose last one is at `offset`. Return whether there is one."""
+        for topic in [topic for topic, last in self.unreadable.items() if last == offset]:
+            self.ignored[topic] = self.unreadable.pop(topic)
+        return offset in self.ignored.values()
 
     def needed_from(self, offset: int, topic: str | None = None) -> int:
         """Return the lowest offset at which a table resumes, given the feed's own.

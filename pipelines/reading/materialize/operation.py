@@ -55,6 +55,7 @@ def materialize(
     rebuild: bool = False,
     take_over: bool = False,
     unregister: bool = False,
+    ignore_unreadable: int | None = None,
 ) -> MaterializeResult:
     """Write a topic's new messages to a plain Delta table with typed columns, creating and registering it if needed.
 
@@ -80,6 +81,8 @@ def materialize(
         take_over: Make this store the owner of a target that another store has written, for example after a failover.
             The store's earlier erasures are then applied to it.
         unregister: Remove the target from the store's registry instead of refreshing it. Its files remain.
+        ignore_unreadable: The offset of a feed's unreadable message, from its warning. That message and the earlier
+            ones of its topic are harmless, so they no longer make tables `inexact`.
 
     Raises:
         BadInput: If an option is invalid, or `to` holds other data or belongs to another store.
@@ -95,7 +98,7 @@ def materialize(
     }
     topics = split_list(topic or ())
     has_options = any(value is not None for value in options.values())
-    has_feed_options = any(value is not None for value in (changes, time_zone, tables))
+    has_feed_options = any(value is not None for value in (changes, time_zone, tables, ignore_unreadable))
     changes_target = rebuild or take_over or has_options or has_feed_options
     if to is None and (changes_target or unregister):
         raise BadInput("These options apply to one target; name it with --to.", code="MISSING_OPTION")
@@ -117,6 +120,7 @@ def materialize(
             tables=tables,
             rebuild=rebuild,
             take_over=take_over,
+            ignore_unreadable=ignore_unreadable,
         )
         result.expect_no_failure()
         return result
@@ -125,7 +129,10 @@ def materialize(
             context.warn(f"only a change feed has several topics, so the last one is used: {topic[-1]!r}")
         topic = topic[-1] if topic else None
     if has_feed_options or len(split_list(topic or ())) > 1:
-        raise BadInput("--time-zone, --tables and several topics need --changes.", code="MISSING_OPTION")
+        raise BadInput(
+            "--time-zone, --tables, --ignore-unreadable and several topics need --changes.",
+            code="MISSING_OPTION",
+        )
     if to is None:
         result = refresh_registered(context, topic)
         if topic is not None and not result.targets and not result.errors:

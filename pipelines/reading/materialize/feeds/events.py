@@ -97,6 +97,7 @@ class UnreadableEvent:
 
     topic: str
     span: Span
+    count: int = 1
 
 
 Event = RowEvent | StatementEvent | UnreadableEvent

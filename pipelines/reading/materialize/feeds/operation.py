@@ -11,7 +11,7 @@ from pyspark.sql import types as t
 
 from commitlake.pipelines.engine.runtime.query_size import tune_for_small_data
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
-from commitlake.pipelines.errors import CommitConflictError, StoreError, describe_failure
+from commitlake.pipelines.errors import BadInput, CommitConflictError, StoreError, describe_failure
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.reading.materialize.columns import OFFSET
 from commitlake.pipelines.reading.materialize.definition import Definition
@@ -81,6 +81,7 @@ def materialize_feed(
     tables: str | Sequence[str] | None = None,
     rebuild: bool = False,
     take_over: bool = False,
+    ignore_unreadable: int | None = None,
 ) -> MaterializeResult:
     """Refresh the feed in a directory, after creating it or adding `topics` if needed. `materialize` documents the options.
 
@@ -99,6 +100,8 @@ def materialize_feed(
         _adopt(context, uri, request)
     # Registered before it has rows, so that retention and erasure cannot overlook it.
     _register(context, uri, definition)
+    if ignore_unreadable is not None:
+        change_target(spark, feed.uri, partial(_ignore_unreadable, context, ignore_unreadable))
     progress = _Progress(request, FeedState.of(feed))
     try:
         if rebuild and Round.unfinished(feed):
@@ -108,6 +111,20 @@ def materialize_feed(
     finally:
         make_active(spark)
     return _result(context, uri, progress, *done)
+
+
+def _ignore_unreadable(context: JobContext, offset: int, change: TargetChange) -> None:
+    state, definition = FeedState.of(change.target), change.target.definition
+    assert definition is not None
+    if not state.ignore_unreadable(offset):
+        reported = ", ".join(f"{last} in topic {topic}" for topic, last in sorted(state.unreadable.items()))
+        raise BadInput(
+            f"--ignore-unreadable is {offset!r}; expected the offset of a topic's last unreadable message: "
+            f"{reported or 'the feed has none'}.",
+            code="INVALID_OPTION",
+        )
+    _commit_state(change, definition, state)
+    context.wrote = True
 
 
 def _finish_round(context: JobContext, uri: str, before: FeedState) -> None:
@@ -289,6 +306,8 @@ def _reconfigure(
     state.topic_patterns, position = patterns, None
     if replays:
         state.skipped |= {topic: end - 1 for topic, end in gaps.items()}
+        if lost_from is not None:  # other messages will have those offsets
+            state.ignored = {topic: last for topic, last in state.ignored.items() if last < lost_from}
         state.must_replay = True
         position = Position(offsets.min_offset, append_seq=offsets.append_seq)
         change.versions |= Round.after(feed, position).finished  # abandons an unfinished round

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Literal
 
+from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.reading.materialize.definition import Definition
 from commitlake.pipelines.reading.materialize.feed_state import (
     FeedState,
@@ -76,7 +77,8 @@ CAUSES = {
     UNREADABLE: Cause(
         _MESSAGE,
         "The message at byte {offset} of topic {subject} is not a readable change, and may concern this table",
-        "If it is not a change, erase it and run with --rebuild. Otherwise {reload}",
+        "If that is harmless, as test messages are, run `commitlake materialize --ignore-unreadable {offset}` once, with "
+        "the feed's directory as --to. Otherwise {reload}",
     ),
     NO_IMAGE: Cause(
         _MESSAGE,
@@ -158,7 +160,9 @@ def problems_of(feed: FeedState, entry: TableEntry, changes: str) -> list[Proble
     for kind, offsets in ((UNREADABLE, feed.unreadable), (SKIPPED, feed.skipped)):
         for topic, offset in sorted(offsets.items()):
             if topic in entry.topics and offset > entry.start_offset:
-                found.append(Problem(kind, offset, topic))
+                earlier = feed.unreadable_counts.get(topic, 1) - 1 if kind == UNREADABLE else 0
+                subject = f"{topic}, like {plural(earlier, 'earlier one')}," if earlier else topic
+                found.append(Problem(kind, offset, subject))
     return found
 
 
@@ -183,5 +187,7 @@ def status_of(entry: TableEntry, found: list[Problem]) -> Status:
 def describe(found: list[Problem], changes: str) -> str:
     """Return the causes, followed by their remedies."""
     causes = [CAUSES[each.kind].text.format(offset=each.offset, subject=each.subject) for each in found]
-    remedies = dict.fromkeys(CAUSES[each.kind].remedy.format(reload=_RELOAD[changes]) for each in found)
+    remedies = dict.fromkeys(
+        CAUSES[each.kind].remedy.format(reload=_RELOAD[changes], offset=each.offset) for each in found
+    )
     return " ".join(f"{sentence}." for sentence in (*causes, *remedies))

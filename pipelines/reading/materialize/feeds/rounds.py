@@ -219,11 +219,9 @@ class FeedRound:
                 {topic: offset for topic, offset in each.items() if offset < self._log.complete_from([topic])}
                 for each in (state.unreadable, state.skipped)
             )
-        for event in self._survey.events:
+        for event in sorted(self._survey.events, key=lambda each: each.span.last_offset):
             if isinstance(event, UnreadableEvent):
-                state.unreadable[event.topic] = max(
-                    event.span.last_offset, state.unreadable.get(event.topic, 0)
-                )
+                state.note_unreadable(event.topic, event.span.last_offset, event.count)
             elif isinstance(event, RowEvent) and event.is_read:
                 state.has_snapshot = True
 

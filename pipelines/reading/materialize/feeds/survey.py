@@ -169,6 +169,7 @@ def summarize(
             for name in ("min", "max")
         ),
         *(f"bool_or({column}) AS {column}" for column in ("has_placeholders", "may_be_copy")),
+        "count(*) AS messages",
     ]
     groups = rows.groupBy(*_GROUPED, "part0", "part1", "part2").agg(*map(F.expr, aggregates))
     return [row.asDict() for row in groups.collect()]
@@ -186,7 +187,7 @@ def as_events(groups: Sequence[Mapping[str, Any]], changes: str) -> list[Event]:
         elif kind == formats.TRUNCATE:
             events.append(StatementEvent(topic, span, (TruncateTable(table),), is_in_band=True))
         elif kind == formats.UNREADABLE:
-            events.append(UnreadableEvent(topic, span))
+            events.append(UnreadableEvent(topic, span, group["messages"]))
         else:
             shown = shape(group["shape_id"], group["source"], group["shape"], group["key"])
             flags = (group[name] for name in ("is_read", "has_positions", "has_placeholders"))

@@ -179,7 +179,12 @@ def _schema(state: SourceTable) -> t.StructType:
     )
     return t.StructType(
         [
-            t.StructField(name, field.dataType, True, {} if name == source else {ORIGINAL_NAME: source})
+            t.StructField(
+                name,
+                field.dataType,
+                True,
+                {} if name == source else {ORIGINAL_NAME: source, "comment": f"The column {source!r}"},
+            )
             for field, name, source in zip(parsed, names, own, strict=False)
         ]
     )
