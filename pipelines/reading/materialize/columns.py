@@ -1,7 +1,7 @@
 """The columns of a target: those that identify a row's message, portable names, and schema changes."""
 
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 
 from pyspark.sql import types as t
 
@@ -24,26 +24,28 @@ _PORTABLE = (
 
 
 def portable_schema(
-    source: t.StructType, existing: t.StructType | None = None, reserved: Collection[str] = ()
+    source: t.StructType,
+    existing: t.StructType | None = None,
+    reserved: Collection[str] = (),
+    field_names: Mapping[str, str] | None = None,
 ) -> t.StructType:
     """Return `source` with nullable fields whose names every engine accepts, at any depth.
 
     Characters other than letters, digits and underscores become underscores. A name that is reserved or taken, ignoring
     case, gets the suffix `_2`, `_3` and so on. Fields of the `existing` schema keep their names and comments, so that an
-    added field never takes over the column of another.
+    added field never takes over the column of another. A renamed field gets a comment with its name.
 
     >>> names = ["unit price", "unit_price", "a.b", "金额"]
     >>> portable_schema(t.StructType([t.StructField(name, t.LongType()) for name in names])).names
     ['unit_price_2', 'unit_price', 'a_b', '金额']
 
+    Args:
+        field_names: By column of `source`, the body's field if the typed view has already renamed that.
+
     Raises:
         BadInput: If a field has a type that other engines cannot read.
     """
-    known = {
-        field.metadata.get(ORIGINAL_NAME, field.name): field
-        for field in existing or ()
-        if field.name not in reserved
-    }
+    known = {original_name(field): field for field in existing or () if field.name not in reserved}
     names = {name: known[name].name for name in source.names if name in known}
     taken = {name.lower() for name in (*reserved, *names.values())}
     # Names that need no change are assigned first.
@@ -58,6 +60,8 @@ def portable_schema(
     for field in source:
         before = known.get(field.name)
         renamed = {} if names[field.name] == field.name else {ORIGINAL_NAME: field.name}
+        if (in_body := (field_names or {}).get(field.name, field.name)) != names[field.name]:
+            renamed["comment"] = f"The field {in_body!r}"
         data_type = _portable_type(field.name, field.dataType, None if before is None else before.dataType)
         fields.append(
             t.StructField(names[field.name], data_type, True, before.metadata if before else renamed)
@@ -88,6 +92,39 @@ def _portable_type(name: str, source: t.DataType, existing: t.DataType | None) -
         "leave it out with --select.",
         code="INVALID_TARGET_COLUMN",
     )
+
+
+def original_name(field: t.StructField) -> str:
+    """Return the name that a field had before `portable_schema`."""
+    return str(field.metadata.get(ORIGINAL_NAME, field.name))
+
+
+def with_original_names(data_type: t.DataType) -> t.DataType:
+    """Undo the renaming of `portable_schema`."""
+    if isinstance(data_type, t.StructType):
+        return t.StructType(
+            [t.StructField(original_name(each), with_original_names(each.dataType)) for each in data_type]
+        )
+    if isinstance(data_type, t.ArrayType):
+        return t.ArrayType(with_original_names(data_type.elementType))
+    if isinstance(data_type, t.MapType):
+        return t.MapType(data_type.keyType, with_original_names(data_type.valueType))
+    return data_type
+
+
+def renamed_fields(
+    data_type: t.DataType, field_names: Mapping[str, str], prefix: str = ""
+) -> Iterator[tuple[str, str]]:
+    """Yield the path and the original name of each renamed field. `field_names` is as for `portable_schema`."""
+    if isinstance(data_type, t.StructType):
+        for field in data_type:
+            if (name := field_names.get(original_name(field), original_name(field))) != field.name:
+                yield prefix + field.name, name
+            yield from renamed_fields(field.dataType, {}, f"{prefix}{field.name}.")
+    elif isinstance(data_type, t.ArrayType):
+        yield from renamed_fields(data_type.elementType, {}, prefix)
+    elif isinstance(data_type, t.MapType):
+        yield from renamed_fields(data_type.valueType, {}, prefix)
 
 
 def only_adds_fields(old: t.StructType, new: t.StructType) -> bool:

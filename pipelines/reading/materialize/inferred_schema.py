@@ -8,7 +8,10 @@ from functools import lru_cache
 from typing import Any
 
 from commitlake.pipelines.reading.materialize.columns import only_adds_fields
+from commitlake.pipelines.reading.materialize.expired_values import expired_shape
+from commitlake.pipelines.reading.materialize.notices import CHANGES_LISTED, listed
 from commitlake.pipelines.reading.materialize.rows import stored_messages
+from commitlake.pipelines.reading.materialize.target import Target
 from commitlake.pipelines.storage.body_schemas.compatibility import type_changes
 from commitlake.pipelines.storage.body_schemas.inferred import record_inferred
 from commitlake.pipelines.storage.body_schemas.options import flag
@@ -21,15 +24,23 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.role import is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
-_CHANGES_LISTED = 10
-
 
 def widen_inferred_schema(
-    context: JobContext, snapshot: Snapshot, topic: str, log_start: int, start: int, end: int
+    context: JobContext,
+    snapshot: Snapshot,
+    topic: str,
+    log_start: int,
+    start: int,
+    end: int,
+    target: Target | None,
 ) -> bool:
     """Make an inferred schema hold the messages at the physical offsets [start, end). Return whether it has changed.
 
-    Call it again until it has not, because ids can hide other keys at first. A slave cannot record a schema. Its targets rewind when the master's next version arrives.
+    Call it again until it has not, because ids can hide other keys at first.
+    A slave cannot record a schema. Its targets rewind when the master's next version arrives.
+
+    Args:
+        target: A table with the columns of the typed view. The schema must also hold its rows of expired messages.
     """
     known = read_histories(snapshot).get(topic, [None])[-1]
     if known is None or known.inferred_from is None or start >= end or is_slave(snapshot):
@@ -50,7 +61,7 @@ def widen_inferred_schema(
         return options
 
     found = examine(start)
-    widened, options = widen(known.fields, found.root), options_for(found)
+    widened, options, recent = widen(known.fields, found.root), options_for(found), None
     if (widened.fields, options) != (known.fields, known_options):
         recent = summarize_rows(newest_bodies(snapshot, topic)[0], charset).root
         widened = widen(known.fields, found.root, recent)
@@ -60,22 +71,19 @@ def widen_inferred_schema(
         ):
             found = examine(log_start)
             widened, options = widen(known.fields, found.root, recent), options_for(found)
+    if target is not None and (expired := expired_shape(target, widened.fields, log_start)):
+        found.root.merge(expired)
+        widened = widen(known.fields, found.root, recent)
     if (widened.fields, options) == (known.fields, known_options):
         warned = _left_out_fields(context.run_id, topic)
-        for left_out in [each for each in widened.left_out if each not in warned][:_CHANGES_LISTED]:
+        for left_out in [each for each in widened.left_out if each not in warned][:CHANGES_LISTED]:
             context.warn(f"{topic}: no column for {left_out}; the values are in message.body_text")
             warned.add(left_out)
         return False
     was_left_out = MAX_ID_COLUMNS <= len(id_columns(known.fields)) < len(id_columns(widened.fields))
     if record_inferred(context, topic, widened.fields, options, known, log_start if was_left_out else start):
-        added, retyped = type_changes(known.fields, widened.fields)
-        if added:
-            context.info(f"{topic}: added {_listed(added)}")
-        if retyped:
-            context.warn(
-                f"{topic}: new values changed {_listed(retyped)}. To fix the types, record a schema with "
-                "`commitlake topics body-schema`"
-            )
+        if added := type_changes(known.fields, widened.fields)[0]:
+            context.info(f"{topic}: added {listed(added)}")
         for name in options.keys() - known_options.keys():
             context.info(f"{topic}: now read with {flag(name)} {options[name]}".removesuffix(" True"))
     return True
@@ -85,8 +93,3 @@ def widen_inferred_schema(
 def _left_out_fields(_run_id: str, _topic: str) -> set[str]:
     """Return the fields that a run has warned of, so that the rounds of `--every` name each once."""
     return set()
-
-
-def _listed(changes: list[str]) -> str:
-    more = f" and {len(changes) - _CHANGES_LISTED:,} more" if len(changes) > _CHANGES_LISTED else ""
-    return ", ".join(changes[:_CHANGES_LISTED]) + more

@@ -20,6 +20,7 @@ from commitlake.pipelines.reading.materialize.columns import OFFSET, VERSION, on
 from commitlake.pipelines.reading.materialize.definition import Definition
 from commitlake.pipelines.reading.materialize.deleted_keys import DeletedKeys, erased_offsets
 from commitlake.pipelines.reading.materialize.inferred_schema import widen_inferred_schema
+from commitlake.pipelines.reading.materialize.notices import renaming_notice, retyping_notice, unused_warning
 from commitlake.pipelines.reading.materialize.ownership import owned_by_another
 from commitlake.pipelines.reading.materialize.position import (
     Position,
@@ -30,7 +31,12 @@ from commitlake.pipelines.reading.materialize.position import (
     truncated_to,
 )
 from commitlake.pipelines.reading.materialize.retyping import retyped_rows
-from commitlake.pipelines.reading.materialize.rows import earliest_version, target_rows, topic_messages
+from commitlake.pipelines.reading.materialize.rows import (
+    body_field_names,
+    earliest_version,
+    target_rows,
+    topic_messages,
+)
 from commitlake.pipelines.reading.materialize.schema_changes import first_reinterpreted, rounded_columns
 from commitlake.pipelines.reading.materialize.target import Target, TargetChange, change_target, row_count
 from commitlake.pipelines.reading.materialize.upsert import (
@@ -40,7 +46,7 @@ from commitlake.pipelines.reading.materialize.upsert import (
     with_history,
 )
 from commitlake.pipelines.storage.body_schemas.compatibility import type_incompatibilities
-from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR
+from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR, MESSAGE
 from commitlake.pipelines.storage.body_schemas.versions import read_histories
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.epochs import read_epochs
@@ -88,26 +94,7 @@ def refresh(context: JobContext, uri: str, request: RefreshRequest) -> RefreshCo
             f"the new body schema changes the message at byte {counts.reinterpreted_from}, so rows of {uri} were "
             "derived again"
         )
-    if warning := _unused_warning(uri, counts):
-        context.warn(warning)
     return counts
-
-
-def _unused_warning(uri: str, counts: RefreshCounts) -> str | None:
-    """Describe undecodable bodies and skipped rows together, because such a body usually leaves its key NULL."""
-    skipped = plural(counts.skipped, "row")
-    cause = "the key or order is NULL, or the message repeats an expired one"
-    if not counts.body_errors:
-        return f"skipped {skipped} for {uri}: {cause}" if counts.skipped else None
-    effect = (
-        f"and the upsert skipped {skipped} ({cause})"
-        if counts.skipped
-        else "so rows are incomplete or missing"
-    )
-    return (
-        f"{plural(counts.body_errors, 'body', 'bodies')} for {uri} could not be decoded, {effect}. To see why, query the "
-        "topic's typed view WHERE body_error IS NOT NULL"
-    )
 
 
 def requested_definition(target: Target, store: OpenStore, request: RefreshRequest) -> Definition:
@@ -171,7 +158,8 @@ def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest)
     )
     if is_unchanged and truncated_from is None and not (request.rebuild or is_adopted):
         return RefreshCounts(end)
-    if widen_inferred_schema(context, snapshot, definition.topic, log.min_offset, start, end):
+    as_view = None if definition.select or (target.definition and target.definition.select) else target
+    if widen_inferred_schema(context, snapshot, definition.topic, log.min_offset, start, end, as_view):
         return _refresh(context, change, request)
 
     old_schema = target.rows.schema
@@ -181,8 +169,7 @@ def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest)
     if replays:
         column = VERSION if VERSION in old_schema.names else OFFSET
         bounds[column] = min(log.min_offset, bounds.get(column, log.min_offset))
-    history = read_histories(snapshot).get(definition.topic)
-    retypes = is_rebuild and history is not None and history[-1].inferred_from is not None
+    retypes = is_rebuild and _is_inferred(snapshot, definition.topic)
     files, carried = _rewind(change, definition, schema, bounds, is_rebuild, retypes)
     if carried is not None:
         _expect_no_rounding(snapshot, target, definition, carried, schema)
@@ -192,6 +179,7 @@ def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest)
     _mark_for_erasures(
         change, is_adopted, truncated_from, request.rebuild and not continues(snapshot, log, position)
     )
+    errors: DataFrame | None = messages.select(F.col(MESSAGE)["physical_offset"].alias(OFFSET), BODY_ERROR)
     with sql_errors():  # the user's expressions can fail on a message
         if definition.upsert_key:
             changes = _changes(snapshot, messages, rows, definition, schema, log.min_offset, start)
@@ -204,19 +192,25 @@ def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest)
                 carried, dropped = _without_deletions(target, carried, definition.delete_where)
             applied = apply_changes(change, changes, definition, deleted_keys, files, carried, schema)
             written, deleted, skipped = applied.written, applied.deleted + dropped, applied.skipped
-            body_errors = _count_body_errors(messages)
         else:
             if carried is not None:
                 change.add(carried)
             added = change.add(rows)
             written, deleted, skipped = row_count(added), 0, 0
-            if added and not definition.select:  # cheaper than decoding the bodies again
-                messages = change.read_added(added, StructType([schema[BODY_ERROR]]))
-            body_errors = _count_body_errors(messages) if added or definition.select else 0
+            if not definition.select:  # cheaper than decoding the bodies again
+                errors = (
+                    change.read_added(added, StructType([schema[OFFSET], schema[BODY_ERROR]]))
+                    if added
+                    else None
+                )
+        body_errors, new_errors = (0, 0) if errors is None else _count_body_errors(errors, target, start)
     change.commit(
         Position(end, fingerprint_before(snapshot, end), log.append_seq, body_schema, log.min_offset)
     )
     context.wrote = True
+    _report_columns(context, snapshot, target, definition, schema)
+    if warning := unused_warning(target.uri, definition, new_errors, skipped):
+        context.warn(warning)
     return RefreshCounts(end, written, deleted, body_errors, skipped, truncated_from, reinterpreted)
 
 
@@ -316,6 +310,15 @@ def _rewind(
     surviving = [file for file in files if _is_below(file, "minValues", bounds, if_unknown=True)]
     if definition.upsert_key != stored.upsert_key:
         problems.insert(0, "--upsert-key changed")
+    if problems and surviving and definition == stored:
+        raise BadInput(
+            f"{target.uri} has rows of messages that have expired from the log, and they do not fit the body schema of "
+            f"topic {definition.topic}: {'; '.join(problems)}. Record a schema that keeps these columns and types. If "
+            "`sync` writes the table, `commitlake topics delete-body-schema` lets it infer such a schema for JSON. Or "
+            "move the directory away, where it is no longer updated or erased, and `sync` or `materialize --topic` "
+            "starts a new table from the retained messages.",
+            code="TARGET_HAS_EXPIRED_ROWS",
+        )
     if problems and surviving:
         raise BadInput(
             f"{target.uri} has rows of messages that have expired from the log, and they do not fit the new definition: "
@@ -394,5 +397,31 @@ def _changes(
     return with_history(changes, history, key_columns(rows, definition), start)
 
 
-def _count_body_errors(rows: DataFrame) -> int:
-    return int(rows.agg(F.count(BODY_ERROR)).collect()[0][0])
+def _count_body_errors(errors: DataFrame, target: Target, start: int) -> tuple[int, int]:
+    """Count the bodies that could not be decoded, and those of them for which the target has no such row yet."""
+    errors = errors.where(F.col(BODY_ERROR).isNotNull())
+    count = errors.count()
+    if not count or start >= target.position.offset or BODY_ERROR not in target.rows.columns:
+        return count, count
+    return count, errors.join(target.rows.where(F.col(BODY_ERROR).isNotNull()), OFFSET, "left_anti").count()
+
+
+def _report_columns(
+    context: JobContext, snapshot: Snapshot, target: Target, definition: Definition, schema: StructType
+) -> None:
+    """Report the renamed and retyped columns that a refresh has committed. `target` is the version before it."""
+    old = target.rows.schema if target.position.has_started else StructType()
+    if renamed := renaming_notice(target.uri, old, schema, body_field_names(snapshot, definition)):
+        context.info(renamed)
+    if retyped := retyping_notice(target.uri, old, schema):
+        if _is_inferred(snapshot, definition.topic):
+            context.warn(
+                f"{retyped} to fit the messages. To choose the types, record a schema with `commitlake topics body-schema`"
+            )
+        else:
+            context.info(retyped)
+
+
+def _is_inferred(snapshot: Snapshot, topic: str) -> bool:
+    history = read_histories(snapshot).get(topic)
+    return history is not None and history[-1].inferred_from is not None

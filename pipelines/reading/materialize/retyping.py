@@ -4,13 +4,13 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql import types as t
 
-from commitlake.pipelines.reading.materialize.columns import ORIGINAL_NAME
+from commitlake.pipelines.reading.materialize.columns import original_name, with_original_names
 from commitlake.pipelines.storage.body_schemas.compatibility import type_incompatibilities
 from commitlake.pipelines.storage.store.sql_text import quoted_name
 
 
 def retyped_rows(rows: DataFrame, schema: t.StructType) -> DataFrame:
-    """Convert the values that `schema` holds as text, as a map or with more decimal places. Other values are unchanged."""
+    """Convert the values that `schema` holds as text, as a map or as another kind of number. Other values are unchanged."""
     return rows.select(
         *(_retyped_field(F.col(quoted_name(field.name)), field, schema) for field in rows.schema)
     )
@@ -25,10 +25,20 @@ def _retyped_field(value: Column, field: t.StructField, new: t.StructType) -> Co
 def _retyped(value: Column, old: t.DataType, new: t.DataType) -> Column:
     if not any(type_incompatibilities(old, new)):
         return value
+    if isinstance(old, t.BinaryType) and isinstance(new, t.StringType):
+        return F.replace(F.base64(value), F.lit("\r\n"))
     if isinstance(new, t.StringType):
-        return value.cast(new) if isinstance(old, t.AtomicType) else F.to_json(value.cast(_as_in_bodies(old)))
-    if isinstance(old, t.DecimalType) and isinstance(new, t.DecimalType) and new.scale >= old.scale:
-        return value.cast(new)
+        return (
+            value.cast(new)
+            if isinstance(old, t.AtomicType)
+            else F.to_json(value.cast(with_original_names(old)))
+        )
+    if isinstance(old, t.IntegralType | t.DecimalType) and isinstance(new, t.NumericType):
+        # An inferred schema holds these values, but the expressions of a `select` may not.
+        rounded = F.raise_error(
+            f"A row of an expired message has a value that {new.simpleString()} would round."
+        )
+        return F.when(value.cast(new).cast(old) != value, rounded).otherwise(value.cast(new))
     if isinstance(old, t.StructType) and isinstance(new, t.StructType):
         return F.when(
             value.isNotNull(), F.struct(*(_retyped_field(value[each.name], each, new) for each in old))
@@ -38,25 +48,8 @@ def _retyped(value: Column, old: t.DataType, new: t.DataType) -> Column:
     if isinstance(old, t.MapType) and isinstance(new, t.MapType):
         return F.transform_values(value, lambda _, item: _retyped(item, old.valueType, new.valueType))
     if isinstance(old, t.StructType) and isinstance(new, t.MapType):
-        keys = F.array(*(F.lit(_name_in_bodies(each)) for each in old))
+        keys = F.array(*(F.lit(original_name(each)) for each in old))
         values = F.array(*(_retyped(value[each.name], each.dataType, new.valueType) for each in old))
         entries = F.map_filter(F.map_from_arrays(keys, values), lambda _, item: item.isNotNull())
         return F.when(value.isNotNull(), entries)
     return value
-
-
-def _name_in_bodies(field: t.StructField) -> str:
-    return str(field.metadata.get(ORIGINAL_NAME, field.name))
-
-
-def _as_in_bodies(data_type: t.DataType) -> t.DataType:
-    """Undo the renaming of `portable_schema`."""
-    if isinstance(data_type, t.StructType):
-        return t.StructType(
-            [t.StructField(_name_in_bodies(each), _as_in_bodies(each.dataType)) for each in data_type]
-        )
-    if isinstance(data_type, t.ArrayType):
-        return t.ArrayType(_as_in_bodies(data_type.elementType))
-    if isinstance(data_type, t.MapType):
-        return t.MapType(data_type.keyType, _as_in_bodies(data_type.valueType))
-    return data_type

@@ -16,7 +16,12 @@ from commitlake.pipelines.reading.materialize.definition import Definition
 from commitlake.pipelines.reading.materialize.originals import with_original_versions
 from commitlake.pipelines.reading.materialize.remainders import topic_remainders
 from commitlake.pipelines.storage.body_schemas.decoding import typed_rows
-from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR, MESSAGE, default_view_name
+from commitlake.pipelines.storage.body_schemas.names import (
+    BODY_ERROR,
+    MESSAGE,
+    column_names,
+    default_view_name,
+)
 from commitlake.pipelines.storage.body_schemas.upstream_field import names_upstream, with_upstream
 from commitlake.pipelines.storage.body_schemas.versions import read_histories
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
@@ -150,7 +155,7 @@ def target_rows(
             f"--select returns two columns with the same name: {', '.join(source.names)}. Rename one with AS.",
             code="INVALID_TARGET_COLUMN",
         )
-    schema = portable_schema(source, existing, RESERVED)
+    schema = portable_schema(source, existing, RESERVED, body_field_names(snapshot, definition))
     for name, field in zip(lineage, own, strict=True):
         is_known = existing is not None and name in existing.names
         schema.add(existing[name] if existing and is_known else t.StructField(name, field.dataType))
@@ -167,6 +172,14 @@ def target_rows(
     if definition.upsert_key:
         rows = with_original_versions(snapshot, definition.topic, messages, rows)
     return rows, schema
+
+
+def body_field_names(snapshot: Snapshot, definition: Definition) -> dict[str, str]:
+    """Return the body's field for each column of the typed view, unless `select` names the columns."""
+    history = read_histories(snapshot).get(definition.topic)
+    if history is None or definition.select:
+        return {}
+    return {column: name for name, column in column_names(history[-1].fields.names).items()}
 
 
 def _selected(messages: DataFrame, view: str, select: str, hidden: Sequence[str]) -> DataFrame:

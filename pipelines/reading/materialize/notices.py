@@ -1,0 +1,53 @@
+"""Describe what a refresh has changed in a target's columns, and the messages that it could not use."""
+
+from collections.abc import Mapping, Sequence
+
+from pyspark.sql.types import StructType
+
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.reading.materialize.columns import renamed_fields
+from commitlake.pipelines.reading.materialize.definition import Definition
+from commitlake.pipelines.storage.body_schemas.compatibility import type_changes
+
+CHANGES_LISTED = 10
+
+
+def listed(changes: Sequence[str]) -> str:
+    """Join the first few changes, and count the others."""
+    more = f" and {len(changes) - CHANGES_LISTED:,} more" if len(changes) > CHANGES_LISTED else ""
+    return ", ".join(changes[:CHANGES_LISTED]) + more
+
+
+def renaming_notice(uri: str, old: StructType, new: StructType, field_names: Mapping[str, str]) -> str | None:
+    """Name the added columns whose names differ from those of their fields."""
+    known = dict(renamed_fields(old, field_names))
+    added = [
+        f"{name!r} is {column}" for column, name in renamed_fields(new, field_names) if column not in known
+    ]
+    if not added:
+        return None
+    return f"{uri}: some fields have other names as columns, as their comments record: {listed(added)}"
+
+
+def retyping_notice(uri: str, old: StructType, new: StructType) -> str | None:
+    """Name the columns whose types have changed."""
+    retyped = type_changes(old, new)[1]
+    return f"{uri}: changed {listed(retyped)}" if retyped else None
+
+
+def unused_warning(uri: str, definition: Definition, body_errors: int, skipped: int) -> str | None:
+    """Describe undecodable bodies and skipped rows together, because such a body usually leaves its key NULL."""
+    rows = plural(skipped, "row")
+    cause = "the key or order is NULL, or the message repeats an expired one"
+    if not body_errors:
+        return f"skipped {rows} for {uri}: {cause}" if skipped else None
+    if not (definition.select or definition.upsert_key):
+        return (
+            f"{uri} has {plural(body_errors, 'more row')} with NULL fields, because the body could not be decoded. The "
+            "column body_error says why, and message.body has the body"
+        )
+    effect = f"and the upsert skipped {rows} ({cause})" if skipped else "so their fields were read as NULL"
+    return (
+        f"{plural(body_errors, 'body', 'bodies')} for {uri} could not be decoded, {effect}. To see why, query the "
+        "topic's typed view WHERE body_error IS NOT NULL"
+    )
