@@ -8,6 +8,7 @@ from pyspark.sql.types import StructType
 
 from commitlake.pipelines.reading.materialize.columns import OFFSET
 from commitlake.pipelines.reading.materialize.feeds.recognition import recognize
+from commitlake.pipelines.reading.materialize.inferred_schema import first_fields
 from commitlake.pipelines.reading.materialize.position import ABSENT, for_topic
 from commitlake.pipelines.reading.materialize.registry import own_registrations
 from commitlake.pipelines.reading.materialize.rows import stored_messages
@@ -60,7 +61,7 @@ def decide(context: JobContext, topic: str, uri: str) -> str | None:
         if known is None or forget_inferred(context, known):
             context.warn_once(f"{topic} is kept as text, because its top-level keys keep changing, as ids do")
         return None
-    fields = widen(StructType(), sample.root).fields
+    fields = first_fields(snapshot, topic, sample.root, Target(context.spark, uri))
     if known is not None or not fields or 2 * sample.root.kinds["object"] < sampled:
         return None
     if others:

@@ -7,9 +7,12 @@ refreshes the target and wherever an earlier one was killed.
 from functools import lru_cache
 from typing import Any
 
+from pyspark.sql.types import StructType
+
 from commitlake.pipelines.reading.materialize.columns import only_adds_fields
 from commitlake.pipelines.reading.materialize.expired_values import expired_shape
 from commitlake.pipelines.reading.materialize.notices import CHANGES_LISTED, listed
+from commitlake.pipelines.reading.materialize.position import for_topic
 from commitlake.pipelines.reading.materialize.rows import stored_messages
 from commitlake.pipelines.reading.materialize.target import Target
 from commitlake.pipelines.storage.body_schemas.compatibility import type_changes
@@ -17,12 +20,25 @@ from commitlake.pipelines.storage.body_schemas.inferred import record_inferred
 from commitlake.pipelines.storage.body_schemas.options import flag
 from commitlake.pipelines.storage.body_schemas.proposal import detected_options
 from commitlake.pipelines.storage.body_schemas.sampling import SAMPLE_SIZE, newest_bodies, summarize_rows
-from commitlake.pipelines.storage.body_schemas.shapes import Sample
+from commitlake.pipelines.storage.body_schemas.shapes import Sample, Shape
 from commitlake.pipelines.storage.body_schemas.versions import read_histories
 from commitlake.pipelines.storage.body_schemas.widening import MAX_ID_COLUMNS, id_columns, widen
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.role import is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+
+
+def first_fields(snapshot: Snapshot, topic: str, found: Shape, target: Target) -> StructType:
+    """Infer a topic's fields from a sample, and from the rows of expired messages if it had a schema and table before."""
+    fields = widen(StructType(), found).fields
+    if target.topic != topic:
+        return fields
+    log_start = for_topic(snapshot, read_log_offsets(snapshot), topic).min_offset
+    if (expired := expired_shape(target, fields, log_start)) is None:
+        return fields
+    expired.merge(found)
+    return widen(StructType(), expired).fields
 
 
 def widen_inferred_schema(

@@ -20,7 +20,7 @@ CASES = {
     "small": ("7L", "0.5", "double", 7.0),
     "large": (f"{-ODD}L", "0.5", "decimal(38,1)", -ODD),
     "items": (f"array(map('k', {ODD}L))", '[{"1": 0.5}]', "array<map<string,decimal(38,1)>>", [{"k": ODD}]),
-    "stock": (f"named_struct('a', {ODD}L, 'b', 1L)", '{"1": 0.5}', "map<string,decimal(38,1)>", {"a": ODD, "b": 1}),
+    "stock": (f"named_struct('7', {ODD}L, '8', 1L)", '{"1": 0.5}', "map<string,decimal(38,1)>", {"7": ODD, "8": 1}),
     "huge": (f"CAST({10**37} AS DECIMAL(38, 0))", "0.25", "string", str(10**37)),
     "money": ("CAST(19.99 AS DECIMAL(18, 2))", "0.5", "double", 19.99),
     "exact": (f"{ODD}.25BD", "1", "decimal(38,2)", Decimal(f"{ODD}.25")),
