@@ -35,6 +35,7 @@ OPTIONS = {
         "time_zone": "Europe/Berlin",
         "epoch_unit": "milliseconds",
         "allow_rounding": True,
+        "quoted_numbers": True,
     },
 }
 
@@ -147,6 +148,50 @@ def test_common_bodies_need_no_sql_and_damaged_ones_agree(spark, options):
     history = history_of(spark, "json", ORDER, **options)
     rows = compare_decoders(messages_of(spark, good + odd), history)
     assert [row for row in rows[: len(good)] if row.java is None][:3] == []
+
+
+def test_quoted_numbers_are_read_only_unchanged(spark):
+    codes = ["007", "-0", "+1", "12e3", " 1", "1\n", "1.", "", "true"]
+    expected = {
+        ("n", "-12"): -12,
+        ("n", str(2**53 + 1)): 2**53 + 1,
+        ("x", "12.50"): 12.5,
+        ("x", str(2**60)): float(2**60),
+        **dict.fromkeys([("n", "12.5"), ("n", str(2**63)), ("x", str(2**53 + 1))]),
+        **dict.fromkeys((name, code) for name in "nx" for code in codes),
+    }
+    history = history_of(spark, "json", "n BIGINT, x DOUBLE", quoted_numbers=True)
+    rows = compare_decoders(messages_of(spark, [json.dumps(dict([each])) for each in expected]), history)
+    values = [json.loads(row.sql).get("fields") for row in rows]
+    assert values == [value and {name: value} for (name, _), value in expected.items()]
+    assert [row.java is None for row in rows] == [value is None for value in values]
+
+
+def test_emoji_in_objects_stay_as_they_are(spark):
+    texts = [
+        "张三😀",
+        "\\😀\\",
+        r"😀 \uD83D\uDE00",
+        r"\\uD83D\\uDE00😀",
+        r'{"a":"\uD83D\uDE00"}',
+        "😀\n\u0001",
+    ]
+    orders = [
+        {"buyer": {text: [text, 1.5]}, "note": text, "by": {text: [text], "none": None}} for text in texts
+    ]
+    bodies = [json.dumps(order, ensure_ascii=escapes) for escapes in (False, True) for order in orders]
+    bodies += [body.replace("\\\\", "\\u005c").replace("uD", "\\u0075D") for body in bodies]
+    history = history_of(spark, "json", "buyer STRING, note STRING, by MAP<STRING, STRING>")
+    rows = compare_decoders(messages_of(spark, bodies), history)
+
+    def as_text(value):
+        return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+
+    expected = [
+        {"buyer": as_text({text: [text, 1.5]}), "note": text, "by": {text: as_text([text]), "none": None}}
+        for text in texts
+    ]
+    assert [json.loads(row.java)["fields"] for row in rows] == expected * 4
 
 
 def test_header_must_name_a_recorded_schema(spark):

@@ -34,6 +34,16 @@ def one_by_one(bodies):
         (["0.1234567890123456789012", "0.5"], "decimal(38,22)"),
         (["0.30000000000000004", "1e-7", "NaN"], "double"),
         (["1", '"A-2"', "3"], "string"),
+        (["2.5", '"12.50"', '"3"'], "double"),
+        (["1", '"9007199254740993"'], "bigint"),
+        (["1", '"-0.5"'], "double"),
+        (["1", '"18446744073709551615"'], "decimal(38,0)"),
+        (["[1]", '["2", 3]'], "array<bigint>"),
+        (['"10115"', '"80331"'], "string"),
+        *(
+            (["1", '"2"', f'"{text}"'], "string")
+            for text in ("007", "-0", "+1", "12e3", "1.", "1\\n", "", "9" * 39)
+        ),
         (["true", "1"], "string"),
         (['{"a": 1}', "[1]"], "string"),
         (["null", "7"], "bigint"),
@@ -50,8 +60,9 @@ def test_type_does_not_depend_on_the_rounds(values, expected):
     assert one_by_one(bodies).simpleString() == at_once.simpleString() == f"struct<v:{expected}>"
 
 
-def test_double_becomes_text_rather_than_round():
-    assert one_by_one(['{"v": 0.5}', '{"v": 9007199254740993}']).simpleString() == "struct<v:string>"
+@pytest.mark.parametrize("value", ["9007199254740993", '"9007199254740993"', '"0.1234567890123456789"'])
+def test_double_becomes_text_rather_than_round(value):
+    assert one_by_one(['{"v": 0.5}', f'{{"v": {value}}}']).simpleString() == "struct<v:string>"
 
 
 def test_fields_without_values_wait_and_new_ones_come_last():
@@ -73,6 +84,35 @@ def test_impossible_columns_are_reported():
 def test_top_level_fields_are_limited():
     widened = widen(one_by_one(['{"id": 1}']), shape([json.dumps({f"k{n}": n for n in range(1000)})]))
     assert (len(widened.fields), len(widened.left_out)) == (1000, 1)
+
+
+def in_rounds(*rounds):
+    """Widen as refreshes do, which repeat it until nothing changes. Return the last result."""
+    fields = StructType()
+    for bodies in ([json.dumps(each) for each in messages] for messages in rounds):
+        while (widened := widen(fields, shape(bodies, fields))).fields != fields:
+            fields = widened.fields
+    return widened
+
+
+@pytest.mark.parametrize("per_round", [1, 30, 1200])
+def test_ids_as_top_level_keys_get_few_columns(per_round):
+    bodies = [{"type": 1, f"sku-{n}": n} for n in range(10, 1209)]
+    bodies.append({"type": "stock", "sku-5000": 1, "address2": "x"})
+    widened = in_rounds(*(bodies[at : at + per_round] for at in range(0, len(bodies), per_round)))
+    others = {each.name: each.dataType.typeName() for each in widened.fields if "sku" not in each.name}
+    assert (others, len(widened.fields), len(widened.left_out)) == (
+        {"type": "string", "address2": "string"},
+        102,
+        1,
+    )
+
+
+def test_wide_records_and_many_kinds_of_events_get_every_column():
+    wide = {f"f{n}": n for n in range(300)}
+    assert in_rounds([wide], [wide] * 9 + [wide | {"f300": 1}]).fields.names == [*wide, "f300"]
+    events = [{"type": "x", first + second: 1} for first in "abcdefghijklmno" for second in "abcdefghijklmno"]
+    assert len(in_rounds(events).fields) == 226
 
 
 def test_known_values_are_not_summarized():

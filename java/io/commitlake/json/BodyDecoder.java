@@ -8,10 +8,9 @@ import com.fasterxml.jackson.core.JsonToken;
 import com.fasterxml.jackson.core.StreamReadConstraints;
 import com.fasterxml.jackson.core.json.JsonReadFeature;
 import com.fasterxml.jackson.core.util.JsonParserDelegate;
-import java.io.ByteArrayOutputStream;
 import java.io.IOException;
+import java.io.StringWriter;
 import java.nio.charset.Charset;
-import java.nio.charset.StandardCharsets;
 import java.time.DateTimeException;
 import java.time.ZoneId;
 import java.util.ArrayList;
@@ -52,7 +51,11 @@ final class BodyDecoder {
                     Pattern.compile(items.nextTextValue()));
             unquotedKeys = items.nextBooleanValue();
             ZoneId zone = ZoneId.of(items.nextTextValue(), ZoneId.SHORT_IDS);
-            scalars = new Scalars(zone.getRules(), items.nextIntValue(0), items.nextBooleanValue());
+            scalars = new Scalars(
+                    zone.getRules(),
+                    items.nextIntValue(0),
+                    items.nextBooleanValue(),
+                    Pattern.compile(items.nextTextValue()));
             root = reader(items);
         }
     }
@@ -111,10 +114,10 @@ final class BodyDecoder {
             case "map" -> map(reader(items));
             case "string" -> this::string;
             case "boolean" -> Scalars::bool;
-            case "byte" -> json -> (byte) Scalars.integer(json, Byte.MAX_VALUE);
-            case "short" -> json -> (short) Scalars.integer(json, Short.MAX_VALUE);
-            case "integer" -> json -> (int) Scalars.integer(json, Integer.MAX_VALUE);
-            case "long" -> json -> Scalars.integer(json, Long.MAX_VALUE);
+            case "byte" -> json -> (byte) scalars.integer(json, Byte.MAX_VALUE);
+            case "short" -> json -> (short) scalars.integer(json, Short.MAX_VALUE);
+            case "integer" -> json -> (int) scalars.integer(json, Integer.MAX_VALUE);
+            case "long" -> json -> scalars.integer(json, Long.MAX_VALUE);
             case "float" -> json -> (float) scalars.floatingPoint(json, false);
             case "double" -> json -> scalars.floatingPoint(json, true);
             case "decimal" -> decimal(items.nextIntValue(0), items.nextIntValue(0));
@@ -201,10 +204,10 @@ final class BodyDecoder {
         return text;
     }
 
-    /** Writes an object or array to bytes, as Spark does. Jackson escapes other characters when it writes to a string. */
+    /** Writes an object or array as text. Jackson would escape emoji if it wrote bytes. */
     private static String jsonText(JsonParser json) throws IOException {
-        ByteArrayOutputStream bytes = new ByteArrayOutputStream();
-        try (JsonGenerator copy = STRICT.createGenerator(bytes)) {
+        StringWriter text = new StringWriter();
+        try (JsonGenerator copy = STRICT.createGenerator(text)) {
             copy.copyCurrentEvent(json);
             for (int depth = 1; depth > 0; depth += depthChange(json.currentToken())) {
                 if (json.nextToken().isNumeric()) {
@@ -214,7 +217,7 @@ final class BodyDecoder {
                 }
             }
         }
-        return bytes.toString(StandardCharsets.UTF_8);
+        return text.toString();
     }
 
     private static int depthChange(JsonToken token) {
