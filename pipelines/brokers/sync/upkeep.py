@@ -4,11 +4,12 @@ import json
 import time
 import uuid
 from datetime import datetime
+from itertools import count
 
 from commitlake.pipelines.maintenance.maintain.compact_log import compact_log, plan_ranges
-from commitlake.pipelines.maintenance.maintain.operation import MaintainResult, maintain
+from commitlake.pipelines.maintenance.maintain.operation import MaintainResult, maintain_as_scheduled
 from commitlake.pipelines.maintenance.maintain.targets import maintain_targets
-from commitlake.pipelines.maintenance.retention.policy import is_delete_hour
+from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, is_delete_hour
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
@@ -20,29 +21,36 @@ from commitlake.schemas import COMMITLOG, JOB_RUNS
 # Each round with messages adds a file to the log and to its tables. This many are compacted at any hour.
 MAX_NEW_FILES = 500
 _JOB = "maintain"
+# The key that marks the results which `sync` has recorded.
+_BY = "run_by"
 
 
-def maintenance_hour_start(settings: Settings, now_ms: int) -> int | None:
-    """Return when the current hour began in the store's time zone, if it is one of the `deleteWhen` hours.
+def last_maintenance_hour(settings: Settings, now_ms: int) -> int:
+    """Return when the current or else the previous `deleteWhen` hour began.
 
     >>> settings = Settings.of({"deleteWhen": "06", "timeZone": "+05:30"})
-    >>> maintenance_hour_start(settings, 45 * 60_000) // 60_000, maintenance_hour_start(settings, 0)
-    (30, None)
+    >>> [last_maintenance_hour(settings, minutes * 60_000) // 60_000 for minutes in (45, 1469, 1470)]
+    [30, 30, 1470]
     """
-    if not is_delete_hour(settings, now_ms):
-        return None
-    now = datetime.fromtimestamp(now_ms // 1000, time_zone(settings["timeZone"]))
-    return (now_ms // 1000 - now.minute * 60 - now.second) * 1000
+    time_ms = next(each for each in count(now_ms, -HOUR_MS) if is_delete_hour(settings, each))
+    local = datetime.fromtimestamp(time_ms // 1000, time_zone(settings["timeZone"]))
+    return (time_ms // 1000 - local.minute * 60 - local.second) * 1000
 
 
 def is_maintenance_due(snapshot: Snapshot, now_ms: int) -> bool:
-    """Return whether this is a `deleteWhen` hour in which no job has maintained the store yet."""
-    start_ms = maintenance_hour_start(snapshot.store.settings, now_ms)
-    if start_ms is None:
-        return False
-    in_this_hour = equal_to(job=_JOB, status="ok") & between("started_ms", start_ms, now_ms)
-    return not snapshot.cached(
-        f"maintained since {start_ms}", (JOB_RUNS,), lambda: snapshot.rows(JOB_RUNS, in_this_hour)
+    """Return whether the maintenance of the last `deleteWhen` hour is missing, and the store had messages by then."""
+    settings = snapshot.store.settings
+    start_ms = last_maintenance_hour(settings, now_ms)
+
+    def has_run() -> bool:
+        runs = snapshot.rows(
+            JOB_RUNS, equal_to(job=_JOB, status="ok") & between("started_ms", start_ms, now_ms)
+        )
+        # The command skips retention at other hours.
+        return any(is_delete_hour(settings, run.started_ms) or _BY in json.loads(run.result) for run in runs)
+
+    return snapshot.may_have(COMMITLOG, between("store_timestamp", None, start_ms)) and not snapshot.cached(
+        f"maintained since {start_ms}", (JOB_RUNS,), has_run
     )
 
 
@@ -62,10 +70,17 @@ def is_compaction_due(snapshot: Snapshot) -> bool:
 def maintain_and_record(context: JobContext) -> MaintainResult:
     """Maintain the store, and record that in `job_runs` as the command does. Later runs and the metrics find it there."""
     started_ms, started = context.now_ms, time.monotonic()
-    result = maintain(context)
+    result = maintain_as_scheduled(context)
     seconds = round(time.monotonic() - started, 3)
-    line = {"job": _JOB, "status": "ok", "store": context.store.uri, "seconds": seconds, **result.as_dict()}
-    row = (_JOB, uuid.uuid4().hex, started_ms, seconds, "ok", json.dumps(line, ensure_ascii=False))
+    line = {"job": _JOB, "status": "ok", "store": context.store.uri, "seconds": seconds, _BY: "sync"}
+    row = (
+        _JOB,
+        uuid.uuid4().hex,
+        started_ms,
+        seconds,
+        "ok",
+        json.dumps(line | result.as_dict(), ensure_ascii=False),
+    )
     context.commit(lambda snapshot: Plan((snapshot.append_unnumbered(JOB_RUNS, [row]),)))
     return result
 

@@ -98,13 +98,25 @@ def maintain(
             f"maintenance skipped: deleteWhen is {store.settings['deleteWhen']} o'clock ({store.settings['timeZone']})"
         )
         return MaintainResult(0, 0, 0, 0)
-    completed = 0
+    is_time = force or retention_hours is not None or is_delete_hour(store.settings, context.now_ms)
+    return _maintain(context, hours_kept(context, retention_hours, force), is_time, dry_run)
+
+
+def maintain_as_scheduled(context: JobContext) -> MaintainResult:
+    """Do at any hour what `maintain` does in a `deleteWhen` hour. Unlike `force`, this implies no default retention."""
+    _expect_plausible_clock(context)
+    settings = context.store.settings
+    hours = int(settings["fileReservedTime"]) if "fileReservedTime" in settings.given else None
+    return _maintain(context, hours, is_time=True, dry_run=False)
+
+
+def _maintain(context: JobContext, hours: int | None, is_time: bool, dry_run: bool) -> MaintainResult:
+    """Keep segments for `hours`, or forever if that is None. Single topics expire only if `is_time`."""
+    store, completed = context.store, 0
     if not dry_run:
         context.commit(plan_label_truncated)  # while the log still shows which listed records it lacks
         completed = resume_erasures(context).completed
-    hours = hours_kept(context, retention_hours, force)
     expired = would_expire(context, hours) if dry_run else expire(context, hours)
-    is_time = force or retention_hours is not None or is_delete_hour(store.settings, context.now_ms)
     explain_topic_expiry(context, is_time)
     early = expire_topics(context, dry_run, expired.log_start) if is_time else TopicExpiry()
     if not dry_run:
