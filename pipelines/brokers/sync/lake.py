@@ -6,6 +6,7 @@ step can be repeated after a kill. The state in memory only saves opening the ta
 
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import partial
 
@@ -21,7 +22,7 @@ from commitlake.pipelines.reading.materialize.feed_state import open_feed
 from commitlake.pipelines.reading.materialize.feeds.operation import materialize_feed
 from commitlake.pipelines.reading.materialize.locations import resolve
 from commitlake.pipelines.reading.materialize.operation import MaterializeResult, materialize
-from commitlake.pipelines.reading.materialize.position import continues, schema_hashes
+from commitlake.pipelines.reading.materialize.refresh import expect_resumable, needs_only_new_messages
 from commitlake.pipelines.reading.materialize.registry import own_registrations
 from commitlake.pipelines.reading.materialize.target import Target
 from commitlake.pipelines.storage.body_schemas.versions import SchemaVersion, read_histories
@@ -105,18 +106,11 @@ class Lake:
 
         def consider(topic: str) -> None:
             target = Target(self._context.spark, self._location(topic, names))
-            if (
-                target.uri in registered
-                and target.belongs_to(snapshot.store.uri)
-                and target.position.has_started
-                and target.position.body_schema == schema_hashes(snapshot, topic)[-1]
-                and all(
-                    truncation.append_seq <= target.position.append_seq for truncation in snapshot.rows(CUTS)
-                )
-                and continues(snapshot, log, target.position)
-                and not target.erasure_mark.is_unchecked
-            ):
-                candidates[topic] = target
+            if target.uri in registered and needs_only_new_messages(snapshot, log, target):
+                with suppress(StoreError):  # the refresh handles or reports it
+                    expect_resumable(snapshot, log, target, None)
+                    candidates[topic] = target
+                    self._may_lack_erasures |= target.erasure_mark.is_unchecked
 
         for topic in states if registered else ():
             self._backoff.attempt(f"topic {topic}", partial(consider, topic))

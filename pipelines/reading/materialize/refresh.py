@@ -164,12 +164,8 @@ def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest)
     )
     end = max(start, confirm_offset(snapshot, log.next_offset))
     body_schema = schema_hashes(snapshot, definition.topic)[-1]
-    is_unchanged = (end, body_schema, definition) == (
-        position.offset,
-        position.body_schema,
-        target.definition,
-    )
-    if is_unchanged and truncated_from is None and not (request.rebuild or is_adopted):
+    is_unchanged = (end, definition) == (position.offset, target.definition) and not request.rebuild
+    if is_unchanged and needs_only_new_messages(snapshot, log, target):
         return RefreshCounts(end)
     if widen_inferred_schema(context, snapshot, definition.topic, log.min_offset, start, end):
         return _refresh(context, change, request)
@@ -249,6 +245,15 @@ def unapplied_truncation(snapshot: Snapshot, log: LogOffsets, target: Target) ->
     # A truncation is recorded before it is applied, so `cuts` is pinned after the log.
     truncations = [(row.append_seq, row.physical_offset) for row in snapshot.rows(CUTS)]
     return truncated_to(target.position, truncations, log.append_seq)
+
+
+def needs_only_new_messages(snapshot: Snapshot, log: LogOffsets, target: Target) -> bool:
+    """Return whether a target that passes `expect_resumable` is up to date, apart from messages after its position."""
+    return (
+        target.belongs_to(snapshot.store.uri)
+        and target.position.body_schema == schema_hashes(snapshot, target.topic or "")[-1]
+        and unapplied_truncation(snapshot, log, target) is None
+    )
 
 
 def expect_resumable(snapshot: Snapshot, log: LogOffsets, target: Target, truncated_from: int | None) -> None:
