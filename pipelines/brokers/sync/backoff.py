@@ -12,31 +12,46 @@ T = TypeVar("T")
 
 # A failed step waits at first for the one, and twice as long after each further failure, up to the other.
 FIRST_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 2.0, 60.0
+# A step that keeps failing also waits this many times as long as it ran, so that a slow one cannot fill the rounds.
+PAUSE_PER_SECOND_RUN = 5
 
 
 @dataclass(frozen=True)
-class _Failure:
-    error: StoreError
-    pause_seconds: float
-    retry_at: float
+class Pause:
+    """The time for which a failed step is not tried again. `ends_at` is on the monotonic clock."""
+
+    seconds: float
+    ends_at: float
+
+    @classmethod
+    def after_failure(cls, last: "Pause | None", started_at: float) -> "Pause":
+        now = time.monotonic()
+        seconds = FIRST_PAUSE_SECONDS
+        if last is not None:
+            seconds = max(min(2 * last.seconds, MAX_PAUSE_SECONDS), PAUSE_PER_SECOND_RUN * (now - started_at))
+        return cls(seconds, now + seconds)
+
+    @property
+    def is_over(self) -> bool:
+        return time.monotonic() >= self.ends_at
 
 
 class Backoff:
-    """Runs named steps, and pauses one that fails, so that it does not slow down every round."""
+    """Runs named steps, and pauses one that fails, so that it does not slow down every round.
+
+    Attributes:
+        errors: The error of each step whose last attempt failed.
+    """
 
     def __init__(self, context: JobContext) -> None:
         self._context = context
-        self._failures: dict[str, _Failure] = {}
-
-    @property
-    def errors(self) -> dict[str, StoreError]:
-        """The error of each step whose last attempt failed."""
-        return {name: failure.error for name, failure in self._failures.items()}
+        self._pauses: dict[str, Pause] = {}
+        self.errors: dict[str, StoreError] = {}
 
     def attempt(self, name: str, step: Callable[[], T]) -> T | None:
         """Return the step's result, or None if it fails or is paused."""
-        last = self._failures.get(name)
-        if last is not None and time.monotonic() < last.retry_at:
+        last, started_at = self._pauses.get(name), time.monotonic()
+        if last is not None and not last.is_over:
             return None
         try:
             result = step()
@@ -45,10 +60,10 @@ class Backoff:
                 raise
             # Raises if Spark itself has died, which no later round could recover from.
             self._context.spark.range(1).collect()
-            pause = FIRST_PAUSE_SECONDS if last is None else min(2 * last.pause_seconds, MAX_PAUSE_SECONDS)
-            self._failures[name] = _Failure(_as_error(failure), pause, time.monotonic() + pause)
+            self._pauses[name], self.errors[name] = Pause.after_failure(last, started_at), _as_error(failure)
             return None
-        self._failures.pop(name, None)
+        self._pauses.pop(name, None)
+        self.errors.pop(name, None)
         return result
 
 

@@ -4,6 +4,7 @@ Nothing here needs to survive a restart. A table names its topic, a feed its top
 step can be repeated after a kill. The state in memory only saves opening the tables of idle topics.
 """
 
+import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
@@ -12,7 +13,7 @@ from functools import partial
 
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.brokers.sync.backoff import Backoff
+from commitlake.pipelines.brokers.sync.backoff import Backoff, Pause
 from commitlake.pipelines.brokers.sync.decision import decide, describe
 from commitlake.pipelines.brokers.sync.directories import FEED_FORMATS, choose_directory, directory_names
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
@@ -57,6 +58,8 @@ class Lake:
         # The state that each topic's table, and each feed, has reached.
         self._done: dict[str, TopicState] = {}
         self._feeds_done: dict[str, list[TopicState]] = {}
+        # By format, when the feed's stopped tables are tried again.
+        self._stopped: dict[str, Pause] = {}
         self._taken_over: set[str] = set()
         self._has_resumed = self._may_lack_erasures = False
 
@@ -87,7 +90,8 @@ class Lake:
         ]
         for changes in self._feed_topics:
             own = {topic: state for topic, state in states.items() if self._feed_of(topic) == changes}
-            if own and self._feeds_done.get(changes) != list(own.values()):
+            is_retry_due = changes in self._stopped and self._stopped[changes].is_over
+            if own and (is_retry_due or self._feeds_done.get(changes) != list(own.values())):
                 step = partial(self._refresh_feed, changes, own, log.next_offset)
                 results.append(self._backoff.attempt(f"the {changes} feed", step))
         if self._may_lack_erasures:
@@ -179,12 +183,16 @@ class Lake:
             if topic not in histories:
                 self._report(topic, f"a {changes.title()} change feed, with its tables in {uri}")
         zone = self._time_zone if changes == "canal" else None
-        result = self._materialize(
-            uri, partial(materialize_feed, self._context, uri, list(states), changes=changes, time_zone=zone)
-        )
+        pause, started_at = self._stopped.get(changes), time.monotonic()
+        retries = pause is None or pause.is_over
+        run = partial(materialize_feed, self._context, uri, list(states), changes=changes, time_zone=zone)
+        result = self._materialize(uri, partial(run, retries_failed=retries))
         self.feed_errors[changes] = result.errors
-        # A stopped table is looked at again, because `materialize` may have repaired it meanwhile.
-        if not result.errors and (result.next_offset or 0) >= log_end:
+        if not result.errors:
+            self._stopped.pop(changes, None)
+        elif retries:
+            self._stopped[changes] = Pause.after_failure(pause, started_at)
+        if (result.next_offset or 0) >= log_end:
             self._feeds_done[changes] = list(states.values())
         return result
 

@@ -66,6 +66,7 @@ class _Progress:
 
     request: FeedRequest
     before: FeedState
+    retries_failed: bool = True
     written: Counter[TableName] = field(default_factory=Counter)
     deleted: Counter[TableName] = field(default_factory=Counter)
     failures: dict[TableName, Exception] = field(default_factory=dict)
@@ -81,10 +82,12 @@ def materialize_feed(
     tables: str | Sequence[str] | None = None,
     rebuild: bool = False,
     take_over: bool = False,
+    retries_failed: bool = True,
 ) -> MaterializeResult:
     """Refresh the feed in a directory, after creating it or adding `topics` if needed. `materialize` documents the options.
 
-    A table that cannot be updated is in the result's `errors`, and does not stop the others.
+    A table that cannot be updated is in the result's `errors`, and does not stop the others. Without
+    `retries_failed`, one whose last refresh failed stays stopped, which saves reading its backlog again.
     """
     store, spark = context.store, context.spark
     store.expect_writable()
@@ -99,7 +102,7 @@ def materialize_feed(
         _adopt(context, uri, request)
     # Registered before it has rows, so that retention and erasure cannot overlook it.
     _register(context, uri, definition)
-    progress = _Progress(request, FeedState.of(feed))
+    progress = _Progress(request, FeedState.of(feed), retries_failed)
     try:
         if rebuild and Round.unfinished(feed):
             _finish_round(context, uri, progress.before)
@@ -203,12 +206,13 @@ def _step(context: JobContext, uri: str, progress: _Progress) -> tuple[Definitio
     snapshot.version(ERASURES)
     state, offsets, unfinished = FeedState.of(feed), read_log_offsets(snapshot), Round.unfinished(feed)
     definition = replace(progress.request, take_over=False).definition_for(feed, snapshot)
-    log = FeedLog(snapshot, offsets, definition)
+    # The run that began an unfinished round may have resumed such tables.
+    log = FeedLog(snapshot, offsets, definition, progress.retries_failed or unfinished is not None)
     if _reconfigure(context, change, log, state, progress.request):
         progress.request = replace(progress.request, rebuild=False)
         return None
     definition, position = log.definition, feed.position.offset
-    starts = round_starts(state, definition, position, offsets.min_offset)
+    starts = round_starts(state, log, position)
     end = unfinished.end.offset if unfinished else max(*starts, confirm_offset(snapshot, offsets.next_offset))
     if starts == {end} == {position} and not (unfinished or state.awaits_replay):
         return definition, state, position

@@ -62,11 +62,12 @@ _OF_MESSAGES = (problems.NO_TYPES, problems.NO_IMAGE, problems.VALUE, problems.C
 
 @dataclass
 class FeedLog:
-    """One snapshot of the log, as a feed sees it."""
+    """One snapshot of the log, as a feed sees it. Without `retries_failed`, a table whose refresh failed stays stopped."""
 
     snapshot: Snapshot
     offsets: LogOffsets
     definition: Definition
+    retries_failed: bool = True
     _starts: dict[str, int] = field(default_factory=dict)
 
     def complete_from(self, topics: Collection[str]) -> int:
@@ -93,22 +94,21 @@ class FeedLog:
         return not self.snapshot.read(ERASURES).where(F.col("topic").isin(*self.definition.topics)).isEmpty()
 
 
-def can_resume(entry: TableEntry, definition: Definition) -> bool:
+def can_resume(entry: TableEntry, log: FeedLog) -> bool:
     """Return whether the cause that stopped a table may be gone."""
     kind = entry.stop.kind if entry.stop else None
-    return kind == problems.FAILED or (kind == problems.NO_ZONE and bool(definition.time_zone))
+    if kind == problems.FAILED:
+        return log.retries_failed
+    return kind == problems.NO_ZONE and bool(log.definition.time_zone)
 
 
-def round_starts(state: FeedState, definition: Definition, position: int, log_start: int) -> set[int]:
+def round_starts(state: FeedState, log: FeedLog, position: int) -> set[int]:
     """Return the offsets from which the tables need messages in the next round."""
-    resumed = {
-        entry.stop.offset for entry in state.tables.values() if entry.stop and can_resume(entry, definition)
-    }
+    resumed = {entry.stop.offset for entry in state.tables.values() if entry.stop and can_resume(entry, log)}
     replays = state.must_replay or any(
-        entry.must_replay and (not entry.stop or can_resume(entry, definition))
-        for entry in state.tables.values()
+        entry.must_replay and (not entry.stop or can_resume(entry, log)) for entry in state.tables.values()
     )
-    return {max(log_start, each) for each in (position, *resumed, *([0] if replays else []))}
+    return {max(log.offsets.min_offset, each) for each in (position, *resumed, *([0] if replays else []))}
 
 
 def replay_plan(plan: TablePlan, table: Target, log: FeedLog, lost_from: int | None) -> TablePlan:
@@ -206,7 +206,7 @@ class FeedRound:
 
     def _is_due(self, name: TableName) -> bool:
         entry = self.state.tables.get(name, TableEntry())
-        return entry.stop is None or self.state.must_replay or can_resume(entry, self._log.definition)
+        return entry.stop is None or self.state.must_replay or can_resume(entry, self._log)
 
     def _start_of(self, name: TableName) -> int:
         stop = self.state.tables.get(name, TableEntry()).stop
