@@ -6,9 +6,9 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
-from commitlake.pipelines.reading.materialize.columns import OFFSET
+from commitlake.pipelines.brokers.sync.retirement import can_be_rebuilt
 from commitlake.pipelines.reading.materialize.feeds.recognition import recognize
-from commitlake.pipelines.reading.materialize.position import ABSENT, for_topic
+from commitlake.pipelines.reading.materialize.position import ABSENT
 from commitlake.pipelines.reading.materialize.registry import own_registrations
 from commitlake.pipelines.reading.materialize.rows import stored_messages
 from commitlake.pipelines.reading.materialize.target import Target, row_count
@@ -108,10 +108,8 @@ def _is_undecided(snapshot: Snapshot, target: Target, topic: str, known: SchemaV
     bodies = _newest_payloads(stored_messages(snapshot, topic, position.offset, log.next_offset))
     fields = StructType() if known is None else known.fields
     has_new_fields = len(widen(fields, summarize(bodies, None).root).fields) > len(fields)
-    if not (has_new_fields or (_may_be_feed(topic) and any(map(recognize, bodies)))):
-        return False
-    log_start = for_topic(snapshot, log, topic).min_offset
-    return log_start == 0 or target.rows.where(F.col(OFFSET) < log_start).isEmpty()
+    is_new_kind = has_new_fields or (_may_be_feed(topic) and any(map(recognize, bodies)))
+    return is_new_kind and can_be_rebuilt(snapshot, target)
 
 
 def _newest_payloads(rows: DataFrame) -> list[bytes]:

@@ -16,6 +16,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.brokers.sync.backoff import Backoff, Pause
 from commitlake.pipelines.brokers.sync.decision import decide, describe
 from commitlake.pipelines.brokers.sync.directories import FEED_FORMATS, choose_directory, directory_names
+from commitlake.pipelines.brokers.sync.retirement import retire_table
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.maintenance.erase.adoption import expect_erasures_applied
@@ -24,7 +25,7 @@ from commitlake.pipelines.reading.materialize.feeds.operation import materialize
 from commitlake.pipelines.reading.materialize.locations import resolve
 from commitlake.pipelines.reading.materialize.operation import MaterializeResult, materialize
 from commitlake.pipelines.reading.materialize.refresh import expect_resumable, needs_only_new_messages
-from commitlake.pipelines.reading.materialize.registry import own_registrations
+from commitlake.pipelines.reading.materialize.registry import Registration, own_registrations
 from commitlake.pipelines.reading.materialize.target import Target
 from commitlake.pipelines.storage.body_schemas.versions import SchemaVersion, read_histories
 from commitlake.pipelines.storage.store.context import JobContext
@@ -144,35 +145,48 @@ class Lake:
             self._done[topic] = state
             self._report(topic, "no messages yet")
             return None
-        if schema is None and self._feed_of(topic) is not None:
-            self._retire_table(topic)
-            self._done[topic] = state
-            return None
-        uri = self._tables.get(topic) or self._location(topic, self._names())
-        if (changes := decide(context, topic, uri)) is not None:
-            self._retire_table(topic)
-            self._feed_topics.setdefault(changes, set()).add(topic)
-            self._done[topic] = state
-            return None
+        is_feed = schema is None and self._feed_of(topic) is not None
+        if not is_feed:
+            uri = self._tables.get(topic) or self._location(topic, self._names())
+            if (changes := decide(context, topic, uri)) is not None:
+                self._feed_topics.setdefault(changes, set()).add(topic)
+                is_feed = True
+        if is_feed:
+            if (kept := self._retire_table(topic)) is None:
+                self._done[topic] = state
+                return None
+            uri = kept
         result = self._materialize(uri, partial(materialize, context, topic, to=uri))
         self._tables[topic] = uri
         if result.next_offset is not None and result.next_offset >= log_end:
             self._done[topic] = state
-        latest = read_histories(context.store.snapshot()).get(topic, [None])[-1]
-        self._report(topic, f"{describe(latest)}, in {uri}")
+        if not is_feed:
+            latest = read_histories(context.store.snapshot()).get(topic, [None])[-1]
+            self._report(topic, f"{describe(latest)}, in {uri}")
         return result
 
-    def _retire_table(self, topic: str) -> None:
-        """Unregister the table that a topic had before it became a feed, because retention would wait for it forever."""
-        names = {name for name in directory_names(topic) if name not in FEED_FORMATS}
-        for each in own_registrations(self._context.store.snapshot()):
-            if each.topic == topic and any(
-                is_same_directory(each.uri, f"{self._uri}/{name}") for name in names
-            ):
-                materialize(self._context, to=each.uri, unregister=True)
-                self._context.warn(
-                    f"{topic} is a change feed, so {each.uri} is no longer updated or erased; delete it"
-                )
+    def _retire_table(self, topic: str) -> str | None:
+        """Delete the table that a topic had before it became a feed. Return its location if it must stay instead."""
+        context = self._context
+        self._tables.pop(topic, None)
+        registered = [
+            each.uri for each in self._registrations(topic, {*directory_names(topic)} - {*FEED_FORMATS})
+        ]
+        if not registered and not self._take_over:
+            return None
+        target = Target(context.spark, registered[0] if registered else self._location(topic, self._names()))
+        is_foreign = target.topic == topic and not target.belongs_to(context.store.uri)
+        if not registered and not is_foreign:
+            return None
+        if is_foreign and not self._take_over:
+            return target.uri  # its refresh reports the owner
+        if retire_table(context, topic, target):
+            return None
+        context.warn_once(
+            f"{topic} is a change feed, but {target.uri} is updated too, because it has options of its own or rows of "
+            "expired messages. Delete that directory if you do not need it"
+        )
+        return target.uri
 
     def _refresh_feed(
         self, changes: str, states: Mapping[str, TopicState], log_end: int
@@ -211,6 +225,15 @@ class Lake:
         self._may_lack_erasures |= uri not in self._taken_over
         self._taken_over.add(uri)
         return result
+
+    def _registrations(self, topic: str, names: Collection[str]) -> list[Registration]:
+        """Return the store's targets that are in one of these directories of the lake, and have the topic."""
+        return [
+            each
+            for each in own_registrations(self._context.store.snapshot())
+            if topic in each.topics
+            and any(is_same_directory(each.uri, f"{self._uri}/{name}") for name in names)
+        ]
 
     def _names(self) -> set[str]:
         directory, files = hadoop_path(self._context.spark, self._uri)
