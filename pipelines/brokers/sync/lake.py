@@ -20,12 +20,12 @@ from commitlake.pipelines.brokers.sync.retirement import retire_table
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.maintenance.erase.adoption import expect_erasures_applied
-from commitlake.pipelines.reading.materialize.feed_state import open_feed
+from commitlake.pipelines.reading.materialize.feed_state import open_feed, open_registered
 from commitlake.pipelines.reading.materialize.feeds.operation import materialize_feed
 from commitlake.pipelines.reading.materialize.locations import resolve
 from commitlake.pipelines.reading.materialize.operation import MaterializeResult, materialize
 from commitlake.pipelines.reading.materialize.refresh import expect_resumable, needs_only_new_messages
-from commitlake.pipelines.reading.materialize.registry import Registration, own_registrations
+from commitlake.pipelines.reading.materialize.registry import Registration, own_registrations, plan_unregister
 from commitlake.pipelines.reading.materialize.target import Target
 from commitlake.pipelines.storage.body_schemas.versions import SchemaVersion, read_histories
 from commitlake.pipelines.storage.store.context import JobContext
@@ -37,6 +37,7 @@ from commitlake.schemas import COMMITLOG, CUTS
 
 # Differs whenever a topic's table needs a refresh: its number of messages, its schema and the version of `cuts`.
 TopicState = tuple[int, SchemaVersion | None, int]
+_TOPICS_LISTED = 10
 
 
 class Lake:
@@ -98,6 +99,40 @@ class Lake:
         if self._may_lack_erasures:
             self._backoff.attempt("erasures", self._apply_erasures)
         return [result for result in results if result is not None]
+
+    def report_left_out(self, topics: Collection[str]) -> None:
+        """Name those of the topics that are no longer synced, but have tables in the lake."""
+        if found := sorted(topic for topic in topics if self._targets_of(topic)):
+            more = f" and {len(found) - _TOPICS_LISTED:,} more" if len(found) > _TOPICS_LISTED else ""
+            self._context.info(
+                f"{', '.join(found[:_TOPICS_LISTED])}{more}: not in --topic, so the tables keep their rows but get no "
+                "new messages"
+            )
+
+    def release_left_out(self, topics: Collection[str]) -> None:
+        """Move the positions of the tables whose topics are no longer synced, which retention waits for.
+
+        They stay registered, so that erasures reach them, unless their directory has been deleted.
+        """
+        context, attempts = self._context, Backoff(self._context)
+
+        def release(uri: str) -> None:
+            if open_registered(context.spark, uri).definition is None:
+                context.commit(lambda snapshot: plan_unregister(snapshot, uri))
+            else:
+                self._materialize(uri, partial(materialize, context, to=uri))
+
+        targets = {each.uri: each for topic in topics for each in self._targets_of(topic)}
+        for uri, registration in sorted(targets.items()):
+            if all(topic in topics for topic in registration.topics):
+                attempts.attempt(uri, partial(release, uri))
+        for uri, error in attempts.errors.items():
+            context.warn(
+                f"retention waits for {uri} until it can be refreshed, or its directory is deleted: {error}"
+            )
+
+    def _targets_of(self, topic: str) -> list[Registration]:
+        return self._registrations(topic, (*directory_names(topic), *FEED_FORMATS))
 
     def _apply_erasures(self) -> None:
         """This opens every table, so it runs once for all that a round has refreshed for the first time."""

@@ -129,6 +129,8 @@ class SyncJob:
         self._lake = Lake(context, _lake_uri(context, to), self._backoff, time_zone, take_over)
         self._last_archive: ArchiveResult | None = None
         self._dispatched = -math.inf
+        # Topics that were archived earlier, but are not among those requested.
+        self._left_out: set[str] = set()
         create_if_missing(context)
 
     def run_round(self) -> SyncResult:
@@ -138,6 +140,9 @@ class SyncJob:
         archive, outage = self._archive()
         archived = {topic for topic, _, _ in read_archive_positions(context.store.snapshot()) if topic}
         topics = archived & set(self._request.topics or archived)
+        if archived - topics != self._left_out:
+            self._left_out = archived - topics
+            self._lake.report_left_out(self._left_out)
         refreshed = self._lake.refresh(topics)
         maintained = self._maintain(topics, refreshed)
         if archive is None:
@@ -193,8 +198,9 @@ class SyncJob:
         def maintain_if_due() -> MaintainResult | None:
             snapshot = context.store.snapshot()
             if is_maintenance_due(snapshot, context.now_ms):
-                # Retention waits for both.
+                # Retention waits for all three.
                 refreshed.extend(self._lake.refresh(topics, even_idle=True))
+                self._lake.release_left_out(self._left_out)
                 dispatch_now()
                 return maintain_and_record(context)
             if is_compaction_due(snapshot):
