@@ -23,6 +23,7 @@ from commitlake.pipelines.storage.log.archive_positions import (
     Positions,
     positions_writes,
     read_archive_positions,
+    with_losses,
 )
 from commitlake.pipelines.storage.log.whole_import import expect_whole_import
 from commitlake.pipelines.storage.metadata.groups import read_groups
@@ -68,14 +69,18 @@ class ArchiveStep(TypedDict):
     applied: Sequence[PulledRange]
 
 
-def plan_positions(snapshot: Snapshot, states: Mapping[RemoteQueue, QueueState]) -> Plan[SurveyedPositions]:
+def plan_positions(
+    snapshot: Snapshot, states: Mapping[RemoteQueue, QueueState], now_ms: int
+) -> Plan[SurveyedPositions]:
     """Plan recording surveyed positions. The result has the new `positions`, and the states that were `applied`."""
     positions = dict(read_archive_positions(snapshot))
     applied = {
         queue: state for queue, state in states.items() if _is_unmoved(positions.get(queue), state.seen)
     }
     positions |= {queue: state.position for queue, state in applied.items()}
-    return Plan(positions_writes(snapshot, positions), {"positions": positions, "applied": applied})
+    lost = [(queue.topic, state.lost) for queue, state in applied.items()]
+    writes = with_losses(snapshot, positions_writes(snapshot, positions), lost, now_ms)
+    return Plan(writes, {"positions": positions, "applied": applied})
 
 
 def plan_append(
@@ -102,8 +107,10 @@ def plan_append(
     for each in ranges:
         positions[each.queue] = _after(seen[each.queue], each, placement.last_offsets.get(each.queue))
     result: ArchiveStep = {"positions": positions, "applied": ranges}
+    checkpoint = positions_writes(snapshot, positions, may_lose=bool(placement.places))
+    checkpoint = with_losses(snapshot, checkpoint, [(each.queue.topic, each.lost) for each in ranges], now_ms)
     if not placement.places:
-        return Plan(positions_writes(snapshot, positions), result)
+        return Plan(checkpoint, result)
     expect_whole_import(snapshot, log_offsets.next_offset)
     columns = {
         "store_host": F.lit(settings.store_host),
@@ -114,7 +121,7 @@ def plan_append(
     placed = staged.rows(placement.places)
     rows = log_rows(placed, columns, placement.log_offsets, F.col("append_id"), settings.segment_bytes)
     writes = append_writes(snapshot, redact_copies(snapshot, rows), placement.planned, placement.log_offsets)
-    return Plan((*writes, *positions_writes(snapshot, positions, may_lose=True)), result)
+    return Plan((*writes, *checkpoint), result)
 
 
 def _is_unmoved(current: ArchivePosition | None, seen: ArchivePosition | None) -> bool:

@@ -277,7 +277,9 @@ class _ArchiveRun:
         if not changed or (is_appending and not any(state.has_jumped for state in changed.values())):
             return
         require_format(self._context.store, EXTENDED_FORMAT)
-        result = self._context.commit(partial(plan_positions, states=changed)).result
+        result = self._context.commit(
+            partial(plan_positions, states=changed, now_ms=self._context.now_ms)
+        ).result
         self._positions, applied = result["positions"], result["applied"]
         self._count_lost({queue: state.lost for queue, state in applied.items()})
         warnings = [state.warning for _, state in sorted(applied.items()) if state.warning]

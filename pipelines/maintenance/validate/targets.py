@@ -21,7 +21,7 @@ def target_rows_match(snapshot: Snapshot) -> InvariantCheck:
     schema = f"{OFFSET} long, expected long, found long, uri string, problem string"
     problems, compared = [], []
     for status in {each.uri: each for each in reversed(target_statuses(snapshot))}.values():
-        problems += [(0, 0, 0, status.uri, f"{status.uri}: {each}") for each in status.table_problems]
+        problems += [(0, 0, 0, status.uri, f"{status.uri}: {each.text}") for each in status.table_problems]
         if status.problem is not None:
             problems.append((0, 0, 0, status.uri, f"{status.uri}: {status.problem}"))
             continue

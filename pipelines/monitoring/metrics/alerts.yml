@@ -75,6 +75,27 @@ groups:
             The materialized table {{ $labels.target }} is over an hour behind, and retention waits for it.
             Run commitlake materialize.
 
+      - alert: CommitlakeFeedTableDiffers
+        expr: commitlake_feed_table_problems > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The table {{ $labels.table }} in {{ $labels.target }} is {{ $labels.status }}, and may differ from its source.
+            Run commitlake report for the cause and the remedy.
+
+      # The count cannot be used: a loss usually follows an outage, so there is no earlier sample to compare it with.
+      - alert: CommitlakeMessagesLost
+        expr: time() - commitlake_archive_last_loss_timestamp_seconds < 86400
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            The cluster deleted messages of {{ $labels.topic }} before {{ $labels.broker_name }} archived them.
+            Have their producer send them again, and raise the brokers' fileReservedTime.
+
       - alert: CommitlakeMetricsStale
         expr: time() - commitlake_metrics_timestamp_seconds > 900
         for: 5m

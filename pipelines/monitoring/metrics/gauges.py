@@ -23,6 +23,15 @@ GAUGES: Mapping[str, tuple[str, tuple[str, ...]]] = {
         "Age of the oldest message that a materialized table lacks, or 0.",
         ("target", "topic"),
     ),
+    "feed_table_problems": (
+        "Reasons why a table of a change feed may differ from its source. Absent for a table without any.",
+        ("target", "table", "status"),
+    ),
+    "archive_lost_messages": (
+        "Messages that a cluster lost or deleted before they were archived.",
+        ("topic",),
+    ),
+    "archive_last_loss_timestamp_seconds": ("When such messages were last found to be missing.", ("topic",)),
     "archive_lag_messages": ("Messages of a cluster that awaited archiving at its last run.", ("topic",)),
     "oldest_incomplete_erasure_age_seconds": (
         "Age of the oldest erasure whose data a file still holds, or 0.",
@@ -82,5 +91,10 @@ def _samples(store: StoreReadings) -> Iterator[tuple]:
         yield "target_lag_messages", uri, topic, waiting.messages
         yield "target_lag_seconds", uri, topic, age_seconds(waiting)
     yield from (("archive_lag_messages", *row) for row in store.archive_lag)
+    for topic, messages, noticed_ms in store.archive_losses:
+        yield "archive_lost_messages", topic, messages
+        if noticed_ms is not None:
+            yield "archive_last_loss_timestamp_seconds", topic, noticed_ms / 1000
+    yield from (("feed_table_problems", *row) for row in store.feed_tables)
     for job, status, ended in store.jobs:
         yield f"job_last_{'success' if status == 'ok' else 'failure'}_timestamp_seconds", job, ended

@@ -14,7 +14,7 @@ from commitlake.pipelines.maintenance.erase.journal import COMPLETE, read_erasur
 from commitlake.pipelines.reading.materialize.status import backlogs, target_statuses
 from commitlake.pipelines.reading.query.queues import coverage_if_behind
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
-from commitlake.pipelines.storage.log.archive_positions import read_archive_positions
+from commitlake.pipelines.storage.log.archive_positions import read_archive_positions, read_losses
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import VIEWS, ViewReader
@@ -43,6 +43,8 @@ class StoreReadings:
         targets: Rows of (URI, topic, the messages that this materialized table has yet to process).
         archive_lag: Rows of (topic, number of upstream messages that await archiving).
         erasures: The number of incomplete erasures, and the time at which the oldest was requested.
+        archive_losses: Rows of (topic, number of messages lost upstream, the time when that was last noticed or None).
+        feed_tables: Rows of (feed's URI, table, status, number of problems) for the tables that have any.
     """
 
     read_ms: int
@@ -56,6 +58,8 @@ class StoreReadings:
     targets: Sequence[tuple[str, str, Backlog]] = ()
     archive_lag: Sequence[tuple] = ()
     erasures: Backlog = Backlog()
+    archive_losses: Sequence[tuple] = ()
+    feed_tables: Sequence[tuple] = ()
 
 
 def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
@@ -91,6 +95,10 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
         ],
         archive_lag=[(topic, lag) for topic, lag in archive_lag.items() if topic],
         erasures=Backlog(len(incomplete), min(incomplete, default=None)),
+        archive_losses=[(topic, *read_losses(snapshot, topic)) for topic in archive_lag if topic],
+        feed_tables=[
+            (each.uri, one.table, one.status, one.count) for each in statuses for one in each.table_problems
+        ],
     )
 
 

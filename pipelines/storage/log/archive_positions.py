@@ -4,7 +4,7 @@ Each archived row names its upstream queue and offset, so a position commits ato
 `archive_positions` is a checkpoint. It bounds the scan of the log and keeps positions whose rows have expired.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
 
 from pyspark.sql import DataFrame
@@ -20,6 +20,8 @@ from commitlake.schemas import ARCHIVE_POSITIONS, COMMITLOG, QUEUE_BOUNDS
 
 # Topic, upstream broker and upstream queue id.
 UpstreamQueue = tuple[str, str, int]
+# Delta application ids, each followed by a topic. They commit with the positions that skip the lost messages.
+_LOST, _LOST_MS = "lost:", "lost_ms:"
 
 
 @dataclass(frozen=True)
@@ -65,6 +67,27 @@ def positions_writes(snapshot: Snapshot, positions: Positions, may_lose: bool = 
         return ()
     rows = [astuple(positions[queue]) for queue in sorted(positions)]
     return (snapshot.replace(ARCHIVE_POSITIONS, rows, may_lose=may_lose),)
+
+
+def with_losses(
+    snapshot: Snapshot, writes: Sequence[Write], lost: Iterable[tuple[str, int]], now_ms: int
+) -> tuple[Write, ...]:
+    """Make the result of `positions_writes` also count lost messages, given as pairs of topic and number."""
+    versions: dict[str, int] = {}
+    for topic, messages in lost:
+        if messages:
+            stored = max(0, snapshot.application_version(ARCHIVE_POSITIONS, _LOST + topic))
+            versions[_LOST + topic] = versions.get(_LOST + topic, stored) + messages
+            versions[_LOST_MS + topic] = now_ms
+    return tuple(replace(write, versions=versions) for write in writes)
+
+
+def read_losses(snapshot: Snapshot, topic: str) -> tuple[int, int | None]:
+    """Return how many of a topic's messages were lost before this store archived them, and when it last noticed that."""
+    messages = snapshot.application_version(ARCHIVE_POSITIONS, _LOST + topic)
+    if messages < 0:
+        return 0, None
+    return messages, snapshot.application_version(ARCHIVE_POSITIONS, _LOST_MS + topic)
 
 
 def archive_checkpoint_writes(snapshot: Snapshot, log_start: int) -> tuple[Write, ...]:

@@ -162,12 +162,25 @@ def problems_of(feed: FeedState, entry: TableEntry, changes: str) -> list[Proble
     return found
 
 
-def describe_tables(feed: FeedState, definition: Definition) -> tuple[str, ...]:
+@dataclass(frozen=True)
+class TableProblems:
+    """The problems of one table: their number, and a description with causes and remedies."""
+
+    table: str
+    status: Status
+    count: int
+    text: str
+
+
+def table_problems(feed: FeedState, definition: Definition) -> tuple[TableProblems, ...]:
     """Describe each selected table that has a problem."""
+    changes = definition.changes
     return tuple(
-        summary(name, entry, found, definition.changes)
+        TableProblems(
+            ".".join(name), status_of(entry, found), len(found), summary(name, entry, found, changes)
+        )
         for name, entry in sorted(feed.tables.items())
-        if is_selected(name, definition.tables) and (found := problems_of(feed, entry, definition.changes))
+        if is_selected(name, definition.tables) and (found := problems_of(feed, entry, changes))
     )
 
 
