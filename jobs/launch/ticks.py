@@ -38,13 +38,13 @@ def repeat(run: Run, every: float, lasting: float | None, step: Callable[[], T])
                 return results
             try:
                 if ended.wait(waited):
-                    run.info(f"ended after {len(results):,} ticks")
+                    run.info("stopped by SIGTERM")
                     return results
             except BaseException as failure:
                 if not run.is_interruption(failure):
                     raise
                 run.interruptions = 0  # nothing was interrupted
-                run.info(f"stopped after {len(results):,} ticks")
+                run.info("stopped by Ctrl-C")
                 return results
 
 

@@ -215,7 +215,7 @@ def test_repeating_cycle_stops_on_a_signal(
     run = store.commitlake("run_cycle", "--store", store.store.uri, "--every", 600)
     assert run.exit_status == 0, run.stderr
     assert (run.result["ticks"], len(calls)) == (1, 1)
-    assert "after 1 ticks" in run.stderr
+    assert "stopped by" in run.stderr
     assert signal.getsignal(signal.SIGTERM) is before
 
 

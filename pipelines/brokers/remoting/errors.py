@@ -1,7 +1,7 @@
 """Failures of requests to a RocketMQ cluster."""
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
@@ -37,11 +37,14 @@ class PartialFailureError(StoreError):
 
     Attributes:
         result: The counts of the work that was done.
+        causes: The failures that the message lists.
     """
 
-    def __init__(self, *args: object, code: str | None = None, result: Any = None) -> None:
+    def __init__(
+        self, *args: object, code: str | None = None, result: Any = None, causes: Sequence[str] = ()
+    ) -> None:
         super().__init__(*args, code=code)
-        self.result = result
+        self.result, self.causes = result, causes
 
 
 def raise_if_partial(summary: str, failures: Mapping[Any, RemotingError], result: object) -> None:
@@ -53,8 +56,9 @@ def raise_if_partial(summary: str, failures: Mapping[Any, RemotingError], result
     examples = {failure.code: failure for failure in reversed(ordered)}
     causes = list(dict.fromkeys(map(str, [ordered[0], *examples.values(), *ordered])))
     more = [f"{len(causes) - CAUSES_LISTED:,} more"] if len(causes) > CAUSES_LISTED else []
-    lines = "\n  ".join([f"{summary}:", *causes[:CAUSES_LISTED], *more])
-    raise PartialFailureError(lines, code=ordered[0].code, result=result)
+    listed = [*causes[:CAUSES_LISTED], *more]
+    lines = "\n  ".join([f"{summary}:", *listed])
+    raise PartialFailureError(lines, code=ordered[0].code, result=result, causes=listed)
 
 
 def invalid_reply(found: str) -> RemotingError:

@@ -13,8 +13,10 @@ from commitlake.pipelines.brokers.archive.operation import (
 )
 from commitlake.pipelines.brokers.archive.survey import ArchiveRequest
 from commitlake.pipelines.brokers.remoting.access import Endpoint, resolve_access
+from commitlake.pipelines.brokers.remoting.client import Client
 from commitlake.pipelines.brokers.remoting.errors import PartialFailureError, RemotingError
 from commitlake.pipelines.brokers.sync.backoff import Backoff
+from commitlake.pipelines.brokers.sync.failures import describe_failures
 from commitlake.pipelines.brokers.sync.lake import Lake
 from commitlake.pipelines.brokers.sync.upkeep import (
     compact,
@@ -32,13 +34,12 @@ from commitlake.pipelines.storage.provisioning.create import create_if_missing
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.lock import is_inside, is_same_directory
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, PYTHON_ONLY, OperationResult
-from commitlake.pipelines.storage.store.store import absolute
+from commitlake.pipelines.storage.store.store import StoreTables, absolute
 
 # The counts that a repeating command adds up. The others describe its last round.
 SUMMED = ("archived", "lost", "written", "deleted", "body_errors")
 # Tables do not need a dispatch, so a repeating command saves its time in most rounds.
 DISPATCH_SECONDS = 30
-_ERRORS_LISTED = 10
 
 
 @dataclass(frozen=True)
@@ -98,7 +99,7 @@ def sync(
             messages which this store lacks are rebuilt.
 
     Raises:
-        BadInput: If an option is invalid, or the store is a slave.
+        BadInput: If an option is invalid, the store is a slave, or it is new and the cluster has none of the topics.
         PartialFailureError: If some topics or brokers failed. The others were synced, and its `result` has the counts.
         StoreError: If no name server answers.
     """
@@ -131,6 +132,8 @@ class SyncJob:
         self._dispatched = -math.inf
         # Topics that were archived earlier, but are not among those requested.
         self._left_out: set[str] = set()
+        if not StoreTables(context.spark, context.store_uri).exists():
+            _expect_cluster(self._request)
         create_if_missing(context)
 
     def run_round(self) -> SyncResult:
@@ -164,15 +167,12 @@ class SyncJob:
             decisions=dict(self._lake.decisions),
         )
         if outage is not None:
-            errors.insert(0, (str(outage), outage))
+            causes = outage.causes if isinstance(outage, PartialFailureError) else [str(outage)]
+            errors[:0] = [(cause, outage) for cause in causes]
         if errors:
-            more = [f"{len(errors) - _ERRORS_LISTED:,} more"] if len(errors) > _ERRORS_LISTED else []
-            lines = ["Everything was synced except:", *(text for text, _ in errors[:_ERRORS_LISTED]), *more]
-            if any("--rebuild" in line for line in lines):
-                lines.append(
-                    "To rebuild a table or feed, run `commitlake materialize --to DIRECTORY --rebuild`."
-                )
-            raise PartialFailureError("\n  ".join(lines), code=errors[0][1].code, result=result)
+            causes = [text for text, _ in errors]
+            message = describe_failures(causes, context.store_uri, self._request)
+            raise PartialFailureError(message, code=errors[0][1].code, result=result, causes=causes)
         return result
 
     def _archive(self) -> tuple[ArchiveResult | None, StoreError | None]:
@@ -210,6 +210,15 @@ class SyncJob:
         if time.monotonic() - self._dispatched >= DISPATCH_SECONDS:
             self._backoff.attempt("dispatch", dispatch_now)
         return self._backoff.attempt("maintenance", maintain_if_due)
+
+
+def _expect_cluster(request: ArchiveRequest) -> None:
+    """Raise unless a name server answers and has any of the named topics, so that a typo creates no store."""
+    with Client(request.access) as client:
+        if not request.topics:
+            client.topics()
+        elif not any(map(client.find_route, request.topics)):
+            client.route(request.topics[0])
 
 
 def _lake_uri(context: JobContext, to: str) -> str:

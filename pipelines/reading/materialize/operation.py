@@ -249,9 +249,7 @@ def _create(context: JobContext, change: TargetChange, definition: Definition) -
 
 def _refresh(context: JobContext, uri: str, request: RefreshRequest) -> RefreshCounts:
     counts = refresh(context, uri, request)
-    context.info(
-        f"{uri}: {plural(counts.written, 'row')} written, up to byte {counts.next_offset:,} of the log"
-    )
+    context.info(f"{uri}: {plural(counts.written, 'row')} written")
     return counts
 
 

@@ -376,10 +376,7 @@ def _result(
             f"Canal has no snapshots, so {plural(len(unseen), 'new table')} will lack rows that predate the feed"
         )
     written, deleted = progress.written.total(), progress.deleted.total()
-    context.info(
-        f"{uri}: {plural(written, 'row')} written to {plural(len(progress.written), 'table')}, "
-        f"up to byte {offset:,} of the log"
-    )
+    context.info(f"{uri}: {plural(written, 'row')} written to {plural(len(progress.written), 'table')}")
     return MaterializeResult(
         1,
         written,
