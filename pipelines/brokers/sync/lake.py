@@ -102,7 +102,8 @@ class Lake:
 
     def report_left_out(self, topics: Collection[str]) -> None:
         """Name those of the topics that are no longer synced, but have tables in the lake."""
-        if found := sorted(topic for topic in topics if self._targets_of(topic)):
+        in_lake = {topic for each in self._registrations(topics) for topic in each.topics}
+        if found := sorted(in_lake & {*topics}):
             more = f" and {len(found) - _TOPICS_LISTED:,} more" if len(found) > _TOPICS_LISTED else ""
             self._context.info(
                 f"{', '.join(found[:_TOPICS_LISTED])}{more}: not in --topic, so the tables keep their rows but get no "
@@ -122,17 +123,13 @@ class Lake:
             else:
                 self._materialize(uri, partial(materialize, context, to=uri))
 
-        targets = {each.uri: each for topic in topics for each in self._targets_of(topic)}
-        for uri, registration in sorted(targets.items()):
-            if all(topic in topics for topic in registration.topics):
-                attempts.attempt(uri, partial(release, uri))
+        for each in self._registrations(topics):
+            if all(topic in topics for topic in each.topics):
+                attempts.attempt(each.uri, partial(release, each.uri))
         for uri, error in attempts.errors.items():
             context.warn(
                 f"retention waits for {uri} until it can be refreshed, or its directory is deleted: {error}"
             )
-
-    def _targets_of(self, topic: str) -> list[Registration]:
-        return self._registrations(topic, (*directory_names(topic), *FEED_FORMATS))
 
     def _apply_erasures(self) -> None:
         """This opens every table, so it runs once for all that a round has refreshed for the first time."""
@@ -204,9 +201,7 @@ class Lake:
         """Delete the table that a topic had before it became a feed. Return its location if it must stay instead."""
         context = self._context
         self._tables.pop(topic, None)
-        registered = [
-            each.uri for each in self._registrations(topic, {*directory_names(topic)} - {*FEED_FORMATS})
-        ]
+        registered = [each.uri for each in self._registrations([topic], feeds=())]
         if not registered and not self._take_over:
             return None
         target = Target(context.spark, registered[0] if registered else self._location(topic, self._names()))
@@ -261,13 +256,19 @@ class Lake:
         self._taken_over.add(uri)
         return result
 
-    def _registrations(self, topic: str, names: Collection[str]) -> list[Registration]:
-        """Return the store's targets that are in one of these directories of the lake, and have the topic."""
+    def _registrations(
+        self, topics: Collection[str], feeds: Collection[str] = FEED_FORMATS
+    ) -> list[Registration]:
+        """Return the store's targets that are the tables of these topics in the lake, or their `feeds`."""
+
+        def is_in_lake(uri: str, topic: str) -> bool:
+            names = {*directory_names(topic)} - {*FEED_FORMATS} | {*feeds}
+            return any(is_same_directory(uri, f"{self._uri}/{name}") for name in names)
+
         return [
             each
             for each in own_registrations(self._context.store.snapshot())
-            if topic in each.topics
-            and any(is_same_directory(each.uri, f"{self._uri}/{name}") for name in names)
+            if any(topic in topics and is_in_lake(each.uri, topic) for topic in each.topics)
         ]
 
     def _names(self) -> set[str]:

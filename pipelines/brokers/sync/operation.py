@@ -214,11 +214,20 @@ class SyncJob:
 
 def _expect_cluster(request: ArchiveRequest) -> None:
     """Raise unless a name server answers and has any of the named topics, so that a typo creates no store."""
+    failures = []
     with Client(request.access) as client:
         if not request.topics:
             client.topics()
-        elif not any(map(client.find_route, request.topics)):
-            client.route(request.topics[0])
+            return
+        for topic in request.topics:
+            try:
+                client.route(topic)
+                return
+            except StoreError as failure:
+                if isinstance(failure, RemotingError) and failure.is_transient:
+                    raise
+                failures.append(failure)
+    raise failures[0]
 
 
 def _lake_uri(context: JobContext, to: str) -> str:

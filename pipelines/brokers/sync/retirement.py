@@ -20,7 +20,7 @@ def can_be_rebuilt(snapshot: Snapshot, target: Target) -> bool:
 
 
 def retire_table(context: JobContext, topic: str, target: Target) -> bool:
-    """Delete and unregister a table, unless it has a user's options or the only copy of some rows. Return whether it is gone.
+    """Delete and unregister a table, unless it has a user's options or irreplaceable rows. Return whether it is gone.
 
     Its rows go first, so that no interruption leaves them where an erasure would not look.
     """

@@ -18,7 +18,8 @@ def lag_query(statuses: Sequence[TargetStatus]) -> ReportQuery:
     """Build the query of each target's lag. Positions are stored in the targets, so they appear as literals."""
     values = ",\n".join(
         f"    ({text_literal(each.uri)}, {text_literal(each.topic)}, '{'upsert' if each.is_upsert else 'append'}', "
-        f"{each.next_offset}L, {text_literal(each.problem or '')}, {text_literal(' '.join(one.text for one in each.table_problems))})"
+        f"{each.next_offset}L, {text_literal(each.problem or '')}, "
+        f"{text_literal(' '.join(one.text for one in each.table_problems))})"
         for each in statuses
     )
     return ReportQuery(
