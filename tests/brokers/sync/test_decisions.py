@@ -1,11 +1,16 @@
 """The decisions of `sync` that need no Spark."""
 
 import json
+import time
+from datetime import datetime
 
+from commitlake.pipelines.brokers.sync.backoff import Pause
 from commitlake.pipelines.brokers.sync.decision import feed_format
 from commitlake.pipelines.brokers.sync.directories import choose_directory, directory_names
+from commitlake.pipelines.brokers.sync.upkeep import last_maintenance_hour
 from commitlake.pipelines.storage.body_schemas.proposal import has_only_data_keys
 from commitlake.pipelines.storage.body_schemas.shapes import summarize
+from commitlake.pipelines.storage.rocketmq.settings import Settings
 from tests.brokers.sync.lakes import HEARTBEAT, canal
 
 
@@ -26,6 +31,24 @@ def test_directories_are_safe_distinct_and_stable():
 
 def test_interrupted_creation_keeps_its_directory():
     assert choose_directory("Orders", {"Orders"}, lambda _: None) == "Orders"
+
+
+def test_pause_doubles_and_outlasts_a_slow_step():
+    pause, seconds = None, []
+    for _ in range(7):
+        pause = Pause.after_failure(pause, time.monotonic())
+        seconds.append(pause.seconds)
+    assert (seconds, pause.is_over) == ([2, 4, 8, 16, 32, 60, 60], False)
+    assert Pause.after_failure(None, time.monotonic() - 100).seconds == 2
+    assert Pause.after_failure(pause, time.monotonic() - 100).seconds >= 500
+
+
+def test_last_maintenance_hour_when_clocks_skip_it():
+    def epoch_ms(text):
+        return int(datetime.fromisoformat(text).timestamp()) * 1000
+
+    settings = Settings.of({"deleteWhen": "02", "timeZone": "Europe/Berlin"})
+    assert last_maintenance_hour(settings, epoch_ms("2026-03-29T12:34+02")) == epoch_ms("2026-03-28T02:00+01")
 
 
 def test_a_stray_message_does_not_decide_the_format():

@@ -17,11 +17,12 @@ NOW_MS = 1_200_000
 OLD = Backlog(3, NOW_MS - 7_200_000)
 HEALTHY = StoreReadings(
     NOW_MS, 9, Backlog(), Backlog(1, NOW_MS + 1), Backlog(), [("g", "T", 5)], [("g", 0)],
-    [("deliver", "failed", 1), ("deliver", "ok", 2)],
+    [("deliver", "failed", 1), ("deliver", "ok", 2)], archive_losses=[("T", 0, None), ("U", 4, -86_400_000)],
 )  # fmt: skip
 FAILING = StoreReadings(
     -NOW_MS, 9, OLD, OLD, OLD, [("g", 'T"\n', 20_000)], [("g", 1)], [("deliver", "failed", 2), ("deliver", "ok", 1)],
-    [("/lake/orders", "T", Backlog(3, -NOW_MS - 7_200_000))],
+    [("/lake/orders", "T", Backlog(3, -NOW_MS - 7_200_000))], archive_losses=[("T", 4, 0)],
+    feed_tables=[("/lake/canal", "shop.orders", "inexact", 1)],
 )  # fmt: skip
 
 
