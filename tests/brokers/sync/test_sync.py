@@ -42,8 +42,8 @@ def failed_round(job):
     return failure.value
 
 
-def last_spark_job(spark):
-    return max(spark.sparkContext.statusTracker().getJobIdsForGroup())
+def spark_jobs(spark):
+    return spark.sparkContext._jsc.sc().dagScheduler().numTotalJobs()
 
 
 def test_typo_creates_no_store(cluster, closed_port, commitlake, tmp_path, caplog):
@@ -126,10 +126,10 @@ def test_inferred_schema_follows_the_bodies_until_one_is_recorded(cluster, spark
     ]
 
     job.run_round()
-    before = last_spark_job(spark)
+    before = spark_jobs(spark)
     idle = job.run_round()
     assert idle.written == 0
-    assert last_spark_job(spark) - before <= 5  # a dispatch may be due
+    assert spark_jobs(spark) - before <= 5  # a dispatch may be due
 
 
 def test_maintenance_and_types_of_expired_rows(cluster, spark, new_store, tmp_path, monkeypatch, caplog):
@@ -149,7 +149,7 @@ def test_maintenance_and_types_of_expired_rows(cluster, spark, new_store, tmp_pa
     monkeypatch.setattr(upkeep, "MAX_NEW_FILES", 2)
     with caplog.at_level("INFO", "commitlake"):
         assert sync_at(-2) is None
-    assert "Deleted, Dropped: not in --topic" in caplog.text
+    assert "Deleted, Dropped: not in `topic`" in caplog.text
     assert store.snapshot().file_count(COMMITLOG) == 2  # one per segment
 
     # No round ran at 04:00, and a `maintain` at 05:00 skipped retention. No idle or left-out table holds it up.
@@ -248,8 +248,8 @@ def test_feed_gains_topics_while_a_failing_table_pauses(cluster, spark, store, t
     assert (failed_round(job).result.lost, len(attempts)) == (1, 1)
     assert query(lake / "canal/shop/wishes", "id, item", "id") == [(7, "rice")]
     failed_round(job)
-    before = last_spark_job(spark)
-    assert (failed_round(job).code, last_spark_job(spark)) == ("TARGET_REFRESH_FAILED", before)
+    before = spark_jobs(spark)
+    assert (failed_round(job).code, spark_jobs(spark)) == ("TARGET_REFRESH_FAILED", before)
 
     found = samples(Store(spark, store.uri).metrics().text)
     assert found["feed_table_problems", "broker-a", "stopped", "shop.carts", f"{lake}/canal"] == 1
