@@ -14,16 +14,15 @@ def describe_failures(causes: Sequence[str], store_uri: str, request: ArchiveReq
     lines = [*causes[:_CAUSES_LISTED]]
     if len(causes) > _CAUSES_LISTED:
         lines.append(f"{len(causes) - _CAUSES_LISTED:,} more")
-    text, store = " ".join(lines), shlex.quote(redact_uri(store_uri))
+    text, store = " ".join(lines), ("--store", redact_uri(store_uri))
     if "--rebuild" in text:
-        lines.append(
-            f"To rebuild a table or feed, run `commitlake materialize --store {store} --to DIRECTORY --rebuild`."
-        )
+        command = ["commitlake", "materialize", *store, "--to", "DIRECTORY", "--rebuild"]
+        lines.append(f"To rebuild a table or feed, run `{shlex.join(command)}`.")
     if "--recover" in text:
-        namesrv = shlex.quote(";".join(request.access.name_servers))
-        topics = f"--topic {shlex.quote(','.join(request.topics))}" if request.topics else "--all-topics"
+        namesrv = ";".join(request.access.name_servers)
+        topics = ["--topic", ",".join(request.topics)] if request.topics else ["--all-topics"]
+        command = ["commitlake", "archive", *store, "--namesrv", namesrv, *topics, "--recover"]
         lines.append(
-            f"To recover, run `commitlake archive --store {store} --namesrv {namesrv} {topics} --recover`, with any "
-            "options for TLS and namespaces. `sync` can keep running."
+            f"To recover, run `{shlex.join(command)}`, with any options for TLS and namespaces. `sync` can keep running."
         )
     return "\n  ".join(["Several things failed:", *lines] if len(causes) > 1 else lines)

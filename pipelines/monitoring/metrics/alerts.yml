@@ -88,7 +88,7 @@ groups:
       # The count cannot be used: a loss usually follows an outage, so there is no earlier sample to compare it with.
       - alert: CommitlakeMessagesLost
         expr: time() - commitlake_archive_last_loss_timestamp_seconds < 86400
-        for: 1m
+        for: 5m
         labels:
           severity: critical
         annotations:
