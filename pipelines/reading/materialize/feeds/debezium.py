@@ -39,7 +39,8 @@ _PLACE = f"""CASE
     WHEN s.file IS NOT NULL THEN try_cast(concat(
         substring_index(s.file, '.', -1), lpad(s.pos, 14, '0'), lpad(coalesce(s.row, 0), 10, '0')) AS {_WIDE})
     WHEN s.lsn IS NOT NULL THEN try_cast(concat(
-        coalesce(nullif(get_json_object(s.sequence, '$[0]'), 'null'), string(s.lsn)), lpad(s.lsn, 18, '0')) AS {_WIDE}) END"""
+        coalesce(nullif(get_json_object(s.sequence, '$[0]'), 'null'), string(s.lsn)),
+        lpad(s.lsn, 18, '0')) AS {_WIDE}) END"""
 _KIND = f"""CASE
     WHEN p.source IS NULL AND regexp_like(trim(text), {text_literal(_NO_CHANGE)}) OR p.op = 'm' THEN NULL
     WHEN corrupt IS NOT NULL THEN '{UNREADABLE}'
