@@ -4,25 +4,28 @@ Nothing here needs to survive a restart. A table names its topic, a feed its top
 step can be repeated after a kill. The state in memory only saves opening the tables of idle topics.
 """
 
+import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import partial
 
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.brokers.sync.backoff import Backoff
+from commitlake.pipelines.brokers.sync.backoff import Backoff, Pause
 from commitlake.pipelines.brokers.sync.decision import decide, describe
 from commitlake.pipelines.brokers.sync.directories import FEED_FORMATS, choose_directory, directory_names
+from commitlake.pipelines.brokers.sync.retirement import retire_table
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.maintenance.erase.adoption import expect_erasures_applied
-from commitlake.pipelines.reading.materialize.feed_state import open_feed
+from commitlake.pipelines.reading.materialize.feed_state import open_feed, open_registered
 from commitlake.pipelines.reading.materialize.feeds.operation import materialize_feed
 from commitlake.pipelines.reading.materialize.locations import resolve
 from commitlake.pipelines.reading.materialize.operation import MaterializeResult, materialize
-from commitlake.pipelines.reading.materialize.position import continues, schema_hashes
-from commitlake.pipelines.reading.materialize.registry import own_registrations
+from commitlake.pipelines.reading.materialize.refresh import expect_resumable, needs_only_new_messages
+from commitlake.pipelines.reading.materialize.registry import Registration, own_registrations, plan_unregister
 from commitlake.pipelines.reading.materialize.target import Target
 from commitlake.pipelines.storage.body_schemas.versions import SchemaVersion, read_histories
 from commitlake.pipelines.storage.store.context import JobContext
@@ -34,6 +37,7 @@ from commitlake.schemas import COMMITLOG, CUTS
 
 # Differs whenever a topic's table needs a refresh: its number of messages, its schema and the version of `cuts`.
 TopicState = tuple[int, SchemaVersion | None, int]
+_TOPICS_LISTED = 10
 
 
 class Lake:
@@ -56,6 +60,8 @@ class Lake:
         # The state that each topic's table, and each feed, has reached.
         self._done: dict[str, TopicState] = {}
         self._feeds_done: dict[str, list[TopicState]] = {}
+        # By format, when the feed's stopped tables are tried again.
+        self._stopped: dict[str, Pause] = {}
         self._taken_over: set[str] = set()
         self._has_resumed = self._may_lack_erasures = False
 
@@ -86,12 +92,44 @@ class Lake:
         ]
         for changes in self._feed_topics:
             own = {topic: state for topic, state in states.items() if self._feed_of(topic) == changes}
-            if own and self._feeds_done.get(changes) != list(own.values()):
+            is_retry_due = changes in self._stopped and self._stopped[changes].is_over
+            if own and (is_retry_due or self._feeds_done.get(changes) != list(own.values())):
                 step = partial(self._refresh_feed, changes, own, log.next_offset)
                 results.append(self._backoff.attempt(f"the {changes} feed", step))
         if self._may_lack_erasures:
             self._backoff.attempt("erasures", self._apply_erasures)
         return [result for result in results if result is not None]
+
+    def report_left_out(self, topics: Collection[str]) -> None:
+        """Name those of the topics that are no longer synced, but have tables in the lake."""
+        in_lake = {topic for each in self._registrations(topics) for topic in each.topics}
+        if found := sorted(in_lake & {*topics}):
+            more = f" and {len(found) - _TOPICS_LISTED:,} more" if len(found) > _TOPICS_LISTED else ""
+            self._context.info(
+                f"{', '.join(found[:_TOPICS_LISTED])}{more}: not in --topic, so the tables keep their rows but get no "
+                "new messages"
+            )
+
+    def release_left_out(self, topics: Collection[str]) -> None:
+        """Move the positions of the tables whose topics are no longer synced, which retention waits for.
+
+        They stay registered, so that erasures reach them, unless their directory has been deleted.
+        """
+        context, attempts = self._context, Backoff(self._context)
+
+        def release(uri: str) -> None:
+            if open_registered(context.spark, uri).definition is None:
+                context.commit(lambda snapshot: plan_unregister(snapshot, uri))
+            else:
+                self._materialize(uri, partial(materialize, context, to=uri))
+
+        for each in self._registrations(topics):
+            if all(topic in topics for topic in each.topics):
+                attempts.attempt(each.uri, partial(release, each.uri))
+        for uri, error in attempts.errors.items():
+            context.warn(
+                f"retention waits for {uri} until it can be refreshed, or its directory is deleted: {error}"
+            )
 
     def _apply_erasures(self) -> None:
         """This opens every table, so it runs once for all that a round has refreshed for the first time."""
@@ -105,18 +143,11 @@ class Lake:
 
         def consider(topic: str) -> None:
             target = Target(self._context.spark, self._location(topic, names))
-            if (
-                target.uri in registered
-                and target.belongs_to(snapshot.store.uri)
-                and target.position.has_started
-                and target.position.body_schema == schema_hashes(snapshot, topic)[-1]
-                and all(
-                    truncation.append_seq <= target.position.append_seq for truncation in snapshot.rows(CUTS)
-                )
-                and continues(snapshot, log, target.position)
-                and not target.erasure_mark.is_unchecked
-            ):
-                candidates[topic] = target
+            if target.uri in registered and needs_only_new_messages(snapshot, log, target):
+                with suppress(StoreError):  # the refresh handles or reports it
+                    expect_resumable(snapshot, log, target, None)
+                    candidates[topic] = target
+                    self._may_lack_erasures |= target.erasure_mark.is_unchecked
 
         for topic in states if registered else ():
             self._backoff.attempt(f"topic {topic}", partial(consider, topic))
@@ -146,35 +177,46 @@ class Lake:
             self._done[topic] = state
             self._report(topic, "no messages yet")
             return None
-        if schema is None and self._feed_of(topic) is not None:
-            self._retire_table(topic)
-            self._done[topic] = state
-            return None
-        uri = self._tables.get(topic) or self._location(topic, self._names())
-        if (changes := decide(context, topic, uri)) is not None:
-            self._retire_table(topic)
-            self._feed_topics.setdefault(changes, set()).add(topic)
-            self._done[topic] = state
-            return None
+        is_feed = schema is None and self._feed_of(topic) is not None
+        if not is_feed:
+            uri = self._tables.get(topic) or self._location(topic, self._names())
+            if (changes := decide(context, topic, uri)) is not None:
+                self._feed_topics.setdefault(changes, set()).add(topic)
+                is_feed = True
+        if is_feed:
+            if (kept := self._retire_table(topic)) is None:
+                self._done[topic] = state
+                return None
+            uri = kept
         result = self._materialize(uri, partial(materialize, context, topic, to=uri))
         self._tables[topic] = uri
         if result.next_offset is not None and result.next_offset >= log_end:
             self._done[topic] = state
-        latest = read_histories(context.store.snapshot()).get(topic, [None])[-1]
-        self._report(topic, f"{describe(latest)}, in {uri}")
+        if not is_feed:
+            latest = read_histories(context.store.snapshot()).get(topic, [None])[-1]
+            self._report(topic, f"{describe(latest)}, in {uri}")
         return result
 
-    def _retire_table(self, topic: str) -> None:
-        """Unregister the table that a topic had before it became a feed, because retention would wait for it forever."""
-        names = {name for name in directory_names(topic) if name not in FEED_FORMATS}
-        for each in own_registrations(self._context.store.snapshot()):
-            if each.topic == topic and any(
-                is_same_directory(each.uri, f"{self._uri}/{name}") for name in names
-            ):
-                materialize(self._context, to=each.uri, unregister=True)
-                self._context.warn(
-                    f"{topic} is a change feed, so {each.uri} is no longer updated or erased; delete it"
-                )
+    def _retire_table(self, topic: str) -> str | None:
+        """Delete the table that a topic had before it became a feed. Return its location if it must stay instead."""
+        context = self._context
+        self._tables.pop(topic, None)
+        registered = [each.uri for each in self._registrations([topic], feeds=())]
+        if not registered and not self._take_over:
+            return None
+        target = Target(context.spark, registered[0] if registered else self._location(topic, self._names()))
+        is_foreign = target.topic == topic and not target.belongs_to(context.store.uri)
+        if not registered and not is_foreign:
+            return None
+        if is_foreign and not self._take_over:
+            return target.uri  # its refresh reports the owner
+        if retire_table(context, topic, target):
+            return None
+        context.warn_once(
+            f"{topic} is a change feed, but {target.uri} is updated too, because it has options of its own or rows of "
+            "expired messages. Delete that directory if you do not need it"
+        )
+        return target.uri
 
     def _refresh_feed(
         self, changes: str, states: Mapping[str, TopicState], log_end: int
@@ -185,12 +227,16 @@ class Lake:
             if topic not in histories:
                 self._report(topic, f"a {changes.title()} change feed, with its tables in {uri}")
         zone = self._time_zone if changes == "canal" else None
-        result = self._materialize(
-            uri, partial(materialize_feed, self._context, uri, list(states), changes=changes, time_zone=zone)
-        )
+        pause, started_at = self._stopped.get(changes), time.monotonic()
+        retries = pause is None or pause.is_over
+        run = partial(materialize_feed, self._context, uri, list(states), changes=changes, time_zone=zone)
+        result = self._materialize(uri, partial(run, retries_failed=retries))
         self.feed_errors[changes] = result.errors
-        # A stopped table is looked at again, because `materialize` may have repaired it meanwhile.
-        if not result.errors and (result.next_offset or 0) >= log_end:
+        if not result.errors:
+            self._stopped.pop(changes, None)
+        elif retries:
+            self._stopped[changes] = Pause.after_failure(pause, started_at)
+        if (result.next_offset or 0) >= log_end:
             self._feeds_done[changes] = list(states.values())
         return result
 
@@ -209,6 +255,21 @@ class Lake:
         self._may_lack_erasures |= uri not in self._taken_over
         self._taken_over.add(uri)
         return result
+
+    def _registrations(
+        self, topics: Collection[str], feeds: Collection[str] = FEED_FORMATS
+    ) -> list[Registration]:
+        """Return the store's targets that are the tables of these topics in the lake, or their `feeds`."""
+
+        def is_in_lake(uri: str, topic: str) -> bool:
+            names = {*directory_names(topic)} - {*FEED_FORMATS} | {*feeds}
+            return any(is_same_directory(uri, f"{self._uri}/{name}") for name in names)
+
+        return [
+            each
+            for each in own_registrations(self._context.store.snapshot())
+            if any(topic in topics and is_in_lake(each.uri, topic) for topic in each.topics)
+        ]
 
     def _names(self) -> set[str]:
         directory, files = hadoop_path(self._context.spark, self._uri)

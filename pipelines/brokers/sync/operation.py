@@ -13,8 +13,10 @@ from commitlake.pipelines.brokers.archive.operation import (
 )
 from commitlake.pipelines.brokers.archive.survey import ArchiveRequest
 from commitlake.pipelines.brokers.remoting.access import Endpoint, resolve_access
+from commitlake.pipelines.brokers.remoting.client import Client
 from commitlake.pipelines.brokers.remoting.errors import PartialFailureError, RemotingError
 from commitlake.pipelines.brokers.sync.backoff import Backoff
+from commitlake.pipelines.brokers.sync.failures import describe_failures
 from commitlake.pipelines.brokers.sync.lake import Lake
 from commitlake.pipelines.brokers.sync.upkeep import (
     compact,
@@ -32,13 +34,12 @@ from commitlake.pipelines.storage.provisioning.create import create_if_missing
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.lock import is_inside, is_same_directory
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, PYTHON_ONLY, OperationResult
-from commitlake.pipelines.storage.store.store import absolute
+from commitlake.pipelines.storage.store.store import StoreTables, absolute
 
 # The counts that a repeating command adds up. The others describe its last round.
 SUMMED = ("archived", "lost", "written", "deleted", "body_errors")
 # Tables do not need a dispatch, so a repeating command saves its time in most rounds.
 DISPATCH_SECONDS = 30
-_ERRORS_LISTED = 10
 
 
 @dataclass(frozen=True)
@@ -98,7 +99,7 @@ def sync(
             messages which this store lacks are rebuilt.
 
     Raises:
-        BadInput: If an option is invalid, or the store is a slave.
+        BadInput: If an option is invalid, the store is a slave, or it is new and the cluster has none of the topics.
         PartialFailureError: If some topics or brokers failed. The others were synced, and its `result` has the counts.
         StoreError: If no name server answers.
     """
@@ -129,6 +130,10 @@ class SyncJob:
         self._lake = Lake(context, _lake_uri(context, to), self._backoff, time_zone, take_over)
         self._last_archive: ArchiveResult | None = None
         self._dispatched = -math.inf
+        # Topics that were archived earlier, but are not among those requested.
+        self._left_out: set[str] = set()
+        if not StoreTables(context.spark, context.store_uri).exists():
+            _expect_cluster(self._request)
         create_if_missing(context)
 
     def run_round(self) -> SyncResult:
@@ -138,6 +143,9 @@ class SyncJob:
         archive, outage = self._archive()
         archived = {topic for topic, _, _ in read_archive_positions(context.store.snapshot()) if topic}
         topics = archived & set(self._request.topics or archived)
+        if archived - topics != self._left_out:
+            self._left_out = archived - topics
+            self._lake.report_left_out(self._left_out)
         refreshed = self._lake.refresh(topics)
         maintained = self._maintain(topics, refreshed)
         if archive is None:
@@ -159,15 +167,12 @@ class SyncJob:
             decisions=dict(self._lake.decisions),
         )
         if outage is not None:
-            errors.insert(0, (str(outage), outage))
+            causes = outage.causes if isinstance(outage, PartialFailureError) else [str(outage)]
+            errors[:0] = [(cause, outage) for cause in causes]
         if errors:
-            more = [f"{len(errors) - _ERRORS_LISTED:,} more"] if len(errors) > _ERRORS_LISTED else []
-            lines = ["Everything was synced except:", *(text for text, _ in errors[:_ERRORS_LISTED]), *more]
-            if any("--rebuild" in line for line in lines):
-                lines.append(
-                    "To rebuild a table or feed, run `commitlake materialize --to DIRECTORY --rebuild`."
-                )
-            raise PartialFailureError("\n  ".join(lines), code=errors[0][1].code, result=result)
+            causes = [text for text, _ in errors]
+            message = describe_failures(causes, context.store_uri, self._request)
+            raise PartialFailureError(message, code=errors[0][1].code, result=result, causes=causes)
         return result
 
     def _archive(self) -> tuple[ArchiveResult | None, StoreError | None]:
@@ -193,8 +198,9 @@ class SyncJob:
         def maintain_if_due() -> MaintainResult | None:
             snapshot = context.store.snapshot()
             if is_maintenance_due(snapshot, context.now_ms):
-                # Retention waits for both.
+                # Retention waits for all three.
                 refreshed.extend(self._lake.refresh(topics, even_idle=True))
+                self._lake.release_left_out(self._left_out)
                 dispatch_now()
                 return maintain_and_record(context)
             if is_compaction_due(snapshot):
@@ -204,6 +210,24 @@ class SyncJob:
         if time.monotonic() - self._dispatched >= DISPATCH_SECONDS:
             self._backoff.attempt("dispatch", dispatch_now)
         return self._backoff.attempt("maintenance", maintain_if_due)
+
+
+def _expect_cluster(request: ArchiveRequest) -> None:
+    """Raise unless a name server answers and has any of the named topics, so that a typo creates no store."""
+    failures = []
+    with Client(request.access) as client:
+        if not request.topics:
+            client.topics()
+            return
+        for topic in request.topics:
+            try:
+                client.route(topic)
+                return
+            except StoreError as failure:
+                if isinstance(failure, RemotingError) and failure.is_transient:
+                    raise
+                failures.append(failure)
+    raise failures[0]
 
 
 def _lake_uri(context: JobContext, to: str) -> str:
