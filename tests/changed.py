@@ -19,6 +19,7 @@ OTHER_TESTS = {
     "spark-conf/": ("tests/engine/",),
     "src/": ("tests/api/",),
     "tests/model/": ("tests/combined/",),
+    "tests/soak/": ("tests/s3/test_soak.py",),
 }
 
 

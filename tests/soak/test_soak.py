@@ -1,4 +1,4 @@
-"""A short soak, and proof that its checker detects each kind of fault."""
+"""The soak's checker detects each kind of fault. A short soak runs in tests/s3/test_soak.py."""
 
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -10,7 +10,6 @@ from tests.soak.checker import Evidence, Observation, violations
 from tests.soak.journal import Journal
 from tests.soak.report import MUST_LEVEL_OFF, build_report
 from tests.soak.schedule import plan_steps
-from tests.soak.supervisor import simulate
 from tests.soak.workload import DAY_MS, MAIN_GROUP, START_MS, TOPIC, PlannedMessage, SoakOptions
 
 DUE_MS = START_MS + 60_000
@@ -93,25 +92,3 @@ def test_full_run_must_level_off(tmp_path: Path, last_growing_cycle: int, expect
         result = {"heap_mb": size, "files": size, "log": "none", "calls": 0, "number": 0}
         journal.append("steps", **asdict(step), attempts=1, seconds=size, cpu_seconds=size, result=result)
     assert sum(found.startswith("growth") for found in build_report(journal)["violations"]) == expected
-
-
-def check_short_soak(store: str, directory: Path, conf: dict[str, str]) -> None:
-    """Run two cycles that include every kind of step and crash."""
-    # Two groups then exceed what Delta's checksum file lists, as more than 100 do by default.
-    conf = conf | {"spark.databricks.delta.setTransactionsInCrc.maxAllowed": "1"}
-    options = SoakOptions(
-        store, seed=76, days=14, cycles=2, groups=1, retention_days=4, kills=1, aborts=3, conf=conf
-    )
-    journal = Journal.create(directory, options)
-    simulate(journal)
-    report = build_report(journal)
-    assert report["violations"] == []
-    assert (report["groups"], set(report["crashes"])) == (2, {"SIGKILL", "abort"})
-    assert report["records_expired"] > 0
-    assert report["records_erased"] > 0
-    assert report["dead_letters"] > 0
-
-
-@pytest.mark.slow
-def test_short_soak(tmp_path: Path) -> None:
-    check_short_soak(str(tmp_path / "store"), tmp_path, {})
