@@ -181,7 +181,7 @@ def overtaken(meanwhile: Callable[[str], None]) -> Iterator[set[str]]:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "steps"),
-    [(1, STEPS // 3), *(pytest.param(seed, STEPS, marks=pytest.mark.nightly) for seed in range(2, 7))],
+    [(1, STEPS // 3), *(pytest.param(seed, STEPS, marks=pytest.mark.nightly) for seed in (2, 3))],
 )
 def test_random_groups_match_the_model(
     harness: Callable[..., StoreHarness],

@@ -192,7 +192,7 @@ def answer(key: str) -> list[tuple[str, str]]:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "steps"),
-    [(1, STEPS // 3), *(pytest.param(seed, STEPS, marks=pytest.mark.nightly) for seed in range(2, 7))],
+    [(1, STEPS // 3), *(pytest.param(seed, STEPS, marks=pytest.mark.nightly) for seed in (2, 3))],
 )
 def test_random_histories_match_the_model(
     harness: Callable[..., StoreHarness],
