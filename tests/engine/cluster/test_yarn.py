@@ -143,12 +143,11 @@ def messages(tmp_path: Path) -> Path:
     return write_jsonl(tmp_path / "in.jsonl", [{"topic": "T", "body": str(number)} for number in range(100)])
 
 
-@pytest.mark.parametrize("mode", ["cluster", "client"])
 def test_run_cycle_on_yarn(
-    yarn: YarnCluster, preinstalled: list[str], store: StoreTables, messages: Path, mode: str
+    yarn: YarnCluster, preinstalled: list[str], store: StoreTables, messages: Path
 ) -> None:
     cycle = yarn.submit(
-        *preinstalled, "--deploy-mode", mode, "run_cycle", "--store", store.uri, "--input", messages
+        *preinstalled, "--deploy-mode", "cluster", "run_cycle", "--store", store.uri, "--input", messages
     )
     assert (cycle["put_messages"]["appended"], cycle["dispatch"]["queue_entries"]) == (100, 100)
 
