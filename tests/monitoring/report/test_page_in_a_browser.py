@@ -132,13 +132,12 @@ def test_light_and_dark_themes_differ(browser, file, tmp_path):
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("serving", [["ui"], ["report", "--watch"]], ids=" ".join)
-def test_live_page_reloads_and_stops_on_ctrl_c(browser, store, serving):
+def test_live_page_reloads_and_stops_on_ctrl_c(browser, store):
     command = [
         sys.executable,
         "-c",
         "from commitlake.jobs.launch.cli import main; main()",
-        *serving,
+        "ui",
         "--store",
         store.uri,
     ]

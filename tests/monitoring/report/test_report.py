@@ -6,6 +6,7 @@ import urllib.error
 import urllib.request
 import zlib
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from pyspark.sql import types as T
@@ -252,6 +253,18 @@ def test_live_page_binds_to_loopback_and_is_refreshed():
                 read(f"{live.address}{path}", host)
         with pytest.raises(BadInput, match="--port"):
             LivePage(int(live.address.rstrip("/").rpartition(":")[2]))
+
+
+@pytest.mark.quick
+def test_report_watch_serves_the_page_of_ui():
+    options = ["--store", "store", "--port", "8123", "--every", "2", "--replica", "1"]
+    with patch("commitlake.jobs.launch.live_page.serve", return_value={"pages": 3}) as serve:
+        assert run_job(["ui", *options]).exit_status == 0
+        assert run_job(["report", "--watch", "--out", "page.html", *options]).result["pages"] == 3
+    assert [call.args[1:] for call in serve.call_args_list] == [
+        (8123, 2, "1"),
+        (8123, 2, "1", Path("page.html")),
+    ]
 
 
 def read(address: str, host: str | None = None) -> str:
