@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from benchmarks import bench, rocketmq
-from tests.conftest import PROJECT
+from benchmarks import bench, commands, rocketmq
+from tests.conftest import PROJECT, run_job
 
 pytestmark = pytest.mark.slow
 
@@ -19,7 +19,7 @@ SMALL = {
     "bytes_kept": "--messages 2000",
     "commands": "--rounds 1 --only plain,sql,deliver",
     "small_jobs": "--rounds 1 --warm-ups 0 --aged 3x2",
-    "consume": "--messages 2000 --rounds 1",
+    "consume": "--messages 2000 --rounds 1 --warm-ups 0",
     "deliver": "--messages 2000",
     "ingest": "--files 3 --rounds 1 --warm-ups 0",
     "csv_parsing": "--messages 2000 --rounds 1",
@@ -28,7 +28,7 @@ SMALL = {
     "import_groups": "--groups 3 --rounds 1",
     "dispatch": "--messages 2000 --rounds 1 --dispatches 2",
     "erase": "--messages 2000",
-    "export_store": "--megabytes 1 --segment-megabytes 1 --rounds 1",
+    "export_store": "--megabytes 1 --segment-megabytes 1 --rounds 1 --warm-ups 0",
     "live_cluster": "--messages 2000 --rounds 1 --warm-ups 0",
     "sync_delay": "--messages 3 --warm-ups 0 --idle-topics 1",
     "lookups": "--messages 2000 --rounds 1",
@@ -37,7 +37,7 @@ SMALL = {
     "decoding": "--messages 1000 --rounds 1",
     "materialize": "--messages 2000 --new 100 --rounds 1",
     "change_feeds": "--changes 2000 --tables 4 --rounds 1",
-    "import_store": "--megabytes 1 --segment-megabytes 1 --rounds 1",
+    "import_store": "--megabytes 1 --segment-megabytes 1 --rounds 1 --warm-ups 0",
     "put_messages": "--messages 2000 --rounds 1 --warm-ups 1",
     "replicate": "--messages 2000 --rounds 1",
     "rocketmq": "--messages 20000 --rounds 1",
@@ -100,6 +100,16 @@ def test_truncated_history_is_rejected_before_measuring(
         bench.main()
 
 
+def run_in_this_process(command: list[str]) -> None:
+    """Run a `python -c` command in the suite's session."""
+    _, _, program, *arguments = command
+    if command[:3] == commands.COMMITLAKE:
+        run = run_job(arguments)
+        assert run.exit_status == 0, run.stderr
+    else:
+        exec(program, {})
+
+
 @pytest.mark.parametrize("name", CASES)
 def test_benchmark_prints_its_figures(
     spark: SparkSession, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], name: str
@@ -108,6 +118,8 @@ def test_benchmark_prints_its_figures(
     script = FOLDER / f"{name}.py"
     monkeypatch.setattr(sys, "argv", [str(script), *(SMALL | ALONE)[name].split()])
     monkeypatch.syspath_prepend(str(FOLDER))  # as for any script
+    # Saves `started` eight JVMs. `commands` runs as __main__, so it still starts real processes.
+    monkeypatch.setattr(commands, "expect_done", run_in_this_process)
     runpy.run_path(str(script), run_name="__main__")
     figures = re.findall(r"\d (?:s\b|messages/s\b|queries/s\b|requests\b|×)", capsys.readouterr().out)
     assert len(figures) >= 3
