@@ -75,7 +75,6 @@ def kill_at(
     with_jvm: bool,
     nth: int = 1,
     before: str = "",
-    altered: int = 0,
 ) -> None:
     """Run `commitlake …` and kill -9 it before, during or after its nth commit to a table.
 
@@ -83,22 +82,20 @@ def kill_at(
 
     table     the directory of the table
     with_jvm  the whole group is killed; else Python alone, whose JVM may go on and commit
-    altered   commits before it that write no rows: of ALTER TABLE
     """
     assert moment is not Moment.DURING or nth == 1, "a first commit takes long enough to be seen"
     _wait_for_orphans()  # what they commit is not this run's
-    # An import makes the table itself, which is a commit of its own.
-    commits, files = max(1, _commits(table)), _data_files(table)
+    commits, files = commit_count(table), data_files(table)
     stops = STOPS.format(table=table.name, nth=nth, moment=moment.value)
     process = start(*arguments, before=f"{before}\n{stops}")
     if moment is Moment.DURING:
-        _wait_until(process, lambda: bool(_data_files(table) - files))
+        _wait_until(process, lambda: bool(data_files(table) - files))
         os.killpg(process.pid, signal.SIGSTOP)
     else:
         _wait_until(process, lambda: _has_stopped(process))
     time.sleep(0.05)  # a JVM of many threads stops a moment later
-    found = _commits(table) - commits - altered
-    new_files = bool(_data_files(table) - files)
+    found = commit_count(table) - commits
+    new_files = bool(data_files(table) - files)
     _kill(process, with_jvm)
     assert found == (nth if moment is Moment.AFTER else nth - 1), f"killed at another moment than {moment}"
     assert new_files == (moment is not Moment.BEFORE or nth > 1), f"killed at another moment than {moment}"
@@ -167,9 +164,9 @@ def _has_stopped(process: "subprocess.Popen[str]") -> bool:
     return os.waitid(os.P_PID, process.pid, kinds) is not None
 
 
-def _commits(table: Path) -> int:
+def commit_count(table: Path) -> int:
     return len(list((table / "_delta_log").glob("[0-9]*.json")))
 
 
-def _data_files(table: Path) -> set[Path]:
+def data_files(table: Path) -> set[Path]:
     return set(table.rglob("part-*.parquet"))

@@ -7,7 +7,8 @@ import pytest
 
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import JobRun, write_jsonl
-from tests.scenarios.processes import Moment, kill_at, kill_when, start
+from tests.scenarios.aborts import abort_at
+from tests.scenarios.processes import Moment, kill_when, start
 
 Commitlake = Callable[..., JobRun]
 
@@ -22,15 +23,15 @@ def test_killed_dispatch_writes_each_entry_once(
         run = commitlake("put_messages", "--store", store.uri, "--input", source)
         assert run.exit_status == 0, run.stderr
 
-    # Tables are written side by side, so what a kill leaves of the others differs. Each run finds new messages.
-    for name, table, moment, with_jvm in [
-        ("a", "consume_queue", Moment.BEFORE, True),
-        ("b", "message_index", Moment.DURING, True),
-        ("c", "consume_queue", Moment.DURING, False),
-        ("d", "message_index", Moment.AFTER, False),
+    # The tables are written concurrently, so the state of the others varies. Each run finds new messages.
+    for name, table, moment in [
+        ("a", "consume_queue", Moment.BEFORE),
+        ("b", "message_index", Moment.DURING),
+        ("c", "consume_queue", Moment.DURING),
+        ("d", "message_index", Moment.AFTER),
     ]:
         put(name)
-        kill_at(moment, Path(store.uri) / table, "dispatch", "--store", store.uri, with_jvm=with_jvm)
+        abort_at(moment, Path(store.uri) / table, "dispatch", "--store", store.uri)
     again = commitlake("dispatch", "--store", store.uri)
     assert again.exit_status == 0, again.stderr
     assert store.consume_queue.count() == 80
@@ -50,9 +51,8 @@ def test_killed_import_resumes(
     arguments = ["import_store", "--store", directory, "--from", golden_broker("a")]
     # While the tables are made; then around the commit of the rows, before what follows from them is written.
     kill_when(start(*arguments), directory / "*" / "_delta_log", 10, with_jvm=True)
-    kill_at(Moment.BEFORE, directory / "commitlog", *arguments, with_jvm=True)
-    kill_at(Moment.DURING, directory / "commitlog", *arguments, with_jvm=True)
-    kill_at(Moment.AFTER, directory / "commitlog", *arguments, with_jvm=False)
+    for moment in Moment:
+        abort_at(moment, directory / "commitlog", *arguments)
     again = commitlake(*arguments)
     assert again.exit_status == 0, again.stderr
     log = StoreTables(spark, str(directory)).commitlog  # type: ignore[arg-type]

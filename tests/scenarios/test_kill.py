@@ -10,8 +10,9 @@ from commitlake.pipelines.maintenance.recovery.truncation import is_append_only
 from commitlake.pipelines.messaging.produce import put
 from commitlake.pipelines.storage.store import commit as committing
 from tests.harness import START_MS, StoreHarness
-from tests.scenarios.processes import Moment, kill_at
-from tests.scenarios.test_redelivery import EACH_MOMENT, kill_in_the_middle
+from tests.scenarios.aborts import abort_at
+from tests.scenarios.processes import Moment
+from tests.scenarios.test_redelivery import abort_at_each_moment
 from tests.storage.store.test_planned import has_every_row_twice, written
 
 
@@ -28,10 +29,7 @@ def test_killed_end_transactions_ends_each_half_message_once(harness: Callable[.
             for number, row in enumerate(store.rows())
         ]
     )  # fmt: skip
-    for moment, with_jvm in EACH_MOMENT:
-        kill_in_the_middle(
-            store, "end_transactions", "plan_end", moment, with_jvm, START_MS + 1_000, "--input", ends
-        )
+    abort_at_each_moment(store, "end_transactions", START_MS + 1_000, "--input", ends)
     store.job("end_transactions", START_MS + 2_000, "--input", ends)
     counts = Counter(row.purpose for row in store.rows() if row.topic == "T")
     assert counts == {"commit": 10}
@@ -62,7 +60,7 @@ def test_killed_cycle_resumes(
     source = store.input(*[{"topic": "U", "unique_key": f"u{n}", "body": "b"} for n in range(5)])
     arguments = ("--input", source, "--batch-id", "round", "--until-quiet")
     command = ("run_cycle", "--store", store.store.uri, "--now", START_MS + 5_000, *arguments)
-    kill_at(moment, Path(store.store.uri) / table, *command, with_jvm=True, nth=nth)
+    abort_at(moment, Path(store.store.uri) / table, *command, nth=nth)
     round_ = store.job("run_cycle", START_MS + 5_000, *arguments).result
     assert round_["put_messages"]["appended"] + round_["put_messages"]["already"] == 5
     assert Counter(row.topic for row in store.rows() if row.purpose == "deliver") == {"T": 5}
@@ -95,7 +93,7 @@ def test_killed_repair_resumes(
         killed.setattr(committing, "expect_as_planned", lambda *_: None)
         store.put(START_MS, {"topic": "orders"}, {"topic": "orders"})
     repair = ("validate", "--store", store.store.uri, "--suite", "log", "--repair", "--now", START_MS)
-    kill_at(moment, Path(store.store.uri) / table, *repair, with_jvm=True, altered=altered)
+    abort_at(moment, Path(store.store.uri) / table, *repair, altered=altered)
     result = store.job("validate", START_MS, "--suite", "log", "--repair").result
     assert result["broken"] == 0
     assert (store.store.commitlog.count(), store.store.cut_rows.count(), store.store.cuts.count()) == (

@@ -1,7 +1,7 @@
 """Writers that save at the same moment where no lock keeps them apart, as on HDFS and object stores.
 
 Delta's log store for local files is safe between the threads of one JVM, so here they are threads; processes race in
-test_hdfs_scenes.
+test_hdfs.py.
 """
 
 from collections import Counter

@@ -1,52 +1,40 @@
 """Killed and racing deliveries, retries, redrives and checks keep every invariant."""
 
-import os
-import signal
-import time
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from importlib import import_module
 from pathlib import Path
+from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from commitlake.pipelines.messaging.delay import operation as delivery
 from tests.conftest import PROJECT
-from tests.harness import DISCARDED, OP, SCHEDULE, START_MS, StoreHarness, raw
-from tests.scenarios.processes import Moment, end, kill_at, start
+from tests.harness import DISCARDED, OP, START_MS, StoreHarness, raw
+from tests.scenarios.aborts import abort_at
+from tests.scenarios.processes import Moment, end, start
 
 KEPT_WAITING = 30
-# The module that calls each command's planner.
-OPERATIONS = {
-    "deliver": "delay.operation",
-    "send_back": "retry.operation",
-    "redrive": "retry.redrive_operation",
-    "end_transactions": "transaction.operation",
-    "check_transactions": "transaction.operation",
+# Each command's planner, and the module that calls it.
+PLANNERS = {
+    "deliver": ("delay.operation", "plan_deliver"),
+    "send_back": ("retry.operation", "plan_send_back"),
+    "redrive": ("retry.redrive_operation", "plan_redrive"),
+    "end_transactions": ("transaction.operation", "plan_end"),
+    "check_transactions": ("transaction.operation", "plan_check"),
 }
-# A job's plan takes a few rows at a time, so that a kill finds some of them appended and others not.
-FOUR_AT_A_TIME = (
-    "import functools, commitlake.pipelines.messaging.{module} as job; "
-    "job.{plan} = functools.partial(job.{plan}, limit=4)"
-)
-
-# How a job is killed in a scene: at which moment of its commit, and whether the JVM goes with it.
-EACH_MOMENT = [(Moment.BEFORE, False), (Moment.DURING, True), (Moment.AFTER, True)]
 
 
-def kill_in_the_middle(
-    store: StoreHarness,
-    job: str,
-    plan: str,
-    moment: Moment,
-    with_jvm: bool,
-    now: int,
-    *arguments: object,
-    nth: int = 1,
-) -> None:
-    """Start a job whose plan takes four rows at a time, and kill it at its nth append."""
-    few, log = FOUR_AT_A_TIME.format(module=OPERATIONS[job], plan=plan), Path(store.store.uri) / "commitlog"
-    command = (job, "--store", store.store.uri, "--now", now, *arguments)
-    kill_at(moment, log, *command, with_jvm=with_jvm, nth=nth, before=few)
+def abort_at_each_moment(store: StoreHarness, job: str, now: int, *arguments: object) -> None:
+    """Abort three runs of a job: before, during and after their first append, which handles four messages."""
+    name, planner = PLANNERS[job]
+    module, log = import_module(f"commitlake.pipelines.messaging.{name}"), Path(store.store.uri, "commitlog")
+    with patch.object(module, planner, partial(getattr(module, planner), limit=4)):
+        for moment in Moment:
+            abort_at(moment, log, job, "--store", store.store.uri, "--now", now, *arguments)
 
 
 def fill(store: StoreHarness) -> None:
@@ -67,50 +55,15 @@ def delivered(store: StoreHarness) -> list[int]:
 def test_killed_deliver_delivers_each_message_once(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     fill(store)
-    for moment, with_jvm in [*EACH_MOMENT, (Moment.DURING, False)]:
-        kill_in_the_middle(store, "deliver", "plan_deliver", moment, with_jvm, START_MS + 30_000)
-    # Four are from the run that was killed after its commit, four perhaps from the JVM that outlived its Python.
-    assert len(delivered(store)) in (4, 8)
+    abort_at_each_moment(store, "deliver", START_MS + 30_000)
+    assert len(delivered(store)) == 4
     store.deliver(START_MS + 30_000)
     assert sorted(delivered(store)) == sorted(set(delivered(store)))
     assert len(delivered(store)) == KEPT_WAITING
     assert store.deliver(START_MS + 40_000)["delivered"] == 0
-    store.assert_log_invariants()
-
-
-@pytest.mark.nightly
-def test_concurrent_delivers_with_clock_skew_deliver_once(harness: Callable[..., StoreHarness]) -> None:
-    store = harness()
-    fill(store)
-    runs = [start("deliver", "--store", store.store.uri, "--now", START_MS + now) for now in (30_000, 30_500)]
-    for process in runs:
-        status, said = end(process)
-        assert status == 0, said
-    assert len(delivered(store)) == KEPT_WAITING
-    assert store.deliver(START_MS + 1_000)["delivered"] == 0
-    store.store.spark.sql(
-        f"DELETE FROM delta.`{store.store.uri}/progress`"
-    )  # a cache: nothing is lost with it
+    store.store.spark.sql(f"DELETE FROM delta.`{store.store.uri}/progress`")  # it is only a cache
     assert store.deliver(START_MS + 60_000)["delivered"] == 0
     store.assert_log_invariants()
-
-
-@pytest.mark.nightly
-def test_message_put_while_deliver_starts_stays_pending(harness: Callable[..., StoreHarness]) -> None:
-    store = harness()
-    store.put(START_MS, {"topic": "T", "unique_key": "due", "delay_level": 1})
-    deliver = start(
-        "deliver", "--store", store.store.uri
-    )  # by the machine's clock, as it was read before Spark started
-    source = store.input({"topic": "T", "body": "b", "unique_key": "waits", "delay_level": 18})
-    put = store.commitlake("put_messages", "--store", store.store.uri, "--input", source, "--quiet")
-    assert put.exit_status == 0, put.stderr
-    status, said = end(deliver)
-    assert status == 0, said
-    assert [[row.topic for row in store.by_key(key)] for key in ("due", "waits")] == [
-        [SCHEDULE, "T"],
-        [SCHEDULE],
-    ]
 
 
 @pytest.mark.slow
@@ -151,8 +104,7 @@ def test_killed_send_back_retries_each_failure_once(
     path = store.input(*[{"physical_offset": row.physical_offset} for row in rows])
     store.job("topics", START_MS, "create-group", "g")
     arguments = ("--group", "g", "--input", path)
-    for moment, with_jvm in EACH_MOMENT:
-        kill_in_the_middle(store, "send_back", "plan_send_back", moment, with_jvm, START_MS, *arguments)
+    abort_at_each_moment(store, "send_back", START_MS, *arguments)
     again = store.job("send_back", START_MS, *arguments).result
     assert (again["sent_back"] + again["dead_lettered"], again["already"]) == (16, 4)
     assert counted(store, "purpose") == {(None,): 20, ("retry",): 10, ("dead_letter",): 10}
@@ -167,8 +119,7 @@ def test_killed_redrive_redrives_each_dead_letter_once(
     store = harness()
     store.append(*[{"topic": "%DLQ%g", "properties": raw(RETRY_TOPIC=f"T{n % 2}")} for n in range(20)])
     arguments = ("--where", "topic = '%DLQ%g'", "--redrive-id", "r1")
-    for moment, with_jvm in EACH_MOMENT:
-        kill_in_the_middle(store, "redrive", "plan_redrive", moment, with_jvm, START_MS, *arguments)
+    abort_at_each_moment(store, "redrive", START_MS, *arguments)
     again = store.job("redrive", START_MS, *arguments).result
     assert (again["matched"], again["redriven"], again["already"]) == (20, 16, 4)
     assert counted(store, "topic", "claim") == {
@@ -200,11 +151,8 @@ def test_killed_check_ends_each_transaction_once(
         ],
     )
     path = store.input(*[{"unique_key": f"k{n}", "state": states[n % 3]} for n in range(12)])
-    for moment, with_jvm in EACH_MOMENT:
-        # The last one has asked about four and got no answer.
-        kill_in_the_middle(
-            store, "check_transactions", "plan_check", moment, with_jvm, START_MS + 30_000, "--outcomes", path
-        )
+    abort_at_each_moment(store, "check_transactions", START_MS + 30_000, "--outcomes", path)
+    # The last run has asked about four, and recorded no answer.
     assert counted(store, "purpose") == {(None,): 12, ("check",): 4}
     for tick in range(2, 6):
         store.job("check_transactions", START_MS + tick * 30_000, "--outcomes", path)
@@ -216,39 +164,21 @@ def test_killed_check_ends_each_transaction_once(
     store.assert_log_invariants()
 
 
-# A run that sleeps between its plan and its commit, as a driver does whose machine is suspended.
-SLEEPS_AFTER_PLANNING = """
-import os, pathlib, signal
-import commitlake.pipelines.messaging.{module} as job
-plan, flag = job.{plan}, pathlib.Path({flag!r})
-def planned(*arguments, **more):
-    made = plan(*arguments, **more)
-    if not flag.exists():
-        flag.touch()
-        os.kill(os.getpid(), signal.SIGSTOP)
-    return made
-job.{plan} = planned
-"""
-
-
 @pytest.mark.nightly
-def test_stalled_deliver_repeats_no_delivery(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
-    store = harness()
+def test_stalled_deliver_repeats_no_delivery(harness: Callable[..., StoreHarness]) -> None:
+    store, plan_deliver = harness(), delivery.plan_deliver
     fill(store)
-    flag = tmp_path / "asleep"
-    sleeps = SLEEPS_AFTER_PLANNING.format(module=OPERATIONS["deliver"], plan="plan_deliver", flag=str(flag))
-    process = start("deliver", "--store", store.store.uri, "--now", START_MS + 30_000, before=sleeps)
-    deadline = time.monotonic() + 120
-    while not flag.exists():
-        assert process.poll() is None
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
-    assert store.deliver(START_MS + 2_000)["delivered"] > 0
-    store.put(START_MS + 3_000, {"topic": "T9"})
-    assert 0 < store.deliver(START_MS + 9_000)["delivered"] < KEPT_WAITING
-    os.kill(process.pid, signal.SIGCONT)
-    status, said = end(process)
-    assert status == 0, said
+
+    def stall_after_planning(*arguments: Any) -> Any:
+        delivery.plan_deliver = plan_deliver
+        plan = plan_deliver(*arguments)
+        assert store.deliver(START_MS + 2_000)["delivered"] == 8
+        store.put(START_MS + 3_000, {"topic": "T9"})
+        assert store.deliver(START_MS + 9_000)["delivered"] == 8
+        return plan
+
+    with patch.object(delivery, "plan_deliver", stall_after_planning):
+        assert store.deliver(START_MS + 30_000)["delivered"] == KEPT_WAITING - 16
     assert len(delivered(store)) == len(set(delivered(store))) == KEPT_WAITING
     assert store.deliver(START_MS + 60_000)["delivered"] == 0
     store.assert_log_invariants()

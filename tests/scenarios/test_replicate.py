@@ -2,16 +2,17 @@
 
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
+from commitlake.pipelines.replication.replicate import copy_log
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import START_MS, StoreHarness
 from tests.replication.replicate.test_promote import epochs
 from tests.replication.replicate.test_replicate import bounds_of, log_of, replicate, slave_of
-from tests.scenarios.processes import Moment, kill_at
-
-IN_PARTS = "import commitlake.pipelines.replication.replicate.copy_log as copying; copying.PART_BYTES = 1"
+from tests.scenarios.aborts import abort_at
+from tests.scenarios.processes import Moment
 
 
 @pytest.mark.slow
@@ -21,22 +22,13 @@ def test_killed_slave_resumes_without_gaps_or_duplicates(
     master = harness(mappedFileSizeCommitLog="1024")
     master.put(START_MS, *[{"topic": "T", "body": f"0-{n}"} for n in range(3)])
     slave = slave_of(master, tmp_path / "slave")
-    for number, (moment, with_jvm, nth) in enumerate(
-        [(Moment.BEFORE, True, 1), (Moment.DURING, True, 1), (Moment.AFTER, True, 1), (Moment.DURING, False, 1),
-         (Moment.AFTER, True, 2)], start=1
-    ):  # fmt: skip
-        for each in range(2):
-            master.put(START_MS + number, *[{"topic": "T", "body": f"{number}-{each}-{n}"} for n in range(3)])
-        kill_at(
-            moment,
-            Path(slave.store.path_of("commitlog")),
-            *("replicate", "--store", slave.store.uri, "--master", master.store.uri, "--quiet"),
-            with_jvm=with_jvm,
-            nth=nth,
-            before=IN_PARTS,
-        )
+    command = ("replicate", "--store", slave.store.uri, "--master", master.store.uri, "--quiet")
+    for number, (moment, nth) in enumerate([*((moment, 1) for moment in Moment), (Moment.AFTER, 2)], start=1):
+        master.put(START_MS + number, *[{"topic": "T", "body": f"{number}-{n}"} for n in range(3)])
+        with patch.object(copy_log, "PART_BYTES", 1):  # one commit per append
+            abort_at(moment, Path(slave.store.path_of("commitlog")), *command, nth=nth)
     last = replicate(slave.store.uri, master.store.uri).result
-    assert last["copied"] > 0
+    assert last["copied"] == 3
     assert log_of(slave.store) == log_of(master.store)
     assert bounds_of(slave.store) == bounds_of(master.store)
     assert [row.acked_offset for row in master.store.replicas.collect()] == [last["max_offset"]]
@@ -57,13 +49,13 @@ def test_killed_promotion_and_truncation_resume(
     old.put(START_MS, {"topic": "T", "body": "lost"})
     old.job("dispatch", START_MS)
     promotion = ("promote", "--store", new.store.uri, "--old-master", old.store.uri, "--quiet")
-    kill_at(Moment.AFTER, Path(new.store.path_of("epochs")), *promotion, with_jvm=True)
+    abort_at(Moment.AFTER, Path(new.store.path_of("epochs")), *promotion)
     promoted = new.job("promote", START_MS, "--old-master", old.store.uri).result
     assert epochs(new.store)[-1] == (promoted["epoch"], promoted["max_offset"])
     new.put(START_MS, {"topic": "T", "body": "new"})
 
     again = ("replicate", "--store", old.store.uri, "--quiet")
-    kill_at(Moment.AFTER, Path(old.store.path_of(table)), *again, with_jvm=True)
+    abort_at(Moment.AFTER, Path(old.store.path_of(table)), *again)
     old.job("replicate", START_MS)
     store = StoreTables(old.store.spark, old.store.uri)
     assert log_of(store) == log_of(new.store)

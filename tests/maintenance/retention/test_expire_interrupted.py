@@ -35,7 +35,8 @@ from tests.maintenance.retention.test_expire import (
     messages,
     old_store,
 )
-from tests.scenarios.processes import Moment, kill_at
+from tests.scenarios.aborts import abort_at
+from tests.scenarios.processes import Moment
 
 
 @pytest.mark.slow
@@ -210,7 +211,8 @@ def test_killed_maintain_recovers(
     command = ("maintain", "--store", one.store.uri, "--now", FOUR)
     # Its copy of the timer is its first append.
     nth = 2 if table == "commitlog" else 1
-    kill_at(moment, Path(one.store.uri) / table, *command, with_jvm=True, nth=nth, altered=altered)
+    abort_at(moment, Path(one.store.uri) / table, *command, nth=nth, altered=altered)
+    assert is_append_only(one.store.snapshot()) == (table != "commitlog")
     one.put(FOUR + 1, {"topic": "T"})
     one.job("dispatch", FOUR + 1)
     maintain(one, FOUR + 2)

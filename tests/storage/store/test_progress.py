@@ -44,7 +44,8 @@ from commitlake.schemas import (
 from tests.conftest import JobRun, MadeOnce
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
-from tests.scenarios.processes import Moment, kill_at
+from tests.scenarios.aborts import abort_at
+from tests.scenarios.processes import Moment
 from tests.storage.dispatch.log_rows import append, properties
 
 MESSAGE = {"properties": properties(UNIQ_KEY="u", KEYS="k")}
@@ -382,7 +383,7 @@ def test_group_reads_each_message_once_after_a_killed_rebuild(
     filled: StoreHarness, consume: Consume, moment: Moment
 ) -> None:
     uri = filled.store.uri
-    kill_at(moment, Path(uri) / "consume_queue", "dispatch", "--store", uri, "--rebuild", with_jvm=True)
+    abort_at(moment, Path(uri) / "consume_queue", "dispatch", "--store", uri, "--rebuild")
     assert consume().result["consumed"] == 3
     assert consume().result["consumed"] == 0
     filled.job("dispatch", START_MS, "--rebuild")
