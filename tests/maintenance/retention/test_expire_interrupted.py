@@ -1,5 +1,6 @@
 """Retention survives concurrent appends, kills and mismatched commits."""
 
+import shutil
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -22,8 +23,9 @@ from commitlake.pipelines.storage.store.log_offsets import LogOffsets, bounds_wr
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.sql_text import delta_table
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import DERIVED, QUEUE_BOUNDS
-from tests.conftest import write_jsonl
+from tests.conftest import MadeOnce, write_jsonl
 from tests.harness import START_MS, StoreHarness
 from tests.maintenance.retention.test_expire import (
     FOUR,
@@ -184,6 +186,21 @@ def test_interrupted_expiry_is_finished_at_any_hour(harness: Callable[..., Store
     assert_valid(one, FOUR + HOUR)
 
 
+@pytest.fixture
+def with_old_timer(spark, commitlake, harness, made_once: MadeOnce, tmp_path: Path) -> StoreHarness:
+    """A dispatched store whose expired segments hold a pending timer."""
+
+    def make(directory: Path) -> None:
+        timer = {"topic": "T", "unique_key": "timer", "deliver_at_ms": FOUR + HOUR}
+        one = old_store(harness, timer, *messages(20))
+        one.put(FOUR, *messages(2))
+        one.job("dispatch", FOUR)
+        shutil.copytree(one.store.uri, directory / "store")
+
+    copy = shutil.copytree(made_once("old-timer", make) / "store", tmp_path / "copy")
+    return StoreHarness(commitlake, StoreTables(spark, str(copy)), tmp_path)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("table", "moment", "altered"),
@@ -201,13 +218,9 @@ def test_interrupted_expiry_is_finished_at_any_hour(harness: Callable[..., Store
     ],
 )
 def test_killed_maintain_recovers(
-    harness: Callable[..., StoreHarness], table: str, moment: Moment, altered: int
+    with_old_timer: StoreHarness, table: str, moment: Moment, altered: int
 ) -> None:
-    one = old_store(
-        harness, {"topic": "T", "unique_key": "timer", "deliver_at_ms": FOUR + HOUR}, *messages(20)
-    )
-    one.put(FOUR, *messages(2))
-    one.job("dispatch", FOUR)
+    one = with_old_timer
     command = ("maintain", "--store", one.store.uri, "--now", FOUR)
     # Its copy of the timer is its first append.
     nth = 2 if table == "commitlog" else 1
