@@ -1,4 +1,4 @@
-"""Several drivers on a real HDFS, which has atomic file creation instead of our lock."""
+"""Concurrent writers on a real HDFS, which has atomic file creation instead of our lock."""
 
 import json
 import os
@@ -7,13 +7,21 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pyspark
 import pytest
 
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.messaging.consume.offsets import OffsetAdvance, plan_commit
+from commitlake.pipelines.messaging.delay.operation import deliver
+from commitlake.pipelines.storage.dispatch.operation import dispatch
+from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_create_topic
+from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import PROJECT, JobRun, write_jsonl
-from tests.harness import StoreHarness
+from tests.harness import START_MS, StoreHarness
+from tests.races import in_threads, synchronize_saves
 from tests.scenarios.processes import SMALL_APPENDS, end, start
 
 JARS = PROJECT / ".setup" / "hdfs"  # made by scripts/test_jars.sh
@@ -64,6 +72,13 @@ def hdfs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         process.wait()
 
 
+def race(table: str, *work: Callable[[], Any]) -> list[Any]:
+    """Run functions in threads whose first writes to the table follow the same version."""
+    with pytest.MonkeyPatch.context() as patch:
+        synchronize_saves(patch, len(work), table)
+        return in_threads(*work)
+
+
 @pytest.mark.nightly
 def test_concurrent_jobs_survive_a_kill_on_hdfs(
     commitlake: Callable[..., JobRun], spark: pyspark.sql.SparkSession, hdfs: str, tmp_path: Path
@@ -87,26 +102,18 @@ def test_concurrent_jobs_survive_a_kill_on_hdfs(
     killed = start(
         "put_messages", *at, "--input", source("c"), before=SMALL_APPENDS + DIES_AFTER_ITS_FIRST_APPEND
     )
-    others = [
-        start("put_messages", *at, "--input", source("a"), before=SMALL_APPENDS),
-        start("put_messages", *at, "--input", source("b"), before=SMALL_APPENDS),
-        start("deliver", *at),
-        start("deliver", *at),
-        start("dispatch", *at),
-    ]
-    for process in others:
-        status, said = end(process)
-        assert status == 0, said
+    status, said = end(start("put_messages", *at, "--input", source("a"), before=SMALL_APPENDS))
+    assert status == 0, said
     assert end(killed)[0] < 0
-    for job in (("put_messages", *at, "--input", tmp_path / "c"), ("dispatch", *at)):
-        again = commitlake(*job)
-        assert again.exit_status == 0, again.stderr
+    resumed = commitlake("put_messages", *at, "--input", tmp_path / "c")
+    assert (resumed.result["already"], resumed.result["appended"]) == (4, 8), resumed.stderr
+    delivers = race("commitlog", *[lambda: deliver(Run("deliver", uri, quiet=True))] * 2)
+    assert sorted(result.delivered for result in delivers) == [0, 6]
+    race("consume_queue", *[lambda: dispatch(Run("dispatch", uri, quiet=True))] * 2)
 
     rows = store.rows()
     put_once = Counter(bytes(row.body).decode() for row in rows if row.purpose is None and row.due_ms is None)
-    assert put_once == Counter(
-        f"{name}{file}{row}" for name in "abc" for file in range(3) for row in range(4)
-    )
+    assert put_once == Counter(f"{name}{file}{row}" for name in "ac" for file in range(3) for row in range(4))
     assert sorted(bytes(row.body).decode() for row in rows if row.purpose == "deliver") == [
         f"late{n}" for n in range(6)
     ]
@@ -115,17 +122,16 @@ def test_concurrent_jobs_survive_a_kill_on_hdfs(
     assert entries.count() == entries.select("physical_offset").distinct().count() == len(rows)
     assert commitlake("deliver", *at).result["delivered"] == 0
 
-    # Small tables are written whole, and offsets a group at a time: of two at once one plans again.
-    group = ("--group", "g", "--to-offset", "1")
-    small = [
-        start("topics", *at, "create", "A"),
-        start("topics", *at, "create", "B"),
-        start("reset_offsets", *at, *group, "--topic", "T0"),
-        start("reset_offsets", *at, *group, "--topic", "T1"),
-    ]
-    for process in small:
-        status, said = end(process)
-        assert status == 0, said
+    # The driver writes the small tables without Spark.
+    def create(topic: str) -> Callable[[], Any]:
+        return lambda: commit(store.store, lambda at: plan_create_topic(at, TopicConfig(topic)))
+
+    def advance(topic: str) -> Callable[[], Any]:
+        reached = [OffsetAdvance((topic, 0), 1)]
+        return lambda: commit(store.store, lambda at: plan_commit(at, "g", "", reached, START_MS))
+
+    race("topics", create("A"), create("B"))
+    race("consumer_offsets", advance("T0"), advance("T1"))
     assert {"A", "B"} <= {row.topic for row in store.store.topics.collect()}
     offsets = {
         row.topic: row.next_offset for row in store.store.consumer_offsets.where("queue_id = 0").collect()
