@@ -1,6 +1,6 @@
 """Measure the latency of a `deliver` run and its bulk throughput.
 
-    python benchmarks/deliver.py [--messages 1000000]
+    python benchmarks/deliver.py [--messages 1000000] [--rounds 3] [--warm-ups 2]
 
 Uses 300-byte timed messages in one warm session. Times runs with 1,000 and with no due messages, for a small and a large
 backlog. Then delivers the whole backlog, due in log order and in random order, against a put of the same rows.
@@ -30,7 +30,6 @@ from benchmarks.put_messages import messages, new_store, put
 
 NOW = 1_700_000_000_000
 DUE = 1_000
-WARMING, ROUNDS = 2, 3
 DAY_MS, HOUR_MS = 86_400_000, 3_600_000
 
 
@@ -61,7 +60,7 @@ def parked_store(spark: SparkSession, work: Path, name: str, count: int, spread_
     return store
 
 
-def ticks(spark: SparkSession, work: Path, count: int) -> None:
+def ticks(spark: SparkSession, work: Path, count: int, rounds: int, warm_ups: int) -> None:
     figures = {}
     for name, parked in (("few", min(10_000, count // 2)), ("many", count)):
         store = parked_store(spark, work, name, parked)
@@ -76,10 +75,12 @@ def ticks(spark: SparkSession, work: Path, count: int) -> None:
         keep(f"deliver with nothing due, {name} parked", statistics.median(idle), "s")
         shutil.rmtree(work / f"{name}-input")
     print(f"  many / few {figures['many'] / figures['few']:.2f} ×")
-    everything(spark, work, store, count)
+    everything(spark, work, store, count, rounds, warm_ups)
 
 
-def everything(spark: SparkSession, work: Path, in_order: StoreTables, count: int) -> None:
+def everything(
+    spark: SparkSession, work: Path, in_order: StoreTables, count: int, rounds: int, warm_ups: int
+) -> None:
     in_any_order = parked_store(spark, work, "any-order", count, HOUR_MS)
     deliver(run_at(in_any_order, NOW + 61_000))
     source = work / "plain-input"
@@ -87,24 +88,24 @@ def everything(spark: SparkSession, work: Path, in_order: StoreTables, count: in
     plain = new_store(spark, work / "plain")
     stores = {"in the order of the log": in_order, "in any order": in_any_order}
     speeds: dict[str, list[float]] = {what: [] for what in ("put", *stores)}
-    for turn in range(WARMING + ROUNDS):
+    for turn in range(warm_ups + rounds):
         for number, (what, store) in enumerate(stores.items()):
             copy = work / f"copy-{turn}-{number}"
             shutil.copytree(store.uri, copy)
             due = run_at(StoreTables(spark, str(copy)), NOW + 2 * DAY_MS)
             seconds, result = timed(lambda due=due: deliver(due))
             shutil.rmtree(copy)
-            if turn >= WARMING:
+            if turn >= warm_ups:
                 speeds[what].append(result.delivered / seconds)
         seconds = put(spark, plain, source, f"turn-{turn}")
-        if turn >= WARMING:
+        if turn >= warm_ups:
             speeds["put"].append(count / seconds)
     theirs = statistics.median(speeds["put"])
     for what in stores:
         ours = statistics.median(speeds[what])
         print(
             f"  {result.delivered:,} due {what:24} {ours:,.0f} messages/s; put_messages {theirs:,.0f} messages/s; "
-            f"deliver / put {ours / theirs:.2f} × (medians of {ROUNDS} rounds in turn, after {WARMING})",
+            f"deliver / put {ours / theirs:.2f} × (medians of {rounds} rounds in turn, after {warm_ups})",
             flush=True,
         )
         keep(f"deliver all due {what}", ours, "messages/s", put_messages=theirs)
@@ -113,10 +114,12 @@ def everything(spark: SparkSession, work: Path, in_order: StoreTables, count: in
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__)
     arguments.add_argument("--messages", type=int, default=1_000_000)
+    arguments.add_argument("--rounds", type=int, default=3)
+    arguments.add_argument("--warm-ups", type=int, default=2)
     options = arguments.parse_args()
     spark = session("benchmark")
     with tempfile.TemporaryDirectory(prefix="commitlake-bench-") as directory:
-        ticks(spark, Path(directory), options.messages)
+        ticks(spark, Path(directory), options.messages, options.rounds, options.warm_ups)
     print(
         "Bottlenecks: query planning for a small run; encoding bodies for a large one, plus a shuffle and sort if the "
         "messages are not due in log order."

@@ -1,6 +1,6 @@
 """Measure scaling in rows, topics, appends, segments and groups, by varying one at a time over three sizes.
 
-    .venv/bin/python benchmarks/growth.py [--only rows,topics] [--rounds 5] [--share 1]
+    .venv/bin/python benchmarks/growth.py [--only rows,topics] [--rounds 5] [--warm-ups 3] [--share 1]
 
 Figures are median seconds in a warm session. The exponent describes the growth from the smallest store to the largest: 0 is
 constant and 1 is linear.
@@ -21,7 +21,7 @@ sys.path.insert(0, str(PROJECT))
 
 from benchmarks.import_store import timed  # noqa: E402
 
-QUEUES, BODY_BYTES, WARM_UPS = 8, 300, 3
+QUEUES, BODY_BYTES = 8, 300
 # A record, about: the body, its properties and the rest.
 RECORD_BYTES = 480
 NOW_MS = 1_800_000_000_000
@@ -57,6 +57,7 @@ def main() -> None:
     options = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     options.add_argument("--only", default="", help=f"some of {', '.join(AXES)}, separated by commas")
     options.add_argument("--rounds", type=int, default=5)
+    options.add_argument("--warm-ups", type=int, default=3)
     options.add_argument("--share", type=float, default=1, help="of each size, for a quick try")
     asked = options.parse_args()
 
@@ -64,15 +65,16 @@ def main() -> None:
 
     spark = session("growth benchmark")
     with tempfile.TemporaryDirectory() as work:
-        small = Size(10_000)
-        measure(build(spark, Path(work, "warm-up"), small), small, 5)
+        if asked.warm_ups:
+            small = Size(10_000)
+            measure(build(spark, Path(work, "warm-up"), small), small, 5, asked.warm_ups)
         for axis in asked.only.split(",") if asked.only else AXES:
             sizes = [max(1, int(number * asked.share)) for number in AXES[axis]]
             found = []
             for number in sizes:
                 size = replace(Size(), **{axis: number})
                 store = build(spark, Path(work, f"{axis}-{number}"), size)
-                found.append(measure(store, size, asked.rounds))
+                found.append(measure(store, size, asked.rounds, asked.warm_ups))
             show(axis, sizes, found)
 
 
@@ -136,7 +138,7 @@ def topic_name(number: int) -> str:
     return f"topic-{number:04d}"
 
 
-def measure(store: Any, size: Size, rounds: int) -> dict[str, float]:
+def measure(store: Any, size: Size, rounds: int, warm_ups: int) -> dict[str, float]:
     """Return a store's measurements by name, in seconds, files or bytes."""
     from commitlake.jobs.launch.run import Run
     from commitlake.pipelines.messaging.consume.offsets import OffsetAdvance, plan_commit
@@ -175,10 +177,10 @@ def measure(store: Any, size: Size, rounds: int) -> dict[str, float]:
         "a group's offsets": offsets,
     }
     taken: dict[str, list[float]] = {name: [] for name in steps}
-    for number in range(WARM_UPS + rounds):
+    for number in range(warm_ups + rounds):
         for name, work in steps.items():
             taken[name].append(timed(lambda work=work, number=number: work(number))[0])  # type: ignore[misc]
-    return {name: statistics.median(seconds[WARM_UPS:]) for name, seconds in taken.items()} | figures
+    return {name: statistics.median(seconds[warm_ups:]) for name, seconds in taken.items()} | figures
 
 
 def files_of(store: Path) -> dict[str, float]:

@@ -20,7 +20,7 @@ SMALL = {
     "commands": "--rounds 1 --only plain,sql,deliver",
     "small_jobs": "--rounds 1 --warm-ups 0 --aged 3x2",
     "consume": "--messages 2000 --rounds 1 --warm-ups 0",
-    "deliver": "--messages 2000",
+    "deliver": "--messages 2000 --rounds 1 --warm-ups 0",
     "ingest": "--files 3 --rounds 1 --warm-ups 0",
     "csv_parsing": "--messages 2000 --rounds 1",
     "bodies": "--messages 2000 --rounds 1",
@@ -46,8 +46,8 @@ SMALL = {
 # Not started by `make bench`: they take half an hour or need MinIO.
 ALONE = {
     "s3_requests": "",
-    "growth": "--only rows --rounds 1 --share 0.01",
-    "past": "--segments 1,2 --rounds 1",
+    "growth": "--only rows --rounds 1 --warm-ups 0 --share 0.01",
+    "past": "--segments 1,2 --rounds 1 --warm-ups 0",
 }
 # What runs them all, and keeps their figures.
 NO_BENCHMARKS = {"bench", "figures", "wheel"}
