@@ -200,6 +200,14 @@ def flaky(at, table, rows, *more, **named):
     return append(at, table, rows, *more, **named)
 Snapshot.append = flaky
 """
+# Runs a command before the process's own, in the same JVM.
+RUN_FIRST = """
+from commitlake.jobs.launch.cli import run
+try:
+    run({arguments!r})
+except SystemExit as ended:
+    assert ended.code == 0
+"""
 
 
 @pytest.mark.nightly
@@ -214,13 +222,10 @@ def test_retried_spark_tasks_write_their_rows_once(
     messages = store.input(
         *[{"topic": f"T{n % 3}", "body": "b", "delay_level": 1 + n % 4} for n in range(KEPT_WAITING)]
     )
-    for job, now, *arguments in (
-        ("put_messages", START_MS, "--input", messages),
-        ("deliver", START_MS + 60_000),
-    ):
-        process = start(job, "--store", store.store.uri, "--now", now, *arguments, before=FIRST_ATTEMPTS_FAIL)
-        status, said = end(process)
-        assert status == 0, said
+    at = ("--store", store.store.uri)
+    put = RUN_FIRST.format(arguments=["put_messages", *at, "--now", str(START_MS), "--input", str(messages)])
+    status, said = end(start("deliver", *at, "--now", START_MS + 60_000, before=FIRST_ATTEMPTS_FAIL + put))
+    assert status == 0, said
     assert counted(store, "purpose") == {(None,): KEPT_WAITING, ("deliver",): KEPT_WAITING}
     assert len(set(delivered(store))) == KEPT_WAITING
     store.assert_log_invariants()
