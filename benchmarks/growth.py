@@ -21,7 +21,7 @@ sys.path.insert(0, str(PROJECT))
 
 from benchmarks.import_store import timed  # noqa: E402
 
-QUEUES, BODY_BYTES = 8, 300
+QUEUES, BODY_BYTES, WARM_UPS = 8, 300, 3
 # A record, about: the body, its properties and the rest.
 RECORD_BYTES = 480
 NOW_MS = 1_800_000_000_000
@@ -57,7 +57,7 @@ def main() -> None:
     options = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     options.add_argument("--only", default="", help=f"some of {', '.join(AXES)}, separated by commas")
     options.add_argument("--rounds", type=int, default=5)
-    options.add_argument("--warm-ups", type=int, default=3)
+    options.add_argument("--warm-ups", type=int, default=WARM_UPS)
     options.add_argument("--share", type=float, default=1, help="of each size, for a quick try")
     asked = options.parse_args()
 
@@ -138,7 +138,7 @@ def topic_name(number: int) -> str:
     return f"topic-{number:04d}"
 
 
-def measure(store: Any, size: Size, rounds: int, warm_ups: int) -> dict[str, float]:
+def measure(store: Any, size: Size, rounds: int, warm_ups: int = WARM_UPS) -> dict[str, float]:
     """Return a store's measurements by name, in seconds, files or bytes."""
     from commitlake.jobs.launch.run import Run
     from commitlake.pipelines.messaging.consume.offsets import OffsetAdvance, plan_commit

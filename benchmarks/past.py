@@ -1,6 +1,6 @@
 """Measure jobs on a store with up to 100,000 segments of 1 GB, which exist only as entries in the Delta logs.
 
-    .venv/bin/python benchmarks/past.py [--segments 100,2000,40000,100000] [--rounds 5] [--warm-ups 3]
+    .venv/bin/python benchmarks/past.py [--segments 100,2000,40000,100000] [--rounds 5]
 
 The files of the past have the statistics that real ones would have: a file a segment in the log, sorted runs of 256 million
 rows in the consume queue and the key index. Only new messages are put, dispatched and read,
@@ -40,7 +40,6 @@ def main() -> None:
     options = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     options.add_argument("--segments", default="100,2000,40000,100000")
     options.add_argument("--rounds", type=int, default=5)
-    options.add_argument("--warm-ups", type=int, default=3)
     asked = options.parse_args()
     sizes = [int(each) for each in asked.segments.split(",")]
 
@@ -49,13 +48,12 @@ def main() -> None:
     spark = session("past benchmark")
     with tempfile.TemporaryDirectory() as work:
         plain = build(spark, Path(work, "plain"), SMALL)
-        if asked.warm_ups:
-            measure(plain, SMALL, 5, asked.warm_ups)
+        measure(plain, SMALL, 5)
         found = []
         for segments in sizes:
             store = with_past(spark, Path(work, f"past-{segments}"), segments, plain)
             size = replace(SMALL, first_offset=segments * ROWS_OF_A_QUEUE)
-            found.append(measure(store, size, asked.rounds, asked.warm_ups))
+            found.append(measure(store, size, asked.rounds))
         show("segments of the past", sizes, found)
 
 
