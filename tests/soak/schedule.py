@@ -8,7 +8,7 @@ from tests.soak.workload import MAIN_GROUP, MINUTE_MS, STAGE_MS, START_MS, SoakO
 # The jobs that every cycle runs, with the approximate number of commits during which each can crash.
 JOB_COMMITS = {
     "put": 3,
-    "run_cycle": 12,
+    "run_cycle": 8,
     "consume": 5,
     "replicate": 6,
     "maintain": 8,
