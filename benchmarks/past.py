@@ -1,6 +1,6 @@
 """Measure jobs on a store with up to 100,000 segments of 1 GB, which exist only as entries in the Delta logs.
 
-    .venv/bin/python benchmarks/past.py [--segments 100,2000,40000,100000] [--rounds 5]
+    .venv/bin/python benchmarks/past.py [--segments 100,2000,40000,100000] [--rounds 5] [--warm-ups 3]
 
 The files of the past have the statistics that real ones would have: a file a segment in the log, sorted runs of 256 million
 rows in the consume queue and the key index. Only new messages are put, dispatched and read,
@@ -40,6 +40,7 @@ def main() -> None:
     options = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     options.add_argument("--segments", default="100,2000,40000,100000")
     options.add_argument("--rounds", type=int, default=5)
+    options.add_argument("--warm-ups", type=int, default=3)
     asked = options.parse_args()
     sizes = [int(each) for each in asked.segments.split(",")]
 
@@ -48,12 +49,13 @@ def main() -> None:
     spark = session("past benchmark")
     with tempfile.TemporaryDirectory() as work:
         plain = build(spark, Path(work, "plain"), SMALL)
-        measure(plain, SMALL, 5)
+        # Even without warm-ups: `link_index` needs an index file of the ten messages that a round puts.
+        measure(plain, SMALL, 5 if asked.warm_ups else 1, asked.warm_ups)
         found = []
         for segments in sizes:
             store = with_past(spark, Path(work, f"past-{segments}"), segments, plain)
             size = replace(SMALL, first_offset=segments * ROWS_OF_A_QUEUE)
-            found.append(measure(store, size, asked.rounds))
+            found.append(measure(store, size, asked.rounds, asked.warm_ups))
         show("segments of the past", sizes, found)
 
 
@@ -168,10 +170,10 @@ def index_files(segments: int, rows: int, like: Mapping[str, Any]) -> Iterator[d
 
 
 def link_index(table: Path, files: Iterator[dict[str, Any]], like: Any) -> None:
-    """Create the index's files as links to one small file."""
+    """Create the index's files as links to the newest one of `like`, whose keys are never looked up."""
     from commitlake.schemas import MESSAGE_INDEX
 
-    (small, *_) = Path(like.path(MESSAGE_INDEX)).glob("*.parquet")
+    small = Path(like.path(MESSAGE_INDEX), template(like, MESSAGE_INDEX)["path"])
     for number, file in enumerate(files):
         if number % NAMES_OF_A_FILE == 0:
             source = table / f"_source-{number}"

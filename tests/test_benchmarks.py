@@ -47,7 +47,7 @@ SMALL = {
 ALONE = {
     "s3_requests": "",
     "growth": "--only rows --rounds 1 --warm-ups 0 --share 0.01",
-    "past": "--segments 1,2 --rounds 1",
+    "past": "--segments 1,2 --rounds 1 --warm-ups 0",
 }
 # What runs them all, and keeps their figures.
 NO_BENCHMARKS = {"bench", "figures", "wheel"}
