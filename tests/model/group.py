@@ -14,9 +14,14 @@ def nothing() -> None:
     """The default of `before_failures` and `before_offsets`: other runs do nothing meanwhile."""
 
 
+def fails(number: int, times: int) -> bool:
+    """Return whether the listener fails on a message. Of every three, one always fails, one once and one never."""
+    return number % 3 == 0 or (number % 3 == 1 and times == 0)
+
+
 @dataclass
 class GroupModel:
-    """Messages are numbers; a listener fails on one when its number plus its retries is a multiple of three."""
+    """The queues, offsets and retries of one group. Messages are numbers."""
 
     queues: dict[Queue, list[tuple[int, int]]]
     most_times: int
@@ -49,7 +54,7 @@ class GroupModel:
         ends = {queue: len(self.queues[queue]) for queue in queues}
         handed = {queue: self.queues[queue][self.offsets.get(queue, 0) : end] for queue, end in ends.items()}
         self.resets = []
-        failed = {queue: [one for one in found if sum(one) % 3 == 0] for queue, found in handed.items()}
+        failed = {queue: [one for one in found if fails(*one)] for queue, found in handed.items()}
         if any(failed.values()):
             before_failures()
         for queue in queues:

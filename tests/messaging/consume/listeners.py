@@ -49,7 +49,8 @@ def tells(message):
 
 def by_number(message):
     note(message)
-    fails = (int(message.body) + message.reconsume_times) % 3 == 0
+    rest = int(message.body) % 3
+    fails = rest == 0 or (rest == 1 and message.reconsume_times == 0)
     return ConsumeStatus.RECONSUME_LATER if fails else ConsumeStatus.CONSUME_SUCCESS
 
 def first_two(messages, context):

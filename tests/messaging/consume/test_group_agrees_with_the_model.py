@@ -19,7 +19,7 @@ from commitlake.pipelines.messaging.delay.deliver import plan_deliver
 from commitlake.pipelines.messaging.retry.send_back import plan_send_back
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
-from tests.model.group import LADDER_MS, RETRY, GroupModel
+from tests.model.group import LADDER_MS, RETRY, GroupModel, fails
 
 QUEUES = [("T", number) for number in range(4)]
 STEPS = 30
@@ -48,6 +48,12 @@ class History:
         self.now += self.chance.choice([0, 1_000, 12_000, 40_000])
         happens = [self.put, self.put, self.deliver, self.deliver, self.reset, self.consume, self.consume]
         self.happen(self.chance.choice(happens)())
+
+    def retry_until_one_is_dead(self) -> None:
+        while not self.model.dead:
+            self.now += 40_000
+            self.happen(self.deliver())
+            self.happen(self.consume())
 
     def happen(self, acts: Iterable[Callable[[], object]]) -> None:
         for act in acts:
@@ -131,7 +137,7 @@ class History:
             found = [(int(body), times) for _, _, _, body, times in self.listeners.handed()]
             assert sorted(found) == sorted(handed)
             assert run.result["consumed"] + run.result["failed"] == len(handed)
-            assert (FAILURES in seen) == any(sum(one) % 3 == 0 for one in handed)
+            assert (FAILURES in seen) == any(fails(*one) for one in handed)
 
         return (both,)
 
@@ -197,6 +203,7 @@ def test_random_groups_match_the_model(
     try:
         for _ in range(steps):
             history.step()
+        history.retry_until_one_is_dead()
         history.expect_agreement()
     except BaseException:
         print("\n".join(history.told))
