@@ -8,7 +8,7 @@
 
 import shlex
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -39,7 +39,7 @@ from commitlake.pipelines.maintenance.erase.purge import (
     in_use_warning,
 )
 from commitlake.pipelines.maintenance.erase.records import is_bookkeeping
-from commitlake.pipelines.maintenance.erase.rewrite import Rewritten, apply_scrub, files_with_hits
+from commitlake.pipelines.maintenance.erase.rewrite import Rewritten, apply_scrub
 from commitlake.pipelines.maintenance.erase.row_set import RowSet
 from commitlake.pipelines.maintenance.erase.selection import has_cut_rows
 from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
@@ -81,13 +81,19 @@ class ErasureProgress:
 
 
 def advance_erasures(
-    store: StoreTables, now_ms: int, *, purges_slaves: bool = False, at_once: bool = False
+    store: StoreTables,
+    now_ms: int,
+    *,
+    purges_slaves: bool = False,
+    at_once: bool = False,
+    advance: Callable[[int], None] = lambda _: None,
 ) -> ErasureProgress:
     """Apply the store's unapplied erasures, and complete those whose time has come. Reads only metadata if it has none.
 
     Args:
         purges_slaves: Also do this in each registered slave, instead of waiting for its next `replicate`.
         at_once: Also delete files that running jobs may still read.
+        advance: Called with 1 for each table that has been redacted or purged.
     """
     progress = ErasureProgress()
     due = [each for each in read_erasures(store.snapshot()) if each.is_due(now_ms)]
@@ -98,7 +104,8 @@ def advance_erasures(
     require_format(store, EXTENDED_FORMAT)
     progress.applied = sum(each.state == RECORDED for each in due)
     erased = _redact_log(store, due, now_ms, progress)
-    _clean_other_tables(store, erased, progress)
+    advance(1)
+    _clean_other_tables(store, erased, progress, advance)
     ripe = [each for each in erased.erasures if each.purge_ms <= now_ms]
     purged = erased if len(ripe) == len(erased.erasures) else ErasedRows(store, ripe) if ripe else None
     commit(store, journal.plan_label_truncated)
@@ -111,7 +118,7 @@ def advance_erasures(
     progress.obstacles += [
         each for each in purge_targets(store, purged, in_use_from_ms) if each not in progress.obstacles
     ]
-    progress.obstacles += _purge(store, purged, in_use_from_ms)
+    progress.obstacles += _purge(store, purged, in_use_from_ms, advance)
     if not is_slave(store.snapshot()):
         progress.obstacles += _wait_for_slaves(store, ripe, now_ms, purges_slaves)
     if not progress.obstacles:
@@ -192,7 +199,9 @@ def _unlisted_copies(snapshot: Snapshot, erased: ErasedRows) -> Iterator[tuple[s
         yield CUT_ROWS.name, unlisted(described(truncated.join(origins, is_copy, "left_semi")))
 
 
-def _clean_other_tables(store: StoreTables, erased: ErasedRows, progress: ErasureProgress) -> None:
+def _clean_other_tables(
+    store: StoreTables, erased: ErasedRows, progress: ErasureProgress, advance: Callable[[int], None]
+) -> None:
     snapshot = store.snapshot()
     if any(followed_by(snapshot, table).is_invalidated for table in DERIVED):
         commit(store, plan_dispatch)  # until they are rebuilt, they hold the keys of truncated records
@@ -203,17 +212,21 @@ def _clean_other_tables(store: StoreTables, erased: ErasedRows, progress: Erasur
     for scrub in scrubs:
         expect_intact_log(store.spark, store.path(scrub.table))
         progress.rewritten += apply_scrub(store, scrub)
+        advance(1)
 
 
-def _purge(store: StoreTables, erased: ErasedRows, in_use_from_ms: int | None) -> Iterator[str]:
+def _purge(
+    store: StoreTables, erased: ErasedRows, in_use_from_ms: int | None, advance: Callable[[int], None]
+) -> Iterator[str]:
     """Delete the store's files that hold the data, and describe those that cannot be deleted yet."""
     scrubs = [scrub for scrub in erased.old_file_scrubs() if store.has_table(scrub.table)]
     for scrub in scrubs:
-        table, find = scrub.table, partial(files_with_hits, scrub)
-        if delete_old_files(store.spark, store.uri, store.path(table), find, in_use_from_ms).in_use or (
+        table = scrub.table
+        if delete_old_files(store.spark, store.uri, store.path(table), scrub.hits, in_use_from_ms).in_use or (
             table in WITH_REVEALING_STATISTICS and not delete_old_commits(store, table, in_use_from_ms)
         ):
             yield in_use_warning(table.name)
+        advance(1)
     delete_quarantined(store, [scrub.table.name for scrub in scrubs])
     yield from delete_staged(store, erased.system_ms)
 

@@ -20,7 +20,7 @@ from commitlake.pipelines.storage.rocketmq.redaction import (
     has_content,
     is_expired_early,
 )
-from commitlake.pipelines.storage.store.holes import touches_a_hole
+from commitlake.pipelines.storage.store.holes import holes_of_log, touches_a_hole
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import (
@@ -75,12 +75,12 @@ class ErasedRows:
         """Return the messages whose rows a target must lose: the listed ones that are or were in this log."""
         snapshot, found_in, offset = self.store.snapshot(), F.col("found_in"), F.col("physical_offset")
         listed = self.listed.rows.where(F.col("topic").isin(*target.topics))
-        is_gone = (offset < self.expired_below) | touches_a_hole(snapshot, offset, offset + 1)
-        truncated = snapshot.read(ERASURES).where(found_in == CUT_ROWS.name).select(*IDENTITY)
-        gone = listed.where((found_in == COMMITLOG.name) & is_gone).join(
-            truncated, list(IDENTITY), "left_anti"
-        )
-        records = gone.select(*IDENTITY).union(self.in_log().select(*IDENTITY))
+        records = self.in_log().select(*IDENTITY)
+        if self.expired_below or holes_of_log(snapshot):
+            is_gone = (offset < self.expired_below) | touches_a_hole(snapshot, offset, offset + 1)
+            truncated = snapshot.read(ERASURES).where(found_in == CUT_ROWS.name).select(*IDENTITY)
+            gone = listed.where((found_in == COMMITLOG.name) & is_gone).select(*IDENTITY)
+            records = records.union(gone.join(truncated, list(IDENTITY), "left_anti"))
         offsets, remainders = records.select(offset), valid_remainders(snapshot)
         if remainders is not None:
             remainders = remainders.join(records, list(IDENTITY), "left_semi")

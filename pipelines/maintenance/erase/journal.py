@@ -4,10 +4,12 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields
 from functools import reduce
+from typing import Any
 
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.delta_file_lists import row_count
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.maintenance.erase.records import IS_HIT
 from commitlake.pipelines.maintenance.erase.row_set import RowSet
@@ -27,6 +29,8 @@ RECORDED, REDACTED, COMPLETE = "recorded", "redacted", "complete"
 
 # Replaced files are kept as long as VACUUM would keep them, for time travel and for streams that lag.
 GRACE_MS = 7 * 24 * 3_600_000
+# Up to this many rows, the driver reads and rewrites the table itself.
+MAX_DRIVER_ROWS = 2_000
 
 
 @dataclass(frozen=True)
@@ -69,8 +73,12 @@ def read_erasures(snapshot: Snapshot) -> Sequence[Erasure]:
         return ()
 
     def read() -> Sequence[Erasure]:
-        shared = snapshot.read(ERASURES).select(*(field.name for field in fields(Erasure))).distinct()
-        found = [Erasure(*row) for row in shared.collect()]  # one row per erasure
+        names = [field.name for field in fields(Erasure)]
+        if _fits_the_driver(snapshot):
+            rows = snapshot.rows(ERASURES)
+        else:
+            rows = snapshot.read(ERASURES).select(*names).distinct().collect()  # one row per erasure
+        found = {Erasure(*(row[name] for name in names)) for row in rows}
         return sorted(found, key=lambda erasure: (erasure.requested_ms, erasure.erasure_id))
 
     return snapshot.cached("erasures", (ERASURES,), read)
@@ -157,8 +165,8 @@ def plan_state(
     """Plan moving those of the erasures to `state` that are still in one of the states `before`."""
     ids = _ids(erasures)
     changed = [each for each in read_erasures(snapshot) if each.erasure_id in ids and each.state in before]
-    completed_ms = F.lit(now_ms if state == COMPLETE else None).cast("long")
-    return _plan_update(snapshot, changed, {"state": F.lit(state), "completed_ms": completed_ms})
+    values = {"state": state, "completed_ms": now_ms if state == COMPLETE else None}
+    return _plan_update(snapshot, dict.fromkeys(_ids(changed), values))
 
 
 def plan_purge_by(snapshot: Snapshot, purge_ms: Mapping[str, int]) -> Plan:
@@ -168,10 +176,7 @@ def plan_purge_by(snapshot: Snapshot, purge_ms: Mapping[str, int]) -> Plan:
         for each in read_erasures(snapshot)
         if each.state != COMPLETE and purge_ms.get(each.erasure_id, each.purge_ms) < each.purge_ms
     ]
-    by_id = F.create_map(
-        *(part for each in changed for part in (F.lit(each.erasure_id), F.lit(purge_ms[each.erasure_id])))
-    )
-    return _plan_update(snapshot, changed, {"purge_ms": by_id[F.col("erasure_id")].cast("long")})
+    return _plan_update(snapshot, {name: {"purge_ms": purge_ms[name]} for name in _ids(changed)})
 
 
 def plan_copy(snapshot: Snapshot, source: Snapshot) -> Plan:
@@ -190,11 +195,29 @@ def plan_copy(snapshot: Snapshot, source: Snapshot) -> Plan:
     return Plan((snapshot.append(REMAINDERS, remainders), snapshot.append(ERASURES, rows)))
 
 
-def _plan_update(snapshot: Snapshot, erasures: Collection[Erasure], values: dict[str, Column]) -> Plan:
-    if not erasures:
+def _plan_update(snapshot: Snapshot, values: Mapping[str, Mapping[str, Any]]) -> Plan:
+    """Plan setting columns, whose `values` are given by erasure id. Each erasure names the same columns."""
+    if not values:
         return Plan()
-    where = one_of("erasure_id", _ids(erasures))
-    return Plan((snapshot.replace(ERASURES, rows_of(snapshot, erasures).withColumns(values), where),))
+    if _fits_the_driver(snapshot):
+        rows = [{**row.asDict(), **values.get(row.erasure_id, {})} for row in snapshot.rows(ERASURES)]
+        return Plan((snapshot.replace(ERASURES, rows),))
+
+    def column(name: str) -> Column:
+        by_id = F.create_map(*(F.lit(part) for key, own in values.items() for part in (key, own[name])))
+        return by_id[F.col("erasure_id")].cast(ERASURES.columns[name].dataType)
+
+    where, columns = (
+        one_of("erasure_id", values),
+        {name: column(name) for name in next(iter(values.values()))},
+    )
+    return Plan((snapshot.replace(ERASURES, snapshot.read(ERASURES, where).withColumns(columns), where),))
+
+
+def _fits_the_driver(snapshot: Snapshot) -> bool:
+    files = snapshot.listed_files(ERASURES)
+    count = None if files is None else row_count(files)
+    return count is not None and count <= MAX_DRIVER_ROWS
 
 
 def _as_rows_of(table: Table, rows: DataFrame, values: Mapping[str, Column]) -> DataFrame:

@@ -11,6 +11,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
+from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.maintenance.erase.predicate import Predicate
@@ -24,6 +25,7 @@ from commitlake.pipelines.reading.materialize.target import Target
 from commitlake.pipelines.storage.body_schemas.names import MESSAGE
 from commitlake.pipelines.storage.rocketmq.names import TRACE_TOPIC
 from commitlake.pipelines.storage.rocketmq.redaction import EXPIRED_MARK, is_expired_early
+from commitlake.pipelines.storage.store.direct_reads import are_small
 from commitlake.pipelines.storage.store.holes import holes_of_log, touches_a_hole
 from commitlake.pipelines.storage.store.lock import is_inside, is_same_directory
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
@@ -228,6 +230,8 @@ def _expired_rows(snapshot: Snapshot) -> Iterator[tuple[Target, Column]]:
         return
     offset, log = F.col(OFFSET), read_unverified_log_offsets(snapshot)
     for target in owned_targets(snapshot):
+        if (files := target.version.listed_files) is None or not are_small(files):
+            tune_for_large_data(snapshot.store.spark)
         start = max((for_topic(snapshot, log, topic).min_offset for topic in target.topics), default=0)
         yield target, (offset < start) | touches_a_hole(snapshot, offset, offset + 1)
 

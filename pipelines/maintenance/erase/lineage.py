@@ -11,13 +11,14 @@ from collections.abc import Sequence
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.maintenance.erase.records import is_bookkeeping
 from commitlake.pipelines.maintenance.erase.row_set import RowSet
 from commitlake.pipelines.storage.log.redactions import IDENTITY
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id, message_id_sql
 from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC, TRACE_TOPIC
-from commitlake.pipelines.storage.rocketmq.properties import NAME_END, PROPERTY_END, property_value
+from commitlake.pipelines.storage.rocketmq.properties import NAME_END, PROPERTY_END, stored_property
 from commitlake.pipelines.storage.rocketmq.published import offset_in_name, record_name, source_records
 from commitlake.pipelines.storage.rocketmq.queue_slots import slots_taken
 from commitlake.pipelines.storage.rocketmq.redaction import has_content, is_erased
@@ -28,6 +29,11 @@ from commitlake.pipelines.storage.views.traces import traced_ids_sql
 
 # The unique keys that this store and RocketMQ's clients generate. Their hashes reveal nothing about a person.
 _GENERATED_KEY = r"\A[0-9A-F]{32,56}\z"
+# Each is parsed once into a column, because a copy of the parser in each link would take seconds to plan.
+_PROPERTIES = (
+    "UNIQ_KEY", "KEYS", "TAGS", "REAL_TOPIC", "TIMER_DEL_UNIQKEY", "ORIGIN_MESSAGE_ID", "DLQ_ORIGIN_MESSAGE_ID",
+)  # fmt: skip
+_SOURCES = "_commitlake_sources"
 
 
 def described(log: DataFrame) -> DataFrame:
@@ -36,6 +42,11 @@ def described(log: DataFrame) -> DataFrame:
     `seeks` are the links that lead from a row to others, and `links` those of them that `erasures` may keep. `words` are
     the row's keys.
     """
+    return log.select("*", *_parsed_properties()).select(*_description())
+
+
+@per_application
+def _description() -> list[Column]:
     unique_key = _property("UNIQ_KEY")
     traced = _link("trace", F.coalesce(unique_key, F.when(has_content(), message_id())))
     # A broker's retry of a batch member keeps only the batch's key, but names the member's id.
@@ -59,18 +70,15 @@ def described(log: DataFrame) -> DataFrame:
         _upstream_link("original", _origin_id()),
         record_name(),
     )
-    return log.select(
-        *IDENTITY,
-        "topic",
-        "queue_id",
-        "queue_offset",
+    return [
+        *map(F.col, (*IDENTITY, "topic", "queue_id", "queue_offset")),
         F.coalesce("origin_offset", "physical_offset").alias("origin_offset"),
         slots_taken().alias("messages"),
         is_erased().alias("is_erased"),
         _with_sources(seeks).alias("seeks"),
         _with_sources(stored).alias("links"),
         F.array_remove(F.split(F.concat_ws(" ", unique_key, _property("KEYS")), " "), "").alias("words"),
-    )
+    ]
 
 
 def with_copies(log: DataFrame, seeds: RowSet, known_links: DataFrame | None = None) -> RowSet:
@@ -79,20 +87,24 @@ def with_copies(log: DataFrame, seeds: RowSet, known_links: DataFrame | None = N
     Args:
         known_links: Further links to follow, in a column `link`.
     """
+    if not seeds.count and known_links is None:
+        return seeds
     found, followed = seeds, None
     while True:
         links = found.rows.select(F.explode("seeks").alias("link"))
         links = (links if known_links is None else links.union(known_links)).distinct()
-        new = (links if followed is None else links.exceptAll(followed)).localCheckpoint()
-        if new.isEmpty():
+        new = links if followed is None else links.exceptAll(followed).localCheckpoint()
+        if followed is not None and new.isEmpty():
             return found
         # An original that was put here has no link but its offset, so most of the log needs no parsing.
-        linked = described(_originals(log, found, new)).unionByName(
-            described(_with_link(log, found.joinable(new)))
-        )
+        linked = _originals(log, found, new).union(_with_link(log, found.joinable(new)))
+        added = RowSet.of(found.without(linked))
+        if not added.count:
+            return found
+        records = described(added.among(log, IDENTITY))
         # A record that has expired on a master may come from its slave too, with its keys and so with more links.
-        fullest = F.max_by(F.struct(*linked.columns), F.size("seeks") + F.size("words")).alias("record")
-        merged = found.rows.unionByName(linked).groupBy(*IDENTITY).agg(fullest).select("record.*")
+        fullest = F.max_by(F.struct(*records.columns), F.size("seeks") + F.size("words")).alias("record")
+        merged = found.rows.unionByName(records).groupBy(*IDENTITY).agg(fullest).select("record.*")
         found, followed = RowSet.of(merged), links
 
 
@@ -107,7 +119,7 @@ def offsets_with_link(log: DataFrame, links: DataFrame) -> DataFrame:
 
 
 def _originals(log: DataFrame, found: RowSet, links: DataFrame) -> DataFrame:
-    """Return the log rows that are the origin of a found row, or that one of the `links` names as a published record."""
+    """Identify the log rows that are the origin of a found row, or that one of the `links` names as a published record."""
     origins = found.rows.select(F.col("origin_offset").alias("physical_offset"), F.lit(None).alias("link"))
     named = links.select(offset_in_name(F.col("link")).alias("physical_offset"), "link").dropna()
     wanted = RowSet.of(origins.union(named).distinct())
@@ -115,15 +127,30 @@ def _originals(log: DataFrame, found: RowSet, links: DataFrame) -> DataFrame:
         F.col("link").isNull() | (F.col("link") == record_name())
     )
     rows = log.where(wanted.near() & ~is_bookkeeping())
-    return rows.join(wanted.joinable(wanted.rows.toDF("wanted", "link")), is_wanted, "left_semi")
+    originals = rows.join(wanted.joinable(wanted.rows.toDF("wanted", "link")), is_wanted, "left_semi")
+    return originals.select(*IDENTITY)
 
 
 def _with_link(log: DataFrame, links: DataFrame) -> DataFrame:
-    """Return the log rows, without bodies, that have one of the `links`. A row appears once per matching link."""
-    topic = F.col("topic")
+    """Identify the log rows that have one of the `links`. A row appears once per matching link."""
+    topic, log = F.col("topic"), log.where(~is_bookkeeping())
     may_be_linked = (
         F.col("origin_offset").isNotNull() | _is_from_a_broker() | topic.isin(TIMER_TOPIC, TRACE_TOPIC)
     )
+    parsed = log.where(may_be_linked).select("*", *_parsed_properties(only_for_links=True))
+    messages = parsed.select(*IDENTITY, F.explode_outer(_own_links()).alias("link"))
+    # A trace is erased with its message, but not the other way round. Its keys include the ids in a compressed body.
+    ids = F.when(~is_compressed(), F.expr(traced_ids_sql("CAST(body AS STRING)")))
+    traces = log.where(topic == TRACE_TOPIC).select(
+        *IDENTITY, F.explode(F.coalesce(ids, F.split(stored_property("KEYS"), " "))).alias("link")
+    )
+    rows = messages.union(traces.withColumn("link", _link("trace", F.col("link"))))
+    return rows.join(links, "link", "left_semi").select(*IDENTITY)
+
+
+@per_application
+def _own_links() -> Column:
+    """Return the links that lead to a row."""
     # A broker may decompress a body when it copies it. A batch is never compressed.
     own = (
         *_shared_links(),
@@ -132,16 +159,10 @@ def _with_link(log: DataFrame, links: DataFrame) -> DataFrame:
         _upstream_link("original", upstream_message_id()),
         _upstream_link("retry", _origin_id()),
     )
-    messages = log.where(may_be_linked).select("*", F.explode_outer(_with_sources(own)).alias("link"))
-    # A trace is erased with its message, but not the other way round. Its keys include the ids in a compressed body.
-    ids = F.when(~is_compressed(), F.expr(traced_ids_sql("CAST(body AS STRING)")))
-    traces = log.where(topic == TRACE_TOPIC).select(
-        "*", F.explode(F.coalesce(ids, F.split(_property("KEYS"), " "))).alias("link")
-    )
-    rows = messages.unionByName(traces.withColumn("link", _link("trace", F.col("link")))).drop("body")
-    return rows.join(links, "link", "left_semi").where(~is_bookkeeping())
+    return _with_sources(own)
 
 
+@per_application
 def _shared_links() -> list[Column]:
     """Return the links that a row shares with the other records of its message. Those that do not apply are null."""
     unique_key, due_ms = _property("UNIQ_KEY"), F.col("due_ms")
@@ -174,8 +195,7 @@ def _shared_links() -> list[Column]:
 
 def _with_sources(links: Sequence[Column]) -> Column:
     """Return an array of the links that apply, and of the records from which a row was published."""
-    sources = F.coalesce(F.when(_is_from_a_broker(), source_records()), F.array())
-    return F.concat(F.array_compact(F.array(*links)), sources)
+    return F.concat(F.array_compact(F.array(*links)), F.col(_SOURCES))
 
 
 def _upstream_link(kind: str, message_id: Column) -> Column:
@@ -212,13 +232,24 @@ def _link(kind: str, *values: Column) -> Column:
     return F.substring(F.sha2(F.concat(F.lit(kind), *parts), 256), 1, 32)
 
 
+@per_application
+def _parsed_properties(only_for_links: bool = False) -> list[Column]:
+    """Return the columns that the links read. `only_for_links` leaves them null in rows that only an offset links."""
+    is_needed = _is_from_a_broker() | (F.col("topic") == TIMER_TOPIC) if only_for_links else F.lit(True)
+    return [
+        *(F.when(is_needed, stored_property(name)).alias(f"_commitlake_{name}") for name in _PROPERTIES),
+        F.coalesce(F.when(_is_from_a_broker(), source_records()), F.array()).alias(_SOURCES),
+    ]
+
+
 def _property(name: str) -> Column:
-    return property_value(F.col("properties"), name)
+    return F.col(f"_commitlake_{name}")
 
 
 def _is_imported() -> Column:
     return F.col("append_id").startswith(IMPORT_PREFIX)
 
 
+@per_application
 def _is_from_a_broker() -> Column:
     return _is_imported() | is_archived()

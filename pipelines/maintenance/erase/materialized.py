@@ -1,23 +1,22 @@
 """Erase from the store's materialized tables. They keep the rows of expired messages, so they are searched too."""
 
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from functools import partial
+from collections.abc import Callable, Collection, Iterable, Iterator
+from functools import cache, partial
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import describe_failure
 from commitlake.pipelines.maintenance.erase.erased_rows import ErasedRows
+from commitlake.pipelines.maintenance.erase.file_search import FILE_NAME, files_holding
 from commitlake.pipelines.maintenance.erase.incoming import IMPORTED_REASON
 from commitlake.pipelines.maintenance.erase.journal import COMPLETE, Erasure, read_erasures
 from commitlake.pipelines.maintenance.erase.purge import (
     IN_USE_MS,
     delete_old_files,
-    files_holding,
     in_use_warning,
 )
-from commitlake.pipelines.maintenance.erase.rewrite import FILE_NAME
 from commitlake.pipelines.maintenance.erase.row_set import RowSet
 from commitlake.pipelines.maintenance.erase.target_history import (
     delete_empty_folders,
@@ -48,6 +47,10 @@ def delete_from_targets(
         only_unchecked: Skip the targets that have not changed their owner or log.
     """
 
+    @cache
+    def rows_of(*erasures: Erasure) -> ErasedRows:
+        return ErasedRows(store, erasures)  # most targets lack the same erasures
+
     def catch_up(target: Target) -> list[str]:
         mark = target.erasure_mark
         if only_unchecked and not mark.is_unchecked:
@@ -56,9 +59,9 @@ def delete_from_targets(
         journal = [each for each in read_erasures(store.snapshot()) if each.reason != IMPORTED_REASON]
         pending, after = plan_catch_up(journal, mark, {each.erasure_id for each in redacted})
         if pending:
-            _delete(store, target, pending)
+            _delete(rows_of(*pending), target)
         complete = [each for each in pending if each.state == COMPLETE]
-        if complete and (obstacles := list(_purge(store, ErasedRows(store, complete), None, target))):
+        if complete and (obstacles := list(_purge(store, rows_of(*complete), None, target))):
             return obstacles
         if after != mark:
             advance_erasure_mark(store, target.uri, mark, after)
@@ -67,8 +70,8 @@ def delete_from_targets(
     return iter(()) if store.snapshot().is_empty(ERASURES) else _in_each_target(store, catch_up)
 
 
-def _delete(store: StoreTables, target: Target, erasures: Sequence[Erasure]) -> None:
-    affected = ErasedRows(store, erasures).in_target(target)
+def _delete(erased: ErasedRows, target: Target) -> None:
+    store, erasures, affected = erased.store, erased.erasures, erased.in_target(target)
     offsets, remainders = affected.offsets.rows, affected.remainders
     if remainders is None:
         delete_messages(store, target.uri, offsets)
@@ -93,11 +96,11 @@ def _purge(
     named = f"the materialized table {target.uri}"
     # The predicate saw no row that had already been replaced, and offsets do not identify those of another log.
     unsearched_ms = max(erased.system_ms, target.unsearched_ms)
-    find = partial(files_with_messages, erased.unreadable, erased.expired_below)
+    find = partial(rows_of_messages, erased.unreadable, erased.expired_below)
     in_use = delete_old_files(spark, target.uri, target.uri, find, in_use_from_ms, unsearched_ms).in_use
     if in_use_from_ms is not None and in_use:
         # Their rows of expired messages were current when the predicate ran, so only the listed ones count.
-        find = partial(files_with_messages, erased.in_target(target).whole, 0)
+        find = partial(rows_of_messages, erased.in_target(target).whole, 0)
         if unsearched_ms > in_use_from_ms or files_holding(spark, target.uri, in_use, find):
             yield in_use_warning(named)
             return
@@ -150,8 +153,8 @@ def _in_each_target(
             )
 
 
-def files_with_messages(messages: RowSet, below: int, rows: DataFrame) -> list[str]:
-    """Return the base names of a target's files that have rows of the messages, or of any at an offset under `below`."""
-    named = rows.select(F.col(OFFSET).alias("physical_offset"), F.col("_metadata.file_name").alias(FILE_NAME))
-    hits = messages.among(named).unionByName(named.where(F.col("physical_offset") < below))
-    return sorted(row[0] for row in hits.select(FILE_NAME).distinct().collect())  # one row per file
+def rows_of_messages(messages: RowSet, below: int, rows: DataFrame) -> DataFrame:
+    """Keep a target's rows of the messages, and of any at an offset under `below`."""
+    named = rows.select(F.col(OFFSET).alias("physical_offset"), FILE_NAME)
+    listed = messages.among(named)
+    return listed.unionByName(named.where(F.col("physical_offset") < below)) if below else listed

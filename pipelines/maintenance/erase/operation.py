@@ -126,7 +126,8 @@ def erase(
         snapshot.version(table)  # pinned first, so that they are never ahead of the log
     log_end = read_log_offsets(snapshot).next_offset
     predicate = Predicate.parse(snapshot, where, topic)
-    selection = select(snapshot, predicate, _searchable_slaves(context, snapshot), expired_where or {})
+    with context.progress("searching", None):
+        selection = select(snapshot, predicate, _searchable_slaves(context, snapshot), expired_where or {})
     result = _summary(context, snapshot, predicate, selection)
     has_matches = bool(result.erased or result.cut_rows or result.rejected or result.expired)
     warn_of_misses(context, snapshot, where, has_matches, reads_body=topic is not None)
@@ -162,7 +163,11 @@ def erase(
     incomplete = [each.erasure_id for each in read_erasures(store.snapshot()) if each.state != COMPLETE]
     if purge:
         context.commit(partial(journal.plan_purge_by, purge_ms=dict.fromkeys(incomplete, now_ms)))
-    progress = resume_erasures(context, purges_slaves=purge, at_once=purge)
+    with context.progress("erasing and purging" if purge else "erasing", None, "tables") as advance:
+        progress = advance_erasures(
+            store, context.now_ms, purges_slaves=purge, at_once=purge, advance=advance
+        )
+    _report(context, progress)
     waiting = [each for each in read_erasures(store.snapshot()) if each.state != COMPLETE]
     if waiting and not progress.obstacles:
         due = format_time(max(each.purge_ms for each in waiting))
@@ -178,15 +183,17 @@ def erase(
     )
 
 
-def resume_erasures(
-    context: JobContext, *, purges_slaves: bool = False, at_once: bool = False
-) -> ErasureProgress:
+def resume_erasures(context: JobContext, *, at_once: bool = False) -> ErasureProgress:
     """Finish interrupted erasures, complete those whose time has come, and warn about any that has to wait."""
-    progress = advance_erasures(context.store, context.now_ms, purges_slaves=purges_slaves, at_once=at_once)
+    progress = advance_erasures(context.store, context.now_ms, at_once=at_once)
+    _report(context, progress)
+    return progress
+
+
+def _report(context: JobContext, progress: ErasureProgress) -> None:
     context.wrote = context.wrote or bool(progress.applied or progress.completed or progress.rewritten.files)
     for obstacle in progress.obstacles:
         context.warn(f"an erasure is not complete: {obstacle}")
-    return progress
 
 
 def _searchable_slaves(context: JobContext, master: Snapshot) -> list[Snapshot]:

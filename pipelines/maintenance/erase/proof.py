@@ -8,11 +8,11 @@ from pyspark.sql import SparkSession
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.maintenance.erase import journal
 from commitlake.pipelines.maintenance.erase.erased_rows import ErasedRows
+from commitlake.pipelines.maintenance.erase.file_search import FindRows, current_files_holding, files_holding
 from commitlake.pipelines.maintenance.erase.journal import COMPLETE, RECORDED, read_erasures
-from commitlake.pipelines.maintenance.erase.materialized import files_with_messages
+from commitlake.pipelines.maintenance.erase.materialized import rows_of_messages
 from commitlake.pipelines.maintenance.erase.operation import resume_erasures
-from commitlake.pipelines.maintenance.erase.purge import FindFiles, UnusedFiles, files_holding
-from commitlake.pipelines.maintenance.erase.rewrite import files_with_hits
+from commitlake.pipelines.maintenance.erase.purge import UnusedFiles
 from commitlake.pipelines.maintenance.erase.row_set import RowSet
 from commitlake.pipelines.reading.materialize.registry import owned_targets
 from commitlake.pipelines.storage.store.context import JobContext
@@ -29,7 +29,7 @@ def remaining_files(store: StoreTables) -> Iterator[str]:
         return
     spark, erased = store.spark, ErasedRows(store, complete)
     for scrub in (erased.log_scrub(), *erased.other_scrubs()):
-        yield from _holding(spark, scrub.table.name, store.path(scrub.table), partial(files_with_hits, scrub))
+        yield from _holding(spark, scrub.table.name, store.path(scrub.table), scrub.hits)
     for target in owned_targets(store.snapshot()):
         gone = erased.in_target(target).whole
         if waiting := [
@@ -37,7 +37,7 @@ def remaining_files(store: StoreTables) -> Iterator[str]:
         ]:  # they may have removed a remainder
             later = journal.rows_of(store.snapshot(), waiting)
             gone = RowSet.of(gone.rows.join(later, "physical_offset", "left_anti"))
-        yield from _holding(spark, target.uri, target.uri, partial(files_with_messages, gone, 0))
+        yield from _holding(spark, target.uri, target.uri, partial(rows_of_messages, gone, 0))
     # The table's latest redaction may belong to an erasure that is still waiting.
     if len(complete) == len(erasures):
         version = redacted_version(store.delta(REJECTED_MESSAGES))
@@ -45,9 +45,8 @@ def remaining_files(store: StoreTables) -> Iterator[str]:
             yield f"{REJECTED_MESSAGES.name}: _delta_log/{name} may hold erased data in its statistics"
 
 
-def _holding(spark: SparkSession, table_name: str, path: str, find: FindFiles) -> Iterator[str]:
-    newest = TableLog(spark, path).newest()
-    for name in [] if newest.is_empty else find(newest.read(spark)):
+def _holding(spark: SparkSession, table_name: str, path: str, find: FindRows) -> Iterator[str]:
+    for name in current_files_holding(spark, TableLog(spark, path).newest(), find):
         yield f"{table_name}: the file {name} holds erased data"
     if listed := data_files(spark, path):
         unused = UnusedFiles.among(spark, path, listed)

@@ -8,15 +8,16 @@ import hashlib
 import re
 import time
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 
-from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.spark_internals.delta_files import TableFiles
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.maintenance.erase.file_search import FindRows, files_holding
 from commitlake.pipelines.maintenance.recovery.damaged import QUARANTINE_DIRECTORY
 from commitlake.pipelines.storage.log.ingestions import read_journal
 from commitlake.pipelines.storage.store.old_files import (
@@ -31,7 +32,6 @@ from commitlake.pipelines.storage.store.old_files import (
 )
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.table_commit import set_properties
-from commitlake.pipelines.uris import literal_path
 from commitlake.schemas import MESSAGE_INDEX, REJECTED_MESSAGES, Table
 
 STAGING_DIRECTORY = "_staging"
@@ -41,9 +41,6 @@ ABANDONED_MS = 24 * 3_600_000
 IN_USE_MS = 3_600_000
 # Their Delta logs keep the least and greatest text or key hash of each file.
 WITH_REVEALING_STATISTICS = (REJECTED_MESSAGES, MESSAGE_INDEX)
-
-# Given a plain scan of some files, returns the base names of those that hold erased data.
-FindFiles = Callable[[DataFrame], Sequence[str]]
 
 
 @dataclass(frozen=True)
@@ -64,9 +61,9 @@ class UnusedFiles:
         state = TableLog(spark, path).update()
         # Base names are unique and need no escaping, so a used file can never be mistaken for another.
         used = {file.base_name for file in state.all_files()}
-        unused = [file for file in listed if _base_name(file) not in used]
+        unused = [file for file in listed if file.base_name not in used]
         sizes = {file.base_name: file.fields.get("size") for file in state.removed_files()} if unused else {}
-        replaced = [file for file in unused if sizes.get(_base_name(file)) == file.size_bytes]
+        replaced = [file for file in unused if sizes.get(file.base_name) == file.size_bytes]
         return cls(replaced, sorted({*unused} - {*replaced}, key=lambda file: file.name))
 
 
@@ -83,19 +80,6 @@ def in_use_warning(table: str) -> str:
     return f"{table} has files that were replaced within the last hour and may be in use. A later `maintain` deletes them"
 
 
-def files_holding(
-    spark: SparkSession, path: str, files: Sequence[StoredFile], find: FindFiles, skips_damaged: bool = False
-) -> list[StoredFile]:
-    """Return those of a table's files that hold erased data. `skips_damaged` ignores, for example, half-written ones."""
-    if not files:
-        return []
-    reader = spark.read.schema(TableLog(spark, path).newest().read(spark).schema).options(
-        basePath=path, ignoreMissingFiles=True, ignoreCorruptFiles=skips_damaged
-    )
-    found = set(find(reader.parquet(*(literal_path(f"{path}/{file.name}") for file in files))))
-    return [file for file in files if _base_name(file) in found]
-
-
 def expect_intact_log(spark: SparkSession, path: str) -> None:
     """Raise StoreError if a table's Delta log is damaged. The files of a lost commit would look unused."""
     for damage in TableFiles(spark, path).log_damage():
@@ -110,7 +94,7 @@ def delete_old_files(
     spark: SparkSession,
     lock_uri: str,
     path: str,
-    find: FindFiles,
+    find: FindRows,
     in_use_from_ms: int | None = None,
     unsearched_ms: int | None = None,
 ) -> Purged:
@@ -141,12 +125,12 @@ def delete_old_files(
 
     searched, recent = replaced_after(unsearched_ms), replaced_after(in_use_from_ms)
     holding = [
-        file for file in unused.replaced if unsearched_ms is not None and _base_name(file) not in searched
+        file for file in unused.replaced if unsearched_ms is not None and file.base_name not in searched
     ]
     holding += files_holding(spark, path, list({*unused.replaced} - {*holding}), find)
-    doomed = [*(file for file in holding if _base_name(file) not in recent), *unused.other]
+    doomed = [*(file for file in holding if file.base_name not in recent), *unused.other]
     delete_files(spark, path, (file.name for file in doomed))
-    return Purged(doomed, [file for file in holding if _base_name(file) in recent])
+    return Purged(doomed, [file for file in holding if file.base_name in recent])
 
 
 def delete_old_commits(store: StoreTables, table: Table, in_use_from_ms: int | None) -> bool:
@@ -193,7 +177,3 @@ def _unfinished_batches(store: StoreTables) -> set[str]:
         for batch in batches
         if not batch.is_complete
     }
-
-
-def _base_name(file: StoredFile) -> str:
-    return file.name.rpartition("/")[2]

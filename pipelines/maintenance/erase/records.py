@@ -3,9 +3,10 @@
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED, COMPRESSION_BITS, NEEDS_UNWRAPPING
 from commitlake.pipelines.storage.rocketmq.names import OP_TOPIC, REVIVE_PREFIX, TIMER_TOPIC
-from commitlake.pipelines.storage.rocketmq.properties import NAME_END, PROPERTY_END, property_value
+from commitlake.pipelines.storage.rocketmq.properties import NAME_END, PROPERTY_END, stored_property
 from commitlake.pipelines.storage.rocketmq.record import body_crc, is_ipv6
 from commitlake.pipelines.storage.rocketmq.redaction import RECORD_CRC, ROCKETMQ_BITS
 
@@ -21,10 +22,11 @@ ROUTING_PROPERTIES = (
 IS_HIT = "is_hit"
 
 
+@per_application
 def is_bookkeeping() -> Column:
     """Match transaction end markers and POP receipts. They hold only offsets, and settled messages depend on them."""
     topic = F.col("topic")
-    target = F.when(topic == TIMER_TOPIC, property_value(F.col("properties"), "REAL_TOPIC"))
+    target = F.when(topic == TIMER_TOPIC, stored_property("REAL_TOPIC"))
     return (topic == OP_TOPIC) | F.coalesce(target, topic).startswith(REVIVE_PREFIX)
 
 
@@ -48,6 +50,11 @@ def masked_properties(properties: Column) -> Column:
 
 def with_content_removed(rows: DataFrame, mark: int) -> DataFrame:
     """Redact the log rows whose column IS_HIT is true, and drop that column. `mark` is ERASED_MARK or EXPIRED_MARK."""
+    return rows.withColumns(_redacted_columns(mark)).drop(IS_HIT)
+
+
+@per_application
+def _redacted_columns(mark: int) -> dict[str, Column]:
     zeros = F.repeat(F.lit("\0"), F.octet_length("body")).cast("binary")
     # A client would try to decompress the zeros, or to split them into the messages of a batch.
     kept_bits = ROCKETMQ_BITS & ~(COMPRESSED | COMPRESSION_BITS | NEEDS_UNWRAPPING)
@@ -59,6 +66,4 @@ def with_content_removed(rows: DataFrame, mark: int) -> DataFrame:
         "flag": F.lit(0),
         "born_host": F.when(is_ipv6(F.col("born_host")), "[::]:0").otherwise("0.0.0.0:0"),
     }
-    return rows.withColumns(
-        {name: F.when(F.col(IS_HIT), value).otherwise(F.col(name)) for name, value in redacted.items()}
-    ).drop(IS_HIT)
+    return {name: F.when(F.col(IS_HIT), value).otherwise(F.col(name)) for name, value in redacted.items()}

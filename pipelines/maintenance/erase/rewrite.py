@@ -10,14 +10,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from pyspark.sql import DataFrame, SparkSession
-from pyspark.sql import functions as F
+from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.engine.spark_internals.delta_transaction import DataFiles, TableChange
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.errors import CommitConflictError, StoreError
+from commitlake.pipelines.maintenance.erase.file_search import current_files_holding
 from commitlake.pipelines.maintenance.erase.scrubs import Scrub
 from commitlake.pipelines.maintenance.recovery.truncation import APPEND_ONLY, with_deletes_allowed
 from commitlake.pipelines.storage.dispatch.layout import in_format_for
@@ -34,7 +34,6 @@ from commitlake.schemas import COMMITLOG, DERIVED
 
 # Files written per core between commits, which bounds the work lost to an interruption or a conflict.
 FILES_PER_CORE = 8
-FILE_NAME = "commitlake_file_name"
 
 
 @dataclass(frozen=True)
@@ -65,7 +64,7 @@ def apply_scrub(store: StoreTables, scrub: Scrub) -> Rewritten:
         nonlocal total, is_fenced
         newest = store.delta(scrub.table).newest()
         expected = newest.transaction_version(_app_id(scrub))
-        names = [] if newest.is_empty else files_with_hits(scrub, newest.read(store.spark))
+        names = current_files_holding(store.spark, newest, scrub.hits)
         if not names and is_fenced:
             return
         store.expect_writable()
@@ -79,14 +78,6 @@ def apply_scrub(store: StoreTables, scrub: Scrub) -> Rewritten:
 
     retry_conflicts(clean)
     return total
-
-
-def files_with_hits(scrub: Scrub, rows: DataFrame) -> list[str]:
-    """Return the base names of the files in which `rows`, a plain file scan, still hold the scrub's content."""
-    named = rows.withColumn(FILE_NAME, F.col("_metadata.file_name"))
-    return sorted(
-        row[0] for row in scrub.hits(named).select(FILE_NAME).distinct().collect()
-    )  # one row per file
 
 
 def _app_id(scrub: Scrub) -> str:

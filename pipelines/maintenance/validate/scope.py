@@ -2,6 +2,8 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import reduce
+from operator import or_
 
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
@@ -50,28 +52,40 @@ def scope_after(snapshot: Snapshot, after_append: int) -> Scope:
     return Scope(after_append, to_append, None if found is None else found[0])
 
 
-def validated_up_to(snapshot: Snapshot, suite: str, expectations: Sequence[str]) -> int:
-    """Return the `append_seq` up to which earlier validations show that the log meets all `expectations`, or -1.
+def validated_up_to(snapshot: Snapshot, suites: Mapping[str, Sequence[str]]) -> dict[str, int]:
+    """Return, per suite, the `append_seq` up to which earlier validations show that the log meets its expectations, or -1.
 
     The ranges of consecutive runs are combined, and a later failure overrides an earlier pass. Violations of severity
     `info` are ignored.
     """
-    of_suite = snapshot.read(VALIDATIONS).where(
-        (F.col("suite") == suite) & F.col("expectation").isin([*expectations])
+    if snapshot.is_empty(VALIDATIONS):
+        return dict.fromkeys(suites, -1)
+    is_relevant = reduce(
+        or_, ((F.col("suite") == name) & F.col("expectation").isin([*own]) for name, own in suites.items())
     )
     is_broken = (F.col("broken") > 0) & (F.col("severity") != "info")
-    has_all = F.count_distinct("expectation") == len(set(expectations))
-    runs = of_suite.groupBy("run_id").agg(
-        F.max("checked_ms").alias("checked_ms"),
-        F.min("from_append_seq").alias("from_append"),
-        F.max("to_append_seq").alias("to_append"),
-        (F.count_if(is_broken) > 0).alias("has_failed"),
-        has_all.alias("has_all"),
+    runs = (
+        snapshot.read(VALIDATIONS)
+        .where(is_relevant)
+        .groupBy("suite", "run_id")
+        .agg(
+            F.max("checked_ms").alias("checked_ms"),
+            F.min("from_append_seq").alias("from_append"),
+            F.max("to_append_seq").alias("to_append"),
+            (F.count_if(is_broken) > 0).alias("has_failed"),
+            F.size(F.collect_set("expectation")).alias("expectations"),
+        )
     )
-    counting = runs.where("has_failed OR has_all")
-    # One row per run. If two runs have the same time, the failed one counts as later.
-    in_order = sorted(counting.collect(), key=lambda run: (run.checked_ms, run.has_failed))
-    return last_valid_append((run.has_failed, (run.from_append, run.to_append)) for run in in_order)
+    # One row per suite and run. If two runs have the same time, the failed one counts as later.
+    in_order = sorted(runs.collect(), key=lambda run: (run.checked_ms, run.has_failed))
+    return {
+        name: last_valid_append(
+            (run.has_failed, (run.from_append, run.to_append))
+            for run in in_order
+            if run.suite == name and (run.has_failed or run.expectations == len({*own}))
+        )
+        for name, own in suites.items()
+    }
 
 
 def last_valid_append(runs: Iterable[tuple[bool, tuple[int, int]]]) -> int:
@@ -122,9 +136,6 @@ def scopes_of(
         raise BadInput(
             f"--since-append-seq is {after_append}; the log's last append is {last}.", code="INVALID_OPTION"
         )
-    after = {
-        name: validated_up_to(snapshot, name, expectations) if after_append is None else after_append
-        for name, expectations in suites.items()
-    }
+    after = validated_up_to(snapshot, suites) if after_append is None else dict.fromkeys(suites, after_append)
     scope_of = {append: scope_after(snapshot, append) for append in set(after.values())}
     return {name: scope_of[append] for name, append in after.items()}

@@ -51,7 +51,9 @@ def plan_record(
     snapshot: Snapshot, findings: Sequence[Finding], scopes: Mapping[str, Scope], run_id: str, now_ms: int
 ) -> Plan:
     """Plan appending findings to `validations`. `checked_ms` always increases, even if machine clocks differ."""
-    latest = snapshot.read(VALIDATIONS).agg(F.max("checked_ms").alias("ms")).collect()[0].ms
+    latest = snapshot.greatest_by_statistics(VALIDATIONS, "checked_ms")
+    if latest is None:
+        latest = snapshot.read(VALIDATIONS).agg(F.max("checked_ms").alias("ms")).collect()[0].ms
     checked_ms = now_ms if latest is None else max(now_ms, latest + 1)
     rows = [
         (

@@ -31,6 +31,11 @@ class StoredFile:
     size_bytes: int
     modified_ms: int
 
+    @property
+    def base_name(self) -> str:
+        """The file's name without its directories."""
+        return self.name.rpartition("/")[2]
+
 
 def list_files(
     spark: SparkSession, directory: str, with_logs: bool = False, prefix: str = ""

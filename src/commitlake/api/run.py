@@ -35,11 +35,13 @@ FREQUENT_JOBS = frozenset(
         "deliver",
         "dispatch",
         "end_transactions",
+        "erase",
         "materialize",
         "put_messages",
         "query",
         "run_cycle",
         "send",
+        "validate",
     )
 )
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from commitlake import BadInput, Store
-from commitlake.pipelines.maintenance.erase import apply, rewrite
+from commitlake.pipelines.maintenance.erase import apply, file_search, journal, rewrite, row_set
 from commitlake.pipelines.maintenance.erase.journal import GRACE_MS
 from commitlake.pipelines.maintenance.erase.purge import delete_old_files
 from commitlake.pipelines.maintenance.maintain import compact_log
@@ -28,6 +28,10 @@ REQUEST = ("--where", f"body_text = '{MARKER}'", "--reason", "ticket 1")
 
 
 def test_killed_erasure_resumes_with_copies_made_meanwhile(harness, monkeypatch) -> None:
+    """It also takes the paths of a large erasure, which keep rows and file lists in Spark."""
+    monkeypatch.setattr(row_set, "MAX_LISTED_ROWS", 0)
+    monkeypatch.setattr(journal, "MAX_DRIVER_ROWS", 0)
+    monkeypatch.setattr(file_search, "MAX_DIRECT_FILES", 0)
     one = harness()
     one.put(START_MS, {**ALICE, "delay_level": 1}, BOB)
     with killed_at(monkeypatch, apply, "apply_scrub"):
@@ -70,7 +74,7 @@ def test_purge_never_lets_deleted_files_be_committed(harness, monkeypatch) -> No
             monkeypatch.setattr(module, name, original)
             freed.append(
                 delete_old_files(
-                    one.store.spark, one.store.uri, one.store.path(COMMITLOG), lambda _: []
+                    one.store.spark, one.store.uri, one.store.path(COMMITLOG), lambda rows: rows.limit(0)
                 ).deleted
             )
             return original(*arguments)
@@ -92,10 +96,7 @@ def test_purge_never_lets_deleted_files_be_committed(harness, monkeypatch) -> No
     record_run(run, 0, {"seconds": 1.0, "status": "ok", "errors": {f"cannot process {MARKER}": 1}})
     assert '"errors": {}' in one.store.job_runs.where("run_id = 'late'").first().result
 
-    def every_file(rows):
-        return [row[0] for row in rows.select("_metadata.file_name").collect()]
-
-    spared = delete_old_files(spark, one.store.uri, log, every_file, in_use_from_ms=0).in_use
+    spared = delete_old_files(spark, one.store.uri, log, lambda rows: rows, in_use_from_ms=0).in_use
     assert spared
     assert all(Path(log, file.name).exists() for file in spared)
 

@@ -267,7 +267,7 @@ def test_runs_are_ordered_despite_clock_skew(store: StoreTables) -> None:
     for number, (findings, now_ms, validated_up_to_append) in enumerate(in_order):
         record = partial(plan_record, findings=findings, scopes=scopes, run_id=f"run{number}", now_ms=now_ms)
         commit(store, record)
-        assert validated_up_to(store.snapshot(), "log", sentences) == validated_up_to_append
+        assert validated_up_to(store.snapshot(), {"log": sentences}) == {"log": validated_up_to_append}
 
 
 @pytest.mark.quick

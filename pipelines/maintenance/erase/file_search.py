@@ -1,0 +1,69 @@
+"""Find out which of a table's data files hold certain rows."""
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+
+from pyspark.errors import AnalysisException
+from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import functions as F
+from pyspark.sql.types import StructType
+
+from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
+from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import STRICT_READ, DeltaSnapshot
+from commitlake.pipelines.storage.store.direct_reads import MAX_DIRECT_FILES, SMALL_BYTES
+from commitlake.pipelines.storage.store.old_files import StoredFile
+from commitlake.pipelines.uris import literal_path
+
+FILE_NAME = "commitlake_file_name"
+
+# Filters a table's rows. They have the base name of their file in FILE_NAME, which it must keep.
+FindRows = Callable[[DataFrame], DataFrame]
+
+
+def current_files_holding(spark: SparkSession, version: DeltaSnapshot, find: FindRows) -> list[str]:
+    """Return the base names of a table version's files in which `find` keeps a row."""
+    if version.is_empty:
+        return []
+    files, rows = version.listed_files, None
+    if files and len(files) <= MAX_DIRECT_FILES:
+        with suppress(AnalysisException):  # a file is missing, which Delta reports if it has to read it
+            rows = _scan(spark, version, {file.name: file.size for file in files}, STRICT_READ)
+    if rows is None:
+        tune_for_large_data(spark)
+        rows = _with_file_names(version.read(spark))
+    return _file_names(find(rows))
+
+
+def files_holding(
+    spark: SparkSession, path: str, files: Sequence[StoredFile], find: FindRows, skips_damaged: bool = False
+) -> list[StoredFile]:
+    """Return those of a table's unused files in which `find` keeps a row. `skips_damaged` ignores half-written ones."""
+    if not files:
+        return []
+    options = {"ignoreMissingFiles": "true", "ignoreCorruptFiles": str(skips_damaged).lower()}
+    sizes = {file.name: file.size_bytes for file in files}
+    found = set(_file_names(find(_scan(spark, TableLog(spark, path).newest(), sizes, options))))
+    return [file for file in files if file.base_name in found]
+
+
+def _scan(
+    spark: SparkSession, version: DeltaSnapshot, sizes: Mapping[str, int], options: Mapping[str, str]
+) -> DataFrame:
+    """Read files as plain Parquet, which saves replaying the Delta log. Small ones get one task, and so no shuffle."""
+    columns = StructType.fromJson(json.loads(version.metadata["schemaString"]))
+    reader = spark.read.schema(columns).options(basePath=version.path, **options)
+    rows = _with_file_names(reader.parquet(*(literal_path(f"{version.path}/{name}") for name in sizes)))
+    if len(sizes) <= MAX_DIRECT_FILES and sum(sizes.values()) <= SMALL_BYTES:
+        return rows.coalesce(1)
+    tune_for_large_data(spark)
+    return rows
+
+
+def _with_file_names(rows: DataFrame) -> DataFrame:
+    return rows.withColumn(FILE_NAME, F.col("_metadata.file_name"))
+
+
+def _file_names(rows: DataFrame) -> list[str]:
+    return sorted(row[0] for row in rows.select(FILE_NAME).distinct().collect())  # one row per file
