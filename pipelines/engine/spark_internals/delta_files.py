@@ -6,9 +6,11 @@ reconstructed from two consecutive checksum files.
 """
 
 import json
+import os
 import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -94,7 +96,14 @@ class TableFiles:
     @cached_property
     def log(self) -> dict[str, int]:
         """Size in bytes of each file in `_delta_log`. Empty if the directory does not exist."""
-        return dict(self._lengths("_delta_log"))
+        return dict(
+            self._lengths("_delta_log") if self._local_log is None else _local_lengths(self._local_log)
+        )
+
+    @cached_property
+    def _local_log(self) -> str | None:
+        """On a local disk Python reads the log, because each file takes several JVM calls."""
+        return TableLog(self._spark, self.path).local_log
 
     @cached_property
     def commits(self) -> list[int]:
@@ -366,6 +375,10 @@ class TableFiles:
 
     def _read(self, name: str, last: int | None = None) -> bytes:
         """Read a Delta log file, or its `last` bytes. Bypasses Hadoop's checksum, which rejects truncated files."""
+        if self._local_log is not None:
+            with open(f"{self._local_log}/{name}", "rb") as file:
+                file.seek(0 if last is None else max(0, self.log[name] - last))
+                return file.read()
         path, files = hadoop_path(self._spark, f"{self.path}/_delta_log/{name}")
         if is_java(files, "org.apache.hadoop.fs.LocalFileSystem"):
             files = files.getRaw()
@@ -376,6 +389,14 @@ class TableFiles:
             return bytes(jvm(self._spark).org.apache.commons.io.IOUtils.toByteArray(stream))
         finally:
             stream.close()
+
+
+def _local_lengths(directory: str) -> Iterator[tuple[str, int]]:
+    with suppress(FileNotFoundError, NotADirectoryError), os.scandir(directory) as entries:
+        for entry in entries:
+            with suppress(FileNotFoundError):  # a concurrent commit's temporary file
+                if entry.is_file():
+                    yield entry.name, entry.stat().st_size
 
 
 def _actions_in(text: str) -> list[dict[str, Any]]:

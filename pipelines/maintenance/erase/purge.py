@@ -8,16 +8,19 @@ import hashlib
 import re
 import time
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import groupby, islice
 
 from pyspark.sql import SparkSession
 
+from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
 from commitlake.pipelines.engine.spark_internals.delta_files import TableFiles
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.maintenance.erase.file_search import FindRows, files_holding
+from commitlake.pipelines.maintenance.erase.journal import GRACE_MS
 from commitlake.pipelines.maintenance.recovery.damaged import QUARANTINE_DIRECTORY
 from commitlake.pipelines.storage.log.ingestions import read_journal
 from commitlake.pipelines.storage.store.old_files import (
@@ -39,6 +42,9 @@ STAGING_DIRECTORY = "_staging"
 ABANDONED_MS = 24 * 3_600_000
 # A job that is still running may read a file for this long after a commit replaced it.
 IN_USE_MS = 3_600_000
+TOMBSTONE_RETENTION = "delta.deletedFileRetentionDuration"
+# The driver searches this many commits for the removal of a file, before it asks Delta to replay the log.
+MAX_SEARCHED_COMMITS = 50
 # Their Delta logs keep the least and greatest text or key hash of each file.
 WITH_REVEALING_STATISTICS = (REJECTED_MESSAGES, MESSAGE_INDEX)
 
@@ -50,10 +56,12 @@ class UnusedFiles:
     Attributes:
         replaced: Intact files that a commit removed recently enough for time travel.
         other: Files that were never committed, were removed long ago, or are damaged.
+        removed_ms: When each of the replaced files was removed, in epoch milliseconds.
     """
 
     replaced: Sequence[StoredFile]
     other: Sequence[StoredFile]
+    removed_ms: Mapping[StoredFile, int]
 
     @classmethod
     def among(cls, spark: SparkSession, path: str, listed: Sequence[StoredFile]) -> "UnusedFiles":
@@ -62,9 +70,34 @@ class UnusedFiles:
         # Base names are unique and need no escaping, so a used file can never be mistaken for another.
         used = {file.base_name for file in state.all_files()}
         unused = [file for file in listed if file.base_name not in used]
-        sizes = {file.base_name: file.fields.get("size") for file in state.removed_files()} if unused else {}
-        replaced = [file for file in unused if sizes.get(file.base_name) == file.size_bytes]
-        return cls(replaced, sorted({*unused} - {*replaced}, key=lambda file: file.name))
+        removals = {each.base_name: each.fields for each in _removals(state, unused)}
+        replaced = [
+            file for file in unused if removals.get(file.base_name, {}).get("size") == file.size_bytes
+        ]
+        removed_ms = {file: removals[file.base_name].get("deletionTimestamp", 0) for file in replaced}
+        return cls(replaced, sorted({*unused} - {*replaced}, key=lambda file: file.name), removed_ms)
+
+    def replaced_after(self, time_ms: int | None) -> set[StoredFile]:
+        """Return the files that were removed after a system time. None of them if there is no such time."""
+        return {file for file, ms in self.removed_ms.items() if time_ms is not None and ms > time_ms}
+
+
+def _removals(state: DeltaSnapshot, files: Sequence[StoredFile]) -> list[AddAction]:
+    """Return the tombstones of the files, and perhaps others. Takes no Spark job if recent commits have them all."""
+    missing, found = {file.base_name for file in files}, list[AddAction]()
+    if missing and state.table_property(TOMBSTONE_RETENTION) is None:
+        kept_from_ms = time.time_ns() // 1_000_000 - GRACE_MS
+        for commit in islice(state.commits_after(-1), MAX_SEARCHED_COMMITS):
+            for removal in (AddAction(action["remove"]) for action in commit.actions if "remove" in action):
+                if (
+                    removal.base_name in missing
+                    and (removal.fields.get("deletionTimestamp") or 0) > kept_from_ms
+                ):
+                    missing.remove(removal.base_name)
+                    found.append(removal)
+            if not missing:
+                break
+    return state.removed_files() if missing else found
 
 
 @dataclass(frozen=True)
@@ -115,22 +148,12 @@ def delete_old_files(
         # Each listed file's writer began before the fence. It has either committed by now, or never will.
         set_properties(spark, lock_uri, path, {FENCE_PROPERTY: uuid.uuid4().hex})
         unused = UnusedFiles.among(spark, path, listed)
-    removed_ms: dict[str, int] = {}
-    if unused.replaced and (in_use_from_ms, unsearched_ms) != (None, None):
-        removed = TableLog(spark, path).update().removed_files()
-        removed_ms = {file.base_name: file.fields.get("deletionTimestamp", 0) for file in removed}
-
-    def replaced_after(time_ms: int | None) -> set[str]:
-        return {name for name, ms in removed_ms.items() if time_ms is not None and ms > time_ms}
-
-    searched, recent = replaced_after(unsearched_ms), replaced_after(in_use_from_ms)
-    holding = [
-        file for file in unused.replaced if unsearched_ms is not None and file.base_name not in searched
-    ]
+    searched, recent = unused.replaced_after(unsearched_ms), unused.replaced_after(in_use_from_ms)
+    holding = [file for file in unused.replaced if unsearched_ms is not None and file not in searched]
     holding += files_holding(spark, path, list({*unused.replaced} - {*holding}), find)
-    doomed = [*(file for file in holding if file.base_name not in recent), *unused.other]
+    doomed = [*(file for file in holding if file not in recent), *unused.other]
     delete_files(spark, path, (file.name for file in doomed))
-    return Purged(doomed, [file for file in holding if file.base_name in recent])
+    return Purged(doomed, [file for file in holding if file in recent])
 
 
 def delete_old_commits(store: StoreTables, table: Table, in_use_from_ms: int | None) -> bool:

@@ -153,5 +153,6 @@ def _commit(
         versions[REDACTION_APP_ID] = found + 1
     # The statistics of the old files may quote the erased values.
     removed = [file.updated(stats=None) for file in old]
-    commit_change(table, TableChange(newest, "rewrite", new, removed, versions))
+    # After a "rewrite", Delta would replay the whole log to compute the checksum file.
+    commit_change(table, TableChange(newest, "overwrite", new, removed, versions))
     return found

@@ -13,6 +13,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.engine.spark_internals.jvm import Py4JJavaError
 from commitlake.pipelines.errors import CommitConflictError
+from commitlake.pipelines.maintenance.erase.purge import TOMBSTONE_RETENTION
 from commitlake.pipelines.reading.materialize.columns import DATE, OFFSET, VERSION
 from commitlake.pipelines.reading.materialize.target import Target
 from commitlake.pipelines.storage.store.old_files import truncate_history
@@ -24,8 +25,7 @@ _FILE_ACTIONS = "add struct<path: string, stats: string>, remove struct<path: st
 _COMMIT_INFO = "commitInfo struct<operation: string, operationParameters: struct<predicate: string>>"
 _HARMLESS_OPERATIONS = ("STREAMING UPDATE", "OPTIMIZE", "VACUUM START", "VACUUM END", "SET TBLPROPERTIES")
 
-_TOMBSTONE_RETENTION = "delta.deletedFileRetentionDuration"
-# Holds the table's own value of that property, or "", while it is overridden.
+# Holds the table's own value of TOMBSTONE_RETENTION, or "", while it is overridden.
 _SAVED_RETENTION = "commitlake.deletedFileRetentionDuration"
 
 
@@ -64,12 +64,12 @@ def delete_history(target: Target) -> None:
     def attempt() -> None:
         base = target.log.update()
         saved = base.table_property(_SAVED_RETENTION)  # left by an interrupted attempt
-        own = base.table_property(_TOMBSTONE_RETENTION) if saved is None else saved
+        own = base.table_property(TOMBSTONE_RETENTION) if saved is None else saved
         set_properties(
-            spark, uri, uri, {_TOMBSTONE_RETENTION: "interval 0 seconds", _SAVED_RETENTION: own or ""}
+            spark, uri, uri, {TOMBSTONE_RETENTION: "interval 0 seconds", _SAVED_RETENTION: own or ""}
         )
         oldest = target.log.update()
-        set_properties(spark, uri, uri, {_TOMBSTONE_RETENTION: own or None, _SAVED_RETENTION: None})
+        set_properties(spark, uri, uri, {TOMBSTONE_RETENTION: own or None, _SAVED_RETENTION: None})
         truncate_history(spark, uri, oldest.version)
         if (
             oldest.table_property(_SAVED_RETENTION) is None

@@ -30,6 +30,7 @@ from commitlake.pipelines.reading.materialize.upsert import (
     order_columns,
 )
 from commitlake.pipelines.storage.body_schemas.versions import read_histories
+from commitlake.pipelines.storage.store.direct_reads import MAX_DIRECT_FILES
 from commitlake.pipelines.storage.store.snapshot import OpenStore, Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 
@@ -95,7 +96,9 @@ def _delete(
     definition = requested_definition(change.target, store, RefreshRequest())
     is_unwanted = F.col(_IS_UNWANTED).eqNullSafe(True)
     files = change.files()
-    holding = set(files_named(files, flagged(with_file_names(change.target.rows)).where(is_unwanted)))
+    # Naming a few files saves replaying the Delta log.
+    current = change.read(files) if 0 < len(files) <= MAX_DIRECT_FILES else change.target.rows
+    holding = set(files_named(files, flagged(with_file_names(current)).where(is_unwanted)))
     # No query sees the rows behind a deletion vector, so they may be anybody's.
     touched = [file for file in files if file in holding or file.fields.get("deletionVector")]
     deleted = 0

@@ -18,6 +18,7 @@ from commitlake.pipelines.storage.store.floors import in_deleted_queue, read_flo
 from commitlake.pipelines.storage.store.holes import holes_of_log
 from commitlake.pipelines.storage.store.plan import Write
 from commitlake.pipelines.storage.store.planned import expect_last_append_intact, expect_no_rows_lost
+from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.pipelines.storage.store.snapshot import Snapshot, app_id
 from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.schemas import COMMITLOG, CUTS, QUEUE_BOUNDS
@@ -188,7 +189,10 @@ def _compute_log_offsets(snapshot: Snapshot) -> tuple[LogOffsets, int | None]:
     bounds_append_seq = max((row.append_seq for row in found), default=-1)
     bounds = [(row.topic, row.queue_id, row.min_offset, row.next_offset) for row in found]
     append_seq, first = snapshot.transaction_version(COMMITLOG), None
-    if bounds_append_seq < append_seq:
+    # A commit that only redacts rows, or fences writers, takes an append_seq too.
+    if bounds_append_seq < append_seq and snapshot.may_have(
+        COMMITLOG, between("append_seq", bounds_append_seq + 1)
+    ):
         later = snapshot.read_after(COMMITLOG, bounds_append_seq)
         since = [tuple(row) for row in bounds_of(later, in_deleted_queue(snapshot)).collect()]
         log = (LOG_TOPIC, LOG_BOUNDS_QUEUE)
