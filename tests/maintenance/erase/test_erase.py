@@ -5,11 +5,15 @@ import json
 import os
 import shutil
 import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
+from commitlake.pipelines.engine.runtime.query_size import SMALL_SETTINGS
+from commitlake.pipelines.maintenance.erase.apply import advance_erasures
 from commitlake.pipelines.maintenance.erase.journal import GRACE_MS
 from commitlake.pipelines.storage.store.old_files import history_before, redacted_version
 from commitlake.pipelines.storage.store.store import StoreTables
@@ -42,6 +46,26 @@ def message(name: str, number: int, **fields) -> dict:
 
 def command(*arguments):
     return run_job([str(argument) for argument in arguments])
+
+
+@contextmanager
+def using(spark, settings: dict[str, str]) -> Iterator[None]:
+    before = {name: spark.conf.get(name) for name in settings}
+    try:
+        for name, value in settings.items():
+            spark.conf.set(name, value)
+        yield
+    finally:
+        for name, value in before.items():
+            spark.conf.set(name, value)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def large_settings(spark, production_engine) -> Iterator[dict[str, str]]:
+    """Use the settings that a command chooses for a store this small, and yield those that it has for a large one."""
+    large = {name: spark.conf.get(name) for name in SMALL_SETTINGS}
+    with using(spark, SMALL_SETTINGS):
+        yield large
 
 
 def fill(one: StoreHarness) -> None:
@@ -87,8 +111,11 @@ def leave_files(store: Path) -> None:
 
 
 @pytest.fixture(scope="module")
-def run(spark, store_template, made_once, tmp_path_factory) -> SimpleNamespace:
-    """Record the store's state before the erasure, after it, and once `maintain` has completed it."""
+def run(spark, large_settings, store_template, made_once, tmp_path_factory) -> SimpleNamespace:
+    """Record the store's state before the erasure, after it, and once `maintain` has completed it.
+
+    The erasure and its first purge run with code generation and adaptive execution.
+    """
     root = tmp_path_factory.mktemp("erase")
     settings = {"mappedFileSizeCommitLog": "65536", "mappedFileSizeConsumeQueue": "6000"}
 
@@ -119,16 +146,18 @@ def run(spark, store_template, made_once, tmp_path_factory) -> SimpleNamespace:
     files = {*(root / "store").rglob("*")}
     seen.dry_run = one.job("erase", ERASED_MS, "--where", WHERE, "--reason", "ticket 1", "--dry-run")
     seen.dry_run_wrote = {*(root / "store").rglob("*")} - files
-    seen.erased = command(
-        "erase", "--store", one.store.uri, "--now", ERASED_MS, "--where", WHERE, "--reason", "ticket 1"
-    )
+    with using(spark, large_settings):
+        seen.erased = command(
+            "erase", "--store", one.store.uri, "--now", ERASED_MS, "--where", WHERE, "--reason", "ticket 1"
+        )
     assert seen.erased.exit_status == 0, seen.erased.stderr
     seen.after = one.rows()
     seen.again = one.job("erase", ERASED_MS, "--where", WHERE, "--reason", "ticket 1")
     seen.metrics = one.job("metrics", ERASED_MS + 5_000).lines
     update_copies(ERASED_MS)
     seen.marked_after = marked()
-    seen.waiting = one.job("maintain", LATER_MS)
+    with using(spark, large_settings):
+        seen.waiting = advance_erasures(one.store, LATER_MS)
     slave.job("replicate", LATER_MS)
     seen.completed = one.job("maintain", LATER_MS)
     one.job("backup", LATER_MS, "--to", root / "backup")
@@ -195,8 +224,8 @@ def test_erasure_waits_for_old_files_and_slaves(run) -> None:
     assert run.erased.result["state"] == "redacted"
     assert 'commitlake_oldest_incomplete_erasure_age_seconds{broker_name="broker-a"} 5.0' in run.metrics
     assert [name for name, files in run.marked_after.items() if files] == ["store", "slave"]
-    assert "erasures_completed" not in run.waiting.result
-    assert "slave 1" in run.waiting.stderr
+    assert run.waiting.completed == 0
+    assert "slave 1" in run.waiting.obstacles[0]
 
 
 def test_no_file_holds_the_marker_once_complete(run) -> None:

@@ -24,27 +24,23 @@ def copy_of(orders):
     return Scenario(orders.harness.copied("copy"), to=orders.to)
 
 
-def test_take_over_applies_complete_erasures(harness):
+def test_take_over_and_registering_again_apply_complete_erasures(harness):
     old = Scenario(harness(), SCHEMA)
     old.append(ALICE, BOB)
     new = copy_of(old)
     old.materialize()
+    unregistered = Scenario(new.harness)
+    unregistered.materialize()
+    unregistered.materialize("--unregister")
     assert erase(new, purge=True).state == "complete"
+
     new.materialize("--take-over")
-    assert (new.values("name"), files_with(MARKER, new.to)) == (["bob"], [])
+    unregistered.api.materialize(to=unregistered.to)
+    for each in (new, unregistered):
+        assert (each.values("name"), files_with(MARKER, each.to)) == (["bob"], [])
     version = new.target.version.version
     new.materialize()
     assert new.target.version.version == version
-
-
-def test_registering_again_applies_complete_erasures(harness):
-    orders = Scenario(harness(), SCHEMA)
-    orders.append(ALICE, BOB)
-    orders.materialize()
-    orders.materialize("--unregister")
-    erase(orders, purge=True)
-    orders.api.materialize(to=orders.to)
-    assert (orders.values("name"), files_with(MARKER, orders.to)) == (["bob"], [])
 
 
 def test_replaced_files_of_a_lost_log_are_purged(harness):

@@ -4,6 +4,10 @@ import pyarrow.parquet as pq
 import pytest
 from deltalake import DeltaTable
 
+from commitlake.pipelines.engine.spark_internals.arrow import frame_of
+from commitlake.pipelines.maintenance.erase.rewrite import apply_scrub
+from commitlake.pipelines.maintenance.erase.row_set import RowSet
+from commitlake.pipelines.maintenance.erase.scrubs import key_scrub, queue_scrub
 from commitlake.pipelines.storage.dispatch import layout
 from commitlake.schemas import CONSUME_QUEUE, MESSAGE_INDEX
 from tests.harness import START_MS
@@ -20,7 +24,9 @@ def test_large_derived_files_keep_their_encoding(harness, monkeypatch) -> None:
         return set(DeltaTable(one.store.path(table)).file_uris())
 
     before = [(table, files(table)) for table in (CONSUME_QUEUE, MESSAGE_INDEX)]
-    one.job("erase", START_MS, "--where", "array_contains(keys, 'k3')", "--reason", "ticket 1")
+    first = RowSet.of(frame_of(one.store.spark, [(0,)], "physical_offset long"))
+    for scrub in (queue_scrub(first), key_scrub(first, MESSAGE_INDEX)):
+        apply_scrub(one.store, scrub)
     for table, old in before:
         written = files(table) - old
         assert written

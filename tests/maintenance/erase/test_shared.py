@@ -146,18 +146,6 @@ def test_remainders_are_replicated_and_erased_in_turn(harness, tmp_path):
     assert {*files_with(ALICE, tmp_path), *files_with(BOB, tmp_path)} == {"input-1.jsonl"}
 
 
-def test_rows_survive_an_erasure_while_the_target_is_unreadable(harness, monkeypatch):
-    orders = Scenario(harness(), SCHEMA)
-    orders.append(change("INSERT", "open", 1, 2))
-    orders.materialize(*UPSERT)
-
-    def unreadable(spark, uri):
-        raise OSError(f"{uri} timed out")
-
-    monkeypatch.setattr("commitlake.pipelines.maintenance.erase.shared.Target", unreadable)
-    assert (erase(orders, ALICE).shared, orders.values("id")) == ((0,), [2])
-
-
 def test_rows_survive_an_erasure_before_the_take_over(harness, tmp_path):
     old = Scenario(harness(), SCHEMA)
     old.put(change("INSERT", "open", 1, 2))
@@ -171,14 +159,19 @@ def test_rows_survive_an_erasure_before_the_take_over(harness, tmp_path):
 
 
 def test_concurrent_erasure_of_the_same_message_is_refused(harness, monkeypatch):
+    """The winner cannot open the target while it searches, and keeps the other rows all the same."""
     orders = Scenario(harness(), SCHEMA)
     orders.append(change("INSERT", "open", 1, 2, 3))
     orders.materialize(*UPSERT)
     new = journal.Erasure.new
 
+    def unreadable(spark, uri):
+        raise OSError(f"{uri} timed out")
+
     def overtaken(*arguments):
         monkeypatch.setattr(journal.Erasure, "new", new)
-        erase(orders, BOB)
+        monkeypatch.setattr("commitlake.pipelines.maintenance.erase.shared.Target", unreadable)
+        assert erase(orders, BOB).shared == (0,)
         return new(*arguments)
 
     monkeypatch.setattr(journal.Erasure, "new", overtaken)

@@ -9,6 +9,8 @@ from pyspark.logger import PySparkLogger
 
 from commitlake import BadInput, Store, StoreError
 from commitlake.pipelines.engine.runtime.query_logs import QUERY_LOGGERS
+from commitlake.pipelines.maintenance.erase.predicate import Predicate
+from commitlake.pipelines.storage.views.read import ViewReader
 from tests.harness import START_MS
 
 pytestmark = pytest.mark.slow
@@ -33,8 +35,12 @@ def test_undecodable_bodies_need_a_decision(harness) -> None:
     )
     store.set_body_schema("T", "name STRING, amount INT")
 
+    snapshot = one.store.snapshot()
+    messages = ViewReader(snapshot).with_payload("messages").localCheckpoint()
+
     def matched(where: str, topic: str | None = None) -> int:
-        return store.erase(where, "ticket 1", topic=topic, dry_run=True).matched
+        records = Predicate.parse(snapshot, where, topic).matching_records(messages, "physical_offset")
+        return len({*records.collect()})
 
     for where, topic in (("name = 'alice'", "T"), ("body_text LIKE '%alice%'", None)):
         with pytest.raises(StoreError, match="at least 2 messages") as raised:
@@ -46,7 +52,8 @@ def test_undecodable_bodies_need_a_decision(harness) -> None:
     assert matched("name = 'alice' AND body_error IS NULL", "T") == 1
     assert matched("message.tags = 'a'", "T") == 1
     assert matched("topic = 'T' AND body_text LIKE '%alice%'") == 2
-    assert matched("coalesce(body_text LIKE '%alice%', contains(body, binary('alice')))") == 4
+    in_bytes = "coalesce(body_text LIKE '%alice%', contains(body, binary('alice')))"
+    assert store.erase(in_bytes, "ticket 1", dry_run=True).matched == 4
 
 
 def test_invalid_predicate_is_not_logged(store, monkeypatch) -> None:
