@@ -69,8 +69,11 @@ def images(parsed: DataFrame, key: Sequence[str], kept: Sequence[str]) -> DataFr
     rows = parsed.selectExpr(
         *kept, "op", f"from_json(text, 'data array<{IMAGE}>, old array<{IMAGE}>') AS body"
     )
-    rows = rows.selectExpr(*kept, "op", "body.old", "posexplode_outer(body.data) AS (number, data)")
-    rows = rows.selectExpr(*kept, "op", "number", "data", "get(old, number) AS old")
+    # Paired first, or each row would carry the `old` of all rows in its message.
+    pairs = "slice(arrays_zip(data, old), 1, greatest(0, size(data)))"
+    rows = rows.selectExpr(*kept, "op", "body.data", "coalesce(body.old, array()) AS old")
+    rows = rows.selectExpr(*kept, "op", f"posexplode_outer({pairs}) AS (number, pair)")
+    rows = rows.selectExpr(*kept, "op", "number", "pair.*")
     # `old` has only the changed columns, and NULL there is a value.
     moves = " OR ".join(f"map_contains_key(old, {text_literal(name)})" for name in key) or "true"
     rows = rows.selectExpr("*", f"op = 'UPDATE' AND coalesce({moves}, false) AS moves")
