@@ -5,6 +5,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from pyspark.sql import Row
+
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
@@ -75,7 +77,7 @@ class StoreHarness:
         return self.job("deliver", now).result
 
     def append(self, *rows: dict[str, Any]) -> list[Any]:
-        """Append rows directly to the log. Columns that a row omits get the values of a plain message."""
+        """Append rows directly to the log, and return them. Omitted columns get the values of a plain message."""
         at = self.store.snapshot()
         log_offsets = read_log_offsets(at)
         offset, taken = log_offsets.next_offset, dict(log_offsets.next_queue_offsets)
@@ -97,14 +99,14 @@ class StoreHarness:
             }
             taken[queue] = taken.get(queue, 0) + slots_taken(filled["sys_flag"], filled["properties"])
             offset += size
-            stored.append(filled)
+            stored.append(Row(**{name: filled[name] for name in COMMITLOG.names}))
 
         def plan(at: Snapshot) -> Plan:
-            values = [tuple(row[name] for name in COMMITLOG.names) for row in stored]
+            values = [tuple(row) for row in stored]
             return Plan((at.append(COMMITLOG, self.store.spark.createDataFrame(values, COMMITLOG.columns)),))
 
         commit(self.store, plan)
-        return self.rows()[-len(rows) :]
+        return stored
 
     def write_floors(self, **floors: int) -> None:
         """Record import watermarks, so that appends named `import:…` count as a broker's."""
