@@ -9,6 +9,8 @@ from deltalake import DeltaTable
 
 from commitlake import Store
 from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.maintenance.retention.expire import expire
+from commitlake.pipelines.maintenance.retention.topics import expire_topics
 from commitlake.pipelines.reading.materialize.target import Target
 from tests.harness import START_MS
 
@@ -17,8 +19,8 @@ DAY_MS = 86_400_000
 
 
 class Scenario:
-    def __init__(self, harness, schema=None, to=None):
-        self.harness, self.store = harness, harness.store
+    def __init__(self, harness, schema=None, to=None, topic=TOPIC):
+        self.harness, self.store, self.topic = harness, harness.store, topic
         self.to = to or str(harness.directory / "target")
         if schema is not None:
             self.record(schema)
@@ -38,20 +40,20 @@ class Scenario:
     def record(self, schema):
         file = self.harness.directory / "schema.ddl"
         file.write_text(schema)
-        self.harness.job("topics", START_MS, "body-schema", TOPIC, "--format", "json", "--schema", file)
+        self.harness.job("topics", START_MS, "body-schema", self.topic, "--format", "json", "--schema", file)
 
     def append(self, *bodies, **columns):
         """Append JSON bodies, or bytes, directly to the first segment of the log."""
         encoded = [body if isinstance(body, bytes) else json.dumps(body).encode() for body in bodies]
-        return self.harness.append(*({"topic": TOPIC, "body": body, **columns} for body in encoded))
+        return self.harness.append(*({"topic": self.topic, "body": body, **columns} for body in encoded))
 
     def put(self, *bodies, now=START_MS, **columns):
         return self.harness.put(
-            now, *({"topic": TOPIC, "body": json.dumps(body), **columns} for body in bodies)
+            now, *({"topic": self.topic, "body": json.dumps(body), **columns} for body in bodies)
         )
 
     def run(self, *arguments):
-        return self.harness.run("materialize", START_MS, "--topic", TOPIC, "--to", self.to, *arguments)
+        return self.harness.run("materialize", START_MS, "--topic", self.topic, "--to", self.to, *arguments)
 
     def materialize(self, *arguments):
         run = self.run(*arguments)
@@ -74,6 +76,20 @@ class Scenario:
 
     def data_files(self):
         return {str(path) for path in Path(self.to).rglob("*.parquet") if "_delta_log" not in path.parts}
+
+
+def expire_segments(harness, now_ms, hours=1):
+    """Apply only the segment retention of `maintain`, whose compaction takes longer. Returns the segments deleted."""
+    run = Run("maintain", harness.store.uri, now_ms, quiet=True)
+    with run.at_end:
+        return expire(run, hours).segments
+
+
+def expire_messages(harness, now_ms):
+    """Apply only the per-topic expiry of `maintain`. Returns the messages expired."""
+    run = Run("maintain", harness.store.uri, now_ms, quiet=True)
+    with run.at_end:
+        return expire_topics(run, dry_run=False).messages
 
 
 def read_with_delta_rs(path):

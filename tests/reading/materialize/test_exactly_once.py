@@ -33,6 +33,23 @@ def orders(harness):
     return scenario
 
 
+def test_deletion_makes_a_running_refresh_start_again(orders, monkeypatch):
+    (second,) = orders.append({"id": 2})
+    orders.materialize("--select", "explode(array(id, -id)) AS n")
+    orders.append({"id": 3})
+    offsets = orders.store.spark.createDataFrame([(second.physical_offset,)], "physical_offset long")
+    (target,) = owned_targets(orders.store.snapshot())
+    assert [delete_messages(orders.store, target.uri, offsets) for _ in range(2)] == [2, 0]
+
+    def delete_nothing():
+        assert delete_messages(orders.store, target.uri, offsets) == 0
+        orders.append({"id": 4})
+
+    before_next_commit(monkeypatch, delete_nothing)
+    assert orders.materialize()["written"] == 4
+    assert sorted(orders.values("n")) == [-4, -3, -1, 1, 3, 4]
+
+
 def test_interrupted_and_concurrent_runs(orders, monkeypatch):
     before_next_commit(monkeypatch, lambda: materialize(orders.context, TOPIC, to=orders.to))
     assert orders.materialize()["written"] == 0  # lost the race to create the table
@@ -64,20 +81,3 @@ def test_interrupted_and_concurrent_runs(orders, monkeypatch):
         assert orders.materialize()["written"] == 1
     assert orders.materialize()["written"] == 0
     assert orders.values("id") == [1, 2, 3, 4, 5]
-
-
-def test_deletion_makes_a_running_refresh_start_again(orders, monkeypatch):
-    (second,) = orders.append({"id": 2})
-    orders.materialize("--select", "explode(array(id, -id)) AS n")
-    orders.append({"id": 3})
-    offsets = orders.store.spark.createDataFrame([(second.physical_offset,)], "physical_offset long")
-    (target,) = owned_targets(orders.store.snapshot())
-    assert [delete_messages(orders.store, target.uri, offsets) for _ in range(2)] == [2, 0]
-
-    def delete_nothing():
-        assert delete_messages(orders.store, target.uri, offsets) == 0
-        orders.append({"id": 4})
-
-    before_next_commit(monkeypatch, delete_nothing)
-    assert orders.materialize()["written"] == 4
-    assert sorted(orders.values("n")) == [-4, -3, -1, 1, 3, 4]

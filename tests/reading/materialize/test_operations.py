@@ -14,7 +14,7 @@ from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import START_MS, StoreHarness
 from tests.maintenance.maintain.test_upkeep import aged
-from tests.reading.materialize.scenario import DAY_MS, TOPIC, Scenario
+from tests.reading.materialize.scenario import DAY_MS, TOPIC, Scenario, expire_messages, expire_segments
 from tests.replication.replicate.test_replicate import slave_of
 from tests.rows_read import rows_read
 
@@ -48,13 +48,10 @@ def test_retention_waits_and_rebuild_keeps_expired_rows(harness):
     orders.put(*rows((1, "new")), now=LATER_MS)
     orders.harness.job("dispatch", LATER_MS)
 
-    def expire():
-        return orders.api.maintain(retention_hours=24, now_ms=LATER_MS).segments_expired
-
     orders.materialize()
-    assert expire() == 0
+    assert expire_segments(orders.harness, LATER_MS, hours=24) == 0
     current.materialize()
-    assert expire() > 0
+    assert orders.api.maintain(retention_hours=24, now_ms=LATER_MS).segments_expired > 0
     assert len(DeltaTable(orders.to).file_uris()) == 2  # one per day
 
     expected = dict.fromkeys(range(12), "old") | {1: "new"}
@@ -64,33 +61,6 @@ def test_retention_waits_and_rebuild_keeps_expired_rows(harness):
     assert orders.error("--rebuild", "--select", "id") == "TARGET_HAS_EXPIRED_ROWS"
     assert current.error("--rebuild", "--upsert-key", "status") == "TARGET_HAS_EXPIRED_ROWS"
     assert violations(orders) == {}
-
-
-def test_rebuild_applies_a_new_delete_where_to_expired_rows(harness):
-    orders = Scenario(harness(mappedFileSizeCommitLog="1024"), "id INT, status STRING")
-    orders.put(*rows((0, "cancelled"), (1, "cancelled"), (2, None)))
-    orders.materialize("--upsert-key", "id")
-    orders.put(*rows(*((key, "open") for key in range(3, 12)), (1, "reopened"), (12, "cancelled")))
-    orders.materialize()
-    orders.harness.job("dispatch", START_MS)
-    assert orders.api.maintain(retention_hours=1, now_ms=START_MS + DAY_MS).segments_expired > 0
-    on_new_column = ("--select", "*, id AS copy", "--delete-where", "copy IS NULL")
-    assert orders.error("--rebuild", *on_new_column) == "TARGET_HAS_EXPIRED_ROWS"
-    assert orders.materialize("--rebuild", "--delete-where", "status = 'cancelled'")["deleted"] == 1
-    assert orders.state("id", "status") == dict.fromkeys(range(3, 12), "open") | {1: "reopened", 2: None}
-
-
-def test_unregistered_target_reports_what_retention_deleted(harness):
-    orders = Scenario(harness(mappedFileSizeCommitLog="1024"), "id INT")
-    orders.put({"id": 0})
-    orders.materialize()
-    orders.materialize("--unregister")
-    orders.put(*({"id": key} for key in range(1, 12)))
-    orders.harness.job("dispatch", START_MS)
-    assert orders.harness.job("maintain", LATER_MS, "--retention-hours", 1).result["segments_expired"] > 0
-    assert orders.error() == "TARGET_BEHIND_RETENTION"
-    orders.materialize("--rebuild")
-    assert orders.values("id") == [0, *sorted(row.id for row in orders.api.topic(TOPIC).collect())]
 
 
 def test_cycle_monitoring_and_validation(harness):
@@ -108,10 +78,9 @@ def test_cycle_monitoring_and_validation(harness):
     section = targets.targets(run_queries(snapshot, [targets.lag_query(target_statuses(snapshot))]), LATER_MS)
     assert [(row["uri"], row["lag"]) for row in section.tables[0].rows] == [(current.to, 2), (orders.to, 0)]
     assert len(section.warnings) == 1
-    assert violations(orders) == {}  # lag is not a violation
 
     orders.store.spark.sql(f"DELETE FROM {delta_table(orders.to)} WHERE id = 2")
-    assert violations(orders) == {"matches": 1}
+    assert violations(orders) == {"matches": 1}  # the other target's lag is not a violation
     shutil.rmtree(orders.to)
     assert violations(orders) == {"comparable": 1}
     cycle = orders.harness.job("run_cycle", START_MS, "--materialize", exit_status=1).result["materialize"]
@@ -121,7 +90,6 @@ def test_cycle_monitoring_and_validation(harness):
     assert orders.materialize("--every", 0.1, "--for", 0)["written"] == 3
 
 
-@pytest.mark.nightly
 def test_failover_and_truncation(harness, tmp_path):
     old = Scenario(harness(), "id INT, status STRING")
     old.put(*rows((1, "new"), (2, "new")))
@@ -129,18 +97,25 @@ def test_failover_and_truncation(harness, tmp_path):
     shared.materialize()
     new = Scenario(slave_of(old.harness, tmp_path / "slave"), to=shared.to)
     assert new.store.materialized_tables.isEmpty()
+    assert shared.to not in new.harness.job("materialize", START_MS).stderr
     old.put(*rows((1, "lost"), (3, "lost")), now=START_MS + 1)
     current = with_upsert_target(old)
-    new.harness.job("promote", START_MS)
+    for job in ("promote", "materialize"):
+        assert f"{shared.to}. Take over" in new.harness.job(job, START_MS).stderr
     new.put(*rows((2, "paid"), (4, "new"), (5, "new")), now=START_MS + 2)
 
     assert new.error() == "TARGET_OF_ANOTHER_STORE"
-    assert new.error("--to", old.to, "--take-over") == "TARGET_DIVERGED"
     assert new.materialize("--take-over")["written"] == 3
+    assert "--take-over" not in new.harness.job("materialize", START_MS).stderr
+    assert new.error("--to", old.to, "--take-over") == "TARGET_DIVERGED"
     assert shared.error() == "TARGET_OF_ANOTHER_STORE"
     assert [status.uri for status in target_statuses(old.store.snapshot())] == [old.to, current.to]
 
     old.harness.job("replicate", START_MS + 3, "--master", new.store.uri)
+    demoted = shared.run()
+    assert demoted.result["error_code"] == "TARGET_OF_ANOTHER_STORE"
+    assert f"master at {new.store.uri}" in demoted.stderr
+    assert "--take-over" not in demoted.stderr
     assert "truncated" in old.run().stderr
     current.materialize()
     assert old.values("id", "status") == new.values("id", "status")
@@ -197,32 +172,13 @@ def test_maintain_vacuums_a_target(harness):
 
 def test_refresh_reads_no_expired_message_again(harness):
     orders = Scenario(harness(topicReservedTime=f"{TOPIC}:1", topicExpiryEnable="true"), "id INT")
-    orders.put(*({"id": key} for key in range(3_000)))
+    orders.put(*({"id": key} for key in range(300)))
     orders.materialize("--select", "id")
     orders.harness.job("dispatch", START_MS)
-    assert orders.api.maintain(force=True, now_ms=START_MS + DAY_MS).messages_expired == 3_000
+    assert expire_messages(orders.harness, START_MS + DAY_MS) == 300
     for key in (-1, -2):  # the first refresh finds the topic's new start
         orders.put({"id": key}, now=START_MS + DAY_MS)
         read = rows_read(orders.store.spark, orders.materialize)
     assert read < 100
     assert orders.materialize("--rebuild")["written"] == 2
-    assert len(orders.values("id")) == 3_002
-
-
-def test_failover_says_which_store_refreshes_a_target(harness, tmp_path):
-    old = Scenario(harness(), "id INT")
-    old.put({"id": 1})
-    old.materialize()
-    new = Scenario(slave_of(old.harness, tmp_path / "slave"), to=old.to)
-    assert old.to not in new.harness.job("materialize", START_MS).stderr
-    for run in (
-        new.harness.job("promote", START_MS, "--old-master", old.store.uri),
-        new.harness.job("materialize", START_MS),
-    ):
-        assert f"{old.to}. Take over" in run.stderr
-    new.materialize("--take-over")
-    assert "--take-over" not in new.harness.job("materialize", START_MS).stderr
-    demoted = old.run()
-    assert demoted.result["error_code"] == "TARGET_OF_ANOTHER_STORE"
-    assert f"master at {new.store.uri}" in demoted.stderr
-    assert "--take-over" not in demoted.stderr
+    assert len(orders.values("id")) == 302

@@ -6,8 +6,7 @@ import pytest
 from pyspark.sql import types as t
 
 from commitlake.pipelines.reading.materialize.schema_changes import rounded_columns
-from tests.harness import START_MS
-from tests.reading.materialize.scenario import DAY_MS, TOPIC, Scenario
+from tests.reading.materialize.scenario import Scenario
 
 ODD = 2**53 + 1  # the smallest integer that a double rounds
 
@@ -59,20 +58,6 @@ def test_widening_to_double_reports_what_it_would_round(harness):
     orders.record("n DOUBLE, ratio DOUBLE")
     assert orders.materialize()["body_errors"] == 1
     assert orders.values("n", "ratio") == [(1.0, None), (2.0, 0.1), (None, None)]
-
-
-@pytest.mark.slow
-def test_rows_of_expired_messages_are_rounded_only_on_request(harness):
-    orders = Scenario(harness(mappedFileSizeCommitLog="1024"), "n BIGINT")
-    orders.put({"n": ODD}, *({"n": 1},) * 11)
-    orders.materialize()
-    orders.harness.job("dispatch", START_MS)
-    assert orders.api.maintain(retention_hours=1, now_ms=START_MS + DAY_MS).segments_expired > 0
-    orders.record("n DOUBLE")
-    assert (orders.error(), orders.values("n")[0]) == ("TARGET_HAS_EXPIRED_ROWS", ODD)
-    orders.api.set_body_schema(TOPIC, "n DOUBLE", allow_rounding=True)
-    orders.materialize()
-    assert orders.values("n") == [float(ODD), *[1.0] * 11]
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ from deltalake import DeltaTable
 
 from commitlake.pipelines.reading.materialize.deleted_keys import with_key_hash
 from tests.harness import START_MS, raw
-from tests.reading.materialize.scenario import DAY_MS, READERS, TOPIC, Scenario
+from tests.reading.materialize.scenario import DAY_MS, READERS, TOPIC, Scenario, expire_segments
 
 pytestmark = pytest.mark.slow
 
@@ -84,7 +84,7 @@ def test_older_change_never_wins(harness):
     orders.api.send("Other", "x" * 3_900, force_clock=True, now_ms=later)
     orders.materialize()
     orders.api.dispatch()
-    orders.api.maintain(retention_hours=72, force=True, now_ms=later)
+    expire_segments(orders.harness, later, hours=72)
     assert orders.api.messages.where(f"topic = '{TOPIC}'").isEmpty()
     assert orders.api.erase("topic = 'Other'", "ticket 1", purge=True, now_ms=later).state == "complete"
     orders.record("id BIGINT, status STRING, v BIGINT")

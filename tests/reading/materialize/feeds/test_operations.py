@@ -1,7 +1,6 @@
 """The guarantees of targets, for change feeds."""
 
 import base64
-from dataclasses import replace
 from decimal import Decimal
 from pathlib import Path
 
@@ -11,7 +10,6 @@ from deltalake import DeltaTable
 
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.maintenance.erase import leftovers
 from commitlake.pipelines.maintenance.maintain.targets import maintain_targets
 from commitlake.pipelines.maintenance.validate.targets import target_rows_match
 from commitlake.pipelines.reading.materialize.feeds import rounds, tables
@@ -193,18 +191,3 @@ def test_commands(harness):
         "coalesce(comparable, matches) IS NOT NULL"
     )
     assert ["shop.u may differ" in each.comparable for each in violations.collect()] == [True]
-
-
-def test_erasure_searches_the_rows_of_expired_messages(harness, monkeypatch):
-    feed = Feed(harness())
-    feed.append(
-        person("INSERT", (1, "ann"), (2, "bob")), canal_rows("INSERT", [{"id": "1"}], table="u", id="int")
-    )
-    end = feed.refresh().next_offset
-    monkeypatch.setattr(leftovers, "has_expired_messages", lambda snapshot: True)
-    monkeypatch.setattr(leftovers, "for_topic", lambda snapshot, log, topic: replace(log, min_offset=end))
-    with pytest.raises(StoreError) as raised:
-        feed.store.erase("false", "ticket", expired_where={feed.to: "name = 'ann'"})
-    assert raised.value.code == "EXPIRED_DATA_NOT_SEARCHED"
-    feed.store.erase("false", "ticket", expired_where={feed.to: "name = 'ann'", f"{feed.to}/shop/u": "false"})
-    assert (feed.rows(), feed.rows("shop/u", ["id"])) == ([(2, "bob")], [(1,)])

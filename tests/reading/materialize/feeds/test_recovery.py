@@ -12,7 +12,7 @@ from commitlake.pipelines.reading.materialize.feeds import rounds, tables
 from commitlake.pipelines.reading.materialize.status import target_statuses
 from tests.harness import START_MS
 from tests.reading.materialize.feeds.messages import Feed, canal_ddl, canal_rows, person, postgres_row
-from tests.reading.materialize.scenario import DAY_MS
+from tests.reading.materialize.scenario import DAY_MS, expire_messages, expire_segments
 from tests.reading.materialize.test_exactly_once import before_next_commit
 from tests.replication.replicate.test_replicate import slave_of
 from tests.soak.crashes import JobAborted
@@ -27,13 +27,6 @@ def in_both(*rows):
     return person("INSERT", *rows), person("INSERT", *rows, table="u", key=None)
 
 
-def expire_topic(feed):
-    """Expire all messages so far, as far as the store's feeds allow."""
-    feed.store.dispatch(now_ms=START_MS)
-    feed.store.change_settings({"topicReservedTime": "Feed:1", "topicExpiryEnable": True}, now_ms=START_MS)
-    feed.store.maintain(force=True, now_ms=START_MS + DAY_MS // 8)
-
-
 def successor_of(feed):
     successor = Feed(feed.harness.copied("successor"), feed.changes)
     successor.to = feed.to
@@ -44,38 +37,6 @@ def error_of(feed, **options):
     with pytest.raises(StoreError) as raised:
         feed.refresh(**options)
     return raised.value.code
-
-
-def test_interrupted_and_concurrent_runs(harness, monkeypatch):
-    feed = Feed(harness())
-    feed.append(*in_both((1, "ann-secret"), (2, "b")))
-
-    def kill_before_t(change, *arguments):
-        if change.target.uri.endswith("/t"):
-            assert has_written_u.wait(120)
-            raise JobAborted
-        try:
-            return tables.write_table(change, *arguments)
-        finally:
-            has_written_u.set()
-
-    has_written_u = threading.Event()
-    with patch.object(rounds, "write_table", kill_before_t), pytest.raises(JobAborted):
-        feed.refresh()
-    assert feed.rows("shop/u") == [(1, "ann-secret"), (2, "b")]
-    feed.store.erase("contains(body_text, 'ann-secret')", "ticket")
-    feed.append(*in_both((3, "c")))
-
-    # Another run finishes the interrupted round and the next one, while this run is about to commit to `t`.
-    before_next_commit(monkeypatch, feed.refresh)
-    assert feed.refresh().written == 0
-    assert feed.rows() == feed.rows("shop/u") == [(2, "b"), (3, "c")]
-
-    # Another run applies more, while this run is about to begin its round.
-    feed.append(*in_both((4, "d")))
-    before_next_commit(monkeypatch, lambda: (feed.append(*in_both((5, "e"))), feed.refresh()))
-    assert feed.refresh().written == 0
-    assert feed.rows() == feed.rows("shop/u") == [(2, "b"), (3, "c"), (4, "d"), (5, "e")]
 
 
 def test_rebuild_finishes_an_interrupted_rename(harness, monkeypatch):
@@ -98,15 +59,11 @@ def test_rebuild_finishes_an_interrupted_rename(harness, monkeypatch):
 
 def test_stopped_table_keeps_its_segments_and_shows_as_lag(harness):
     feed = Feed(harness(mappedFileSizeCommitLog="1024"))
-
-    def expire():
-        feed.store.dispatch(now_ms=START_MS)
-        return feed.store.maintain(retention_hours=1, now_ms=START_MS + DAY_MS).segments_expired
-
     feed.put(TIMED, *(person("INSERT", (key, "ann" if key else "bob")) for key in range(4)))
     feed.put(person("INSERT", (4, "cy")), topic="Other")
     assert error_of(feed, topic=["Feed", "Other"]) == "TIME_ZONE_REQUIRED"
-    assert expire() == 0
+    feed.store.dispatch(now_ms=START_MS)
+    assert expire_segments(feed.harness, START_MS + DAY_MS) == 0
     metrics = feed.store.metrics(now_ms=START_MS).text.splitlines()
     assert [line.split()[-1] for line in metrics if line.startswith("commitlake_target_lag_messages")] == [
         "5.0",
@@ -118,21 +75,26 @@ def test_stopped_table_keeps_its_segments_and_shows_as_lag(harness):
     assert (section.lead, len(section.warnings)) == ("1 target registered, 1 with messages waiting.", 1)
 
     feed.refresh(time_zone="UTC")
-    assert expire() > 1
-    # Its message has expired, so no erased message shows that the table lacks this row for a reason.
+    assert expire_segments(feed.harness, START_MS + DAY_MS) > 1
+    with pytest.raises(StoreError) as raised:  # shop.z has no such column
+        feed.store.erase("false", "ticket", expired_where={feed.to: "name = 'bob'"})
+    assert raised.value.code == "EXPIRED_DATA_NOT_SEARCHED"
     feed.store.erase("false", "ticket", expired_where={feed.to: "name = 'bob'", f"{feed.to}/shop/z": "false"})
+    assert [name for _, name in feed.rows()] == ["ann", "ann", "ann", "cy"]
+    # Its message has expired, so no erased message shows that the table lacks this row for a reason.
     feed.put(person("DELETE", (0, "bob")))
     assert [each.status for each in feed.refresh().tables] == ["ok"]
     assert (feed.rows("shop/z", ["id"]), feed.rows(columns=["id"])) == ([(1,)], [(1,), (2,), (3,), (4,)])
 
 
 def test_take_over_notices_messages_that_expired_before_their_segment(harness):
-    feed = Feed(harness())
+    feed = Feed(harness(topicReservedTime="Feed:1", topicExpiryEnable="true"))
     feed.append(person("INSERT", (1, "a")))
     feed.refresh()
     feed.append(person("INSERT", (2, "expires")))
     successor = successor_of(feed)
-    expire_topic(successor)
+    successor.store.dispatch(now_ms=START_MS)
+    assert expire_messages(successor.harness, START_MS + DAY_MS) == 2
     assert error_of(successor, take_over=True) == "TARGET_BEHIND_RETENTION"
     assert [each.code for each in successor.refresh(rebuild=True).tables] == ["FEED_ROWS_MISSING"]
     assert feed.rows() == [(1, "a")]
@@ -190,3 +152,35 @@ def test_take_over_with_a_stopped_table_applies_an_erasure_that_did_not_know_the
     assert len(successor.store.erase("contains(body_text, 'ann-secret')", "ticket").shared) == 1
     assert error_of(successor, take_over=True) == "TIME_ZONE_REQUIRED"
     assert feed.rows() == [(2, "bob")]
+
+
+def test_interrupted_and_concurrent_runs(harness, monkeypatch):
+    feed = Feed(harness())
+    feed.append(*in_both((1, "ann-secret"), (2, "b")))
+
+    def kill_before_t(change, *arguments):
+        if change.target.uri.endswith("/t"):
+            assert has_written_u.wait(120)
+            raise JobAborted
+        try:
+            return tables.write_table(change, *arguments)
+        finally:
+            has_written_u.set()
+
+    has_written_u = threading.Event()
+    with patch.object(rounds, "write_table", kill_before_t), pytest.raises(JobAborted):
+        feed.refresh()
+    assert feed.rows("shop/u") == [(1, "ann-secret"), (2, "b")]
+    feed.store.erase("contains(body_text, 'ann-secret')", "ticket")
+    feed.append(*in_both((3, "c")))
+
+    # Another run finishes the interrupted round and the next one, while this run is about to commit to `t`.
+    before_next_commit(monkeypatch, feed.refresh)
+    assert feed.refresh().written == 0
+    assert feed.rows() == feed.rows("shop/u") == [(2, "b"), (3, "c")]
+
+    # Another run applies more, while this run is about to begin its round.
+    feed.append(*in_both((4, "d")))
+    before_next_commit(monkeypatch, lambda: (feed.append(*in_both((5, "e"))), feed.refresh()))
+    assert feed.refresh().written == 0
+    assert feed.rows() == feed.rows("shop/u") == [(2, "b"), (3, "c"), (4, "d"), (5, "e")]
