@@ -3,52 +3,12 @@
 import pytest
 
 from commitlake import PartialFailureError, Store, StoreError
+from commitlake.jobs.launch import remote_options
 from commitlake.pipelines.brokers.publish import relay, replay
 from commitlake.pipelines.storage.rocketmq.published import PUBLISHED_BY
 from tests.harness import START_MS, raw
 
 pytestmark = pytest.mark.slow
-
-
-def test_replay_resumes_and_sends_once(cluster, harness, spark):
-    scenario = harness()
-    cluster.create("T", brokers="a")
-    failed = raw(
-        UNIQ_KEY="U", RETRY_TOPIC="T", RECONSUME_TIME=2, DELAY=3, TRAN_MSG="true", TAGS="t", KEYS="k", own="é"
-    )
-    scenario.append(
-        {"body": b"first"},
-        {"body": b"x" * 500},
-        {"body": b"last"},
-        {"body": b"dead", "topic": "%DLQ%g", "properties": failed},
-        {"body": b"waiting", "topic": "SCHEDULE_TOPIC_XXXX"},
-    )
-    arguments = ("--namesrv", cluster.address, "--where", "true")
-    dry = scenario.job("publish", START_MS, *arguments, "--dry-run").result
-    assert (dry["matched"], dry["skipped"], dry["published"], cluster.a.requests) == (5, 1, 0, [])
-
-    cluster.a.max_body_bytes = 400
-    stopped = scenario.job("publish", START_MS, *arguments, exit_status=1).result
-    assert (stopped["published"], stopped["error_code"]) == (2, "ROCKETMQ_MESSAGE_REJECTED")
-    resumed = scenario.job("publish", START_MS, *arguments, "--skip-rejected")
-    assert (resumed.result["published"], resumed.result["rejected"], resumed.result["already"]) == (1, 1, 2)
-    assert "offset 1 of queue 0 of T" in resumed.stderr
-    assert sorted(cluster.a.bodies("T", 0)) == ["dead", "first", "last"]
-    (dead,) = (each.property_map for each in cluster.a.queues["T", 0] if each.body == b"dead")
-    assert dead == {
-        "UNIQ_KEY": "U",
-        "TAGS": "t",
-        "KEYS": "k",
-        "own": "é",
-        "WAIT": "true",
-        PUBLISHED_BY: dead[PUBLISHED_BY],
-    }
-    assert all("UNIQ_KEY" in each.property_map for each in cluster.a.queues["T", 0])
-
-    store = Store(spark, scenario.store.uri)
-    assert store.archive(cluster.address, "T").archived == 3
-    repeated = store.publish(cluster.address, where="true")
-    assert (repeated.published, repeated.already, repeated.skipped) == (0, 4, 4)
 
 
 def test_relay_schedules_without_a_loop(cluster, harness, spark):
@@ -170,10 +130,52 @@ def test_replay_knows_its_copies_after_a_failover(cluster, harness, spark, tmp_p
     assert (result.already, result.skipped, cluster.a.bodies("T", 0)) == (1, 1, ["once"])
 
 
-def test_misspelt_topic_is_reported_once(cluster, harness):
+def test_misspelt_topic_is_reported_once(cluster, harness, monkeypatch):
+    monkeypatch.setattr(remote_options, "repeat", lambda _run, _every, _for, step: [step(), step()])
     scenario = harness()
     scenario.append({"topic": "Orders", "body": b"first"})
     selection = ("publish", START_MS, "--namesrv", cluster.address, "--where", "topic = 'Order'")
-    assert scenario.job(*selection, "--every", 0.1, "--for", 4).stderr.count("did you mean Orders?") == 1
+    assert scenario.job(*selection, "--every", 0.1).stderr.count("did you mean Orders?") == 1
     as_group = ("publish", START_MS, "--namesrv", cluster.address, "--group", "g", "--topic", "Order")
     assert scenario.run(*as_group).result["error_code"] == "TOPIC_NOT_FOUND"
+
+
+def test_replay_resumes_and_sends_once(cluster, harness, spark):
+    scenario = harness()
+    cluster.create("T", brokers="a")
+    failed = raw(
+        UNIQ_KEY="U", RETRY_TOPIC="T", RECONSUME_TIME=2, DELAY=3, TRAN_MSG="true", TAGS="t", KEYS="k", own="é"
+    )
+    scenario.append(
+        {"body": b"first"},
+        {"body": b"x" * 500},
+        {"body": b"last"},
+        {"body": b"dead", "topic": "%DLQ%g", "properties": failed},
+        {"body": b"waiting", "topic": "SCHEDULE_TOPIC_XXXX"},
+    )
+    arguments = ("--namesrv", cluster.address, "--where", "true")
+    dry = scenario.job("publish", START_MS, *arguments, "--dry-run").result
+    assert (dry["matched"], dry["skipped"], dry["published"], cluster.a.requests) == (5, 1, 0, [])
+
+    cluster.a.max_body_bytes = 400
+    stopped = scenario.job("publish", START_MS, *arguments, exit_status=1).result
+    assert (stopped["published"], stopped["error_code"]) == (2, "ROCKETMQ_MESSAGE_REJECTED")
+    resumed = scenario.job("publish", START_MS, *arguments, "--skip-rejected")
+    assert (resumed.result["published"], resumed.result["rejected"], resumed.result["already"]) == (1, 1, 2)
+    assert "offset 1 of queue 0 of T" in resumed.stderr
+    assert sorted(cluster.a.bodies("T", 0)) == ["dead", "first", "last"]
+    (dead,) = (each.property_map for each in cluster.a.queues["T", 0] if each.body == b"dead")
+    assert dead == {
+        "UNIQ_KEY": "U",
+        "TAGS": "t",
+        "KEYS": "k",
+        "own": "é",
+        "WAIT": "true",
+        PUBLISHED_BY: dead[PUBLISHED_BY],
+    }
+    assert all("UNIQ_KEY" in each.property_map for each in cluster.a.queues["T", 0])
+
+    store = Store(spark, scenario.store.uri)
+    assert store.archive(cluster.address, "T").archived == 3
+    repeated = store.publish(cluster.address, where="true")
+    assert (repeated.published, repeated.already, repeated.skipped) == (0, 4, 4)

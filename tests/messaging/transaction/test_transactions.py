@@ -51,8 +51,20 @@ def half(key: str, body: str = "b", **more: object) -> dict[str, object]:
     }  # fmt: skip
 
 
+REJECTED: dict[str, dict[str, Any]] = {
+    "the other way round": {"physical_offset": 0, "state": "ROLLBACK"},
+    "rolled back and then to be committed": {"physical_offset": 1, "state": "COMMIT"},
+    "of another group": {"physical_offset": 2, "state": "COMMIT", "producer_group": "pg2"},
+    "of another place in the queue": {"physical_offset": 2, "state": "COMMIT", "queue_offset": 8},
+    "of no record": {"physical_offset": 7_777, "state": "COMMIT"},
+    "of an id that no message has": {"physical_offset": None, "state": "COMMIT", "message_id": "nonsense"},
+    "without a name": {"physical_offset": None, "state": "COMMIT"},
+    "of the message that a commit has made": {"physical_offset": 3, "state": "COMMIT"},
+}
+
+
 @pytest.mark.slow
-def test_commit_appends_one_message_and_one_marker_vectors_30_and_31(
+def test_ends_append_once_and_reject_mismatches_vectors_30_and_31(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness()
@@ -73,8 +85,7 @@ def test_commit_appends_one_message_and_one_marker_vectors_30_and_31(
             "state": "UNKNOWN",
         },
     ]
-    path = store.input(*wanted)
-    result = store.job("end_transactions", START_MS + 1_000, "--input", path).result
+    result = store.job("end_transactions", START_MS + 1_000, "--input", store.input(*wanted)).result
     assert (result["committed"], result["rolled_back"], result["refused"]) == (1, 1, 0)
     message, mark, rolled_back = store.rows()[3:]
     assert (place(message), message.sys_flag, message.flag) == (("T", 3), 8, 9)
@@ -93,34 +104,8 @@ def test_commit_appends_one_message_and_one_marker_vectors_30_and_31(
     )
     assert message.append_seq == mark.append_seq == rolled_back.append_seq
 
-    result = store.job("end_transactions", START_MS + 2_000, "--input", path).result
-    assert (result["committed"], result["rolled_back"], result["refused"]) == (0, 0, 0)
-    store.assert_log_invariants()
-
-
-REJECTED: dict[str, dict[str, Any]] = {
-    "the other way round": {"physical_offset": 0, "state": "ROLLBACK"},
-    "rolled back and then to be committed": {"physical_offset": 1, "state": "COMMIT"},
-    "of another group": {"physical_offset": 2, "state": "COMMIT", "producer_group": "pg2"},
-    "of another place in the queue": {"physical_offset": 2, "state": "COMMIT", "queue_offset": 8},
-    "of no record": {"physical_offset": 7_777, "state": "COMMIT"},
-    "of an id that no message has": {"physical_offset": None, "state": "COMMIT", "message_id": "nonsense"},
-    "without a name": {"physical_offset": None, "state": "COMMIT"},
-    "of the message that a commit has made": {"physical_offset": 3, "state": "COMMIT"},
-}
-
-
-@pytest.mark.slow
-def test_end_that_mismatches_its_half_message_is_rejected(harness: Callable[..., StoreHarness]) -> None:
-    store = harness()
-    store.put(START_MS, half("u1"), half("u2"), half("u3"))
-    halves = [{"producer_group": "pg", "physical_offset": row.physical_offset} for row in store.rows()]
-    ends = [{**halves[0], "state": "COMMIT"}, {**halves[1], "state": "ROLLBACK"}]
-    store.job("end_transactions", START_MS + 1_000, "--input", store.input(*ends))
-    rows = store.rows()
-    assert rows[3].purpose == "commit"
-    offsets = dict(enumerate(row.physical_offset for row in rows))
-    requests = [
+    offsets = dict(enumerate(row.physical_offset for row in (h1, h2, h3, message)))
+    mismatches = [
         {
             "producer_group": "pg",
             **request,
@@ -128,14 +113,9 @@ def test_end_that_mismatches_its_half_message_is_rejected(harness: Callable[...,
         }
         for request in REJECTED.values()
     ]
+    again = store.input(*mismatches, *wanted)  # repeated requests are neither applied nor rejected
     run = store.commitlake(
-        "end_transactions",
-        "--store",
-        store.store.uri,
-        "--now",
-        START_MS + 3_000,
-        "--input",
-        store.input(*requests),
+        "end_transactions", "--store", store.store.uri, "--now", START_MS + 2_000, "--input", again
     )
     result = run.result
     assert (result["committed"], result["rolled_back"], result["refused"]) == (0, 0, len(REJECTED))
@@ -143,7 +123,8 @@ def test_end_that_mismatches_its_half_message_is_rejected(harness: Callable[...,
     assert "refused: no message 7777 is in the log" in reasons
     assert 'refused: no message "nonsense" is in the log' in reasons
     assert "refused: a request names no message: give physical_offset or message_id" in reasons
-    assert len(store.rows()) == len(rows)
+    assert len(store.rows()) == 6
+    store.assert_log_invariants()
 
 
 @pytest.mark.slow
@@ -182,6 +163,15 @@ def test_invalid_state_is_rejected(harness: Callable[..., StoreHarness]) -> None
     assert 'state is "MAYBE"; expected one of COMMIT' in rejected.stderr
 
 
+@pytest.mark.parametrize("job", ["put_messages", "run_cycle"])
+def test_reserved_batch_id_is_rejected(harness: Callable[..., StoreHarness], job: str) -> None:
+    store = harness()
+    run = store.job(
+        job, START_MS, "--input", store.input(half("c")), "--batch-id", "import:0-5", exit_status=2
+    )
+    assert run.result["error_code"] == "INVALID_BATCH_ID"
+
+
 @pytest.mark.parametrize(
     ("read", "name"), [(read_end_requests, "producer_group"), (read_outcomes, "unique_key")]
 )
@@ -213,61 +203,7 @@ def test_unknown_state_ends_nothing(harness: Callable[..., StoreHarness]) -> Non
 
 
 @pytest.mark.slow
-def test_end_resolves_the_newest_copy_vectors_34_35_and_37(
-    harness: Callable[..., StoreHarness], answers: None
-) -> None:
-    store = harness()
-    immune = {"properties": {"CHECK_IMMUNITY_TIME_IN_SECONDS": "60"}, "born_timestamp": START_MS}
-    store.put(
-        START_MS,
-        half("v34", "commit", **immune),
-        half("v35", **immune),
-        half("v37", "rollback", born_timestamp=START_MS + 50_000),
-    )
-    v34, v35, _ = store.rows()
-    end = {"producer_group": "pg", "physical_offset": v34.physical_offset, "state": "COMMIT"}
-    assert (
-        store.job("end_transactions", START_MS + 5_000, "--input", store.input(end)).result["committed"] == 1
-    )
-    late = store.input({**end, "physical_offset": v35.physical_offset})
-    assert store.job("end_transactions", START_MS + 60_001, "--input", late).result["refused"] == 1
-    store.put(START_MS + 61_000, half("old", born_timestamp=START_MS + 61_000))
-    result = store.job(
-        "check_transactions", START_MS + 63_000, "--checker", "answers_of_a_test:by_body"
-    ).result
-    # v35 is asked once its immunity is over; v37 is rolled back; v34 is settled.
-    assert (result["checked"], result["committed"], result["rolled_back"], result["unknown"]) == (2, 0, 1, 1)
-    assert [row.topic for row in store.by_key("v34")] == [HALF, "T"]
-    (old, *_) = store.by_key("old")
-    store.job("check_transactions", START_MS + 70_000, "--checker", "answers_of_a_test:unknown")
-    copy = store.by_key("old")[-1]
-    named = store.input({"producer_group": "pg", "physical_offset": old.physical_offset, "state": "COMMIT"})
-    assert store.job("end_transactions", START_MS + 71_000, "--input", named).result["committed"] == 1
-    message = store.by_key("old")[-1]
-    assert (message.topic, message.source_offset, message.prepared_transaction_offset) == (
-        "T", copy.physical_offset, old.physical_offset,
-    )  # fmt: skip
-    assert store.job("end_transactions", START_MS + 72_000, "--input", named).result["committed"] == 0
-    store.assert_log_invariants()
-
-
-@pytest.mark.slow
-def test_end_is_rejected_after_the_immunity_period(harness: Callable[..., StoreHarness]) -> None:
-    store = harness()
-    immune = {"properties": {"CHECK_IMMUNITY_TIME_IN_SECONDS": "60"}, "born_timestamp": START_MS}
-    store.put(START_MS, half("in time", **immune), half("late", **immune))
-    ends = [
-        store.input({"producer_group": "pg", "physical_offset": row.physical_offset, "state": "COMMIT"})
-        for row in store.rows()
-    ]
-    assert store.job("end_transactions", START_MS + 60_000, "--input", ends[0]).result["committed"] == 1
-    assert store.job("end_transactions", START_MS + 60_001, "--input", ends[1]).result["refused"] == 1
-    repeated = store.job("end_transactions", START_MS + 60_001, "--input", ends[0]).result
-    assert (repeated["committed"], repeated["refused"]) == (0, 0)
-
-
-@pytest.mark.slow
-def test_local_transaction_ends_its_half_messages(
+def test_local_transaction_ends_only_its_own_half_messages(
     harness: Callable[..., StoreHarness], answers: None
 ) -> None:
     store = harness()
@@ -278,22 +214,27 @@ def test_local_transaction_ends_its_half_messages(
         half("n", "nothing"),
         {"topic": "T", "body": "p"},
     ]
-    source = store.input(*rows)
-    run = store.job(
-        "put_messages", START_MS, "--input", source, "--local-transaction", "answers_of_a_test:by_body"
-    ).result
+    other = store.input(half("other", "commit"))
+    store.job("put_messages", START_MS, "--input", other, "--batch-id", "orders:2026-11-23")
+    own = (
+        "--input",
+        store.input(*rows),
+        "--batch-id",
+        "orders",
+        "--local-transaction",
+        "answers_of_a_test:by_body",
+    )
+    run = store.job("put_messages", START_MS, *own).result
     assert (run["appended"], run["committed"], run["rolled_back"], run["unknown"]) == (5, 1, 1, 2)
-    again = store.job(
-        "put_messages", START_MS + 1, "--input", source, "--local-transaction", "answers_of_a_test:by_body"
-    ).result
+    again = store.job("put_messages", START_MS + 1, *own).result
     assert (again["appended"], again["already"], again["committed"], again["rolled_back"]) == (0, 5, 0, 0)
     outcomes = store.input(
         {"unique_key": "x", "state": "COMMIT"}, {"transaction_id": "n", "state": "UNKNOWN"}
     )
     checked = store.job("check_transactions", START_MS + 7_000, "--outcomes", outcomes).result
-    assert (checked["checked"], checked["committed"], checked["unknown"]) == (2, 1, 1)
+    assert (checked["checked"], checked["committed"], checked["unknown"]) == (3, 1, 2)
     views = {row.unique_key for row in store.store.half_messages.collect()}
-    assert views == {"n"}
+    assert views == {"n", "other"}
     store.assert_log_invariants()
 
 
@@ -381,24 +322,42 @@ def test_imported_markers_resolve_their_half_messages_vector_36(
 
 
 @pytest.mark.slow
-def test_local_transaction_ignores_batch_ids_with_the_same_prefix(
+def test_end_resolves_the_newest_copy_vectors_34_35_and_37(
     harness: Callable[..., StoreHarness], answers: None
 ) -> None:
     store = harness()
-    store.job(
-        "put_messages",
+    immune = {"properties": {"CHECK_IMMUNITY_TIME_IN_SECONDS": "60"}, "born_timestamp": START_MS}
+    store.put(
         START_MS,
-        "--input",
-        store.input(half("a", "commit")),
-        "--batch-id",
-        "orders:2026-11-23",
+        half("v34", "commit", **immune),
+        half("v35", **immune),
+        half("v37", "rollback", born_timestamp=START_MS + 50_000),
+        half("in time", **immune | {"born_timestamp": START_MS + 1}),
     )
-    own = ("--batch-id", "orders", "--local-transaction", "answers_of_a_test:by_body")
+    v34, v35, _, in_time = store.rows()
+    end = {"producer_group": "pg", "physical_offset": v34.physical_offset, "state": "COMMIT"}
+    assert (
+        store.job("end_transactions", START_MS + 5_000, "--input", store.input(end)).result["committed"] == 1
+    )
+    # v34 is repeated after its immunity, v35 is a millisecond late, and the third is at the limit.
+    ends = store.input(*({**end, "physical_offset": row.physical_offset} for row in (v34, v35, in_time)))
+    result = store.job("end_transactions", START_MS + 60_001, "--input", ends).result
+    assert (result["committed"], result["refused"]) == (1, 1)
+    store.put(START_MS + 61_000, half("old", born_timestamp=START_MS + 61_000))
     result = store.job(
-        "put_messages", START_MS + 1, "--input", store.input(half("b", "rollback")), *own
+        "check_transactions", START_MS + 63_000, "--checker", "answers_of_a_test:by_body"
     ).result
-    assert (result["committed"], result["rolled_back"]) == (0, 1)
-    taken = ("--batch-id", "import:0-5")
-    for job in ("put_messages", "run_cycle"):
-        run = store.job(job, START_MS + 2, "--input", store.input(half("c")), *taken, exit_status=2)
-        assert run.result["error_code"] == "INVALID_BATCH_ID"
+    # v35 is asked once its immunity is over; v37 is rolled back; v34 is settled.
+    assert (result["checked"], result["committed"], result["rolled_back"], result["unknown"]) == (2, 0, 1, 1)
+    committed = [read_properties(row.properties)["UNIQ_KEY"] for row in store.rows() if row.topic == "T"]
+    assert committed == ["v34", "in time"]
+    store.job("check_transactions", START_MS + 70_000, "--checker", "answers_of_a_test:unknown")
+    old, *_, copy = store.by_key("old")
+    named = store.input({"producer_group": "pg", "physical_offset": old.physical_offset, "state": "COMMIT"})
+    assert store.job("end_transactions", START_MS + 71_000, "--input", named).result["committed"] == 1
+    message = store.by_key("old")[-1]
+    assert (message.topic, message.source_offset, message.prepared_transaction_offset) == (
+        "T", copy.physical_offset, old.physical_offset,
+    )  # fmt: skip
+    assert store.job("end_transactions", START_MS + 72_000, "--input", named).result["committed"] == 0
+    store.assert_log_invariants()
