@@ -84,7 +84,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if item.nodeid.startswith(shards.SCENARIOS) and "production_engine" not in item.fixturenames:
             item.fixturenames.insert(0, "production_engine")
         length[item.path] += shards.expected_seconds(item)
-    items.sort(key=lambda item: (item.path.parent.name != "private_apis", -length[item.path]))
+    # A scenario's engine settings stay in effect for the rest of its file.
+    items.sort(key=lambda item: item.nodeid.startswith(shards.SCENARIOS))
+    items.sort(key=lambda item: (item.path.parent.name != "private_apis", -length[item.path], item.path))
 
 
 @pytest.hookimpl(wrapper=True)
