@@ -186,6 +186,15 @@ def test_inner_batch_follows_the_same_rules(cluster, rules):
     assert [each.property_map for each in cluster.a.queues["T", 0]] == [{"KEYS": "k", "WAIT": "true"}]
 
 
+def test_skipping_a_rejected_member_sends_the_rest_of_an_inner_batch(cluster, rules):
+    cluster.a.compacted.add("T")
+    entries = batch_entry(0, b"no key", b"") + batch_entry(0, b"b", b"KEYS\x01k\x02")
+    (row,) = messages("")
+    batch = row._replace(sys_flag=0x80, body=entries)
+    progress = send_messages([batch], replace(rules, skip_rejected=True))["T", 0]
+    assert (progress.rejected, progress.failure, cluster.a.bodies("T", 0)) == (1, None, ["b"])
+
+
 def test_queue_of_several_lanes_stops_at_one_offset(cluster, rules):
     cluster.b.max_body_bytes = 1
     bodies, lanes = ("a", "b", "c", "too long", "d"), (0, 1, 2, 3, 0)

@@ -1,6 +1,7 @@
 """A commit follows a compatible winner with the same files, and keeps the checks of Delta's own writer."""
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -229,3 +230,17 @@ def test_table_with_many_files_is_listed_without_a_spark_job(store):
     append_offset(store, "new")
     forget_logs(store.spark)
     assert listed() == 59  # from the checkpoint
+
+
+def test_files_of_a_replaced_table_are_not_those_remembered(new_store):
+    def names(of):
+        return {file.name for file in of.snapshot().listed_files(CONSUMER_OFFSETS)}
+
+    store, other = new_store(), new_store()
+    rows = [(f"g{number}", "T", 0, "", number, 0, 0) for number in range(60)]
+    for each in (store, other):  # the same version, number of files and size
+        write(each, lambda at: at.append(CONSUMER_OFFSETS, rows, key="*"))
+    before, after = names(store), names(other)
+    shutil.rmtree(store.path(CONSUMER_OFFSETS))
+    shutil.copytree(other.path(CONSUMER_OFFSETS), store.path(CONSUMER_OFFSETS))
+    assert names(store) == after != before
