@@ -191,9 +191,8 @@ def topics(
         case TopicsAction.delete:
             return operation.delete_topic(run, name)
         case TopicsAction.body_schema:
-            return schemas.set_body_schema(
-                run, name, _read_schema(run, schema), **schema_options, **text_options
-            )
+            text = _read_schema(run, schema)
+            return schemas.set_body_schema(run, name, text, **schema_options, **text_options)
         case TopicsAction.infer_schema:
             return _infer_schema(run, name, out, _given(sample=sample, **text_options))
         case TopicsAction.delete_body_schema:
