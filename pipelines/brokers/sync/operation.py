@@ -130,6 +130,7 @@ class SyncJob:
         self._lake = Lake(context, _lake_uri(context, to), self._backoff, time_zone, take_over)
         self._last_archive: ArchiveResult | None = None
         self._dispatched = -math.inf
+        self._has_caught_up = False
         # Topics that were archived earlier, but are not among those requested.
         self._left_out: set[str] = set()
         if not StoreTables(context.spark, context.store_uri).exists():
@@ -170,9 +171,13 @@ class SyncJob:
             causes = outage.causes if isinstance(outage, PartialFailureError) else [str(outage)]
             errors[:0] = [(cause, outage) for cause in causes]
         if errors:
+            self._has_caught_up = False
             causes = [text for text, _ in errors]
             message = describe_failures(causes, context.store_uri, self._request)
             raise PartialFailureError(message, code=errors[0][1].code, result=result, causes=causes)
+        if not (self._has_caught_up or result.lag):
+            self._has_caught_up = True
+            context.info("the tables have caught up with the cluster")
         return result
 
     def _archive(self) -> tuple[ArchiveResult | None, StoreError | None]:

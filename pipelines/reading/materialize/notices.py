@@ -26,7 +26,7 @@ def renaming_notice(uri: str, old: StructType, new: StructType, field_names: Map
     ]
     if not added:
         return None
-    return f"{uri}: some fields have other names as columns, as their comments record: {listed(added)}"
+    return f"{uri}: renamed fields to make valid column names: {listed(added)}"
 
 
 def retyping_notice(uri: str, old: StructType, new: StructType) -> str | None:
@@ -44,7 +44,7 @@ def unused_warning(uri: str, definition: Definition, body_errors: int, skipped: 
     if not (definition.select or definition.upsert_key):
         return (
             f"{uri} has {plural(body_errors, 'more row')} with NULL fields, because the body could not be decoded. The "
-            "column body_error says why, and message.body has the body"
+            "column body_error says why, and message.body_text has the body"
         )
     effect = f"and the upsert skipped {rows} ({cause})" if skipped else "so their fields were read as NULL"
     return (

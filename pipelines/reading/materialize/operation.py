@@ -256,7 +256,8 @@ def _create(context: JobContext, change: TargetChange, definition: Definition) -
 
 def _refresh(context: JobContext, uri: str, request: RefreshRequest) -> RefreshCounts:
     counts = refresh(context, uri, request)
-    context.info(f"{uri}: {plural(counts.written, 'row')} written")
+    if counts.written:
+        context.info(f"{uri}: {plural(counts.written, 'row')} written")
     return counts
 
 

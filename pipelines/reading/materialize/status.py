@@ -6,7 +6,11 @@ from dataclasses import dataclass, replace
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.reading.materialize.feed_state import FeedState, is_feed, open_registered
-from commitlake.pipelines.reading.materialize.feeds.problems import TableProblems, table_problems
+from commitlake.pipelines.reading.materialize.feeds.problems import (
+    FeedLocation,
+    TableProblems,
+    table_problems,
+)
 from commitlake.pipelines.reading.materialize.position import truncated_to
 from commitlake.pipelines.reading.materialize.registry import Registration, own_registrations
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
@@ -84,6 +88,6 @@ def _status(snapshot: Snapshot, registration: Registration) -> TargetStatus | No
     if not is_feed(target):
         return TargetStatus(uri, topic, bool(target.definition.upsert_key), offset)
     state = FeedState.of(target)
-    described = table_problems(state, target.definition)
+    described = table_problems(state, target.definition, FeedLocation(snapshot.store.uri, uri))
     needed = 0 if state.awaits_replay else state.needed_from(offset)  # a replay reads the whole log
     return TargetStatus(uri, topic, True, needed, is_feed=True, table_problems=described)

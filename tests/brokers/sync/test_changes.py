@@ -36,6 +36,7 @@ def test_table_continues_after_its_messages_expire(cluster, spark, new_store, tm
     send(cluster, "Orders", padding | {"n": ODD, "amount": 2.5, "old code": "A-1"}, padding, "hello")
     said = sync(hours=0)
     assert ("'old code' is old_code" in said, "1 more row with NULL fields" in said) == (True, True)
+    assert "the tables have caught up" in said
     columns = {each.name: each.metadata for each in DeltaTable(table).schema().fields}
     assert columns["old_code"]["comment"] == "The field 'old code'"
     assert store.maintain(retention_hours=1, now_ms=noon + 2 * HOUR_MS).segments_expired == 1
@@ -66,6 +67,7 @@ def test_stray_message_in_a_feed_can_be_ignored(cluster, spark, store, commitlak
     (table,) = api.materialize(to=str(feed)).tables
     assert (table.status, "like 1 earlier one" in table.problem) == ("inexact", True)
     advice = table.problem.split("`")[1].split()[1:]
-    ran = commitlake(*advice, "--store", store.uri, "--to", feed)
+    ran = commitlake(*advice)
     assert (ran.exit_status, ran.result["tables"]) == (0, []), ran.stderr
+    assert "no problems remain in shop." in ran.stderr
     assert [each.status for each in api.materialize(to=str(feed), rebuild=True).tables] == ["ok"]

@@ -76,6 +76,7 @@ def test_every_topic_gets_a_table_despite_a_bad_one(cluster, spark, commitlake, 
     assert (first.exit_status, counts) == (1, [4, 5, 4, 1, "TARGET_NOT_EMPTY"]), first.stderr
     assert f"Orders: JSON with an inferred schema, in {lake}/Orders" in first.stderr
     assert "Empty: no messages yet" in first.stderr
+    assert "caught up" not in first.stderr
     assert query(lake / "Orders") == [(1, None), (2, 2.5)]
     assert query(lake / directory_names("orders")[1]) == [("hello", b"hello"), (None, b"\xff\x00")]
 

@@ -3,8 +3,13 @@
 from pyspark.sql import types as t
 
 from commitlake.pipelines.reading.materialize.columns import RESERVED, portable_schema
+from commitlake.pipelines.reading.materialize.definition import Definition
 from commitlake.pipelines.reading.materialize.feed_state import FeedState, TableEntry
-from commitlake.pipelines.reading.materialize.feeds.problems import describe, problems_of
+from commitlake.pipelines.reading.materialize.feeds.problems import (
+    FeedLocation,
+    new_problem_warnings,
+    problems_of,
+)
 from commitlake.pipelines.reading.materialize.notices import renaming_notice
 
 
@@ -34,9 +39,19 @@ def test_ignoring_unreadable_messages_hides_no_others():
     for topic, last_offset, count in [("B", 0, 1), ("A", 100, 2), ("A", 200, 1), ("A", 200, 3)]:
         state.note_unreadable(topic, last_offset, count)
     assert reported() == [(200, "A, like 2 earlier ones,"), (0, "B")]
-    assert "--ignore-unreadable 200`" in describe(problems_of(state, table, "canal"), "canal")
     assert [state.ignore_unreadable(offset) for offset in (100, 200, 200)] == [False, True, True]
     state.note_unreadable("A", 200, 3)  # as a rebuild does
     assert reported() == [(0, "B")]
     state.note_unreadable("A", 300, 1)
     assert reported() == [(300, "A"), (0, "B")]
+
+
+def test_tables_share_one_warning_with_a_complete_command():
+    tables = {("shop", name): TableEntry([topic]) for name, topic in [("a", "A"), ("b", "A"), ("c", "C")]}
+    before, after = FeedState(tables=tables), FeedState(tables=tables)
+    after.note_unreadable("A", 200, 1)
+    feed = Definition("A,C", changes="canal"), FeedLocation("/my store", "/lake/canal")
+    (warning,) = new_problem_warnings(before, after, *feed)
+    assert warning.startswith("Tables shop.a, shop.b may differ from their sources.")
+    assert "`commitlake materialize --store '/my store' --to /lake/canal --ignore-unreadable 200`" in warning
+    assert list(new_problem_warnings(after, after, *feed)) == []

@@ -18,7 +18,6 @@ from commitlake.pipelines.reading.materialize.definition import Definition
 from commitlake.pipelines.reading.materialize.feed_state import (
     FEED_PROPERTY,
     FeedState,
-    Problem,
     Round,
     TableEntry,
     TableName,
@@ -368,34 +367,35 @@ def _result(
 ) -> MaterializeResult:
     """List the tables that changed or have a problem, and warn about the problems that are new."""
     tables, errors, changes = [], [], definition.changes
+    at = problems.FeedLocation(context.store.uri, uri)
+    for warning in problems.new_problem_warnings(progress.before, state, definition, at):
+        context.warn(warning)
+    affected = problems.problems_by_table(state, definition)
     for name, entry in sorted(state.tables.items()):
-        found, label = problems.problems_of(state, entry, changes), ".".join(name)
+        found = affected.get(name, [])
         if not is_selected(name, definition.tables) or not (found or name in progress.written):
             continue
-        table = FeedTable(label, table_uri(uri, name), problems.status_of(entry, found))
+        table = FeedTable(".".join(name), table_uri(uri, name), problems.status_of(entry, found))
         table = replace(table, written=progress.written[name], deleted=progress.deleted[name])
+        text = problems.describe(found, changes, at)
         if found:
-            table = replace(
-                table, code=problems.CAUSES[found[0].kind].code, problem=problems.describe(found, changes)
-            )
-            earlier: list[Problem] = []
-            if name in progress.before.tables:
-                earlier = problems.problems_of(progress.before, progress.before.tables[name], changes)
-            if not {*found} <= {*earlier}:
-                context.warn(problems.summary(name, entry, found, changes))
+            table = replace(table, code=problems.CAUSES[found[0].kind].code, problem=text)
         if entry.stop:
-            errors.append(StoreError(problems.summary(name, entry, found, changes), code=table.code))
+            errors.append(StoreError(problems.summary([name], True, text), code=table.code))
             if (failure := progress.failures.get(name)) is not None:
                 errors[-1].__cause__ = failure
                 context.warn(f"{table.uri} was not refreshed: {describe_failure(failure)}")
         tables.append(table)
-    new = [name for name in progress.written if name not in progress.before.tables]
+    if solved := sorted(problems.problems_by_table(progress.before, definition).keys() - affected.keys()):
+        context.info(f"no problems remain in {problems.labels(solved)}")
+    new = sorted(name for name in progress.written if name not in progress.before.tables)
     if changes == "canal" and (unseen := [name for name in new if not state.tables[name].has_start]):
         context.info(
-            f"Canal has no snapshots, so {plural(len(unseen), 'new table')} will lack rows that predate the feed"
+            f"Canal has no snapshots, so any rows that predate the feed are missing from {problems.labels(unseen)}"
         )
     written, deleted = progress.written.total(), progress.deleted.total()
-    context.info(f"{uri}: {plural(written, 'row')} written to {plural(len(progress.written), 'table')}")
+    if progress.written:
+        context.info(f"{uri}: {plural(written, 'row')} written to {plural(len(progress.written), 'table')}")
     return MaterializeResult(
         1,
         written,

@@ -1,5 +1,7 @@
 """Why a table may differ from its source, and what the user can do about it."""
 
+import shlex
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -12,6 +14,7 @@ from commitlake.pipelines.reading.materialize.feed_state import (
     TableName,
     is_selected,
 )
+from commitlake.pipelines.reading.materialize.notices import listed
 
 NO_SNAPSHOT, UNKNOWN_ROW, NO_TYPES, UNREADABLE, NO_IMAGE = (
     "no_snapshot",
@@ -76,9 +79,9 @@ CAUSES = {
     ),
     UNREADABLE: Cause(
         _MESSAGE,
-        "The message at byte {offset} of topic {subject} is not a readable change, and may concern this table",
-        "If that is harmless, as test messages are, run `commitlake materialize --ignore-unreadable {offset}` once, with "
-        "the feed's directory as --to. Otherwise {reload}",
+        "The message at byte {offset} of topic {subject} is not a readable change, and may concern any of its tables",
+        "The view `messages` has it at physical_offset {offset}. If it is harmless, as test messages are, run "
+        "`commitlake materialize --store {store} --to {feed} --ignore-unreadable {offset}`. Otherwise {reload}",
     ),
     NO_IMAGE: Cause(
         _MESSAGE,
@@ -136,7 +139,7 @@ CAUSES = {
     NO_ZONE: Cause(
         "TIME_ZONE_REQUIRED",
         "Canal writes the TIMESTAMP column {subject} in the time zone of its JVM, without naming that",
-        "Name it with --time-zone",
+        "Run again with that zone, as in --time-zone Asia/Shanghai",
     ),
     FAILED: Cause(
         "TARGET_REFRESH_FAILED", "Its refresh failed with {subject}", "The next refresh tries again"
@@ -167,6 +170,14 @@ def problems_of(feed: FeedState, entry: TableEntry, changes: str) -> list[Proble
 
 
 @dataclass(frozen=True)
+class FeedLocation:
+    """The store and the directory of a feed, for the commands in remedies."""
+
+    store: str
+    directory: str
+
+
+@dataclass(frozen=True)
 class TableProblems:
     """The problems of one table: their number, and a description with causes and remedies."""
 
@@ -176,31 +187,57 @@ class TableProblems:
     text: str
 
 
-def table_problems(feed: FeedState, definition: Definition) -> tuple[TableProblems, ...]:
-    """Describe each selected table that has a problem."""
-    changes = definition.changes
-    return tuple(
-        TableProblems(
-            ".".join(name), status_of(entry, found), len(found), summary(name, entry, found, changes)
-        )
+def problems_by_table(feed: FeedState, definition: Definition) -> dict[TableName, list[Problem]]:
+    """Return the problems of each selected table that has any."""
+    return {
+        name: found
         for name, entry in sorted(feed.tables.items())
-        if is_selected(name, definition.tables) and (found := problems_of(feed, entry, changes))
+        if is_selected(name, definition.tables) and (found := problems_of(feed, entry, definition.changes))
+    }
+
+
+def table_problems(feed: FeedState, definition: Definition, at: FeedLocation) -> tuple[TableProblems, ...]:
+    """Describe each selected table that has a problem."""
+    described = []
+    for name, found in problems_by_table(feed, definition).items():
+        entry, text = feed.tables[name], describe(found, definition.changes, at)
+        text = summary([name], bool(entry.stop), text)
+        described.append(TableProblems(".".join(name), status_of(entry, found), len(found), text))
+    return tuple(described)
+
+
+def new_problem_warnings(
+    before: FeedState, after: FeedState, definition: Definition, at: FeedLocation
+) -> Iterator[str]:
+    """Describe the tables that have gained a problem. Those with the same problems share one warning."""
+    earlier = problems_by_table(before, definition)
+    groups: dict[tuple[bool, str], list[TableName]] = {}
+    for name, found in problems_by_table(after, definition).items():
+        if not {*found} <= {*earlier.get(name, ())}:
+            key = (bool(after.tables[name].stop), describe(found, definition.changes, at))
+            groups.setdefault(key, []).append(name)
+    return (summary(names, is_stopped, text) for (is_stopped, text), names in groups.items())
+
+
+def labels(names: Sequence[TableName]) -> str:
+    return listed([".".join(name) for name in names])
+
+
+def summary(names: Sequence[TableName], is_stopped: bool, description: str) -> str:
+    noun, verb, source = (
+        ("Table", "is", "its source") if len(names) == 1 else ("Tables", "are", "their sources")
     )
-
-
-def summary(name: TableName, entry: TableEntry, found: list[Problem], changes: str) -> str:
-    verdict = "is not being updated" if entry.stop else "may differ from its source"
-    return f"Table {'.'.join(name)} {verdict}. {describe(found, changes)}"
+    verdict = f"{verb} not being updated" if is_stopped else f"may differ from {source}"
+    return f"{noun} {labels(names)} {verdict}. {description}"
 
 
 def status_of(entry: TableEntry, found: list[Problem]) -> Status:
     return "stopped" if entry.stop else "inexact" if found else "dropped" if entry.is_dropped else "ok"
 
 
-def describe(found: list[Problem], changes: str) -> str:
+def describe(found: list[Problem], changes: str, at: FeedLocation) -> str:
     """Return the causes, followed by their remedies."""
     causes = [CAUSES[each.kind].text.format(offset=each.offset, subject=each.subject) for each in found]
-    remedies = dict.fromkeys(
-        CAUSES[each.kind].remedy.format(reload=_RELOAD[changes], offset=each.offset) for each in found
-    )
+    values = {"reload": _RELOAD[changes], "store": shlex.quote(at.store), "feed": shlex.quote(at.directory)}
+    remedies = dict.fromkeys(CAUSES[each.kind].remedy.format(offset=each.offset, **values) for each in found)
     return " ".join(f"{sentence}." for sentence in (*causes, *remedies))
