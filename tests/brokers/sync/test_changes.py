@@ -66,7 +66,7 @@ def test_stray_message_in_a_feed_can_be_ignored(cluster, spark, store, commitlak
         api.materialize(to=str(feed), ignore_unreadable=0)
     (table,) = api.materialize(to=str(feed)).tables
     assert (table.status, "like 1 earlier one" in table.problem) == ("inexact", True)
-    advice = table.problem.split("`")[1].split()[1:]
+    advice = table.problem.partition("`commitlake ")[2].partition("`")[0].split()
     ran = commitlake(*advice)
     assert (ran.exit_status, ran.result["tables"]) == (0, []), ran.stderr
     assert "no problems remain in shop." in ran.stderr
