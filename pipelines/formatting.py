@@ -1,7 +1,7 @@
 """Format counts, sizes, durations, times and suggestions for display."""
 
 import difflib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 
 from rich.filesize import decimal
@@ -60,6 +60,16 @@ def plural(number: int, one: str, many: str | None = None) -> str:
     ('1 queue', '2 queues', '0 copies')
     """
     return f"{number:,} {one if number == 1 else many or one + 's'}"
+
+
+def listed(names: Sequence[str], limit: int = 10) -> str:
+    """Join the first few names, and count the others.
+
+    >>> listed(["a", "b"]), listed(["a", "b", "c"], limit=1)
+    ('a, b', 'a and 2 more')
+    """
+    more = f" and {len(names) - limit:,} more" if len(names) > limit else ""
+    return ", ".join(names[:limit]) + more
 
 
 def nearest(name: str, known: Iterable[str]) -> str:

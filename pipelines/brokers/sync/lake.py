@@ -19,6 +19,7 @@ from commitlake.pipelines.brokers.sync.directories import FEED_FORMATS, choose_d
 from commitlake.pipelines.brokers.sync.retirement import retire_table
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.formatting import listed
 from commitlake.pipelines.maintenance.erase.adoption import expect_erasures_applied
 from commitlake.pipelines.reading.materialize.feed_state import open_feed, open_registered
 from commitlake.pipelines.reading.materialize.feeds.operation import materialize_feed
@@ -37,7 +38,6 @@ from commitlake.schemas import COMMITLOG, CUTS
 
 # Differs whenever a topic's table needs a refresh: its number of messages, its schema and the version of `cuts`.
 TopicState = tuple[int, SchemaVersion | None, int]
-_TOPICS_LISTED = 10
 
 
 class Lake:
@@ -104,10 +104,8 @@ class Lake:
         """Name those of the topics that are no longer synced, but have tables in the lake."""
         in_lake = {topic for each in self._registrations(topics) for topic in each.topics}
         if found := sorted(in_lake & {*topics}):
-            more = f" and {len(found) - _TOPICS_LISTED:,} more" if len(found) > _TOPICS_LISTED else ""
             self._context.info(
-                f"{', '.join(found[:_TOPICS_LISTED])}{more}: not in --topic, so the tables keep their rows but get no "
-                "new messages"
+                f"{listed(found)}: not in --topic, so the tables keep their rows but get no new messages"
             )
 
     def release_left_out(self, topics: Collection[str]) -> None:

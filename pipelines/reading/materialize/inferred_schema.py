@@ -9,9 +9,9 @@ from typing import Any
 
 from pyspark.sql.types import StructType
 
+from commitlake.pipelines.formatting import listed
 from commitlake.pipelines.reading.materialize.columns import only_adds_fields
 from commitlake.pipelines.reading.materialize.expired_values import expired_shape
-from commitlake.pipelines.reading.materialize.notices import CHANGES_LISTED, listed
 from commitlake.pipelines.reading.materialize.position import for_topic
 from commitlake.pipelines.reading.materialize.rows import stored_messages
 from commitlake.pipelines.reading.materialize.target import Target
@@ -27,6 +27,8 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.role import is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+
+_WARNINGS_PER_REFRESH = 10
 
 
 def first_fields(snapshot: Snapshot, topic: str, found: Shape, target: Target) -> StructType:
@@ -92,7 +94,7 @@ def widen_inferred_schema(
         widened = widen(known.fields, found.root, recent)
     if (widened.fields, options) == (known.fields, known_options):
         warned = _left_out_fields(context.run_id, topic)
-        for left_out in [each for each in widened.left_out if each not in warned][:CHANGES_LISTED]:
+        for left_out in [each for each in widened.left_out if each not in warned][:_WARNINGS_PER_REFRESH]:
             context.warn(f"{topic}: no column for {left_out}; the values are in message.body_text")
             warned.add(left_out)
         return False

@@ -1,21 +1,13 @@
 """Describe what a refresh has changed in a target's columns, and the messages that it could not use."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 from pyspark.sql.types import StructType
 
-from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.formatting import listed, plural
 from commitlake.pipelines.reading.materialize.columns import renamed_fields
 from commitlake.pipelines.reading.materialize.definition import Definition
 from commitlake.pipelines.storage.body_schemas.compatibility import type_changes
-
-CHANGES_LISTED = 10
-
-
-def listed(changes: Sequence[str]) -> str:
-    """Join the first few changes, and count the others."""
-    more = f" and {len(changes) - CHANGES_LISTED:,} more" if len(changes) > CHANGES_LISTED else ""
-    return ", ".join(changes[:CHANGES_LISTED]) + more
 
 
 def renaming_notice(uri: str, old: StructType, new: StructType, field_names: Mapping[str, str]) -> str | None:

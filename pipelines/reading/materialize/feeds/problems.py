@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.formatting import listed, plural
 from commitlake.pipelines.reading.materialize.definition import Definition
 from commitlake.pipelines.reading.materialize.feed_state import (
     FeedState,
@@ -14,7 +14,6 @@ from commitlake.pipelines.reading.materialize.feed_state import (
     TableName,
     is_selected,
 )
-from commitlake.pipelines.reading.materialize.notices import listed
 
 NO_SNAPSHOT, UNKNOWN_ROW, NO_TYPES, UNREADABLE, NO_IMAGE = (
     "no_snapshot",
