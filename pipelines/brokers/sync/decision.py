@@ -40,7 +40,8 @@ def decide(context: JobContext, topic: str, uri: str) -> str | None:
     known = read_histories(snapshot).get(topic, [None])[-1]
     if known is not None and known.inferred_from is None:
         return None
-    if not _is_undecided(snapshot, Target(context.spark, uri), topic, known):
+    target = Target(context.spark, uri)
+    if not _is_undecided(snapshot, target, topic, known):
         return None
     # Adding or removing the schema would stop the refreshes of such a table until it is rebuilt.
     others = [
@@ -61,8 +62,9 @@ def decide(context: JobContext, topic: str, uri: str) -> str | None:
         if known is None or forget_inferred(context, known):
             context.warn_once(f"{topic} is kept as text, because its top-level keys keep changing, as ids do")
         return None
-    fields = first_fields(snapshot, topic, sample.root, Target(context.spark, uri))
-    if known is not None or not fields or 2 * sample.root.kinds["object"] < sampled:
+    if known is not None or 2 * sample.root.kinds["object"] < sampled:
+        return None
+    if not (fields := first_fields(snapshot, topic, sample.root, target)):
         return None
     if others:
         context.warn_once(
