@@ -107,11 +107,15 @@ groups:
             The job that reads them is stuck or failing.
 
       - alert: CommitlakeMetricsAbsent
-        expr: absent(commitlake_metrics_timestamp_seconds)
+        # The first part finds a store that has stopped reporting while others continue.
+        expr: >-
+          (last_over_time(commitlake_metrics_timestamp_seconds[1d])
+          unless on (broker_name) commitlake_metrics_timestamp_seconds)
+          or absent_over_time(commitlake_metrics_timestamp_seconds[1d])
         for: 15m
         labels:
           severity: critical
         annotations:
           summary: >-
-            No store reports metrics.
-            Check run_cycle --metrics-port or the scheduled metrics command.
+            There are no metrics from {{ or $labels.broker_name "any store" }}.
+            Check that sync, run_cycle or the scheduled metrics command is running.

@@ -80,3 +80,28 @@ def test_alerts_fire_only_for_an_unhealthy_store(promtool, rules, tmp_path):
     (tmp_path / "cases.json").write_text(json.dumps({"rule_files": [str(rules)], "tests": cases}))
     checked = promtool("test", "rules", tmp_path / "cases.json")
     assert checked.returncode == 0, checked
+
+
+def test_a_store_that_stops_reporting_is_named_while_another_continues(promtool, rules, tmp_path):
+    series = {
+        'broker_name="running",instance="a"': "0+60x40",
+        'broker_name="stopped",instance="b"': "0+60x10 stale",
+        'broker_name="moved",instance="c"': "0+60x10 stale",
+        'broker_name="moved",instance="d"': "_x11 660+60x29",
+    }
+    firing = 'count by (alertname, broker_name) (ALERTS{alertstate="firing"})'
+    stopped = {"labels": '{alertname="CommitlakeMetricsAbsent", broker_name="stopped"}', "value": 1}
+    case = {
+        "interval": "1m",
+        "input_series": [
+            {"series": f"commitlake_metrics_timestamp_seconds{{{labels}}}", "values": values}
+            for labels, values in series.items()
+        ],
+        "promql_expr_test": [
+            {"expr": firing, "eval_time": "25m", "exp_samples": []},
+            {"expr": firing, "eval_time": "26m", "exp_samples": [stopped]},
+        ],
+    }
+    (tmp_path / "cases.json").write_text(json.dumps({"rule_files": [str(rules)], "tests": [case]}))
+    checked = promtool("test", "rules", tmp_path / "cases.json")
+    assert checked.returncode == 0, checked
