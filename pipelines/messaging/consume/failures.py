@@ -1,4 +1,4 @@
-"""Retry or dead-letter the messages on which a listener failed (docs/rocketmq/consume-filter-ha.md 6, C5)."""
+"""Retry or dead-letter the messages on which a listener failed (docs/rocketmq/consume-filter-ha.md 2.6)."""
 
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,7 @@
 """Fetch batches: the ranges of a group's queues that are delivered together, and their commit log rows.
 
 A batch is defined by two offsets per queue. The consume queue is read first, so that only the relevant parts of the log are
-opened and bodies are read once. See docs/rocketmq/consume-filter-ha.md 6, C1 to C4.
+opened and bodies are read once. See docs/rocketmq/consume-filter-ha.md 2.2, 2.5 and 4.
 """
 
 from collections.abc import Mapping, Sequence

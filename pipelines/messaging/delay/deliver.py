@@ -2,7 +2,7 @@
 
 Due messages come from `parked`, an index of scheduled messages by due time, and from log rows that are not indexed yet. A
 message is skipped if a later log row names it as its source, or if a broker delivered it before the import. See
-docs/rocketmq/delay-retry-transaction.md 1.3 to 1.5, 2.3, 2.4 and 3.
+docs/rocketmq/delay-retry-transaction.md 1.3 to 1.5, 2.3 and 2.4.
 """
 
 from collections.abc import Sequence

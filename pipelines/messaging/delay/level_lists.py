@@ -1,6 +1,6 @@
 """Compose an arbitrary delay from a sequence of RocketMQ's fixed delay levels, called a level list.
 
-Implements docs/rocketmq/delay-retry-transaction.md 3, with the corrections in 3.5.
+See docs/storage-format.md, Level lists.
 """
 
 from collections.abc import Sequence

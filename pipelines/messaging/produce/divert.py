@@ -1,7 +1,7 @@
 """Redirect delayed, timed and transactional messages to system topics, where they wait ("parked") until released.
 
 A parked message keeps its real topic and queue as properties. Section numbers refer to
-docs/rocketmq/delay-retry-transaction.md; the rules for a put are 1.2, 2.2, 3.4 and 5.2.
+docs/rocketmq/delay-retry-transaction.md; the rules for a put are 1.2, 2.2 and 5.2.
 """
 
 from collections.abc import Callable

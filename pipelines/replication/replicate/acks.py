@@ -1,4 +1,4 @@
-"""Record replication progress in the `replicas` table (docs/rocketmq/consume-filter-ha.md 6, R2).
+"""Record replication progress in the `replicas` table (docs/rocketmq/consume-filter-ha.md 5.4).
 
 A slave writes its acknowledged offset to the master's table, and keeps a copy of the replica set in its own.
 """

@@ -1,4 +1,4 @@
-"""Copy a master's commit log to a slave (docs/rocketmq/consume-filter-ha.md 6, R1).
+"""Copy a master's commit log to a slave (docs/rocketmq/consume-filter-ha.md 5.2).
 
 Rows are copied unchanged, except that `append_seq` becomes the slave's own transaction version. Small appends are
 combined, but none is split, so append ids such as BATCH_ID:from-to still deduplicate puts after a failover.

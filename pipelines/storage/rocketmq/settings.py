@@ -75,7 +75,7 @@ SETTINGS: Mapping[str, Setting] = {
         delay_level_list,
     ),
     # RocketMQ uses messageDelayLevel for retries too, so custom delay levels also change its backoff
-    # (docs/rocketmq/delay-retry-transaction.md 3.5, defect 7).
+    # (docs/rocketmq/delay-retry-transaction.md 4.3).
     "retryDelayLevel": Setting(
         DEFAULT_DELAY_LEVELS,
         "Backoff schedule for consumer retries, in the format of messageDelayLevel. The first retry uses level 3.",

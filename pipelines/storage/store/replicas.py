@@ -1,4 +1,4 @@
-"""Track replicas and their acknowledged offsets. See docs/rocketmq/consume-filter-ha.md, sections 5.4, 5.5 and 6.
+"""Track replicas and their acknowledged offsets. See docs/rocketmq/consume-filter-ha.md, sections 5.4 and 5.5.
 
 A master's `replicas` table has a row per slave that has reported. Each replication run copies those rows to the slave and
 adds one for the master, so that the slave knows its peers if the master fails.

@@ -351,7 +351,7 @@ def test_time_of_day_uses_the_store_time_zone(harness: Callable[..., StoreHarnes
 
 
 @pytest.mark.slow
-def test_level_list_completes_despite_missed_runs_vectors_18_and_21(
+def test_level_list_completes_despite_missed_runs(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness(messageDelayLevel="1s 5s 10s 30s")

@@ -1,4 +1,4 @@
-"""Level lists: docs/rocketmq/delay-retry-transaction.md 3; vectors of its section 9 by number."""
+"""Level lists, as described in docs/storage-format.md."""
 
 import pytest
 from pyspark.sql import SparkSession
@@ -14,31 +14,31 @@ from commitlake.pipelines.messaging.delay.level_lists import (
 )
 from commitlake.pipelines.storage.rocketmq.settings import DEFAULT_DELAY_LEVELS, delay_levels_ms
 
-LEVELS_OF_3_1 = (
+FINE_LEVELS = (
     "1s 3s 5s 7s 9s 10s 20s 30s 40s 50s 1m 3m 5m 7m 9m 10m 20m 30m 40m 50m "
     "1h 3h 5h 7h 9h 11h 13h 15h 17h 19h 21h 23h"
 )
-TABLE = delay_levels_ms(LEVELS_OF_3_1)
+TABLE = delay_levels_ms(FINE_LEVELS)
 
 
 @pytest.mark.quick
 @pytest.mark.parametrize(
     ("seconds", "levels"),
     [
-        (9_860, (7, 19, 12, 11, 21, 21)),  # vector 18
-        (86_399, (10, 5, 20, 15, 32)),  # vector 19
+        (9_860, (7, 19, 12, 11, 21, 21)),
+        (86_399, (10, 5, 20, 15, 32)),
         (82_128, (9, 4, 1, 19, 14, 11, 31, 21)),
         (2, (1, 1)),
         (0, ()),
-        (30, (8,)),  # vector 20
+        (30, (8,)),
     ],
 )
-def test_level_lists_of_vectors_18_to_20(seconds: int, levels: tuple[int, ...]) -> None:
+def test_delay_is_split_into_the_largest_levels(seconds: int, levels: tuple[int, ...]) -> None:
     assert decomposition(seconds, TABLE) == levels
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("table", [LEVELS_OF_3_1, DEFAULT_DELAY_LEVELS])
+@pytest.mark.parametrize("table", [FINE_LEVELS, DEFAULT_DELAY_LEVELS])
 def test_every_second_of_a_day_is_the_sum_of_its_levels(table: str) -> None:
     levels_ms = delay_levels_ms(table)
     for seconds in range(0, DAY_SECONDS, 7):
@@ -66,7 +66,7 @@ def test_spark_level_lists_match_the_python_function(spark: SparkSession) -> Non
 @pytest.mark.parametrize(
     ("now", "time", "seconds"),
     [
-        (23 * 3600 + 59 * 60 + 30, "00:00:00", 30),  # vector 20
+        (23 * 3600 + 59 * 60 + 30, "00:00:00", 30),
         (9 * 3600 + 1, "09:00:00", DAY_SECONDS - 1),
         (9 * 3600, "09:00:00", 0),
         (9 * 3600 + 45 * 60 + 50, "12:30:10", 9_860),
@@ -83,7 +83,7 @@ def test_delay_until_a_time_of_day(spark: SparkSession, now: int, time: str, sec
 @pytest.mark.parametrize(
     ("text", "levels", "rest"),
     [
-        ("6,3,", [6, 3], "3,"),  # vector 21: with and without a comma at the end
+        ("6,3,", [6, 3], "3,"),  # with and without a comma at the end
         ("6,3", [6, 3], "3,"),
         (" 8, 7 ,\t12 ", [8, 7, 12], "7,12,"),
         ("", [], ""),
