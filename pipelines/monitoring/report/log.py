@@ -25,7 +25,7 @@ LOG = report_query(
 )
 
 LOG_END = report_query(
-    "head",
+    "log-end",
     f"""
     SELECT max(next_offset) AS next_offset
     FROM (
@@ -118,7 +118,7 @@ def glance(found: Mapping[str, ReportRows], now_ms: int) -> Section:
         Tile("Messages", count(log["messages"]), "log records, with system topics", "log"),
         Tile("Size", size(log["bytes"] or 0), "in RocketMQ's record format", "log"),
         Tile("Segments", count(log["segments"]), "with messages", "log"),
-        Tile("Log end offset", count(found["head"].first["next_offset"] or 0), "bytes", "head"),
+        Tile("Log end offset", count(found["log-end"].first["next_offset"] or 0), "bytes", "log-end"),
         Tile("Topics", count(topics), f"{count(with_messages)} with messages", "topics"),
         Tile(
             "Groups",
@@ -129,7 +129,7 @@ def glance(found: Mapping[str, ReportRows], now_ms: int) -> Section:
         Tile("Not dispatched", count(waiting), oldest, "undispatched"),
     )
     warnings = [f"{plural(waiting, 'message')} not dispatched yet: run dispatch."] if waiting else []
-    queries = [found[name].query for name in ("log", "head", "all-groups", "undispatched")]
+    queries = [found[name].query for name in ("log", "log-end", "all-groups", "undispatched")]
     return Section("glance", "At a glance", lead, queries, tiles, warnings=warnings)
 
 

@@ -15,7 +15,7 @@ TOPICS_ARE_40 = {"is_system": False, "topics": 40, "topics_with_messages": 39}
 
 EMPTY: dict[str, list[dict[str, Any]]] = {
     "log": [{"messages": 0, "bytes": None, "segments": 0, "first_ms": None, "last_ms": None}],
-    "head": [{"next_offset": None}],
+    "log-end": [{"next_offset": None}],
     "undispatched": [{"messages": 0, "bytes": None, "oldest_ms": None}],
     "all-groups": [{"groups": 8, "groups_that_read": 0}],
     "topics": [
@@ -26,7 +26,7 @@ EMPTY: dict[str, list[dict[str, Any]]] = {
 
 FULL: dict[str, list[dict[str, Any]]] = {
     "log": [{"messages": 700, "bytes": 91_000, "segments": 2, "first_ms": NOW - 3_600_000, "last_ms": NOW - 1_000}],
-    "head": [{"next_offset": 91_000}],
+    "log-end": [{"next_offset": 91_000}],
     "undispatched": [{"messages": 3, "bytes": 400, "oldest_ms": NOW - 5_000}],
     "all-groups": [{"groups": 9, "groups_that_read": 2}],
     "throughput": [
