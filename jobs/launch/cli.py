@@ -27,7 +27,7 @@ COMMAND_GROUPS = {
     "Consume": ("consume", "subscribe", "reset_offsets", "send_back", "redrive"),
     "Query": ("tail", "query", "sql", "materialize", "register", "shell"),
     "Monitor": ("ui", "report", "metrics", "validate"),
-    "Live cluster": ("sync", "archive", "publish"),
+    "RocketMQ cluster": ("sync", "archive", "publish"),
     "Erase": ("erase",),
     "Migrate and replicate": ("import_store", "export_store", "backup", "replicate", "promote"),
     "Deploy": ("submit", "package", "install_dags", "install_jars"),

@@ -10,7 +10,7 @@ from commitlake.pipelines.storage.store.context import JobContext
 
 T = TypeVar("T")
 
-# A failed step waits at first for the one, and twice as long after each further failure, up to the other.
+# The pause after a failure doubles with each further failure, up to the maximum.
 FIRST_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 2.0, 60.0
 # A step that keeps failing also waits this many times as long as it ran, so that a slow one cannot fill the rounds.
 PAUSE_PER_SECOND_RUN = 5

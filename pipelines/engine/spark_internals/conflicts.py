@@ -1,4 +1,4 @@
-"""Recognize Delta's commit conflicts among Python and Java exceptions. Written against Delta 4.4.0."""
+"""Recognize Delta's commit conflicts among Python and Java exceptions."""
 
 from typing import Any
 

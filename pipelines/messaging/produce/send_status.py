@@ -10,7 +10,7 @@ from commitlake.pipelines.storage.store.replicas import is_acknowledged, read_sl
 from commitlake.pipelines.storage.store.role import settings_now
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
-# Polling interval for the replicas table. A slave's acknowledgement is a commit, which takes about a second.
+# Polling interval for the replicas table. A slave acknowledges with a commit, so faster polling gains little.
 POLL_SECONDS = 0.25
 
 
