@@ -241,8 +241,8 @@ def test_every_tick_reads_new_files_and_outcomes(
         tick()
 
     monkeypatch.setattr("commitlake.jobs.run_cycle.repeat", three_ticks)
-    successes = count()
-    monkeypatch.setattr("commitlake.jobs.run_cycle.serve_metrics", lambda *_: nullcontext(successes.__next__))
+    successes = []
+    monkeypatch.setattr("commitlake.jobs.run_cycle.serve_metrics", lambda *_: nullcontext(successes.append))
     run = store.job("run_cycle", START_MS + 10_000, "--every", 1, "--input", landing, "--outcomes", outcomes)
     assert (run.result["ticks"], run.result["put_messages"]["appended"], "a.jsonl" in run.stderr) == (
         3,
@@ -250,7 +250,7 @@ def test_every_tick_reads_new_files_and_outcomes(
         True,
     )
     assert [bytes(row.body) for row in store.rows() if row.topic == "T"] == [b"half", b"arrived"]
-    assert next(successes) == 2
+    assert successes == [True, False, True]
 
 
 @pytest.mark.slow
