@@ -55,6 +55,16 @@ def log_store_jar() -> Path | None:
     return add_to_cache(cached.name, _compile(str(javac), sources))
 
 
+def copy_package(jar: Path, package: str, directory: Path) -> Path:
+    """Write a jar with only the classes of one Java package."""
+    copy = directory / f"{package}.jar"
+    with zipfile.ZipFile(jar) as whole, zipfile.ZipFile(copy, "w") as part:
+        for entry in whole.infolist():
+            if entry.filename.startswith(f"{package.replace('.', '/')}/"):
+                part.writestr(entry, whole.read(entry))
+    return copy
+
+
 def _cache_name(content: bytes) -> str:
     return f"commitlake-logstore-{hashlib.sha256(content).hexdigest()[:16]}.jar"
 

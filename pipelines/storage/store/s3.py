@@ -2,12 +2,15 @@
 
 import logging
 import re
+import tempfile
 import threading
+from pathlib import Path
 from urllib.parse import urlsplit
 
+from pyspark import SparkFiles
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.engine.runtime.log_store_jar import log_store_jar
+from commitlake.pipelines.engine.runtime.log_store_jar import copy_package, log_store_jar
 from commitlake.pipelines.engine.runtime.maven import Artifact, fetch_jars
 from commitlake.pipelines.engine.spark_internals.delta_log_stores import (
     CONDITIONAL_LOG_STORE,
@@ -96,7 +99,10 @@ def enable_s3(spark: SparkSession, uri: str) -> None:
                 jar = None
             if jar is None:
                 return  # reads still work, and commit_safety.py reports the problem on the first write
-            hadoop.add_jars([jar])
+            # Child class loaders ask this one first. With the whole jar, it would supply the JSON decoder's remaining
+            # classes, which those that a child has already loaded may not access.
+            directory = Path(tempfile.mkdtemp(dir=SparkFiles.getRootDirectory()))
+            hadoop.add_jars([copy_package(jar, CONDITIONAL_LOG_STORE.rpartition(".")[0], directory)])
         select_conditional_log_store(spark, scheme)
 
 
