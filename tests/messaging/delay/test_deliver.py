@@ -73,6 +73,15 @@ def test_due_messages_reach_their_target_once(
     store.assert_log_invariants()
 
 
+def test_half_message_is_not_scheduled_by_its_check_time(harness: Callable[..., StoreHarness]) -> None:
+    store = harness()
+    store.put(START_MS, {"topic": "T", "transaction": True, "producer_group": "pg"})
+    for now_ms in (START_MS + 1_000, START_MS + 7_000):  # its first check is due in between
+        result = store.deliver(now_ms)
+        assert (result["delivered"], result["next_due_ms"]) == (0, None)
+    assert [row.topic for row in store.rows()] == [HALF]
+
+
 @pytest.mark.slow
 def test_oversized_message_blocks_no_other_delivery(
     harness: Callable[..., StoreHarness],
