@@ -81,7 +81,7 @@ coverage: setup-dev ## Run the default tests with branch coverage; the report is
 minio: ## Install MinIO for the S3 tests
 	@scripts/minio.sh
 
-prepare-slow: setup-dev airflow package minio
+prepare-slow: setup-dev airflow package minio ## Install the servers and tools that the slow tests need
 	@scripts/setup_airflow.sh oldest
 	@scripts/browser.sh
 	@scripts/promtool.sh

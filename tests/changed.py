@@ -9,11 +9,18 @@ from tests.paths import PROJECT
 
 # Tests of code that has no test folder of the same name, or that other folders test too.
 OTHER_TESTS = {
+    "pipelines/maintenance/erase/": (
+        "tests/brokers/archive/test_erasure.py",
+        "tests/brokers/archive/test_upsert_targets.py",
+        "tests/combined/",
+        "tests/s3/test_erase.py",
+    ),
     "pipelines/storage/store/": ("tests/s3/", "tests/scenarios/"),
+    "README.md": ("tests/test_document", "tests/test_quickstart.py"),
     "benchmarks/": ("tests/test_benchmarks.py",),
     "dags/": ("tests/dags/",),
     "docs/": ("tests/test_document", "tests/test_quickstart.py", "tests/test_tutorial.py"),
-    "java/": ("tests/s3/",),
+    "java/": ("tests/s3/", "tests/storage/body_schemas/"),
     "jobs/": ("tests/jobs/",),
     "schemas/": ("tests/storage/",),
     "spark-conf/": ("tests/engine/",),

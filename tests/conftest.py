@@ -66,6 +66,13 @@ def pytest_configure(config: pytest.Config) -> None:
         raise pytest.UsageError("--record-seconds needs --shard")
 
 
+def pytest_report_header(config: pytest.Config) -> str | None:
+    if (since := config.getoption("--changed-since")) is None:
+        return None
+    prefixes = changed.covering_tests(changed.files_since(since))
+    return f"tests of the changes since {since}: {', '.join(prefixes) or 'none'}"
+
+
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
     if config.getoption("--record-seconds") and not hasattr(config, "workerinput"):
         reports = chain.from_iterable(terminalreporter.stats.values())
@@ -74,11 +81,13 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Select tests, then order them: private APIs first, then the longest files, which balances the two workers."""
-    if wanted := config.getoption("--shard"):
+    collected = list(items)
+    if (wanted := config.getoption("--shard")) is not None:
         items[:] = shards.select(items, wanted)
-    if since := config.getoption("--changed-since"):
+    if (since := config.getoption("--changed-since")) is not None:
         prefixes = changed.covering_tests(changed.files_since(since))
         items[:] = [item for item in items if item.nodeid.startswith(prefixes)]
+    config.hook.pytest_deselected(items=list({*collected} - {*items}))
     length = Counter[Path]()
     for item in items:
         if item.nodeid.startswith(shards.SCENARIOS) and "production_engine" not in item.fixturenames:

@@ -88,7 +88,7 @@ def test_scenario_is_in_the_core_set_even_if_nightly():
 @pytest.mark.parametrize(
     ("file", "tests"),
     [
-        ("pipelines/maintenance/erase/purge.py", ("tests/maintenance/erase/",)),
+        ("pipelines/maintenance/retention/operation.py", ("tests/maintenance/retention/",)),
         ("pipelines/storage/provisioning/create.py", ("tests/storage/",)),
         ("pipelines/storage/store/commit.py", ("tests/s3/", "tests/scenarios/", "tests/storage/store/")),
         ("pipelines/errors.py", ("tests/",)),
@@ -103,9 +103,15 @@ def test_changed_file_selects_its_tests(file, tests):
     assert changed.covering_tests([file]) == tests
 
 
-def test_unknown_commit_is_rejected():
-    with pytest.raises(pytest.UsageError, match="no-such-commit"):
-        changed.files_since("no-such-commit")
+def test_other_tests_exist():
+    prefixes = {prefix for tests in changed.OTHER_TESTS.values() for prefix in tests}
+    assert [prefix for prefix in prefixes if not any(PROJECT.glob(f"{prefix}*"))] == []
+
+
+@pytest.mark.parametrize("commit", ["no-such-commit", ""])
+def test_unknown_commit_is_rejected(commit):
+    with pytest.raises(pytest.UsageError, match=f"is '{commit}'"):
+        changed.files_since(commit)
 
 
 def test_workflow_runs_every_shard():
