@@ -89,6 +89,16 @@ def test_scenario_is_in_the_core_set_even_if_nightly():
     ("file", "tests"),
     [
         ("pipelines/maintenance/retention/operation.py", ("tests/maintenance/retention/",)),
+        (
+            "pipelines/maintenance/erase/purge.py",
+            (
+                "tests/brokers/archive/test_erasure.py",
+                "tests/brokers/archive/test_upsert_targets.py",
+                "tests/combined/",
+                "tests/maintenance/erase/",
+                "tests/s3/test_erase.py",
+            ),
+        ),
         ("pipelines/storage/provisioning/create.py", ("tests/storage/",)),
         ("pipelines/storage/store/commit.py", ("tests/s3/", "tests/scenarios/", "tests/storage/store/")),
         ("pipelines/errors.py", ("tests/",)),
