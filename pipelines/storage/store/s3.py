@@ -99,8 +99,8 @@ def enable_s3(spark: SparkSession, uri: str) -> None:
                 jar = None
             if jar is None:
                 return  # reads still work, and commit_safety.py reports the problem on the first write
-            # Child class loaders ask this one first. With the whole jar, it would supply the JSON decoder's remaining
-            # classes, which those that a child has already loaded may not access.
+            # Leave out the JSON decoder. A child class loader may already have loaded part of it, and a package that is
+            # split between two loaders fails with IllegalAccessError.
             directory = Path(tempfile.mkdtemp(dir=SparkFiles.getRootDirectory()))
             hadoop.add_jars([copy_package(jar, CONDITIONAL_LOG_STORE.rpartition(".")[0], directory)])
         select_conditional_log_store(spark, scheme)
