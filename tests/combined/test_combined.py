@@ -35,6 +35,7 @@ SHORT_RUNS = {
         678,
         "put change_schema replicate consume! put publish archive change_schema backup erase upsert promote consume put",
     ),
+    "erasure_of_a_lost_records_copy": (3, "put backup consume redrive publish erase restore archive"),
     "repeated_expiry_and_erasure": (
         1,
         "put maintain! upsert erase put upsert expire_topic! erase put upsert expire_topic",

@@ -14,9 +14,8 @@ from commitlake.pipelines.storage.rocketmq.published import (
     PUBLISHED_BY,
     digest,
     has_failed_in,
-    key_check,
-    record_name,
     resend_word,
+    source_word,
 )
 from commitlake.pipelines.storage.rocketmq.record import property_pair
 from commitlake.pipelines.storage.rocketmq.upstream import is_archived
@@ -109,7 +108,7 @@ def outgoing_rows(
         property_value(properties, PUBLISHED_BY),
         F.lit(f"{marks.of_store} {marks.of_cluster}"),
         F.when((target == F.col("topic")) | has_failed_in(target), resend_word(marks.log_id)),
-        F.concat(record_name(), key_check(F.coalesce("own_key", message_id()))),
+        source_word(F.coalesce("own_key", message_id())),
     )
     published_by = F.concat(F.lit(PUBLISHED_BY + NAME_END), words, F.lit(PROPERTY_END))
     return log.select(

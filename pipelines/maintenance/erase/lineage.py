@@ -3,7 +3,7 @@
 Each row has a few *links*, and rows that share one are erased together. A re-append made by this store is linked by its
 `origin_offset`. A broker's has none, so imported and archived rows are linked by their unique key and the ids that they
 refer to. The members of a batch share their unique key and born timestamp, so those two alone link only where no batch
-can be involved. A published message names the record that it was sent from.
+can be involved. A published message describes the record that it was sent from, which the log may no longer have.
 """
 
 from collections.abc import Sequence
@@ -19,7 +19,13 @@ from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_B
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id, message_id_sql
 from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC, TRACE_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import NAME_END, PROPERTY_END, stored_property
-from commitlake.pipelines.storage.rocketmq.published import offset_in_name, record_name, source_records
+from commitlake.pipelines.storage.rocketmq.published import (
+    GENERATED_KEY,
+    offset_in_name,
+    origin_name,
+    record_name,
+    source_records,
+)
 from commitlake.pipelines.storage.rocketmq.queue_slots import slots_taken
 from commitlake.pipelines.storage.rocketmq.redaction import has_content, is_erased
 from commitlake.pipelines.storage.rocketmq.upstream import is_archived, upstream_message_id
@@ -27,8 +33,6 @@ from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.storage.views.bodies import is_compressed
 from commitlake.pipelines.storage.views.traces import traced_ids_sql
 
-# The unique keys that this store and RocketMQ's clients generate. Their hashes reveal nothing about a person.
-_GENERATED_KEY = r"\A[0-9A-F]{32,56}\z"
 # Each is parsed once into a column, because a copy of the parser in each link would take seconds to plan.
 _PROPERTIES = (
     "UNIQ_KEY", "KEYS", "TAGS", "REAL_TOPIC", "TIMER_DEL_UNIQKEY", "ORIGIN_MESSAGE_ID", "DLQ_ORIGIN_MESSAGE_ID",
@@ -53,12 +57,13 @@ def _description() -> list[Column]:
     has_own_key = _origin_id().isNull() & ~_is_batch_member()
     stored = (
         F.when(has_own_key, _key_link("key")),
-        F.when(_is_from_a_broker() | unique_key.isNull() | unique_key.rlike(_GENERATED_KEY), traced),
+        F.when(_is_from_a_broker() | unique_key.isNull() | unique_key.rlike(GENERATED_KEY), traced),
         # A later retry names either id as its ORIGIN_MESSAGE_ID.
         F.when(_is_imported(), _link("id", message_id())),
         _upstream_link("retry", upstream_message_id()),
         _upstream_link("original", _origin_id()),
         record_name(),
+        origin_name(),
         F.when(_is_from_a_broker(), _link("id", F.when(has_own_key, unique_key).otherwise(_origin_id()))),
     )
     seeks = (
@@ -69,6 +74,7 @@ def _description() -> list[Column]:
         _upstream_link("retry", upstream_message_id()),
         _upstream_link("original", _origin_id()),
         record_name(),
+        origin_name(),
     )
     return [
         *map(F.col, (*IDENTITY, "topic", "queue_id", "queue_offset")),
@@ -124,7 +130,7 @@ def _originals(log: DataFrame, found: RowSet, links: DataFrame) -> DataFrame:
     named = links.select(offset_in_name(F.col("link")).alias("physical_offset"), "link").dropna()
     wanted = RowSet.of(origins.union(named).distinct())
     is_wanted = (F.col("physical_offset") == F.col("wanted")) & (
-        F.col("link").isNull() | (F.col("link") == record_name())
+        F.col("link").isNull() | F.col("link").isin(record_name(), origin_name())
     )
     rows = log.where(wanted.near() & ~is_bookkeeping())
     originals = rows.join(wanted.joinable(wanted.rows.toDF("wanted", "link")), is_wanted, "left_semi")
@@ -158,8 +164,16 @@ def _own_links() -> Column:
         F.when(is_compressed(), _key_link("compressed")),
         _upstream_link("original", upstream_message_id()),
         _upstream_link("retry", _origin_id()),
+        F.when(F.col("origin_offset").isNotNull(), origin_name()),
     )
-    return _with_sources(own)
+    return F.concat(_with_sources(own), F.flatten(F.transform(_SOURCES, _inherited_links)))
+
+
+def _inherited_links(source: Column) -> Column:
+    """Return the links that lead to a published copy from a broker's records of the message that was sent."""
+    unique_key = _property("UNIQ_KEY")
+    by_id = (_link(kind, source["upstream_id"], unique_key) for kind in ("original", "retry"))
+    return F.array_compact(F.array(_link("key", unique_key, source["born_timestamp"]), *by_id))
 
 
 @per_application
@@ -195,7 +209,8 @@ def _shared_links() -> list[Column]:
 
 def _with_sources(links: Sequence[Column]) -> Column:
     """Return an array of the links that apply, and of the records from which a row was published."""
-    return F.concat(F.array_compact(F.array(*links)), F.col(_SOURCES))
+    sources = F.col(_SOURCES)
+    return F.array_compact(F.concat(F.array(*links), sources["record_name"], sources["origin_name"]))
 
 
 def _upstream_link(kind: str, message_id: Column) -> Column:
@@ -236,9 +251,10 @@ def _link(kind: str, *values: Column) -> Column:
 def _parsed_properties(only_for_links: bool = False) -> list[Column]:
     """Return the columns that the links read. `only_for_links` leaves them null in rows that only an offset links."""
     is_needed = _is_from_a_broker() | (F.col("topic") == TIMER_TOPIC) if only_for_links else F.lit(True)
+    may_be_published = _is_from_a_broker() | F.col("origin_offset").isNotNull()
     return [
         *(F.when(is_needed, stored_property(name)).alias(f"_commitlake_{name}") for name in _PROPERTIES),
-        F.coalesce(F.when(_is_from_a_broker(), source_records()), F.array()).alias(_SOURCES),
+        F.coalesce(F.when(may_be_published, source_records()), F.array()).alias(_SOURCES),
     ]
 
 

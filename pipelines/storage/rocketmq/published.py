@@ -4,7 +4,9 @@ Its value is a list of words, to which each `publish` adds:
 
 - Two marks of the replay or relay, so that it does not send the archived copy again.
 - A resend word, if the message goes to its own topic again, so that upsert targets do not take the copy for news.
-- `#OFFSET.HASH.CHECK`, which names the log record that was sent, so that an erasure covers the copy.
+- `#OFFSET.HASH.ORIGIN.HASH.BORN.UPSTREAM_ID.CHECK`, so that an erasure covers the copy. The first two fields name the
+  log record that was sent. The next four lead to the message's other records, because the sent one may have expired or
+  been lost in a restore or failover by then.
 
 Consumers may copy the property to new messages. The last two words therefore hold only with the same body or unique key.
 """
@@ -15,10 +17,13 @@ from pyspark.sql import Column
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.rocketmq.names import DEAD_LETTER_PREFIX, RETRY_PREFIX
-from commitlake.pipelines.storage.rocketmq.properties import property_value
+from commitlake.pipelines.storage.rocketmq.properties import NAME_END, PROPERTY_END, property_value
+from commitlake.pipelines.storage.rocketmq.upstream import upstream_message_id
 
 PUBLISHED_BY = "COMMITLAKE_PUBLISHED_BY"
 RECORD_PREFIX = "#"
+# The unique keys that this store and RocketMQ's clients generate. Their hashes reveal nothing about a person.
+GENERATED_KEY = r"\A[0-9A-F]{32,56}\z"
 
 
 def digest(*parts: object) -> str:
@@ -37,8 +42,31 @@ def record_name() -> Column:
     return F.concat(F.lit(RECORD_PREFIX), F.hex("physical_offset"), F.lit("."), identity)
 
 
+def origin_name() -> Column:
+    """Name a log row and the store's re-appends of it alike, in the form of a `record_name`."""
+    return F.concat(F.lit(RECORD_PREFIX), _origin())
+
+
+def _origin() -> Column:
+    """Return the offset of a row's origin, and a hash that tells it from another log's message at that offset."""
+    # A batch member's first key is its own. The last is the batch's.
+    entries = F.concat(F.lit(PROPERTY_END), "properties")
+    key = F.regexp_extract(entries, f"{PROPERTY_END}UNIQ_KEY{NAME_END}([^{PROPERTY_END}]*)", 1)
+    # Erasures keep the name. A key that a user chose may identify a person, so it contributes only eight bits.
+    kept = F.when(key.rlike(GENERATED_KEY), key).otherwise(F.hex(F.xxhash64(key).bitwiseAND(0xFF)))
+    offset = F.coalesce("origin_offset", "physical_offset")
+    return F.concat(F.hex(offset), F.lit("."), F.hex(F.xxhash64("born_timestamp", kept)))
+
+
+def source_word(unique_key: Column) -> Column:
+    """Return the word that describes a log row which is sent with this unique key."""
+    upstream_id = F.coalesce(upstream_message_id(), F.lit(""))
+    fields = F.concat_ws(".", record_name(), _origin(), F.col("born_timestamp").cast("string"), upstream_id)
+    return F.concat(fields, key_check(unique_key))
+
+
 def offset_in_name(name: Column) -> Column:
-    """Return the physical offset in a `record_name`, or null for other text."""
+    """Return the physical offset in a `record_name` or `origin_name`, or null for other text."""
     return F.conv(F.regexp_extract(name, rf"\A{RECORD_PREFIX}(\w{{1,15}})\.", 1), 16, 10).try_cast("long")
 
 
@@ -53,10 +81,24 @@ def published_words() -> Column:
 
 
 def source_records() -> Column:
-    """Return the `record_name` of each record from which a log row was published, or null if it was not."""
+    """Describe each record from which a log row was published, or return null if it was not.
+
+    Each is a struct of `record_name`, `origin_name`, `born_timestamp` and `upstream_id`.
+    """
+
+    def parsed(word: Column) -> Column:
+        fields = F.split(word, r"\.")
+        origin = F.concat(F.lit(RECORD_PREFIX), F.get(fields, 2), F.lit("."), F.get(fields, 3))
+        return F.struct(
+            F.substring_index(word, ".", 2).alias("record_name"),
+            origin.alias("origin_name"),
+            F.get(fields, 4).alias("born_timestamp"),
+            F.when(F.get(fields, 5) != "", F.get(fields, 5)).alias("upstream_id"),
+        )
+
     check = key_check(property_value(F.col("properties"), "UNIQ_KEY"))
     words = F.filter(published_words(), lambda word: word.startswith(RECORD_PREFIX) & word.endswith(check))
-    return F.transform(words, lambda word: F.substring_index(word, ".", 2))
+    return F.transform(words, parsed)
 
 
 def has_failed_in(topic: Column) -> Column:

@@ -39,7 +39,7 @@ def upstream_queue() -> Column:
 
 def upstream_message_id() -> Column:
     """Return the id that the upstream broker assigned, or null if the row was not archived."""
-    return F.when(is_archived(), F.expr(upstream_sql("message_id")))
+    return F.when(is_archived(), F.substring_index(F.substring_index("append_id", " ", 2), " ", -1))
 
 
 def upstream_struct_sql(append_id: str = "append_id") -> str:

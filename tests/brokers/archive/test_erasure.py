@@ -63,6 +63,24 @@ def test_published_copies_are_erased_with_their_message(cluster, harness, spark)
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("key", [{}, {"unique_key": "shared"}], ids=["generated_key", "own_key"])
+def test_copy_of_a_lost_delivery_is_erased(cluster, harness, spark, key):
+    scenario = harness()
+    cluster.create("U", brokers="a")
+    delayed = {"topic": "T", "delay_level": 1, **key}
+    scenario.put(START_MS, *({**delayed, "body": body} for body in (MARKER, "bob", "carol")))
+    restored = Store(spark, scenario.copied("restored").store.uri)
+    scenario.deliver(START_MS + 5_000)
+    Store(spark, scenario.store.uri).publish(cluster.address, group="relay", topic="T", to_topic="U")
+
+    restored.erase(f"body_text = '{MARKER}'", "ticket 1", purge=True)
+    assert restored.archive(cluster.address, "U").archived == 3
+    assert files_with(MARKER, restored.uri) == []
+    assert restored.erase("topic = 'U' AND body_text = 'carol'", "ticket 2").erased == 2
+    assert bodies(restored) == ["bob", "bob"]
+
+
+@pytest.mark.slow
 def test_ids_from_tiered_storage_link_no_other_message(cluster, spark, store, monkeypatch):
     opened = Store(spark, store.uri)
     cluster.create("T", 4, brokers="a")
