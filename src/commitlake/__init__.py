@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     from commitlake.pipelines.storage.metadata.operation import MetadataChangeResult as MetadataChangeResult
     from commitlake.pipelines.storage.provisioning.change_settings import SettingsResult as SettingsResult
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 # Imported on first use, so that `commitlake --help` does not load PySpark and workers load only what they need.
 _MODULE_OF = {
