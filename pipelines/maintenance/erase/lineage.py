@@ -172,7 +172,9 @@ def _own_links() -> Column:
 def _inherited_links(source: Column) -> Column:
     """Return the links that lead to a published copy from a broker's records of the message that was sent."""
     unique_key = _property("UNIQ_KEY")
-    by_id = (_link(kind, source["upstream_id"], unique_key) for kind in ("original", "retry"))
+    # Two originals in tiered storage can share both their id and a key that a user chose.
+    generated_key = F.when(unique_key.rlike(GENERATED_KEY), unique_key)
+    by_id = (_link(kind, source["upstream_id"], generated_key) for kind in ("original", "retry"))
     return F.array_compact(F.array(_link("key", unique_key, source["born_timestamp"]), *by_id))
 
 
@@ -251,10 +253,9 @@ def _link(kind: str, *values: Column) -> Column:
 def _parsed_properties(only_for_links: bool = False) -> list[Column]:
     """Return the columns that the links read. `only_for_links` leaves them null in rows that only an offset links."""
     is_needed = _is_from_a_broker() | (F.col("topic") == TIMER_TOPIC) if only_for_links else F.lit(True)
-    may_be_published = _is_from_a_broker() | F.col("origin_offset").isNotNull()
     return [
         *(F.when(is_needed, stored_property(name)).alias(f"_commitlake_{name}") for name in _PROPERTIES),
-        F.coalesce(F.when(may_be_published, source_records()), F.array()).alias(_SOURCES),
+        F.coalesce(F.when(_is_from_a_broker(), source_records()), F.array()).alias(_SOURCES),
     ]
 
 

@@ -16,9 +16,15 @@ import hashlib
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.storage.rocketmq.message_ids import message_id
 from commitlake.pipelines.storage.rocketmq.names import DEAD_LETTER_PREFIX, RETRY_PREFIX
-from commitlake.pipelines.storage.rocketmq.properties import NAME_END, PROPERTY_END, property_value
-from commitlake.pipelines.storage.rocketmq.upstream import upstream_message_id
+from commitlake.pipelines.storage.rocketmq.properties import (
+    NAME_END,
+    PROPERTY_END,
+    property_value,
+    stored_property,
+)
+from commitlake.pipelines.storage.rocketmq.upstream import is_archived, upstream_message_id
 
 PUBLISHED_BY = "COMMITLAKE_PUBLISHED_BY"
 RECORD_PREFIX = "#"
@@ -58,9 +64,15 @@ def _origin() -> Column:
     return F.concat(F.hex(offset), F.lit("."), F.hex(F.xxhash64("born_timestamp", kept)))
 
 
-def source_word(unique_key: Column) -> Column:
+def source_word(unique_key: Column, is_imported: Column) -> Column:
     """Return the word that describes a log row which is sent with this unique key."""
-    upstream_id = F.coalesce(upstream_message_id(), F.lit(""))
+    failed = F.coalesce(stored_property("ORIGIN_MESSAGE_ID"), stored_property("DLQ_ORIGIN_MESSAGE_ID"))
+    first_id = F.coalesce(
+        F.when(_is_failed(), F.regexp_substr(failed, F.lit(GENERATED_KEY))),
+        upstream_message_id(),
+        message_id(),
+    )
+    upstream_id = F.when(is_imported | is_archived(), first_id).otherwise("")
     fields = F.concat_ws(".", record_name(), _origin(), F.col("born_timestamp").cast("string"), upstream_id)
     return F.concat(fields, key_check(unique_key))
 
@@ -83,7 +95,8 @@ def published_words() -> Column:
 def source_records() -> Column:
     """Describe each record from which a log row was published, or return null if it was not.
 
-    Each is a struct of `record_name`, `origin_name`, `born_timestamp` and `upstream_id`.
+    Each is a struct of `record_name`, `origin_name`, `born_timestamp` and `upstream_id`, the id under which a broker
+    first stored the message.
     """
 
     def parsed(word: Column) -> Column:
@@ -103,7 +116,7 @@ def source_records() -> Column:
 
 def has_failed_in(topic: Column) -> Column:
     """Match the log rows that are retries or dead letters of a message of `topic`, in any namespace. Never null."""
-    own, properties = F.col("topic"), F.col("properties")
+    properties = F.col("properties")
     name = F.coalesce(
         property_value(properties, "RETRY_TOPIC"), property_value(properties, "DLQ_ORIGIN_TOPIC")
     )
@@ -112,5 +125,8 @@ def has_failed_in(topic: Column) -> Column:
         | name.endswith(F.concat(F.lit("%"), topic))
         | (name.startswith(RETRY_PREFIX) & name.endswith(topic))  # a POP consumer's retry topic
     )
-    is_failed = own.startswith(DEAD_LETTER_PREFIX) | own.startswith(RETRY_PREFIX)
-    return F.coalesce(F.when(is_failed, is_named), F.lit(False))
+    return F.coalesce(F.when(_is_failed(), is_named), F.lit(False))
+
+
+def _is_failed() -> Column:
+    return F.col("topic").startswith(DEAD_LETTER_PREFIX) | F.col("topic").startswith(RETRY_PREFIX)

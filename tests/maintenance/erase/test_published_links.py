@@ -10,6 +10,7 @@ from commitlake.schemas import COMMITLOG
 from tests.harness import raw
 
 KEY, OTHER_KEY, BATCH_KEY, ID, OTHER_ID = (letter * 32 for letter in "ABCDE")
+IMPORTED = {"append_id": "import:1"}
 
 
 def local(offset, key=KEY, **columns):
@@ -24,8 +25,10 @@ def member(key):
     return raw(UNIQ_KEY=key) + raw(UNIQ_KEY=BATCH_KEY)
 
 
-def dead_letter(key):
-    return archived(900, "F" * 32, properties=raw(UNIQ_KEY=key, ORIGIN_MESSAGE_ID=ID))
+def dead_letter(key, offset=900, origin_id=ID):
+    return archived(
+        offset, f"{offset:032}", topic="%DLQ%g", properties=raw(UNIQ_KEY=key, ORIGIN_MESSAGE_ID=origin_id)
+    )
 
 
 # The record that was sent, and the one that is erased.
@@ -36,6 +39,11 @@ SAME_MESSAGE = {
     "archived_again": (archived(0), archived(300)),
     "member_archived_again": (archived(0, properties=member(KEY)), archived(300, properties=member(KEY))),
     "expired_original_of_a_dead_letter": (archived(0), dead_letter(KEY)),
+    "another_groups_dead_letter": (dead_letter(KEY, 600), dead_letter(KEY)),
+    "expired_imported_original": (
+        local(0) | IMPORTED,
+        dead_letter(KEY, origin_id="0A000002000000010000000000000000") | IMPORTED,
+    ),
     "lost_redrive_of_a_dead_letter": (local(1_200, origin_offset=900), archived(0)),
 }
 OTHER_MESSAGE = {
@@ -43,6 +51,7 @@ OTHER_MESSAGE = {
     "reused_offset_with_own_keys": (local(0, "ann"), local(0, "bob")),
     "shared_key": (local(0, "ann"), local(300, "ann")),
     "tiered_id": (archived(0), archived(300, key=OTHER_KEY)),
+    "tiered_id_and_shared_key": (archived(0, key="ann"), archived(300, key="ann", born_timestamp=3)),
     "other_member": (
         archived(0, properties=member(KEY)),
         archived(0, OTHER_ID, properties=member(OTHER_KEY)),
@@ -61,7 +70,11 @@ def log_of(spark, *rows, stored_ms=1):
 
 def is_recognized(spark, sent, erased):
     unique_key = stored_property("UNIQ_KEY")
-    key, word = log_of(spark, sent).select(unique_key, source_word(unique_key)).first()
+    key, word = (
+        log_of(spark, sent)
+        .select(unique_key, source_word(unique_key, F.col("append_id") == IMPORTED["append_id"]))
+        .first()
+    )
     copy = archived(5_000, "1" * 32, born_timestamp=2, properties=raw(UNIQ_KEY=key, **{PUBLISHED_BY: word}))
     links = described(log_of(spark, erased, stored_ms=2)).select(F.explode("links").alias("link"))
     return not offsets_with_link(log_of(spark, copy), links).isEmpty()
