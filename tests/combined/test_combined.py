@@ -36,6 +36,10 @@ SHORT_RUNS = {
         "put change_schema replicate consume! put publish archive change_schema backup erase upsert promote consume put",
     ),
     "erasure_of_a_lost_records_copy": (3, "put backup consume redrive publish erase restore archive"),
+    "take_over_after_erasure_and_expiry": (
+        41,
+        "binlog put binlog feed upsert replicate promote erase retention take_over",
+    ),
     "repeated_expiry_and_erasure": (
         1,
         "put maintain! upsert erase put upsert expire_topic! erase put upsert expire_topic",

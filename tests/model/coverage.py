@@ -37,6 +37,7 @@ SITUATIONS = {
     "a target drops rows of lost messages",
     "an erasure follows the dropping of lost rows",
     "a take-over meets erased rows",
+    "a take-over meets an expired remainder",
     *(
         f"a feed meets {kind}"
         for kind in ("an insert", "an update", "a key update", "a deletion", "an added column")

@@ -64,6 +64,7 @@ class Record:
         publishers: The replays, relays and stores that have sent it.
         route: How a copy came about. Empty for an original.
         remainder: If it is erased, the other people's changes, which targets still apply.
+        is_remainder_expired: Whether the store has since dropped those.
     """
 
     changes: tuple[Change, ...]
@@ -76,6 +77,7 @@ class Record:
     is_erased: bool = False
     is_expired: bool = False
     remainder: tuple[Change, ...] = ()
+    is_remainder_expired: bool = field(default=False, compare=False)
 
     @property
     def number(self) -> int:
@@ -166,6 +168,19 @@ class Replica:
     def orders_start(self) -> int:
         return self.start_of(ORDERS)
 
+    def erasure_days(self, record: Record) -> set[int]:
+        return {each.day for each in self.erasures if record.number in each.messages}
+
+    def expire_remainders(self) -> None:
+        """Drop the remainders below their topic's start, unless an incomplete erasure needs them."""
+        for index, each in enumerate(self.log):
+            if (
+                each.remainder
+                and index < self.start_of(each.topic)
+                and self.erasure_days(each) <= self.completed
+            ):
+                self.log[index] = replace(each, is_remainder_expired=True)
+
     def unread(self, reader: str) -> list[tuple[int, Record]]:
         position = self.readers.get(reader, Progress()).position
         return [(index, each) for index, each in self.readable() if index >= position]
@@ -199,6 +214,7 @@ class Target:
         log: The log as of the last refresh.
         schema: The schema as of that refresh.
         rows: Each with the position of its record.
+        erased_through: The day of the last erasure that it has applied.
     """
 
     topic: ClassVar[str] = ORDERS
@@ -207,6 +223,7 @@ class Target:
     log: list[Record] = field(default_factory=list)
     schema: Schema = Schema()
     rows: list[tuple[int, Change]] = field(default_factory=list)
+    erased_through: int = 0
 
     def position_in(self, store: Replica) -> int:
         return common_length(self.log, store.log)
@@ -244,6 +261,22 @@ class Target:
 
     def erase(self, erasure: Erasure) -> None:
         self.rows = [(index, change) for index, change in self.rows if change not in erasure.changes]
+        self.erased_through = max(self.erased_through, erasure.day)
+
+    def apply_missed_erasures(self, store: Replica) -> bool:
+        """Erase from the rows that a refresh has kept. Return whether some were deleted for lack of their remainder."""
+        kept, is_unsplit = [], False
+        for index, change in self.rows:
+            record = store.log[index]
+            if record.is_remainder_expired:
+                is_erased = max(store.erasure_days(record)) > self.erased_through
+                is_unsplit |= is_erased
+            else:
+                is_erased = record.is_erased and change not in record.remainder
+            if not is_erased:
+                kept.append((index, change))
+        self.rows, self.erased_through = kept, max((each.day for each in store.erasures), default=0)
+        return is_unsplit
 
 
 @dataclass

@@ -83,7 +83,8 @@ class Feed(Target):
 
     Attributes:
         has_gap: Whether messages have expired before it applied them, so that it may have missed a statement.
-        has_lost_messages: Whether it has had a gap, or has followed another log after messages had expired.
+        has_lost_messages: Whether it has had a gap, or has followed another log or applied an erasure after messages
+            had expired.
     """
 
     topic: ClassVar[str] = BINLOG
@@ -103,6 +104,11 @@ class Feed(Target):
                 if isinstance(change, RowChange):
                     self._apply(index, change)
         self.owner, self.log, self.schema = store.name, list(store.log), schema
+
+    def apply_missed_erasures(self, store: Replica) -> bool:
+        is_unsplit = super().apply_missed_erasures(store)
+        self.has_lost_messages |= is_unsplit
+        return is_unsplit
 
     def _apply(self, index: int, change: RowChange) -> None:
         if change.table == ACCOUNTS:

@@ -131,7 +131,7 @@ class Lake:
 
     def _apply_erasures(self) -> None:
         """This opens every table, so it runs once for all that a round has refreshed for the first time."""
-        expect_erasures_applied(self._context.store)
+        expect_erasures_applied(self._context)
         self._may_lack_erasures = False
 
     def _resume(self, snapshot: Snapshot, log: LogOffsets, states: Mapping[str, TopicState]) -> None:

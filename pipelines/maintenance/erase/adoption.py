@@ -9,15 +9,25 @@ from commitlake.pipelines.maintenance.erase.materialized import delete_from_targ
 from commitlake.pipelines.reading.materialize import operation
 from commitlake.pipelines.reading.materialize.operation import MaterializeResult
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.store import StoreTables
 
 P = ParamSpec("P")
 
 
-def expect_erasures_applied(store: StoreTables) -> None:
-    """Apply the store's earlier erasures to the targets that are new to it, or raise StoreError."""
-    for failure in delete_from_targets(store, only_unchecked=True):
+def expect_erasures_applied(context: JobContext) -> bool:
+    """Apply the store's earlier erasures to the targets that are new to it, or raise StoreError.
+
+    Returns:
+        Whether a target has lost other people's rows too.
+    """
+    losses = []
+
+    def warn(text: str) -> None:
+        losses.append(text)
+        context.warn(text)
+
+    for failure in delete_from_targets(context.store, only_unchecked=True, warn=warn):
         raise StoreError(with_period(f"The refresh succeeded, but {failure}"), code="TARGET_NOT_ERASED")
+    return bool(losses)
 
 
 def _then_erase(
@@ -32,11 +42,13 @@ def _then_erase(
         except StoreError as failure:
             # A feed with a stopped table has been taken over nevertheless.
             if options.get("to") is not None and not isinstance(failure, BadInput):
-                for obstacle in delete_from_targets(context.store, only_unchecked=True):
+                for obstacle in delete_from_targets(context.store, only_unchecked=True, warn=context.warn):
                     context.warn(obstacle)
             raise
-        if options.get("to") is not None:
-            expect_erasures_applied(context.store)
+        to = options.get("to")
+        if to is not None and expect_erasures_applied(context) and result.tables is not None:
+            # The result predates the problems that the erasure has added to the feed.
+            return result.followed_by(operation.materialize(context, to=str(to)))
         return result
 
     return refresh_and_erase

@@ -1,5 +1,6 @@
 """Erase from the store's materialized tables. They keep the rows of expired messages, so they are searched too."""
 
+import logging
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import cache, partial
@@ -7,7 +8,9 @@ from functools import cache, partial
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.sessions import moved
 from commitlake.pipelines.errors import describe_failure
+from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.maintenance.erase.erased_rows import ErasedRows
 from commitlake.pipelines.maintenance.erase.file_search import FILE_NAME, files_holding
 from commitlake.pipelines.maintenance.erase.incoming import IMPORTED_REASON
@@ -27,7 +30,7 @@ from commitlake.pipelines.maintenance.erase.target_marks import plan_catch_up
 from commitlake.pipelines.reading.materialize.columns import OFFSET
 from commitlake.pipelines.reading.materialize.deletion import advance_erasure_mark, delete_messages
 from commitlake.pipelines.reading.materialize.feed_state import is_feed, open_registered, table_uris
-from commitlake.pipelines.reading.materialize.feeds.deletion import fenced_tables
+from commitlake.pipelines.reading.materialize.feeds.deletion import fenced_tables, mark_unsplit
 from commitlake.pipelines.reading.materialize.position import continues
 from commitlake.pipelines.reading.materialize.refresh import unapplied_truncation
 from commitlake.pipelines.reading.materialize.registry import own_registrations
@@ -36,15 +39,22 @@ from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import ERASURES
 
+logger = logging.getLogger(__name__)
+
 
 def delete_from_targets(
-    store: StoreTables, redacted: Collection[Erasure] = (), *, only_unchecked: bool = False
+    store: StoreTables,
+    redacted: Collection[Erasure] = (),
+    *,
+    only_unchecked: bool = False,
+    warn: Callable[[str], None] = logger.warning,
 ) -> Iterator[str]:
     """Apply to each target the erasures that it lacks, and describe the failures. Complete ones are purged at once.
 
     Args:
         redacted: Erasures that are still `recorded`, but whose records the caller has redacted.
         only_unchecked: Skip the targets that have not changed their owner or log.
+        warn: Called for each target that loses other people's rows too.
     """
 
     @cache
@@ -59,7 +69,7 @@ def delete_from_targets(
         journal = [each for each in read_erasures(store.snapshot()) if each.reason != IMPORTED_REASON]
         pending, after = plan_catch_up(journal, mark, {each.erasure_id for each in redacted})
         if pending:
-            _delete(rows_of(*pending), target)
+            _delete(rows_of(*pending), target, warn)
         complete = [each for each in pending if each.state == COMPLETE]
         if complete and (obstacles := list(_purge(store, rows_of(*complete), None, target))):
             return obstacles
@@ -70,7 +80,7 @@ def delete_from_targets(
     return iter(()) if store.snapshot().is_empty(ERASURES) else _in_each_target(store, catch_up)
 
 
-def _delete(erased: ErasedRows, target: Target) -> None:
+def _delete(erased: ErasedRows, target: Target, warn: Callable[[str], None]) -> None:
     store, erasures, affected = erased.store, erased.erasures, erased.in_target(target)
     offsets, remainders = affected.offsets.rows, affected.remainders
     if remainders is None:
@@ -80,8 +90,29 @@ def _delete(erased: ErasedRows, target: Target) -> None:
     new = [each.erasure_id for each in erasures if each.system_ms > target.erasure_mark.through_ms]
     is_clean = F.col("body").isNull() & ~F.arrays_overlap("erasure_ids", F.lit(new).cast("array<string>"))
     offsets = offsets.join(remainders.where(is_clean), "physical_offset", "left_anti")
+    _report_unsplit(store, target, remainders.where(F.col("body").isNull() & ~is_clean), warn)
     is_late = time.time_ns() // 1_000_000 > min(each.system_ms for each in erasures) + IN_USE_MS
     delete_messages(store, target.uri, offsets, remainders, is_late)
+
+
+def _report_unsplit(
+    store: StoreTables, target: Target, expired: DataFrame, warn: Callable[[str], None]
+) -> None:
+    """Report the rows of messages with `expired` remainders. Call it before deleting them, since a retry finds none."""
+    if expired.isEmpty():
+        return
+    offsets = expired.select(F.col("physical_offset").alias(OFFSET))
+    rows = moved(target.rows, expired.sparkSession).join(offsets, OFFSET, "left_semi")
+    count, first = rows.agg(F.count(OFFSET), F.min(OFFSET)).collect()[0]
+    if not count:
+        return
+    warn(
+        f"deleting {plural(count, 'row')} from {target.uri}, which may include other people's: their shared messages were "
+        "erased and then expired before the erasure reached this table, so the rows cannot be told apart"
+    )
+    for each in own_registrations(store.snapshot()):
+        if target.uri.startswith(f"{each.uri}/"):  # only a feed contains other targets
+            mark_unsplit(each.uri, target, first)
 
 
 def purge_targets(store: StoreTables, erased: ErasedRows, in_use_from_ms: int | None) -> Iterator[str]:

@@ -38,6 +38,7 @@ class Maintain(Operation):
     def apply(self, model, observed):
         completed = model.complete_erasures(model.master)
         model.note("maintain completes an erasure", completed)
+        model.master.expire_remainders()
         return Outcome(completed=completed)
 
 

@@ -35,7 +35,7 @@ def refresh(model: Deployment, name: str, is_rebuild: bool) -> None:
         model.situations |= model.targets[name].situations(store, is_rebuild)
         model.targets[name].refresh(store, model.schemas[-1])
         return
-    target = model.targets.setdefault(name, Target(name == "upsert", store.name))
+    target = model.targets.setdefault(name, Target(name == "upsert", store.name, erased_through=model.day))
     position, earlier = target.position_in(store), target.schema
     model.note(LOST_ROWS, any(index >= position for index, _ in target.rows))
     target.refresh(store, model.schemas[-1])
@@ -140,5 +140,9 @@ class TakeOver(Operation):
             had_erased = erased & {change for _, change in model.targets[name].rows}
             model.note("a take-over meets erased rows", had_erased and name not in self.rebuilt)
             refresh(model, name, name in self.rebuilt)
-            # Only the predicate, which is not stored, could have found the rows of expired messages.
+            model.note(
+                "a take-over meets an expired remainder",
+                model.targets[name].apply_missed_erasures(model.master),
+            )
+            # Only the predicate, which is not stored, could have found the rows of messages that had already expired.
             model.exempt(change for _, change in model.targets[name].rows)

@@ -6,13 +6,21 @@ from pyspark.sql import types as t
 
 from commitlake.pipelines.engine.spark_internals.sessions import moved
 from commitlake.pipelines.reading.materialize.columns import OFFSET, ORIGINS
-from commitlake.pipelines.reading.materialize.feed_state import table_uris
+from commitlake.pipelines.reading.materialize.feed_state import (
+    FEED_PROPERTY,
+    FeedState,
+    Problem,
+    state_uri,
+    table_uri,
+    table_uris,
+)
 from commitlake.pipelines.reading.materialize.feeds.changes import typed_changes
 from commitlake.pipelines.reading.materialize.feeds.events import RowEvent
 from commitlake.pipelines.reading.materialize.feeds.evolution import TablePlan
 from commitlake.pipelines.reading.materialize.feeds.merging import as_current, identity
+from commitlake.pipelines.reading.materialize.feeds.problems import UNSPLIT
 from commitlake.pipelines.reading.materialize.feeds.survey import FORMATS, as_events, parse, summarize
-from commitlake.pipelines.reading.materialize.feeds.tables import stored_state
+from commitlake.pipelines.reading.materialize.feeds.tables import TABLE_PROPERTY, stored_state
 from commitlake.pipelines.reading.materialize.locations import make_directory
 from commitlake.pipelines.reading.materialize.remainders import remainder_messages
 from commitlake.pipelines.reading.materialize.target import Target, TargetChange, change_target
@@ -36,6 +44,33 @@ def fenced_tables(feed: Target) -> list[str]:
     for uri in table_uris(feed, only_pending=True):
         change_target(feed.spark, uri, create)
     return table_uris(feed)
+
+
+def mark_unsplit(feed_uri: str, table: Target, offset: int) -> None:
+    """Record in a table and its feed that the table loses other people's rows of the erased message at `offset`."""
+
+    def set_property(change: TargetChange, name: str, value: str) -> None:
+        target = change.target
+        assert target.definition is not None
+        change.define(target.definition, target.owner or "", target.rows.schema, {name: value})
+        change.commit()
+
+    def in_table(change: TargetChange) -> list[Problem]:
+        state = stored_state(change.target)
+        assert state is not None
+        state.report(Problem(UNSPLIT, offset))
+        set_property(change, TABLE_PROPERTY, state.to_json())
+        return state.problems
+
+    def in_feed(change: TargetChange) -> None:
+        state = FeedState.of(change.target)
+        for name, entry in state.tables.items():
+            if table_uri(feed_uri, name) == table.uri:
+                entry.problems += [each for each in found if each not in entry.problems]
+        set_property(change, FEED_PROPERTY, state.to_json())
+
+    found = change_target(table.spark, table.uri, in_table)
+    change_target(table.spark, state_uri(feed_uri), in_feed)
 
 
 def with_heirs(table: Target, offsets: DataFrame) -> DataFrame:

@@ -31,7 +31,7 @@ OPAQUE, RENAMED, DISORDER, REPEAT, LOST_MESSAGES, NEW_ZONE = (
     "lost",
     "zone",
 )
-SKIPPED = "skipped"
+SKIPPED, UNSPLIT = "skipped", "unsplit"
 VALUE, NULL_OR_DEFAULT, ZERO_DATE, SIGN, TOAST, CLOCK = "value", "null", "zero_date", "sign", "toast", "clock"
 # These stop a table.
 NO_ZONE, FAILED, MODIFIED, FOREIGN = "no_zone", "failed", "modified", "foreign"
@@ -70,6 +70,11 @@ CAUSES = {
     SKIPPED: Cause(
         _MISSING,
         "Messages of topic {subject} up to byte {offset} have expired, and may not have been applied",
+    ),
+    UNSPLIT: Cause(
+        _MISSING,
+        "An erasure reached it after the message at byte {offset} had expired, so other people's rows of such messages "
+        "were deleted too",
     ),
     NO_TYPES: Cause(
         _MESSAGE,

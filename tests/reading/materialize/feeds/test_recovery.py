@@ -154,6 +154,26 @@ def test_take_over_with_a_stopped_table_applies_an_erasure_that_did_not_know_the
     assert feed.rows() == [(2, "bob")]
 
 
+def test_take_over_reports_rows_lost_with_an_expired_remainder(harness, tmp_path, caplog):
+    feed = Feed(harness())
+    feed.put(person("INSERT", (1, "ann-secret"), (2, "bob")), *in_both((3, "carol")))
+    successor = Feed(slave_of(feed.harness, tmp_path / "slave"))
+    feed.refresh()
+    successor.store.promote(now_ms=START_MS)
+    successor.store.maintain(forget_replica=feed.store.uri, scheduled=True, now_ms=START_MS)
+    successor.store.erase("contains(body_text, 'ann-secret')", "ticket", purge=True, now_ms=START_MS)
+    successor.store.dispatch(now_ms=START_MS)
+    successor.store.change_settings({"topicReservedTime": "Feed:1", "topicExpiryEnable": True})
+    successor.store.maintain(force=True, now_ms=START_MS + DAY_MS)
+
+    assert [each.code for each in successor.refresh(take_over=True).tables] == ["FEED_ROWS_MISSING"]
+    assert feed.rows() == [(3, "carol")]
+    assert "deleting 2 rows" in caplog.text
+    successor.append(*in_both((4, "dan")))
+    for rebuild in (False, True):
+        assert [each.status for each in successor.refresh(rebuild=rebuild).tables] == ["inexact", "ok"]
+
+
 def test_interrupted_and_concurrent_runs(harness, monkeypatch):
     feed = Feed(harness())
     feed.append(*in_both((1, "ann-secret"), (2, "b")))
