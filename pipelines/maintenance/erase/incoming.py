@@ -3,6 +3,7 @@
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.maintenance.erase.journal import COMPLETE, Erasure, plan_record
 from commitlake.pipelines.maintenance.erase.lineage import described, offsets_with_link
 from commitlake.pipelines.maintenance.erase.records import with_content_removed
@@ -93,3 +94,4 @@ def _record_unlisted(context: JobContext, snapshot: Snapshot, redacted: DataFram
             f"{context.run_id}:{log_end}", IMPORTED_REASON, now_ms, now_ms, log_end, COMPLETE
         )
         context.commit(lambda at: plan_record(at, erasure, {COMMITLOG.name: unlisted.rows}))
+        context.info(f"stored {plural(unlisted.count, 'record')} of erased messages without content")

@@ -241,7 +241,7 @@ def _summary(
             )
     elsewhere = tuple(out_of_reach(snapshot, records)) if topics else ()
     for place in elsewhere:
-        context.info(f"out of reach: {place}")
+        context.info(f"clean separately, because erase does not change it: {place}")
     skipped = tuple(unsearched(snapshot, predicate))
     for place in skipped:
         context.warn(f"not searched: {place}")

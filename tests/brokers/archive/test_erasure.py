@@ -64,7 +64,8 @@ def test_published_copies_are_erased_with_their_message(cluster, harness, spark)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("key", [{}, {"unique_key": "shared"}], ids=["generated_key", "own_key"])
-def test_copy_of_a_lost_delivery_is_erased(cluster, harness, spark, key):
+def test_copy_of_a_lost_delivery_is_erased(cluster, harness, spark, key, caplog):
+    caplog.set_level("INFO", "commitlake")
     scenario = harness()
     cluster.create("U", brokers="a")
     delayed = {"topic": "T", "delay_level": 1, **key}
@@ -75,6 +76,7 @@ def test_copy_of_a_lost_delivery_is_erased(cluster, harness, spark, key):
 
     restored.erase(f"body_text = '{MARKER}'", "ticket 1", purge=True)
     assert restored.archive(cluster.address, "U").archived == 3
+    assert "1 record of erased messages" in caplog.text
     assert files_with(MARKER, restored.uri) == []
     assert restored.erase("topic = 'U' AND body_text = 'carol'", "ticket 2").erased == 2
     assert bodies(restored) == ["bob", "bob"]
