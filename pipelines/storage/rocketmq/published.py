@@ -16,6 +16,7 @@ import hashlib
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id
 from commitlake.pipelines.storage.rocketmq.names import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from commitlake.pipelines.storage.rocketmq.properties import (
@@ -53,6 +54,7 @@ def origin_name() -> Column:
     return F.concat(F.lit(RECORD_PREFIX), _origin())
 
 
+@per_application
 def _origin() -> Column:
     """Return the offset of a row's origin, and a hash that tells it from another log's message at that offset."""
     # A batch member's first key is its own. The last is the batch's.
