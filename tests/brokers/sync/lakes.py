@@ -24,9 +24,9 @@ def query(
     return duckdb.from_arrow(table).query("t", f"SELECT {select} FROM t ORDER BY {order}").fetchall()
 
 
-def canal(kind, row):
-    """Return a flat message that changes one row of shop.carts."""
-    source = {"database": "shop", "table": "carts", "es": 1_700_000_000_000, "ts": 1_700_000_000_000, "id": 1}
+def canal(kind, row, table="carts"):
+    """Return a flat message that changes one row of a table in the database shop."""
+    source = {"database": "shop", "table": table, "es": 1_700_000_000_000, "ts": 1_700_000_000_000, "id": 1}
     types = {"mysqlType": {"id": "int", "item": "varchar(40)"}, "sqlType": {"id": 4, "item": 12}}
     change = {"type": kind, "data": [row], "old": None, "pkNames": ["id"], "isDdl": False, "sql": ""}
     return json.dumps(source | types | change)

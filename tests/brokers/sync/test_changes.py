@@ -71,3 +71,22 @@ def test_stray_message_in_a_feed_can_be_ignored(cluster, spark, store, commitlak
     assert (ran.exit_status, ran.result["tables"]) == (0, []), ran.stderr
     assert "no problems remain in shop." in ran.stderr
     assert [each.status for each in api.materialize(to=str(feed), rebuild=True).tables] == ["ok"]
+
+
+def test_feed_keeps_the_tables_that_materialize_selected(cluster, spark, store, tmp_path):
+    api, feed = Store(spark, store.uri), tmp_path / "lake" / "canal"
+
+    def insert(key, *tables):
+        send(cluster, "Binlog", *(canal("INSERT", {"id": key, "item": "tea"}, table) for table in tables))
+        api.sync(cluster.address, to=feed.parent)
+
+    def keys():
+        return {each.name: [key for (key,) in query(each, "id", "id")] for each in (feed / "shop").iterdir()}
+
+    insert("1", "carts", "audit")
+    api.materialize(to=str(feed), tables="shop.carts", rebuild=True)
+    insert("2", "carts", "audit", "logs")
+    assert keys() == {"carts": [1, 2], "audit": [1]}
+    api.materialize(to=str(feed), tables="*", rebuild=True)
+    insert("3", "carts", "audit", "logs")
+    assert keys() == {"carts": [1, 2, 3], "audit": [1, 2, 3], "logs": [2, 3]}
