@@ -73,7 +73,7 @@ def test_stray_message_in_a_feed_can_be_ignored(cluster, spark, store, commitlak
     assert [each.status for each in api.materialize(to=str(feed), rebuild=True).tables] == ["ok"]
 
 
-def test_feed_keeps_the_tables_that_materialize_selected(cluster, spark, store, tmp_path):
+def test_feed_keeps_the_tables_that_materialize_selected(cluster, spark, store, tmp_path, caplog):
     api, feed = Store(spark, store.uri), tmp_path / "lake" / "canal"
 
     def insert(key, *tables):
@@ -87,6 +87,10 @@ def test_feed_keeps_the_tables_that_materialize_selected(cluster, spark, store, 
     api.materialize(to=str(feed), tables="shop.carts", rebuild=True)
     insert("2", "carts", "audit", "logs")
     assert keys() == {"carts": [1, 2], "audit": [1]}
+    (warning,) = (each for each in caplog.messages if "`tables`" in each)
+    assert ("shop.audit" in warning, "shop.carts" in warning) == (True, False)
+    caplog.clear()
     api.materialize(to=str(feed), tables="*", rebuild=True)
     insert("3", "carts", "audit", "logs")
     assert keys() == {"carts": [1, 2, 3], "audit": [1, 2, 3], "logs": [2, 3]}
+    assert "`tables`" not in caplog.text

@@ -329,7 +329,17 @@ def _reconfigure(
     _register(context, uri, definition)
     _commit_state(change, definition, state, position)
     context.wrote = True
+    if definition.tables != stored.tables and (left_out := _left_out(state, definition)):
+        context.warn(
+            f"{problems.labels(left_out)}: not in --tables, so the tables keep their rows but get no more changes"
+        )
     return True
+
+
+def _left_out(state: FeedState, definition: Definition) -> list[TableName]:
+    """Return the existing tables that the definition does not select."""
+    written = (name for name, entry in state.tables.items() if entry.is_written)
+    return sorted(name for name in written if not is_selected(name, definition.tables))
 
 
 def _gaps(feed: Target, log: FeedLog, state: FeedState) -> dict[str, int]:
