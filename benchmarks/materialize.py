@@ -28,7 +28,7 @@ from pyspark.sql import functions as F  # noqa: E402
 from benchmarks.figures import keep  # noqa: E402
 from commitlake import Store  # noqa: E402
 from commitlake.jobs.launch.session import session  # noqa: E402
-from commitlake.pipelines.reading.materialize.columns import DATE, OFFSET, VERSION  # noqa: E402
+from commitlake.pipelines.lake.targets.columns import DATE, OFFSET, VERSION  # noqa: E402
 
 TOPIC = "orders"
 SCHEMA = "id BIGINT, region STRING, amount DECIMAL(18, 2), status STRING, note STRING"

@@ -10,10 +10,10 @@ from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.ticks import expect_interval, repeat
 from commitlake.pipelines.engine.runtime.profiles import WAREHOUSE
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.maintenance.erase import adoption
-from commitlake.pipelines.reading.materialize import operation
-from commitlake.pipelines.reading.materialize.feeds.operation import materialize_feed
-from commitlake.pipelines.reading.materialize.locations import is_table_name
+from commitlake.pipelines.lake import operation
+from commitlake.pipelines.lake.feeds.operation import materialize_feed
+from commitlake.pipelines.lake.targets.locations import is_table_name
+from commitlake.pipelines.workflows import materialize as workflow
 
 
 @job
@@ -125,7 +125,7 @@ def materialize(
             is_feed = operation.is_feed_location(run, to)
             return materialize_feed(run, to) if is_feed else operation.materialize(run, to=to)
         is_first = False
-        return adoption.materialize(
+        return workflow.materialize(
             run,
             topic,
             to=to,

@@ -22,12 +22,12 @@ from commitlake.jobs.launch.put_options import (
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.ticks import expect_interval, repeat
 from commitlake.pipelines.errors import BadInput, StoreError
-from commitlake.pipelines.messaging.cycle import operation
-from commitlake.pipelines.messaging.cycle.repeating import RepeatingCycle
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.inputs.stdin import is_stream
 from commitlake.pipelines.messaging.transaction.state_source import CHECK_TIMEOUT_SECONDS
 from commitlake.pipelines.monitoring.metrics.server import LOOPBACK, serve_metrics
+from commitlake.pipelines.workflows.cycle import operation
+from commitlake.pipelines.workflows.cycle.repeating import RepeatingCycle
 
 
 @job

@@ -10,8 +10,8 @@ from commitlake.jobs.launch.metrics_options import MetricsHost, MetricsPort, exp
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.ticks import expect_interval
 from commitlake.pipelines.brokers.remoting.access import Endpoint
-from commitlake.pipelines.brokers.sync.operation import SUMMED, SyncJob, SyncResult
 from commitlake.pipelines.monitoring.metrics.server import LOOPBACK, serve_metrics
+from commitlake.pipelines.workflows.sync.operation import SUMMED, SyncJob, SyncResult
 
 
 @job

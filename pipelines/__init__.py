@@ -1,4 +1,4 @@
-"""The operations on a store, in eight layers. ARCHITECTURE.md describes them."""
+"""The operations on a store, in layers. ARCHITECTURE.md describes them."""
 
 import sys
 from pathlib import Path

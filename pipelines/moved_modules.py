@@ -1,4 +1,4 @@
-"""Keep the module names of version 0.2 importable, such as `commitlake.pipelines.consume`.
+"""Keep the module names of earlier releases importable, such as `commitlake.pipelines.consume`.
 
 Programs, stored filter classes and Spark profiles (`spark.python.daemon.module`) still use them. An old name yields the same
 module object as the current one.
@@ -17,11 +17,22 @@ _PACKAGES_BY_LAYER = {
     "engine": ("plugins", "runtime", "spark_internals"),
     "storage": ("body_schemas", "dispatch", "log", "metadata", "rocketmq", "store", "views"),
     "reading": ("filter", "query"),
-    "messaging": ("consume", "cycle", "delay", "inputs", "produce", "retry", "transaction"),
+    "messaging": ("consume", "delay", "inputs", "produce", "retry", "transaction"),
     "brokers": ("broker_files",),
     "replication": ("replicate",),
     "monitoring": ("execution", "metrics"),
+    "workflows": ("cycle",),
 }
+_LAKE_MODULES = {
+    "targets": (
+        "columns", "definition", "feed_state", "locations", "originals", "ownership", "position", "registry",
+        "remainders", "result", "rows", "target",
+    ),
+    "topics": (
+        "comparison", "deleted_keys", "expired_values", "inferred_schema", "notices", "refresh", "retyping",
+        "schema_changes", "upsert",
+    ),
+}  # fmt: skip
 # The longest matching prefix applies. Packages that were split map to one of their successors, and list the modules that
 # define a released class.
 _CURRENT_NAMES = {
@@ -37,6 +48,17 @@ _CURRENT_NAMES = {
     "mirror": "brokers.import_store",
     "quality": "maintenance.validate",
     "reports": "monitoring.report",
+    "brokers.sync": "workflows.sync",
+    "maintenance.erase.adoption": "workflows.materialize",
+    "messaging.cycle": "workflows.cycle",
+    "reading.materialize": "lake",
+}
+# `from ...reading.materialize import target` looks for the module under the package's current name.
+_CURRENT_NAMES |= {
+    f"{package}.{name}": f"lake.{part}.{name}"
+    for package in ("reading.materialize", "lake")
+    for part, names in _LAKE_MODULES.items()
+    for name in names
 }
 
 
@@ -54,7 +76,7 @@ def current_name(module: str) -> str | None:
 
 
 class MovedModuleFinder(MetaPathFinder):
-    """Finds modules under their version 0.2 names."""
+    """Finds modules under their former names."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None

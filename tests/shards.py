@@ -19,8 +19,8 @@ SCENARIOS = (
     "tests/replication/replicate/test_promote.py::test_old_master_rejoins_and_keeps_its_truncated_rows",
     "tests/brokers/archive/test_archive.py::test_kills_and_races_append_once",
     "tests/brokers/publish/test_publish.py::test_replay_resumes_and_sends_once",
-    "tests/reading/materialize/test_exactly_once.py::test_interrupted_and_concurrent_runs",
-    "tests/reading/materialize/feeds/test_recovery.py::test_interrupted_and_concurrent_runs",
+    "tests/lake/test_exactly_once.py::test_interrupted_and_concurrent_runs",
+    "tests/lake/feeds/test_recovery.py::test_interrupted_and_concurrent_runs",
     "tests/s3/test_commands.py::test_concurrent_put_deliver_and_consume",
 )
 # Besides the scenarios, the core set has the slow tests of these files.

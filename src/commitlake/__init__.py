@@ -15,11 +15,12 @@ if TYPE_CHECKING:
     from commitlake.pipelines.brokers.remoting.access import Endpoint as Endpoint
     from commitlake.pipelines.brokers.remoting.data_source import RocketmqSource as RocketmqSource
     from commitlake.pipelines.brokers.remoting.errors import PartialFailureError as PartialFailureError
-    from commitlake.pipelines.brokers.sync.operation import SyncResult as SyncResult
     from commitlake.pipelines.errors import BadInput as BadInput
     from commitlake.pipelines.errors import CommitConflictError as CommitConflictError
     from commitlake.pipelines.errors import StoreError as StoreError
     from commitlake.pipelines.errors import TableMissingError as TableMissingError
+    from commitlake.pipelines.lake.targets.result import FeedTable as FeedTable
+    from commitlake.pipelines.lake.targets.result import MaterializeResult as MaterializeResult
     from commitlake.pipelines.maintenance.erase.operation import EraseResult as EraseResult
     from commitlake.pipelines.maintenance.maintain.operation import MaintainResult as MaintainResult
     from commitlake.pipelines.maintenance.recovery.backup import BackupResult as BackupResult
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
     from commitlake.pipelines.messaging.consume.reset import ResetOffsetsResult as ResetOffsetsResult
     from commitlake.pipelines.messaging.consume.status import ConsumeContext as ConsumeContext
     from commitlake.pipelines.messaging.consume.subscribe import SubscribeResult as SubscribeResult
-    from commitlake.pipelines.messaging.cycle.operation import CycleResult as CycleResult
     from commitlake.pipelines.messaging.delay.operation import DeliverResult as DeliverResult
     from commitlake.pipelines.messaging.inputs.options import InputOptions as InputOptions
     from commitlake.pipelines.messaging.produce.cancel import CancelResult as CancelResult
@@ -51,8 +51,6 @@ if TYPE_CHECKING:
     from commitlake.pipelines.monitoring.report.operation import ReportResult as ReportResult
     from commitlake.pipelines.reading.filter import FilterSyntaxError as FilterSyntaxError
     from commitlake.pipelines.reading.filter import sql92_condition as sql92_condition
-    from commitlake.pipelines.reading.materialize.result import FeedTable as FeedTable
-    from commitlake.pipelines.reading.materialize.result import MaterializeResult as MaterializeResult
     from commitlake.pipelines.reading.query.catalog import RegisterResult as RegisterResult
     from commitlake.pipelines.reading.query.operation import QueryResult as QueryResult
     from commitlake.pipelines.reading.query.sql import SqlResult as SqlResult
@@ -66,6 +64,8 @@ if TYPE_CHECKING:
     from commitlake.pipelines.storage.metadata.operation import ListTopicsResult as ListTopicsResult
     from commitlake.pipelines.storage.metadata.operation import MetadataChangeResult as MetadataChangeResult
     from commitlake.pipelines.storage.provisioning.change_settings import SettingsResult as SettingsResult
+    from commitlake.pipelines.workflows.cycle.operation import CycleResult as CycleResult
+    from commitlake.pipelines.workflows.sync.operation import SyncResult as SyncResult
 
 __version__ = "0.4.0"
 
@@ -83,7 +83,7 @@ _MODULE_OF = {
     "sql92_condition": "pipelines.reading.filter",
     "RocketmqStore": "pipelines.brokers.broker_files.data_source",
     "ArchiveResult": "pipelines.brokers.archive.operation",
-    "SyncResult": "pipelines.brokers.sync.operation",
+    "SyncResult": "pipelines.workflows.sync.operation",
     "PublishResult": "pipelines.brokers.publish.operation",
     "Endpoint": "pipelines.brokers.remoting.access",
     "RocketmqSource": "pipelines.brokers.remoting.data_source",
@@ -100,7 +100,7 @@ _MODULE_OF = {
     "CheckTransactionsResult": "pipelines.messaging.transaction.operation",
     "DispatchResult": "pipelines.storage.dispatch.operation",
     "DeliverResult": "pipelines.messaging.delay.operation",
-    "CycleResult": "pipelines.messaging.cycle.operation",
+    "CycleResult": "pipelines.workflows.cycle.operation",
     "ConsumeResult": "pipelines.messaging.consume.operation",
     "SubscribeResult": "pipelines.messaging.consume.subscribe",
     "ResetOffsetsResult": "pipelines.messaging.consume.reset",
@@ -110,8 +110,8 @@ _MODULE_OF = {
     "QueryResult": "pipelines.reading.query.operation",
     "TailResult": "pipelines.reading.query.tail",
     "MetricsResult": "pipelines.monitoring.metrics.operation",
-    "MaterializeResult": "pipelines.reading.materialize.result",
-    "FeedTable": "pipelines.reading.materialize.result",
+    "MaterializeResult": "pipelines.lake.targets.result",
+    "FeedTable": "pipelines.lake.targets.result",
     "RegisterResult": "pipelines.reading.query.catalog",
     "MetadataChangeResult": "pipelines.storage.metadata.operation",
     "ListTopicsResult": "pipelines.storage.metadata.operation",

@@ -82,6 +82,25 @@ def test_version_0_2_modules_yield_the_same_classes(module, name):
     assert getattr(import_module(f"commitlake.pipelines.{module}"), name) is getattr(commitlake, name)
 
 
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("cycle.operation", "CycleResult"),
+        ("messaging.cycle.operation", "CycleResult"),
+        ("brokers.sync.operation", "SyncResult"),
+        ("reading.materialize.operation", "MaterializeResult"),
+        ("reading.materialize.result", "FeedTable"),
+        ("reading.materialize.feeds.operation", "FeedTable"),
+        ("maintenance.erase.adoption", "MaterializeResult"),
+    ],
+)
+def test_moved_modules_yield_the_same_classes(module, name):
+    package, _, last = f"commitlake.pipelines.{module}".rpartition(".")
+    from_package = getattr(__import__(package, fromlist=[last]), last)
+    assert from_package is import_module(f"{package}.{last}")
+    assert getattr(from_package, name) is getattr(commitlake, name)
+
+
 def test_version_0_2_daemon_module_runs():
     daemon = [sys.executable, "-m", "commitlake.pipelines.spark_internals.python_workers"]
     ran = subprocess.run(daemon, input=b"", capture_output=True, timeout=120)

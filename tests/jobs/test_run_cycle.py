@@ -14,11 +14,11 @@ import pytest
 
 from commitlake import BadInput, Store
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.messaging.cycle.operation import CycleResult, _run_round
 from commitlake.pipelines.messaging.delay.operation import DeliverResult
 from commitlake.pipelines.messaging.produce.operation import PutResult, put_messages
 from commitlake.pipelines.messaging.transaction.check import plan_check
 from commitlake.pipelines.storage.dispatch.operation import DispatchResult
+from commitlake.pipelines.workflows.cycle.operation import CycleResult, _run_round
 from tests.harness import HALF, SCHEDULE, START_MS, StoreHarness, place
 
 IDLE_ROUND = CycleResult(dispatch=DispatchResult(0, 0, 0), deliver=DeliverResult(0, 0, None), rounds=1)
@@ -118,7 +118,7 @@ def test_ends_changed_after_validation_run_as_validated(
         return put_messages(*arguments, **options)
 
     monkeypatch.setattr(
-        "commitlake.pipelines.messaging.cycle.operation.put_messages", put_while_the_producer_writes
+        "commitlake.pipelines.workflows.cycle.operation.put_messages", put_while_the_producer_writes
     )
     source = store.input({"topic": "T", "body": "put first"})
     found = store.job("run_cycle", START_MS + 1_000, "--input", source, "--ends", ends).result
@@ -166,7 +166,7 @@ def test_session_runs_many_rounds(
             os.kill(os.getpid(), signal.SIGTERM)
         return _run_round(*of_tick)
 
-    monkeypatch.setattr("commitlake.pipelines.messaging.cycle.operation._run_round", a_tick)
+    monkeypatch.setattr("commitlake.pipelines.workflows.cycle.operation._run_round", a_tick)
     source = store.input({"topic": "T", "body": "b", "delay_level": 1})
     run = store.commitlake(
         "run_cycle", "--store", store.store.uri, "--input", source, "--every", 0.5, "--for", 120, "--quiet"
@@ -190,7 +190,7 @@ def test_next_round_uses_a_changed_setting(
         store.job("settings", START_MS, "set", "transactionCheckMax=3")
         return IDLE_ROUND
 
-    monkeypatch.setattr("commitlake.pipelines.messaging.cycle.operation._run_round", a_round)
+    monkeypatch.setattr("commitlake.pipelines.workflows.cycle.operation._run_round", a_round)
     store.job("run_cycle", START_MS, "--every", 0.1, "--for", 4)
     assert seen[:2] == [15, 3]
 
@@ -210,7 +210,7 @@ def test_repeating_cycle_stops_on_a_signal(
             threading.Timer(0.3, os.kill, (os.getpid(), sent)).start()
         return IDLE_ROUND
 
-    monkeypatch.setattr("commitlake.pipelines.messaging.cycle.operation._run_round", a_round)
+    monkeypatch.setattr("commitlake.pipelines.workflows.cycle.operation._run_round", a_round)
     before = signal.getsignal(signal.SIGTERM)
     run = store.commitlake("run_cycle", "--store", store.store.uri, "--every", 600)
     assert run.exit_status == 0, run.stderr

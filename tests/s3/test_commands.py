@@ -11,7 +11,7 @@ from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.engine.spark_internals.delta_commits import commit_file
 from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
 from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
-from commitlake.pipelines.messaging.cycle.operation import run_cycle
+from commitlake.pipelines.workflows.cycle.operation import run_cycle
 from commitlake.schemas import COMMITLOG, TOPICS
 from tests.conftest import write_jsonl
 from tests.harness import START_MS, Commitlake, StoreHarness

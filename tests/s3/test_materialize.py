@@ -7,8 +7,8 @@ import pytest
 
 from commitlake.pipelines.engine.spark_internals.delta_log_stores import CONDITIONAL_LOG_STORE
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
-from commitlake.pipelines.reading.materialize.refresh import RefreshRequest, refresh
-from tests.reading.materialize.scenario import Scenario
+from commitlake.pipelines.lake.topics.refresh import RefreshRequest, refresh
+from tests.lake.scenario import Scenario
 from tests.s3.test_commits import WAIT_SECONDS, two_drivers
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 from unittest.mock import patch
 
-from commitlake.pipelines.reading.materialize.target import TargetChange
+from commitlake.pipelines.lake.targets.target import TargetChange
 from commitlake.pipelines.storage.store import commit
 from tests.soak.journal import Journal
 from tests.soak.schedule import JOB_COMMITS, Step

@@ -7,12 +7,12 @@ from functools import cached_property
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.lake.targets.remainders import valid_remainders
+from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.maintenance.erase.journal import Erasure, rows_of
 from commitlake.pipelines.maintenance.erase.leftovers import has_expired_messages, is_erased_by_row
 from commitlake.pipelines.maintenance.erase.row_set import RowSet
 from commitlake.pipelines.maintenance.erase.scrubs import Scrub, failures_scrub, log_scrub, scrubs_beside_log
-from commitlake.pipelines.reading.materialize.remainders import valid_remainders
-from commitlake.pipelines.reading.materialize.target import Target
 from commitlake.pipelines.storage.log.redactions import IDENTITY
 from commitlake.pipelines.storage.rocketmq.redaction import (
     ERASED_MARK,

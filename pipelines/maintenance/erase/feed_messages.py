@@ -8,11 +8,11 @@ from collections.abc import Sequence
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.lake.feeds.formats import IMAGE
+from commitlake.pipelines.lake.feeds.request import matching_topics
+from commitlake.pipelines.lake.targets.feed_state import FeedState, open_feed
+from commitlake.pipelines.lake.targets.registry import all_registrations, masters_targets
 from commitlake.pipelines.maintenance.erase.predicate import ROW_ID, Predicate
-from commitlake.pipelines.reading.materialize.feed_state import FeedState, open_feed
-from commitlake.pipelines.reading.materialize.feeds.formats import IMAGE
-from commitlake.pipelines.reading.materialize.feeds.request import matching_topics
-from commitlake.pipelines.reading.materialize.registry import all_registrations, masters_targets
 from commitlake.pipelines.storage.log.redactions import IDENTITY
 from commitlake.pipelines.storage.store.epochs import read_epochs
 from commitlake.pipelines.storage.store.snapshot import Snapshot

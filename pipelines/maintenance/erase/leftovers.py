@@ -14,14 +14,14 @@ from pyspark.sql.types import StructType
 from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.lake.deletion import delete_rows
+from commitlake.pipelines.lake.targets.columns import OFFSET
+from commitlake.pipelines.lake.targets.locations import resolve
+from commitlake.pipelines.lake.targets.position import for_topic
+from commitlake.pipelines.lake.targets.registry import own_registrations, owned_targets
+from commitlake.pipelines.lake.targets.remainders import exploded_names
+from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.maintenance.erase.predicate import Predicate
-from commitlake.pipelines.reading.materialize.columns import OFFSET
-from commitlake.pipelines.reading.materialize.deletion import delete_rows
-from commitlake.pipelines.reading.materialize.locations import resolve
-from commitlake.pipelines.reading.materialize.position import for_topic
-from commitlake.pipelines.reading.materialize.registry import own_registrations, owned_targets
-from commitlake.pipelines.reading.materialize.remainders import exploded_names
-from commitlake.pipelines.reading.materialize.target import Target
 from commitlake.pipelines.storage.body_schemas.names import MESSAGE
 from commitlake.pipelines.storage.rocketmq.names import TRACE_TOPIC
 from commitlake.pipelines.storage.rocketmq.redaction import EXPIRED_MARK, is_expired_early

@@ -11,6 +11,14 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.spark_internals.sessions import moved
 from commitlake.pipelines.errors import describe_failure
 from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.lake.deletion import advance_erasure_mark, delete_messages
+from commitlake.pipelines.lake.feeds.deletion import fenced_tables, mark_unsplit
+from commitlake.pipelines.lake.targets.columns import OFFSET
+from commitlake.pipelines.lake.targets.feed_state import is_feed, open_registered, table_uris
+from commitlake.pipelines.lake.targets.position import continues
+from commitlake.pipelines.lake.targets.registry import own_registrations
+from commitlake.pipelines.lake.targets.target import Target
+from commitlake.pipelines.lake.topics.refresh import unapplied_truncation
 from commitlake.pipelines.maintenance.erase.erased_rows import ErasedRows
 from commitlake.pipelines.maintenance.erase.file_search import FILE_NAME, files_holding
 from commitlake.pipelines.maintenance.erase.incoming import IMPORTED_REASON
@@ -27,14 +35,6 @@ from commitlake.pipelines.maintenance.erase.target_history import (
     names_deleted_values,
 )
 from commitlake.pipelines.maintenance.erase.target_marks import plan_catch_up
-from commitlake.pipelines.reading.materialize.columns import OFFSET
-from commitlake.pipelines.reading.materialize.deletion import advance_erasure_mark, delete_messages
-from commitlake.pipelines.reading.materialize.feed_state import is_feed, open_registered, table_uris
-from commitlake.pipelines.reading.materialize.feeds.deletion import fenced_tables, mark_unsplit
-from commitlake.pipelines.reading.materialize.position import continues
-from commitlake.pipelines.reading.materialize.refresh import unapplied_truncation
-from commitlake.pipelines.reading.materialize.registry import own_registrations
-from commitlake.pipelines.reading.materialize.target import Target
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import ERASURES

@@ -9,7 +9,7 @@ from pyspark.sql.types import StructType
 
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.reading.materialize.remainders import typed_remainders
+from commitlake.pipelines.lake.targets.remainders import typed_remainders
 from commitlake.pipelines.storage.body_schemas.decoding import typed_rows
 from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR, MESSAGE
 from commitlake.pipelines.storage.body_schemas.topic_views import TopicViews

@@ -6,6 +6,7 @@ from functools import partial
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
+from commitlake.pipelines.lake.targets.registry import owned_targets
 from commitlake.pipelines.maintenance.erase import journal
 from commitlake.pipelines.maintenance.erase.erased_rows import ErasedRows
 from commitlake.pipelines.maintenance.erase.file_search import FindRows, current_files_holding, files_holding
@@ -14,7 +15,6 @@ from commitlake.pipelines.maintenance.erase.materialized import rows_of_messages
 from commitlake.pipelines.maintenance.erase.operation import resume_erasures
 from commitlake.pipelines.maintenance.erase.purge import UnusedFiles
 from commitlake.pipelines.maintenance.erase.row_set import RowSet
-from commitlake.pipelines.reading.materialize.registry import owned_targets
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.old_files import data_files, history_before, redacted_version
 from commitlake.pipelines.storage.store.store import StoreTables

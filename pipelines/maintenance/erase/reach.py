@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.lake.targets.registry import all_registrations, own_registrations
 from commitlake.pipelines.maintenance.erase.predicate import Predicate
-from commitlake.pipelines.reading.materialize.registry import all_registrations, own_registrations
 from commitlake.pipelines.storage.rocketmq.upstream import is_archived
 from commitlake.pipelines.storage.store.epochs import read_epochs
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX

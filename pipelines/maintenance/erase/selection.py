@@ -7,6 +7,7 @@ from functools import reduce
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.lake.targets.remainders import remainder_messages, valid_remainders
 from commitlake.pipelines.maintenance.erase.feed_messages import CANAL_ROWS, canal_topics
 from commitlake.pipelines.maintenance.erase.leftovers import (
     LeftoverSearch,
@@ -20,7 +21,6 @@ from commitlake.pipelines.maintenance.erase.records import IS_HIT, is_bookkeepin
 from commitlake.pipelines.maintenance.erase.row_set import RowSet
 from commitlake.pipelines.maintenance.erase.scrubs import with_superseded
 from commitlake.pipelines.maintenance.erase.shared import SharedMessages, exploded_by_topic, find_shared
-from commitlake.pipelines.reading.materialize.remainders import remainder_messages, valid_remainders
 from commitlake.pipelines.storage.dispatch.entries import message_index_entries
 from commitlake.pipelines.storage.log.redactions import IDENTITY
 from commitlake.pipelines.storage.rocketmq.record import property_pair, property_pairs

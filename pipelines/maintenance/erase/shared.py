@@ -14,19 +14,19 @@ from pyspark.sql import functions as F
 from pyspark.sql import types as t
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.maintenance.erase.feed_messages import CANAL_ROWS, split_canal_messages
-from commitlake.pipelines.maintenance.erase.predicate import ROW_ID, Predicate
-from commitlake.pipelines.maintenance.erase.row_set import RowSet
-from commitlake.pipelines.reading.materialize.columns import OFFSET, VERSION
-from commitlake.pipelines.reading.materialize.originals import PLACE, original_places
-from commitlake.pipelines.reading.materialize.registry import all_registrations, masters_targets
-from commitlake.pipelines.reading.materialize.remainders import (
+from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION
+from commitlake.pipelines.lake.targets.originals import PLACE, original_places
+from commitlake.pipelines.lake.targets.registry import all_registrations, masters_targets
+from commitlake.pipelines.lake.targets.remainders import (
     JSON_OPTIONS,
     exploded_names,
     remainder_messages,
     typed_remainders,
 )
-from commitlake.pipelines.reading.materialize.target import Target
+from commitlake.pipelines.lake.targets.target import Target
+from commitlake.pipelines.maintenance.erase.feed_messages import CANAL_ROWS, split_canal_messages
+from commitlake.pipelines.maintenance.erase.predicate import ROW_ID, Predicate
+from commitlake.pipelines.maintenance.erase.row_set import RowSet
 from commitlake.pipelines.storage.body_schemas.decoding import typed_rows
 from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR, MESSAGE, column_names
 from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory, read_histories

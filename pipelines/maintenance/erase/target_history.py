@@ -13,9 +13,9 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.engine.spark_internals.jvm import Py4JJavaError
 from commitlake.pipelines.errors import CommitConflictError
+from commitlake.pipelines.lake.targets.columns import DATE, OFFSET, VERSION
+from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.maintenance.erase.purge import TOMBSTONE_RETENTION
-from commitlake.pipelines.reading.materialize.columns import DATE, OFFSET, VERSION
-from commitlake.pipelines.reading.materialize.target import Target
 from commitlake.pipelines.storage.store.old_files import truncate_history
 from commitlake.pipelines.storage.store.retries import retry_conflicts
 from commitlake.pipelines.storage.store.table_commit import set_properties

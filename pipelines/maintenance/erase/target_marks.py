@@ -3,8 +3,8 @@
 import hashlib
 from collections.abc import Collection, Sequence
 
+from commitlake.pipelines.lake.targets.target import ErasureMark
 from commitlake.pipelines.maintenance.erase.journal import COMPLETE, RECORDED, Erasure
-from commitlake.pipelines.reading.materialize.target import ErasureMark
 
 
 def plan_catch_up(

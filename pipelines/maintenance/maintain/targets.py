@@ -2,11 +2,11 @@
 
 from pyspark.sql.types import StructType
 
+from commitlake.pipelines.lake.status import target_statuses
+from commitlake.pipelines.lake.targets.feed_state import open_registered, table_uris
+from commitlake.pipelines.lake.targets.rows import target_session
+from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.maintenance.maintain.upkeep import checkpoint, compact_table, vacuum
-from commitlake.pipelines.reading.materialize.feed_state import open_registered, table_uris
-from commitlake.pipelines.reading.materialize.rows import target_session
-from commitlake.pipelines.reading.materialize.status import target_statuses
-from commitlake.pipelines.reading.materialize.target import Target
 from commitlake.pipelines.storage.store.commit_safety import expect_safe_commits
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.format_version import FORMAT_VERSION

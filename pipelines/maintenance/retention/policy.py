@@ -8,7 +8,7 @@ from functools import reduce
 from pyspark.sql import Column, DataFrame, Row
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.reading.materialize.status import target_statuses
+from commitlake.pipelines.lake.status import target_statuses
 from commitlake.pipelines.storage.log.claims import claims_taken
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.rocketmq.times import LAST_MS

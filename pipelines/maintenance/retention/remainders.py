@@ -5,11 +5,11 @@ from functools import reduce
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.lake.targets.position import for_topic
 from commitlake.pipelines.maintenance.erase.journal import COMPLETE, read_erasures
 from commitlake.pipelines.maintenance.erase.rewrite import apply_scrub
 from commitlake.pipelines.maintenance.erase.row_set import RowsWhere
 from commitlake.pipelines.maintenance.erase.scrubs import expired_remainders_scrub
-from commitlake.pipelines.reading.materialize.position import for_topic
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.schemas import REMAINDERS

@@ -12,13 +12,13 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.lake.status import target_statuses
 from commitlake.pipelines.maintenance.erase.purge import expect_intact_log
 from commitlake.pipelines.maintenance.erase.rewrite import apply_scrub
 from commitlake.pipelines.maintenance.erase.row_set import RowSet, RowsWhere
 from commitlake.pipelines.maintenance.erase.scrubs import key_scrub, log_scrub, queue_scrub
 from commitlake.pipelines.maintenance.retention.losses import GroupLosses, describe_losses, losses_where
 from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, lowest_acked
-from commitlake.pipelines.reading.materialize.status import target_statuses
 from commitlake.pipelines.reading.query.queues import read_queues
 from commitlake.pipelines.storage.log.redactions import expiring_topic_hours
 from commitlake.pipelines.storage.rocketmq.redaction import EXPIRED_MARK, has_content

@@ -11,6 +11,7 @@ from pyspark.sql import DataFrame
 
 from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.lake.targets.registry import own_registrations
 from commitlake.pipelines.maintenance.recovery.damaged import DamagedTable, damaged_tables, is_a_store
 from commitlake.pipelines.maintenance.validate import erasures
 from commitlake.pipelines.maintenance.validate.content import (
@@ -36,7 +37,6 @@ from commitlake.pipelines.maintenance.validate.scope import Scope, scopes_of
 from commitlake.pipelines.maintenance.validate.suites import ALL_SUITES, TARGETS, chosen_suites
 from commitlake.pipelines.maintenance.validate.validation import plan_record, validate_suites
 from commitlake.pipelines.messaging.retry.operation import send_requests
-from commitlake.pipelines.reading.materialize.registry import own_registrations
 from commitlake.pipelines.reading.query.queues import expect_topic
 from commitlake.pipelines.storage.dispatch.operation import dispatch
 from commitlake.pipelines.storage.provisioning.create import make_tables

@@ -4,11 +4,11 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.sessions import moved
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.lake.feeds.comparison import compare_feed
+from commitlake.pipelines.lake.status import target_statuses
+from commitlake.pipelines.lake.targets.columns import OFFSET
+from commitlake.pipelines.lake.topics.comparison import row_counts
 from commitlake.pipelines.maintenance.validate.invariant import Invariant, InvariantCheck, check, violation
-from commitlake.pipelines.reading.materialize.columns import OFFSET
-from commitlake.pipelines.reading.materialize.comparison import row_counts
-from commitlake.pipelines.reading.materialize.feeds.comparison import compare_feed
-from commitlake.pipelines.reading.materialize.status import target_statuses
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 COMPARABLE = Invariant("comparable", "each materialized table exists and continues this log", "warning")

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from pyspark.sql import Row
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.lake.status import backlogs, target_statuses
 from commitlake.pipelines.maintenance.erase.journal import COMPLETE, read_erasures
-from commitlake.pipelines.reading.materialize.status import backlogs, target_statuses
 from commitlake.pipelines.reading.query.queues import coverage_if_behind
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.log.archive_positions import read_archive_positions, read_losses

@@ -4,10 +4,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from commitlake.pipelines.engine.spark_internals.delta_log import is_delta_table
+from commitlake.pipelines.lake.status import target_statuses
 from commitlake.pipelines.monitoring.report import failures, log, readers, replicas, targets, upkeep, waiting
 from commitlake.pipelines.monitoring.report.parts import Section
 from commitlake.pipelines.monitoring.report.queries import ReportRows, run_queries
-from commitlake.pipelines.reading.materialize.status import target_statuses
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import EPOCHS, REPLICAS, TABLES
 

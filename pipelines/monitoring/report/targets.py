@@ -3,9 +3,9 @@
 from collections.abc import Mapping, Sequence
 
 from commitlake.pipelines.formatting import duration, plural
+from commitlake.pipelines.lake.status import TargetStatus
 from commitlake.pipelines.monitoring.report.parts import ReportColumn, Section, table
 from commitlake.pipelines.monitoring.report.queries import ROWS_SHOWN, ReportQuery, ReportRows
-from commitlake.pipelines.reading.materialize.status import TargetStatus
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, PLAIN, TRANSACTION_BITS
 from commitlake.pipelines.storage.store.sql_text import text_literal
 

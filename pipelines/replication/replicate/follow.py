@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.reading.materialize.registry import note_masters_targets
+from commitlake.pipelines.lake.targets.registry import note_masters_targets
 from commitlake.pipelines.replication.replicate import copy_log
 from commitlake.pipelines.replication.replicate.acks import (
     plan_ack,

@@ -4,8 +4,8 @@ from dataclasses import dataclass, field
 
 from commitlake.pipelines.brokers.import_store.cutover import cut_over
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.reading.materialize.ownership import take_over_advice
-from commitlake.pipelines.reading.materialize.registry import all_registrations
+from commitlake.pipelines.lake.targets.ownership import take_over_advice
+from commitlake.pipelines.lake.targets.registry import all_registrations
 from commitlake.pipelines.replication.replicate.erasures import take_over_erasures
 from commitlake.pipelines.replication.replicate.follow import (
     ReplicationOptions,

@@ -16,8 +16,6 @@ from commitlake.pipelines.brokers.archive.operation import archive
 from commitlake.pipelines.brokers.export_store.operation import export_store
 from commitlake.pipelines.brokers.import_store.operation import import_store
 from commitlake.pipelines.brokers.publish.operation import publish
-from commitlake.pipelines.brokers.sync.operation import sync
-from commitlake.pipelines.maintenance.erase.adoption import materialize
 from commitlake.pipelines.maintenance.erase.operation import erase
 from commitlake.pipelines.maintenance.maintain.operation import maintain
 from commitlake.pipelines.maintenance.recovery.backup import backup
@@ -25,7 +23,6 @@ from commitlake.pipelines.maintenance.validate.operation import validate
 from commitlake.pipelines.messaging.consume.operation import consume
 from commitlake.pipelines.messaging.consume.reset import reset_offsets
 from commitlake.pipelines.messaging.consume.subscribe import subscribe
-from commitlake.pipelines.messaging.cycle.operation import run_cycle
 from commitlake.pipelines.messaging.delay.operation import deliver
 from commitlake.pipelines.messaging.produce.cancel import cancel
 from commitlake.pipelines.messaging.produce.operation import put_messages
@@ -65,6 +62,9 @@ from commitlake.pipelines.storage.store.cache import StoreCache
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.bodies import with_plain_bodies
 from commitlake.pipelines.storage.views.read import STANDALONE
+from commitlake.pipelines.workflows.cycle.operation import run_cycle
+from commitlake.pipelines.workflows.materialize import materialize
+from commitlake.pipelines.workflows.sync.operation import sync
 
 
 class Store(StoreTables):

@@ -7,7 +7,7 @@ import pytest
 from commitlake import Store
 from tests.brokers.remoting.fake_cluster import STORED_MS
 from tests.harness import START_MS, raw
-from tests.reading.materialize.scenario import DAY_MS, read_with_delta_rs
+from tests.lake.scenario import DAY_MS, read_with_delta_rs
 from tests.replication.replicate.test_replicate import replicate
 
 pytestmark = pytest.mark.slow

@@ -6,8 +6,8 @@ import pytest
 
 from commitlake import StoreError
 from tests.harness import START_MS
+from tests.lake.scenario import DAY_MS, TOPIC, Scenario
 from tests.maintenance.erase.scan import files_with
-from tests.reading.materialize.scenario import DAY_MS, TOPIC, Scenario
 from tests.replication.replicate.test_replicate import slave_of
 
 pytestmark = pytest.mark.slow

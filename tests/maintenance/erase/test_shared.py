@@ -10,16 +10,16 @@ from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
 from commitlake import StoreError
+from commitlake.pipelines.lake.targets.remainders import remainder_messages, typed_remainders
 from commitlake.pipelines.maintenance.erase import journal
 from commitlake.pipelines.maintenance.erase.predicate import Predicate
 from commitlake.pipelines.maintenance.erase.shared import split_messages
-from commitlake.pipelines.reading.materialize.remainders import remainder_messages, typed_remainders
 from commitlake.pipelines.storage.body_schemas.decoding import typed_rows
 from commitlake.pipelines.storage.body_schemas.versions import read_histories
 from commitlake.pipelines.storage.views.read import ViewReader
 from tests.harness import START_MS
+from tests.lake.scenario import DAY_MS, TOPIC, Scenario
 from tests.maintenance.erase.scan import files_with
-from tests.reading.materialize.scenario import DAY_MS, TOPIC, Scenario
 from tests.replication.replicate.test_replicate import slave_of
 
 pytestmark = pytest.mark.slow

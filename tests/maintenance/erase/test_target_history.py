@@ -8,8 +8,8 @@ from deltalake import DeltaTable
 from commitlake.pipelines.maintenance.erase import target_history
 from commitlake.pipelines.maintenance.erase.target_history import delete_history, names_deleted_values
 from commitlake.pipelines.storage.store.sql_text import delta_table
+from tests.lake.scenario import TOPIC, Scenario
 from tests.maintenance.erase.scan import files_with
-from tests.reading.materialize.scenario import TOPIC, Scenario
 
 pytestmark = pytest.mark.slow
 

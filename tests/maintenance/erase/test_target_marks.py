@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
+from commitlake.pipelines.lake.targets.target import ErasureMark
 from commitlake.pipelines.maintenance.erase.journal import COMPLETE, RECORDED, REDACTED, Erasure
 from commitlake.pipelines.maintenance.erase.target_marks import plan_catch_up
-from commitlake.pipelines.reading.materialize.target import ErasureMark
 
 pytestmark = pytest.mark.quick
 

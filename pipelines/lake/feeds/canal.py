@@ -1,0 +1,130 @@
+"""Read Canal's flat messages, which have several rows of one table and every value as a string."""
+
+import json
+from collections.abc import Sequence
+
+from pyspark.sql import DataFrame
+
+from commitlake.pipelines.lake.feeds import problems
+from commitlake.pipelines.lake.feeds.events import Shape, ShapeField
+from commitlake.pipelines.lake.feeds.formats import (
+    IMAGE,
+    ROWS,
+    STATEMENT,
+    UNREADABLE,
+    DecodedValue,
+)
+from commitlake.pipelines.lake.feeds.mysql_types import parse_type
+from commitlake.pipelines.lake.feeds.source_table import SourceColumn
+from commitlake.pipelines.storage.store.sql_text import text_literal
+
+_HEADER = (
+    "database string, table string, type string, isDdl boolean, sql string, es bigint, mysqlType string, "
+    "pkNames string, corrupt string"
+)
+_KIND = f"""CASE
+    WHEN text = '' THEN NULL
+    WHEN h.corrupt IS NOT NULL THEN '{UNREADABLE}'
+    WHEN h.isDdl AND h.sql IS NOT NULL THEN '{STATEMENT}'
+    WHEN h.type IN ('INSERT', 'UPDATE', 'DELETE') AND h.database != '' AND h.table != '' THEN '{ROWS}'
+    WHEN h.type IN ('QUERY', 'GTID', 'XACOMMIT', 'XAROLLBACK', 'MHEARTBEAT') AND NOT h.isDdl THEN NULL
+    ELSE '{UNREADABLE}' END"""
+
+
+def parse(messages: DataFrame) -> DataFrame:
+    header = f"from_json(text, '{_HEADER}', map('columnNameOfCorruptRecord', 'corrupt')) AS h"
+    return messages.selectExpr("*", header).selectExpr(
+        "offset",
+        "topic",
+        "may_be_copy",
+        f"{_KIND} AS kind",
+        "h.database",
+        "CAST(NULL AS STRING) AS namespace",
+        "h.table",
+        "'canal' AS source",
+        "h.mysqlType AS shape",
+        "h.pkNames AS key",
+        "IF(h.isDdl, h.sql, NULL) AS statement",
+        "offset AS place",
+        "IF(h.isDdl, h.es, 0) AS time_ms",
+        "'' AS log_name",
+        "false AS is_read",
+        "false AS has_positions",
+        "false AS has_placeholders",
+        "h.type AS op",
+        "text",
+    )
+
+
+def shape(shape_id: int, source: str, text: str | None, key: str | None) -> Shape | None:
+    try:
+        fields = tuple(ShapeField(name, parse_type(kind)) for name, kind in json.loads(text or "{}").items())
+        names = tuple(map(str, json.loads(key or "[]")))
+    except (ValueError, TypeError, AttributeError):
+        return None
+    return Shape(shape_id, "canal", fields, names) if fields else None
+
+
+def images(parsed: DataFrame, key: Sequence[str], kept: Sequence[str]) -> DataFrame:
+    rows = parsed.selectExpr(
+        *kept, "op", f"from_json(text, 'data array<{IMAGE}>, old array<{IMAGE}>') AS body"
+    )
+    # Paired first, or each row would carry the `old` of all rows in its message.
+    pairs = "slice(arrays_zip(data, old), 1, greatest(0, size(data)))"
+    rows = rows.selectExpr(*kept, "op", "body.data", "coalesce(body.old, array()) AS old")
+    rows = rows.selectExpr(*kept, "op", f"posexplode_outer({pairs}) AS (number, pair)")
+    rows = rows.selectExpr(*kept, "op", "number", "pair.*")
+    # `old` has only the changed columns, and NULL there is a value.
+    moves = " OR ".join(f"map_contains_key(old, {text_literal(name)})" for name in key) or "true"
+    rows = rows.selectExpr("*", f"op = 'UPDATE' AND coalesce({moves}, false) AS moves")
+    rows = rows.selectExpr("*", "explode(IF(moves, array(true, false), array(false))) AS is_former")
+    former = "transform_values(data, (name, value) -> IF(map_contains_key(old, name), old[name], value))"
+    return rows.selectExpr(
+        *kept,
+        f"CASE WHEN NOT is_former THEN data WHEN old IS NOT NULL THEN {former} END AS image",
+        "is_former OR op = 'DELETE' AS is_deletion",
+        "is_former OR op != 'INSERT' AND NOT moves AS expects_row",
+        "2 * coalesce(number, 0) + IF(is_former, 0, 1) AS sequence",
+    )
+
+
+def decode(text: str, shown: ShapeField, column: SourceColumn, shape: Shape, zone: str) -> DecodedValue:
+    kind, labels = shown.type, list(map(text_literal, shown.type.labels))
+    is_zero = f"startswith({text}, '0000') OR contains(left({text}, 10), '-00')"
+    match kind.family:
+        case "date" | "datetime":
+            return DecodedValue(f"IF({is_zero}, NULL, try_cast({text} AS {kind.sql}))", kind.sql, is_zero)
+        case "instant":
+            return _instant(f"IF({is_zero}, NULL, try_cast({text} AS timestamp))", zone, is_zero)
+        case "time":
+            padded = f"concat({text}, IF(contains({text}, '.'), '', '.'), '000000')"
+            sql = f"nullif(regexp_extract({padded}, '^-?[0-9]{{2,3}}:[0-9]{{2}}:[0-9]{{2}}[.][0-9]{{6}}', 0), '')"
+        case "enum":  # 0 is the index of MySQL's error value, the empty string
+            sql = f"get(array({', '.join(['space(0)', *labels])}), try_cast({text} AS int))"
+        case "set":
+            mask = f"try_cast(conv({text}, 10, -10) AS bigint)"
+            members = "".join(
+                f", IF(getbit({mask}, {bit}) = 1, {label}, NULL)" for bit, label in enumerate(labels)
+            )
+            sql = f"IF({text} RLIKE '^-?[0-9]{{1,20}}$', concat_ws(','{members}), NULL)"
+            sql = f"IF(try_cast({text} AS decimal(20,0)) < {2 ** len(labels)}, {sql}, NULL)"
+        case "binary":  # one character per byte, without the trailing zeros of BINARY(n)
+            content = f"encode({text}, 'ISO-8859-1')"
+            content = f"rpad({content}, {kind.scale}, X'00')" if kind.scale else content
+            sql = f"IF({text} RLIKE concat('[^', chr(0), '-', chr(255), ']'), NULL, {content})"
+        case _:
+            sql = text if kind.sql == "string" else f"try_cast({text} AS {kind.sql})"
+    return DecodedValue(sql, kind.sql)
+
+
+def _instant(wall: str, zone: str, is_zero: str) -> DecodedValue:
+    name = text_literal(zone)
+    instant = f"to_utc_timestamp({wall}, {name})"
+    if zone == "UTC" or zone.startswith(("+", "-")):
+        return DecodedValue(instant, "timestamp", is_zero)
+    # Spark chooses the first of two instants. Clocks go back by half an hour, or by one or two.
+    repeats = (
+        f"from_utc_timestamp({instant} + INTERVAL {each} MINUTES, {name}) = {wall}" for each in (30, 60, 120)
+    )
+    is_unclear = " OR ".join([f"from_utc_timestamp({instant}, {name}) != {wall}", *repeats])
+    return DecodedValue(instant, "timestamp", is_zero, doubts={problems.CLOCK: is_unclear})

@@ -1,0 +1,114 @@
+"""Compare a feed's tables with the log."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.lake.feeds.evolution import TablePlan
+from commitlake.pipelines.lake.feeds.merging import as_current, merged
+from commitlake.pipelines.lake.feeds.planning import linked, plan_round, resolved
+from commitlake.pipelines.lake.feeds.rounds import FeedLog, replay_plan
+from commitlake.pipelines.lake.feeds.survey import surveyed
+from commitlake.pipelines.lake.feeds.tables import changes_of, stored_plan
+from commitlake.pipelines.lake.targets.columns import OFFSET
+from commitlake.pipelines.lake.targets.feed_state import (
+    FeedState,
+    Round,
+    TableName,
+    is_selected,
+    state_uri,
+    table_uri,
+)
+from commitlake.pipelines.lake.targets.position import continues
+from commitlake.pipelines.lake.targets.rows import target_session
+from commitlake.pipelines.lake.targets.target import Target
+from commitlake.pipelines.lake.topics.refresh import unapplied_truncation
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
+from commitlake.pipelines.storage.store.snapshot import OpenStore, Snapshot
+
+
+@dataclass(frozen=True)
+class TableComparison:
+    """The outcome for one table: `counts` as for `row_counts`, but only of messages whose rows differ, or a `problem`."""
+
+    uri: str
+    counts: DataFrame | None = None
+    problem: str | None = None
+
+
+def compare_feed(store: OpenStore, uri: str) -> Iterator[TableComparison]:
+    """Derive each table from the retained log, and count the rows per message. Stopped tables are left out.
+
+    Raises:
+        StoreError: If the feed cannot be compared until it is refreshed or rebuilt.
+    """
+    spark = target_session(store.spark)
+    feed = Target(spark, state_uri(uri))
+    state, definition, end = FeedState.of(feed), feed.definition, feed.position.offset
+    assert definition is not None
+    names = [
+        name for name, each in state.tables.items() if each.is_written and not (each.stop or each.must_replay)
+    ]
+    tables = {
+        name: Target(spark, table_uri(uri, name)) for name in names if is_selected(name, definition.tables)
+    }
+    snapshot = Snapshot(store)  # pinned after the tables, which must not be ahead of it
+    log = FeedLog(snapshot, read_unverified_log_offsets(snapshot), definition)
+    if state.must_replay or unapplied_truncation(snapshot, log.offsets, feed) is not None:
+        raise StoreError(
+            f"{uri} has to be derived again. Run `commitlake materialize`.", code="TARGET_DIVERGED"
+        )
+    if not continues(snapshot, log.offsets, feed.position):
+        raise StoreError(f"{uri} was derived from another log. Run with --rebuild.", code="TARGET_DIVERGED")
+    for name, table in list(tables.items()):
+        if not table.version.exists or table.foreign_changes():
+            del tables[name]
+            yield TableComparison(
+                table.uri, problem=f"another tool has changed {table.uri}. Run with --rebuild"
+            )
+    # A running or interrupted round has advanced only some tables, so the comparison extends to its end for those.
+    is_ahead = {name: table.position.offset > end for name, table in tables.items()}
+    unfinished = Round.unfinished(Target(spark, feed.uri))
+    for bound, part in ((end, False), (unfinished.end.offset if unfinished else None, True)):
+        chosen = {name: table for name, table in tables.items() if is_ahead[name] == part}
+        if bound is not None and chosen and all(table.position.offset <= bound for table in chosen.values()):
+            yield from _compare(log, chosen, tables, bound)
+
+
+def _compare(
+    log: FeedLog, chosen: dict[TableName, Target], tables: dict[TableName, Target], end: int
+) -> Iterator[TableComparison]:
+    definition, spark, start = log.definition, next(iter(chosen.values())).spark, log.offsets.min_offset
+    with surveyed(
+        log.snapshot, spark, definition.changes, definition.topics, {start}, max(start, end)
+    ) as survey:
+        events, stored = (
+            resolved(survey.events, tables),
+            {n: stored_plan(n, each, 0) for n, each in tables.items()},
+        )
+        plans = {}
+        for name, plan in stored.items():
+            related = linked(events, [name])
+            is_whole = related <= stored.keys() and all(
+                log.has_all_of(stored[each].state) for each in related
+            )
+            plans[name] = TablePlan() if is_whole else replay_plan(plan, tables[name], log, None)
+        for name, plan in plan_round(events, plans).items():
+            if name not in chosen:
+                continue
+            rows = chosen[name].rows
+            found = rows.select(OFFSET, F.lit(0).alias("expected"), F.lit(1).alias("found"))
+            if (changes := changes_of(survey.parsed, plan, definition)) is not None:
+                kept = merged(changes, None if plan.base is None else as_current(rows, plan), plan).where(
+                    "is_kept"
+                )
+                found = found.union(kept.select("offset", F.lit(1), F.lit(0)))
+            counts = found.where(F.col(OFFSET) >= plan.start).groupBy(OFFSET).sum("expected", "found")
+            # Erasing a row's last change also removes the row, although an earlier change remains.
+            differs = "expected < found" if log.has_erasures else "expected != found"
+            yield TableComparison(
+                chosen[name].uri, counts.toDF(OFFSET, "expected", "found").where(differs).localCheckpoint()
+            )

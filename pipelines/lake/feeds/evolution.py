@@ -1,0 +1,311 @@
+"""Follow one table's structure through statements and the shapes of its rows. Nothing here uses Spark.
+
+Debezium's statements have a topic of their own, so they may arrive before or after the rows around them. Rows that
+arrive late are mapped by their position. A statement that arrives late and changes values is a DISORDER.
+"""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field, replace
+
+from commitlake.pipelines.lake.feeds import problems
+from commitlake.pipelines.lake.feeds.column_types import (
+    UNSIGNED_BIGINT,
+    ColumnType,
+    keeps_values,
+)
+from commitlake.pipelines.lake.feeds.events import RowEvent, Shape, ShapeField
+from commitlake.pipelines.lake.feeds.mysql_ddl import AlterTable, CreateTable
+from commitlake.pipelines.lake.feeds.mysql_types import ColumnDefinition
+from commitlake.pipelines.lake.feeds.source_table import (
+    NEVER,
+    SourceColumn,
+    SourceTable,
+    Watermark,
+)
+from commitlake.pipelines.lake.targets.feed_state import Problem, TableName
+
+
+@dataclass(frozen=True)
+class Moment:
+    """A message's source position, including its era, and its physical offset."""
+
+    position: int
+    offset: int
+
+
+@dataclass
+class TablePlan:
+    """What one round does to a table.
+
+    Attributes:
+        state: The table's state so far in the round.
+        base: The stored table whose rows it starts with. None if it starts empty.
+        start: The offset from which messages apply.
+        applied: The watermark before the round. Changes up to it may be repeats.
+        rows: The messages to apply, with their eras added to their positions.
+        replayed_to: If the messages below this offset are applied for a second time, to rows that stay because
+            their own messages have expired. Otherwise None.
+        lost_from: The stored rows from this offset on are dropped, because the log lacks their messages.
+        is_disordered: Whether messages arrived in an order that only a replay can resolve.
+    """
+
+    state: SourceTable = field(default_factory=SourceTable)
+    base: TableName | None = None
+    start: int = 0
+    applied: Watermark = field(default_factory=Watermark)
+    watermark: Watermark = field(default_factory=Watermark)
+    rows: list[RowEvent] = field(default_factory=list)
+    replayed_to: int | None = None
+    lost_from: int | None = None
+    is_disordered: bool = False
+
+    def is_late(self, at: Moment) -> bool:
+        """Return whether an earlier round has applied a change that the source made after this moment."""
+        return at.position < self.applied.position
+
+    def disorder(self, at: Moment) -> None:
+        self.is_disordered = True
+        self.state.report(Problem(problems.DISORDER, at.offset))
+
+    def doubt(self, kind: str, at: Moment, subject: str = "") -> None:
+        """Report a problem that concerns the rows before a moment, if there are any or they arrive later."""
+        problem = Problem(kind, at.offset, subject)
+        if self.state.has_rows:
+            self.state.report(problem)
+        else:
+            self.state.latent.append((at.position, problem))
+
+    def clear(self, at: Moment) -> None:
+        """Remove all rows, and with them every doubt."""
+        state = self.state
+        self.base, self.rows, self.replayed_to = None, [], None
+        state.columns = [each for each in state.columns if not each.is_retired]
+        state.problems, state.has_rows, state.has_start, state.start_offset = [], False, True, at.offset
+        state.latent = [(position, each) for position, each in state.latent if position > at.position]
+
+    def truncate(self, at: Moment) -> None:
+        if at.position <= self.state.cleared_at or at.position < self.state.snapshot_at:
+            return
+        if self.is_late(at):
+            self.disorder(at)
+            return
+        self.clear(at)
+        self.state.cleared_at = at.position
+
+    def drop(self, at: Moment) -> None:
+        self.truncate(at)
+        self.state.is_dropped = self.state.cleared_at == at.position
+
+    def create(self, statement: CreateTable, at: Moment, like: SourceTable | None) -> None:
+        if self.is_late(at) or (statement.may_exist and not self.state.is_dropped):
+            if not self.state.columns or self.is_late(at):
+                self.declare(statement, at)
+            return
+        self.truncate(at)
+        state = self.state
+        state.is_dropped, state.changed_at = False, at.position
+        if like is None:
+            state.columns = list(map(_defined, statement.columns))
+            self._set_key(statement.key, at)
+        else:
+            columns = (each for each in like.columns if not each.is_retired)
+            state.columns = [replace(each, since=NEVER, former_names=[], stored_as=None) for each in columns]
+            state.key = list(like.key)
+
+    def declare(self, statement: CreateTable, at: Moment) -> None:
+        """Learn the declared types of a table that may already have rows."""
+        state, is_late = self.state, at.position <= self.applied.position
+        state.is_dropped = False
+        for definition in statement.columns:
+            column, defined = state.column(definition.name), _defined(definition)
+            if column is None:
+                if not is_late:
+                    state.columns.append(defined)
+                    self.doubt(problems.NEW_COLUMN, at, definition.name)
+            elif is_late and defined.is_unsigned and not column.is_unsigned:
+                self.disorder(at)
+            elif is_late:
+                column.declared = definition.type
+            else:
+                self._redefine(column, definition, at)
+        state.latent = [(position, each) for position, each in state.latent if position != at.position]
+        if is_late and statement.key and not state.key:
+            self.disorder(at)
+        elif statement.key and not is_late:
+            self._set_key(statement.key, at)
+        if is_late and any(each.kind == problems.SIGN for each in state.problems):
+            self.disorder(at)
+
+    def alter(self, statement: AlterTable, at: Moment) -> None:
+        state = self.state
+        if not state.columns:
+            return  # its first row will describe it
+        is_late, state.changed_at = self.is_late(at), max(state.changed_at, at.position)
+        keys = [state.column(name) for name in state.key]
+        named = {
+            name: state.column(name) for name in (*statement.dropped, *statement.changed, *statement.renamed)
+        }
+        if is_late and not self._commutes(statement):
+            self.disorder(at)
+            return
+        for name in statement.dropped:
+            if (column := named[name]) is not None:
+                state.columns.remove(column)
+                state.retract(problems.LOST_COLUMN, column.name)
+        for name, definition in statement.changed.items():
+            if (column := named[name]) is not None:
+                self._redefine(column, definition, at)
+        for name, new_name in statement.renamed.items():
+            if (column := named[name]) is not None and column.name != new_name:
+                self._rename(column, new_name, at, named.values())
+        for definition in statement.added:
+            self._add(definition, at)
+        state.key = [each.name if each else name for name, each in zip(state.key, keys, strict=True)]
+        remaining = [name for name in state.key if state.column(name)]
+        self._set_key(remaining if statement.key is None else statement.key, at)
+
+    def _commutes(self, statement: AlterTable) -> bool:
+        """Return whether a statement has the same effect after the rows that followed it."""
+        state = self.state
+        changed = (
+            (state.column(name), new.type == UNSIGNED_BIGINT) for name, new in statement.changed.items()
+        )
+        return (
+            statement.key is None
+            and all(old == new for old, new in statement.renamed.items())
+            and all(each.fill is None and each.type != UNSIGNED_BIGINT for each in statement.added)
+            and all(column is None or column.is_retired for column in map(state.column, statement.dropped))
+            and all(column is None or column.is_unsigned == is_unsigned for column, is_unsigned in changed)
+        )
+
+    def _rename(self, column: SourceColumn, name: str, at: Moment, moving: Collection[object]) -> None:
+        other = self.state.column(name)
+        if other is not None and all(
+            other is not each for each in moving
+        ):  # rows showed it before the statement
+            self.state.report(Problem(problems.LOST_COLUMN, at.offset, column.name))
+            return
+        column.former_names.append((at.position, column.name))
+        column.name = name
+
+    def _add(self, definition: ColumnDefinition, at: Moment) -> None:
+        state, name = self.state, definition.name
+        if not definition.is_fill_known:
+            self.doubt(problems.NEW_DEFAULT, at, name)
+        if (shown := state.column(name)) is None:
+            state.columns.append(replace(_defined(definition), since=at.position, fill=definition.fill))
+            return
+        shown.declared = definition.type
+        if definition.fill is None:
+            state.retract(problems.NEW_COLUMN, shown.name)
+
+    def _redefine(self, column: SourceColumn, definition: ColumnDefinition, at: Moment) -> None:
+        old, new = column.declared or column.type, definition.type
+        if not keeps_values(old, new) or (definition.is_generated and at.position == self.state.changed_at):
+            self.doubt(problems.NEW_TYPE, at, column.name)
+        if column.type.sql == old.sql and not self.is_late(at):
+            column.type, column.is_confirmed = new, False
+        column.is_unsigned = new == UNSIGNED_BIGINT or (column.is_unsigned and new.family != "integer")
+        column.declared = new
+
+    def _set_key(self, names: Sequence[str], at: Moment) -> None:
+        key = [column.name for name in names if (column := self.state.column(name)) is not None]
+        if set(key) != set(self.state.key):
+            if self.state.has_rows or self.state.key:
+                self.doubt(problems.NEW_KEY, at)
+            self.state.key = key
+
+    def add_rows(self, event: RowEvent) -> None:
+        """Accept messages with rows, at the position of the first of them."""
+        state, span = self.state, event.span
+        at = Moment(span.first_position, span.first_offset)
+        if span.last_position <= state.cleared_at or (event.is_snapshot and at.position < state.snapshot_at):
+            return
+        if at.position < state.renamed_at:
+            self.disorder(at)
+            return
+        if event.shape is None:
+            state.report(Problem(problems.NO_TYPES, at.offset))
+            return
+        if event.is_snapshot and at.position != state.snapshot_at:
+            self._begin_snapshot(at)
+        elif event.is_read and not event.has_positions:
+            state.has_start = True
+        for position, problem in state.latent:
+            if state.cleared_at < position and at.position < position:
+                state.report(problem)
+        self.observe(event.shape, at)
+        is_repeat = event.has_positions and not event.is_snapshot and at.position <= self.applied.position
+        if is_repeat and not state.key and self.replayed_to is None:
+            self.disorder(at)  # without a key, only the earlier messages can tell a repeat from a late change
+        state.has_rows = True
+        state.has_origins |= event.has_placeholders and bool(state.key)
+        self.rows.append(event)
+        self.watermark = Watermark(
+            max(self.watermark.position, span.last_position), max(self.watermark.time_ms, span.last_ms)
+        )
+
+    def _begin_snapshot(self, at: Moment) -> None:
+        if self.is_late(at):
+            self.disorder(at)
+        else:
+            # A transaction that was open during the snapshot has earlier positions, but follows it in the log.
+            later_rows = [each for each in self.rows if each.span.first_offset > at.offset]
+            self.clear(at)
+            self.rows, self.state.barrier_offset = later_rows, at.offset
+        self.state.snapshot_at = at.position
+
+    def observe(self, shape: Shape, at: Moment) -> None:
+        """Reconcile the columns and the key with those of a row, unless they have changed since that row."""
+        state = self.state
+        if at.position < state.changed_at:
+            return
+        state.is_dropped = False
+        is_mysql = shape.source != "other"
+        found = {each.name: state.column(each.name, is_mysql) for each in shape.fields}
+        kept = [column for column in found.values() if column is not None]
+        added = [each for each in shape.fields if found[each.name] is None]
+        missing = [each for each in state.columns if not each.is_retired and each not in kept]
+        is_reordered = not is_mysql and kept != [each for each in state.columns if each in kept]
+        if added or missing or is_reordered:
+            state.changed_at = at.position
+        if is_reordered and state.has_rows:  # PostgreSQL cannot move a column, so one was replaced
+            moved = next(new for new, old in zip(kept, state.columns, strict=False) if new is not old)
+            state.report(Problem(problems.LOST_COLUMN, at.offset, moved.name))
+        for column in missing:
+            if state.has_rows and (is_mysql or added):
+                column.is_retired = True
+                state.report(Problem(problems.LOST_COLUMN, at.offset, column.name))
+            else:
+                state.columns.remove(column)
+        for each in added:
+            since = at.position - 1 if state.has_rows else NEVER
+            found[each.name] = SourceColumn(each.name, each.type, since=since)
+            if each.may_have_default and state.has_rows:
+                state.report(Problem(problems.NEW_COLUMN, at.offset, each.name))
+        shown = [self._confirmed(found[each.name], each, shape, at) for each in shape.fields]
+        state.columns = shown + [each for each in state.columns if each.is_retired]
+        # Debezium's key can be configured, so a statement is more reliable. It sends none for a table that is gone.
+        is_declared = shape.source == "mysql" and bool(state.key) and state.statement_at != NEVER
+        self._set_key(shape.key if shape.key and not is_declared else state.key, at)
+
+    def _confirmed(
+        self, column: SourceColumn | None, shown: ShapeField, shape: Shape, at: Moment
+    ) -> SourceColumn:
+        assert column is not None
+        kind: ColumnType = shown.type
+        if shape.source == "mysql" and column.is_unsigned and kind.sql == "bigint":
+            kind = UNSIGNED_BIGINT
+        if kind != column.type and column.is_confirmed:
+            self.state.changed_at = at.position
+            if not keeps_values(column.type, kind):
+                self.doubt(problems.NEW_TYPE, at, shown.name)
+        column.name, column.type, column.is_confirmed, column.is_retired = shown.name, kind, True, False
+        if shape.source == "canal":
+            column.declared = kind
+        return column
+
+
+def _defined(definition: ColumnDefinition) -> SourceColumn:
+    kind = definition.type
+    return SourceColumn(definition.name, kind, kind, is_confirmed=False, is_unsigned=kind == UNSIGNED_BIGINT)

@@ -1,0 +1,61 @@
+"""What the code for one feed format provides, and the columns in which it does so."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from pyspark.sql import DataFrame
+
+from commitlake.pipelines.lake.feeds.events import Shape, ShapeField
+from commitlake.pipelines.lake.feeds.source_table import SourceColumn
+
+# The values of the column `kind`. Messages that change nothing, such as heartbeats, have NULL.
+ROWS, SNAPSHOT, STATEMENT, TRUNCATE, UNREADABLE = "rows", "snapshot", "statement", "truncate", "unreadable"
+IMAGE = "map<string,string>"
+
+
+@dataclass(frozen=True)
+class DecodedValue:
+    """SQL that reads one value from its text.
+
+    Attributes:
+        sql: The value, or NULL if the text does not fit `type`.
+        is_null: Matches texts that stand for NULL, such as zero dates.
+        is_placeholder: Matches texts that stand for an unchanged value.
+        doubts: Conditions under which the value may be wrong, by kind of problem.
+        default: The value that the message may have in place of NULL.
+    """
+
+    sql: str
+    type: str
+    is_null: str = "false"
+    is_placeholder: str = "false"
+    doubts: dict[str, str] = field(default_factory=dict)
+    default: str | None = None
+
+
+class FeedFormat(Protocol):
+    """A module that reads one format."""
+
+    def parse(self, messages: DataFrame) -> DataFrame:
+        """Read what is needed to route each message, from the columns `text` and `keys`.
+
+        The result keeps `offset`, `topic` and `may_be_copy`. It adds `kind`, `database`, `namespace`, `table`, `source`,
+        `shape`, `key`, `statement`,
+        `place`, `time_ms`, `log_name`, `is_read`, `has_positions`, `has_placeholders`, and the inputs of `images`.
+        """
+
+    def shape(self, shape_id: int, source: str, text: str | None, key: str | None) -> Shape | None:
+        """Read the columns `source`, `shape` and `key`. None if they do not describe a table."""
+
+    def images(self, parsed: DataFrame, key: Sequence[str], kept: Sequence[str]) -> DataFrame:
+        """Return one row per row that is deleted or written, with the `kept` columns.
+
+        The others are `image` (its values as text, or NULL if it is unreadable), `is_deletion`, `expects_row` and
+        `sequence` within the message. An update that changes `key`, or has none, also deletes its former row.
+        """
+
+    def decode(
+        self, text: str, shown: ShapeField, column: SourceColumn, shape: Shape, zone: str
+    ) -> DecodedValue:
+        """Return SQL that reads the expression `text`."""

@@ -1,0 +1,212 @@
+"""Parse the MySQL statements that change a table's name, columns, key or rows."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from commitlake.pipelines.lake.feeds.mysql_tokens import (
+    MysqlSyntaxError,
+    TokenReader,
+    tokenize,
+)
+from commitlake.pipelines.lake.feeds.mysql_types import ColumnDefinition, read_column
+from commitlake.pipelines.lake.targets.feed_state import TableName
+
+_NOT_COLUMNS = {
+    "INDEX",
+    "KEY",
+    "UNIQUE",
+    "FULLTEXT",
+    "SPATIAL",
+    "FOREIGN",
+    "CHECK",
+    "CONSTRAINT",
+    "PARTITION",
+}
+# Clauses of ALTER TABLE that add or remove rows without logging them.
+_UNLOGGED = (
+    "DROP PARTITION", "TRUNCATE PARTITION", "EXCHANGE PARTITION", "DISCARD PARTITION", "IMPORT PARTITION",
+    "DISCARD TABLESPACE", "IMPORT TABLESPACE", "CONVERT PARTITION", "CONVERT TABLE",
+)  # fmt: skip
+
+
+@dataclass
+class CreateTable:
+    """CREATE TABLE, with its columns or `like` another table."""
+
+    table: TableName
+    columns: list[ColumnDefinition] = field(default_factory=list)
+    key: list[str] = field(default_factory=list)
+    like: TableName | None = None
+    may_exist: bool = False
+
+
+@dataclass
+class AlterTable:
+    """The clauses of ALTER TABLE. All names on the left refer to the table before the statement.
+
+    Attributes:
+        key: The new primary key. None if it stays.
+    """
+
+    table: TableName
+    added: list[ColumnDefinition] = field(default_factory=list)
+    dropped: list[str] = field(default_factory=list)
+    changed: dict[str, ColumnDefinition] = field(default_factory=dict)
+    renamed: dict[str, str] = field(default_factory=dict)
+    key: list[str] | None = None
+
+
+@dataclass
+class RenameTable:
+    table: TableName
+    to: TableName
+
+
+@dataclass
+class DropTable:
+    """DROP TABLE, or DROP DATABASE if the name has only one part."""
+
+    table: TableName
+
+
+@dataclass
+class TruncateTable:
+    table: TableName
+
+
+@dataclass
+class OpaqueChange:
+    """A statement whose effect on a table's rows is unknown."""
+
+    table: TableName
+    clause: str
+
+
+Statement = CreateTable | AlterTable | RenameTable | DropTable | TruncateTable | OpaqueChange
+
+
+def parse_ddl(sql: str, database: str) -> list[Statement]:
+    """Return the effects of a statement, in order. One that concerns no table, such as GRANT, has none.
+
+    >>> parse_ddl("rename /* gh-ost */ table a to old.a, `a``b` to a", "shop")[1]
+    RenameTable(table=('shop', 'a`b'), to=('shop', 'a'))
+
+    Raises:
+        MysqlSyntaxError: If it starts like a statement on tables, but cannot be read.
+    """
+    statements = TokenReader(tokenize(sql)).split(";")
+    return [each for tokens in statements for each in _statement(tokens, database)]
+
+
+def _statement(tokens: TokenReader, database: str) -> Iterator[Statement]:
+    if tokens.accept("CREATE TABLE", "CREATE OR REPLACE TABLE"):
+        yield _create(tokens, database)
+    elif tokens.accept("ALTER TABLE", "ALTER ONLINE TABLE"):
+        tokens.accept("IF EXISTS")
+        yield from _alter(tokens, _table(tokens, database), database)
+    elif tokens.accept("ALTER IGNORE TABLE"):
+        table = _table(tokens, database)
+        yield OpaqueChange(table, "ALTER IGNORE TABLE")
+        yield from _alter(tokens, table, database)
+    elif tokens.accept("RENAME TABLE", "RENAME TABLES"):
+        tokens.accept("IF EXISTS")
+        for pair in tokens.split():
+            old = _table(pair, database)
+            if not pair.accept("TO"):
+                raise MysqlSyntaxError("TO is missing")
+            yield RenameTable(old, _table(pair, database))
+    elif tokens.accept("DROP TABLE", "DROP TABLES"):
+        tokens.accept("IF EXISTS")
+        yield from (DropTable(_table(each, database)) for each in tokens.split())
+    elif tokens.accept("DROP DATABASE", "DROP SCHEMA"):
+        tokens.accept("IF EXISTS")
+        yield DropTable((tokens.name(),))
+    elif tokens.accept("TRUNCATE TABLE", "TRUNCATE"):
+        yield TruncateTable(_table(tokens, database))
+    elif tokens.accept("DROP INDEX") and tokens.name().upper() == "PRIMARY" and tokens.accept("ON"):
+        yield AlterTable(_table(tokens, database), key=[])
+
+
+def _table(tokens: TokenReader, database: str) -> TableName:
+    first = tokens.name()
+    if tokens.accept("."):
+        return first, tokens.name()
+    if not database:
+        raise MysqlSyntaxError("no database is selected")
+    return database, first
+
+
+def _create(tokens: TokenReader, database: str) -> CreateTable:
+    may_exist = tokens.accept("IF NOT EXISTS")
+    create = CreateTable(_table(tokens, database), may_exist=may_exist)
+    body = tokens.group() or tokens
+    if body.accept("LIKE"):
+        create.like = _table(body, database)
+    elif body is not tokens and body.keyword != "SELECT":
+        for part in body.split():
+            create.key = _add_definition(part, create.columns) or create.key
+    return create
+
+
+def _add_definition(tokens: TokenReader, columns: list[ColumnDefinition]) -> list[str] | None:
+    """Read a column into `columns`, or skip an index or constraint. Return the primary key if it defines one."""
+    if tokens.accept("CONSTRAINT") and tokens.keyword not in (*_NOT_COLUMNS, "PRIMARY"):
+        tokens.name()
+    if tokens.accept("PRIMARY KEY"):
+        while (parts := tokens.group()) is None:
+            tokens.take()
+        return [part.name() for part in parts.split()]
+    if tokens.keyword in _NOT_COLUMNS or tokens.accept("PERIOD FOR", "SYSTEM VERSIONING"):
+        return None
+    columns.append(read_column(tokens))
+    return [columns[-1].name] if columns[-1].is_key else None
+
+
+def _alter(tokens: TokenReader, table: TableName, database: str) -> Iterator[Statement]:
+    alter, to = AlterTable(table), None
+    for clause in tokens.split():
+        if unlogged := next((each for each in _UNLOGGED if clause.accept(each)), None):
+            yield OpaqueChange(table, unlogged)
+            while clause.rest:
+                if clause.accept("WITH TABLE"):
+                    yield OpaqueChange(_table(clause, database), unlogged)
+                else:
+                    clause.take()
+        elif clause.accept("RENAME COLUMN"):
+            old = clause.name()
+            clause.accept("TO")
+            alter.renamed[old] = clause.name()
+        elif not clause.accept("RENAME INDEX", "RENAME KEY") and clause.accept(
+            "RENAME TO", "RENAME AS", "RENAME"
+        ):
+            to = _table(clause, database)
+        else:
+            _read_clause(clause, alter)
+    if alter != AlterTable(table):
+        yield alter
+    if to not in (None, table):
+        yield RenameTable(table, to or table)
+
+
+def _read_clause(clause: TokenReader, alter: AlterTable) -> None:
+    """Record a clause that concerns columns or the key. The others, such as ENGINE or ADD INDEX, change no value."""
+    if clause.accept("ADD COLUMN", "ADD"):
+        clause.accept("IF NOT EXISTS")
+        several = clause.group()
+        for part in [clause] if several is None else several.split():
+            alter.key = _add_definition(part, alter.added) or alter.key
+    elif clause.accept("DROP PRIMARY KEY"):
+        alter.key = alter.key or []
+    elif clause.accept("DROP COLUMN", "DROP"):
+        clause.accept("IF EXISTS")
+        if clause.keyword not in _NOT_COLUMNS:
+            alter.dropped.append(clause.name())
+    elif (is_renamed := clause.accept("CHANGE COLUMN", "CHANGE")) or clause.accept("MODIFY COLUMN", "MODIFY"):
+        clause.accept("IF EXISTS")
+        old = clause.name() if is_renamed else None
+        column = read_column(clause)
+        alter.changed[old or column.name] = column
+        if old is not None:
+            alter.renamed[old] = column.name
+        if column.is_key:
+            alter.key = [column.name]

@@ -1,0 +1,358 @@
+"""Apply one range of the log to a feed's tables.
+
+A round commits its end to the feed, then each changed table, then the feed's new position. A table records the round
+that it has applied, so a run that continues an interrupted or concurrent round skips it.
+"""
+
+from collections.abc import Callable, Collection, Mapping
+from copy import deepcopy
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+
+from pyspark.sql import SparkSession
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
+from commitlake.pipelines.errors import CommitConflictError, StoreError
+from commitlake.pipelines.lake.feeds import problems
+from commitlake.pipelines.lake.feeds.events import RowEvent, UnreadableEvent
+from commitlake.pipelines.lake.feeds.evolution import TablePlan
+from commitlake.pipelines.lake.feeds.planning import (
+    linked,
+    names_in,
+    plan_round,
+    resolved,
+    write_order,
+)
+from commitlake.pipelines.lake.feeds.source_table import NEVER, SourceTable
+from commitlake.pipelines.lake.feeds.survey import Survey
+from commitlake.pipelines.lake.feeds.tables import (
+    TableOutcome,
+    before_round,
+    is_small,
+    stored_plan,
+    stored_state,
+    write_table,
+)
+from commitlake.pipelines.lake.targets.definition import Definition
+from commitlake.pipelines.lake.targets.feed_state import (
+    ROUND,
+    FeedState,
+    Problem,
+    Round,
+    TableEntry,
+    TableName,
+    is_selected,
+    table_uri,
+)
+from commitlake.pipelines.lake.targets.position import for_topic
+from commitlake.pipelines.lake.targets.target import Target, TargetChange
+from commitlake.pipelines.storage.log.redactions import may_have_redactions
+from commitlake.pipelines.storage.store.holes import holes_of_log
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets
+from commitlake.pipelines.storage.store.old_files import data_files
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.threads import spark_thread_pool
+from commitlake.schemas import ERASURES
+
+TABLE_THREADS = 4
+# Problems that a replay finds again if they still exist.
+_OF_MESSAGES = (problems.NO_TYPES, problems.NO_IMAGE, problems.VALUE, problems.CLOCK, problems.SIGN)
+
+
+@dataclass
+class FeedLog:
+    """One snapshot of the log, as a feed sees it. Without `retries_failed`, a table whose refresh failed stays stopped."""
+
+    snapshot: Snapshot
+    offsets: LogOffsets
+    definition: Definition
+    retries_failed: bool = True
+    _starts: dict[str, int] = field(default_factory=dict)
+
+    def complete_from(self, topics: Collection[str]) -> int:
+        """Return the offset from which the log has every message of some topics."""
+        for topic in {*topics} - self._starts.keys():
+            self._starts[topic] = for_topic(self.snapshot, self.offsets, topic).min_offset
+        lost = (hole.to_offset for hole in holes_of_log(self.snapshot))
+        return max([self.offsets.min_offset, *lost, *(self._starts[topic] for topic in topics)])
+
+    def has_all_of(self, state: SourceTable) -> bool:
+        return state.first_offset == NEVER or state.first_offset >= self.complete_from(state.topics)
+
+    def retained_from(self, topic: str, offset: int) -> int:
+        """Return the first offset, from a given one on, from which retention has kept all of a topic's messages."""
+        offsets = replace(self.offsets, min_offset=max(offset, self.offsets.min_offset))
+        if not may_have_redactions(self.snapshot):
+            return offsets.min_offset
+        return for_topic(self.snapshot, offsets, topic).min_offset
+
+    @cached_property
+    def has_erasures(self) -> bool:
+        if not may_have_redactions(self.snapshot) or self.snapshot.is_empty(ERASURES):
+            return False
+        return not self.snapshot.read(ERASURES).where(F.col("topic").isin(*self.definition.topics)).isEmpty()
+
+
+def can_resume(entry: TableEntry, log: FeedLog) -> bool:
+    """Return whether the cause that stopped a table may be gone."""
+    kind = entry.stop.kind if entry.stop else None
+    if kind == problems.FAILED:
+        return log.retries_failed
+    return kind == problems.NO_ZONE and bool(log.definition.time_zone)
+
+
+def round_starts(state: FeedState, log: FeedLog, position: int) -> set[int]:
+    """Return the offsets from which the tables need messages in the next round."""
+    resumed = {entry.stop.offset for entry in state.tables.values() if entry.stop and can_resume(entry, log)}
+    replays = state.must_replay or any(
+        entry.must_replay and (not entry.stop or can_resume(entry, log)) for entry in state.tables.values()
+    )
+    return {max(log.offsets.min_offset, each) for each in (position, *resumed, *([0] if replays else []))}
+
+
+def replay_plan(plan: TablePlan, table: Target, log: FeedLog, lost_from: int | None) -> TablePlan:
+    """Change a plan so that it derives the retained messages again, and keeps the rows of the expired ones."""
+    state = deepcopy(plan.state)
+    start = max(log.complete_from(state.topics), state.barrier_offset)
+    state.problems = [each for each in state.problems if each.kind not in _OF_MESSAGES or each.offset < start]
+    replayed_to = table.position.offset
+    if lost_from is None or lost_from >= replayed_to:
+        return replace(plan, state=state, start=min(start, replayed_to), replayed_to=replayed_to)
+    state.report(Problem(problems.LOST_MESSAGES, lost_from))
+    if log.definition.changes == "canal":  # its positions are offsets, which other messages now have
+        state.rewind(lost_from)
+    elif state.barrier_offset >= lost_from:
+        state.snapshot_at = NEVER
+    # It has no watermark, by which the messages that follow would count as late or repeated.
+    return TablePlan(state, plan.base, min(start, lost_from), replayed_to=lost_from, lost_from=lost_from)
+
+
+class FeedRound:
+    """The planning and writing of one round.
+
+    Attributes:
+        state: The feed's state, which the round updates.
+        outcomes: The tables that this run has written.
+        failures: The exceptions that stopped tables. Their texts may quote rows, so the feed does not store them.
+    """
+
+    def __init__(
+        self,
+        spark: SparkSession,
+        uri: str,
+        log: FeedLog,
+        state: FeedState,
+        position: int,
+        this: Round,
+        survey: Survey,
+    ) -> None:
+        self.state, self.outcomes = state, dict[TableName, TableOutcome]()
+        self.failures: dict[TableName, Exception] = {}
+        self._spark, self._uri, self._log, self._position = spark, uri, log, position
+        self._this, self._survey = this, survey
+        self._events = resolved(survey.events, state.tables)
+        self._changes: dict[TableName, TargetChange] = {}
+        self._bases: dict[TableName, Target] = {}
+        self._plans: dict[TableName, TablePlan] = {}
+        self._replayed: set[TableName] = set()
+
+    def plan(self) -> bool:
+        """Open the tables that the round concerns, list new ones in the state, and return whether there are any."""
+        state, patterns = self.state, self._log.definition.tables
+        marked = {name for name, entry in state.tables.items() if entry.must_replay and self._is_due(name)}
+        named = {name for event in self._events for name in names_in(event)}
+        self._replayed = {*state.tables, *named} if state.must_replay else linked(self._events, marked)
+        names = {
+            n for each in self._events for n in names_in(each) if each.span.last_offset >= self._start_of(n)
+        }
+        names |= self._replayed | {
+            name for name, entry in state.tables.items() if entry.stop and self._is_due(name)
+        }
+        names = {name for name in names if is_selected(name, patterns)}
+        self._note_feed_events()
+        current = [
+            each
+            for each in self._events
+            if each.span.last_offset >= min(map(self._start_of, names_in(each)), default=0)
+        ]
+        stops = {
+            name: entry.stop
+            for name in names
+            if not self._is_due(name) and (entry := state.tables[name]).stop
+        }
+        for name in sorted(names - stops.keys()):
+            self._changes[name] = TargetChange(self._spark, table_uri(self._uri, name))
+            if (stop := self._obstacle(name)) is not None:
+                stops[name] = stop
+        before = {name: self._initial_plan(name) for name in self._changes.keys() - stops.keys()}
+        self._plans = plan_round(self._events, before, self._template)
+        for name, plan in list(self._plans.items()):
+            zoned = (each for event in plan.rows if event.shape for each in event.shape.fields)
+            needs_zone = self._log.definition.changes == "canal" and not self._log.definition.time_zone
+            if needs_zone and (
+                column := next((each for each in zoned if each.type.family == "instant"), None)
+            ):
+                stops[name] = Problem(problems.NO_ZONE, 0, column.name)
+            elif not (plan.state.columns or plan.state.problems or name in state.tables):
+                del self._plans[name]  # only statements name it, such as DROP TABLE IF EXISTS
+        for name, stop in stops.items():
+            for other in linked(current, [name]) & names:
+                self._stop(other, stop)
+        for name in self._plans:
+            state.tables.setdefault(name, TableEntry())
+        self._defer_disordered()
+        return bool(self._plans)
+
+    def _is_due(self, name: TableName) -> bool:
+        entry = self.state.tables.get(name, TableEntry())
+        return entry.stop is None or self.state.must_replay or can_resume(entry, self._log)
+
+    def _start_of(self, name: TableName) -> int:
+        stop = self.state.tables.get(name, TableEntry()).stop
+        return 0 if name in self._replayed else stop.offset if stop and self._is_due(name) else self._position
+
+    def _note_feed_events(self) -> None:
+        state = self.state
+        if state.must_replay:
+            state.unreadable, state.skipped = (
+                {topic: offset for topic, offset in each.items() if offset < self._log.complete_from([topic])}
+                for each in (state.unreadable, state.skipped)
+            )
+        for event in sorted(self._survey.events, key=lambda each: each.span.last_offset):
+            if isinstance(event, UnreadableEvent):
+                state.note_unreadable(event.topic, event.span.last_offset, event.count)
+            elif isinstance(event, RowEvent) and event.is_read:
+                state.has_snapshot = True
+
+    def _obstacle(self, name: TableName) -> Problem | None:
+        table, entry = self._changes[name].target, self.state.tables.get(name)
+        if table.version.transaction_version(ROUND) > self._this.number:
+            raise CommitConflictError(f"Another run has advanced {table.uri}.")
+        if entry is None:
+            overlaps = any(
+                other[: len(name)] == name or name[: len(other)] == other for other in self.state.tables
+            )
+            is_taken = overlaps or table.version.exists or data_files(self._spark, table.uri)
+            # A concurrent run lists a table before it creates it, so this round's own commit to the feed will conflict.
+            return Problem(problems.FOREIGN, 0) if is_taken else None
+        if table.version.exists and (table.definition is None or not table.definition.changes):
+            return Problem(problems.FOREIGN, 0)
+        if table.version.exists and not table.belongs_to(self._log.snapshot.store.uri):
+            raise StoreError(
+                f"{table.uri} belongs to the store at {table.owner}.", code="TARGET_OF_ANOTHER_STORE"
+            )
+        if self.state.must_replay:
+            return None
+        if entry.is_written and not table.version.exists:
+            return Problem(problems.MODIFIED, 0, "it was deleted")
+        operations = table.foreign_changes() if table.version.exists else []
+        return Problem(problems.MODIFIED, 0, operations[-1]) if operations else None
+
+    def _is_applied(self, name: TableName) -> bool:
+        return self._changes[name].target.version.transaction_version(ROUND) == self._this.number
+
+    def _before(self, name: TableName) -> Target | None:
+        """Return a table as it was when the round began."""
+        table = self._changes[name].target
+        return before_round(table) if self._is_applied(name) else table
+
+    def _initial_plan(self, name: TableName) -> TablePlan:
+        table = self._before(name)
+        if table is None:
+            return TablePlan(start=self._start_of(name))
+        self._bases[name] = table
+        if name not in self._replayed:
+            return stored_plan(name, table, max(self._start_of(name), table.position.offset))
+        entry = self.state.tables.get(name, TableEntry())
+        related = (self._before(each) for each in linked(self._events, [name]) & self._changes.keys())
+        states = (stored_state(each) for each in related if each is not None)
+        if stored_state(table) is None or all(
+            self._log.has_all_of(each) for each in states if each is not None
+        ):
+            plan = TablePlan()
+            is_deleted = entry.is_written and not table.version.exists
+            if is_deleted and self._log.complete_from(entry.topics) > max(0, entry.start_offset):
+                plan.state.report(Problem(problems.LOST_MESSAGES, 0))
+            return plan
+        plan = replay_plan(stored_plan(name, table, 0), table, self._log, entry.lost_from)
+        if entry.has_new_zone and any(each.type.family == "instant" for each in plan.state.columns):
+            plan.state.report(Problem(problems.NEW_ZONE, 0))
+        return plan
+
+    def _template(self, name: TableName) -> SourceTable | None:
+        is_listed = name in self.state.tables
+        return stored_state(Target(self._spark, table_uri(self._uri, name))) if is_listed else None
+
+    def _stop(self, name: TableName, cause: Problem) -> None:
+        """Leave a table as it is. It needs the log from where this round would have started it."""
+        start = max(self._start_of(name), self._log.offsets.min_offset)
+        entry = self.state.tables.setdefault(name, TableEntry())
+        entry.stop = replace(cause, offset=min(start, entry.stop.offset) if entry.stop else start)
+        entry.must_replay = entry.must_replay or name in self._replayed
+        self._plans.pop(name, None)
+
+    def _defer_disordered(self) -> None:
+        """Leave the tables that a replay can put in order to the next round."""
+        for name in [name for name, plan in self._plans.items() if plan.is_disordered]:
+            group = linked(self._events, [name]) & self._plans.keys()
+            if name not in self._replayed and all(
+                self._log.has_all_of(self._plans[each].state) for each in group
+            ):
+                for each in group:
+                    self.state.tables[each].must_replay = True
+                    del self._plans[each]
+
+    def write(self, is_interruption: Callable[[BaseException], bool]) -> None:
+        """Commit the planned tables concurrently. One that fails is stopped, and tried again by the next refresh."""
+        for name in [name for name in self._plans if self._is_applied(name)]:
+            self._note_table(name, stored_state(self._changes[name].target) or self._plans[name].state)
+            del self._plans[name]
+        if not all(is_small(self._bases[plan.base]) for plan in self._plans.values() if plan.base):
+            tune_for_large_data(self._spark)
+        ignores_unknown_rows = self._log.has_erasures
+
+        def write_one(name: TableName) -> TableOutcome | Exception:
+            plan, change, log = self._plans[name], self._changes[name], self._log
+            base, owner = None if plan.base is None else self._bases[plan.base], log.snapshot.store.uri
+            if self.state.tables[name].lost_from is not None:
+                change.mark_unsearched()
+                change.set_erasure_mark(replace(change.target.erasure_mark, digest=0, unchecked=1))
+            try:
+                parsed = self._survey.parsed
+                return write_table(
+                    change, plan, base, parsed, log.definition, owner, self._this, ignores_unknown_rows
+                )
+            except Exception as failure:
+                return failure
+
+        for names in write_order(self._plans):
+            with spark_thread_pool(self._spark, TABLE_THREADS) as pool:
+                results = dict(zip(names, pool.map(write_one, names), strict=True))
+            self._note_results(results, is_interruption)
+
+    def _note_results(
+        self,
+        results: Mapping[TableName, TableOutcome | Exception],
+        is_interruption: Callable[[BaseException], bool],
+    ) -> None:
+        outcomes = {name: each for name, each in results.items() if isinstance(each, TableOutcome)}
+        self.outcomes |= outcomes
+        for name, outcome in outcomes.items():
+            state = self._plans[name].state
+            self._note_table(name, state)
+            if outcome.needs_replay and name not in self._replayed and self._log.has_all_of(state):
+                self.state.tables[name].must_replay = True
+        for name, failure in results.items():
+            if isinstance(failure, Exception):
+                # Tables that exchange rows must finish this round together.
+                is_shared = len(linked(self._events, [name])) > 1
+                if is_shared or isinstance(failure, CommitConflictError) or is_interruption(failure):
+                    raise failure
+                self.failures[name] = failure
+                self._stop(name, Problem(problems.FAILED, 0, type(failure).__name__))
+
+    def _note_table(self, name: TableName, state: SourceTable) -> None:
+        self.state.tables[name] = TableEntry(
+            state.topics, True, state.is_dropped, state.has_start, state.start_offset, list(state.problems)
+        )

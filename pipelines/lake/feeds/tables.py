@@ -1,0 +1,245 @@
+"""Read the state of one of a feed's Delta tables, and write a round's changes to it."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+
+from pyspark import StorageLevel
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+from pyspark.sql import types as t
+
+from commitlake.pipelines.engine.runtime.query_size import has_one_partition
+from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
+from commitlake.pipelines.lake.feeds import problems
+from commitlake.pipelines.lake.feeds.changes import KEEPS_NULLS, typed_changes
+from commitlake.pipelines.lake.feeds.evolution import TablePlan
+from commitlake.pipelines.lake.feeds.merging import (
+    ORIGINS_TYPE,
+    UNLINKED,
+    as_current,
+    identity,
+    merged,
+    value_columns,
+)
+from commitlake.pipelines.lake.feeds.source_table import SourceTable, Watermark
+from commitlake.pipelines.lake.feeds.survey import FORMATS
+from commitlake.pipelines.lake.targets.columns import OFFSET, ORIGINAL_NAME, ORIGINS
+from commitlake.pipelines.lake.targets.definition import Definition
+from commitlake.pipelines.lake.targets.feed_state import ROUND, Problem, Round, TableName
+from commitlake.pipelines.lake.targets.locations import make_directory
+from commitlake.pipelines.lake.targets.target import (
+    APP_PREFIX,
+    FILE,
+    HAS_ERASED_ROWS,
+    Target,
+    TargetChange,
+    files_named,
+    with_file_names,
+)
+from commitlake.pipelines.lake.topics.upsert import MAX_BROADCAST_KEYS
+
+TABLE_PROPERTY = "commitlake.sourceTable"
+# The Delta version that the table's last round started from, plus one.
+_BASE_VERSION = f"{APP_PREFIX}base_version"
+# A position has up to 38 digits, so it takes two transaction versions.
+_WATERMARK = [f"{APP_PREFIX}watermark.{name}" for name in ("high", "low", "time_ms")]
+# Up to this size, rewriting a table is faster than finding the files that change.
+SMALL_TABLE_BYTES = 1024**2
+
+
+@dataclass(frozen=True)
+class TableOutcome:
+    """The rows that a round wrote and deleted, and whether the table must be derived again to be exact."""
+
+    written: int = 0
+    deleted: int = 0
+    needs_replay: bool = False
+
+
+def stored_state(table: Target) -> SourceTable | None:
+    text = table.version.table_property(TABLE_PROPERTY) if table.version.exists else None
+    return None if text is None else SourceTable.from_json(text)
+
+
+def stored_plan(name: TableName, table: Target, start: int) -> TablePlan:
+    """Return a plan that continues from a table's stored rows."""
+    if (state := stored_state(table)) is None:
+        return TablePlan(start=start)
+    high, low, time_ms = map(table.version.transaction_version, _WATERMARK)
+    applied = Watermark((high << 63) + low - 1, time_ms - 1)
+    return TablePlan(state, name, start, applied, applied)
+
+
+def before_round(table: Target) -> Target | None:
+    """Return a table as it was before its last round. None if it did not exist, or its history has been deleted."""
+    number = table.version.transaction_version(_BASE_VERSION) - 1
+    version = table.log.at_version(number) if number >= 0 else None
+    return None if version is None else Target(table.spark, table.uri, version)
+
+
+def is_small(table: Target) -> bool:
+    return table.version.is_empty or sum(file.size for file in table.version.all_files()) <= SMALL_TABLE_BYTES
+
+
+def changes_of(parsed: DataFrame, plan: TablePlan, definition: Definition) -> DataFrame | None:
+    if not plan.rows:
+        return None
+    return typed_changes(parsed, plan, FORMATS[definition.changes], definition.time_zone or "UTC")
+
+
+def write_table(
+    change: TargetChange,
+    plan: TablePlan,
+    base: Target | None,
+    parsed: DataFrame,
+    definition: Definition,
+    owner: str,
+    this_round: Round,
+    ignores_unknown_rows: bool,
+) -> TableOutcome:
+    """Apply a plan in one commit, and add to its state the problems that the rows show.
+
+    Args:
+        base: The table that `plan.base` names.
+        ignores_unknown_rows: Whether the log has erased messages, whose rows later messages may change.
+    """
+    table, state = change.target, plan.state
+    if base is not None and base.has_erased_rows:
+        ignores_unknown_rows, change.versions[HAS_ERASED_ROWS] = True, 1
+    schema, names = _schema(state), state.stored_names()
+    files = [] if table.version.is_empty else change.files()
+    keeps_files = base is table and plan.replayed_to is None and _has_same_columns(table, state, names)
+    with _cache() as cache:
+        changes, outcome, result = changes_of(parsed, plan, definition), TableOutcome(), None
+        replaced, stored, unchanged = files, None, None
+        if keeps_files and changes is None:
+            replaced = []
+        elif base is not None and not base.version.is_empty:
+            if changes is None or is_small(base):
+                stored = as_current(change.read(files) if base is table else base.rows, plan)
+            else:
+                changes = _kept(cache, changes)
+                replaced, stored, unchanged = _divide(change, plan, base, changes, keeps_files)
+        if changes is not None:
+            rows = _kept(cache, merged(changes, stored, plan, has_one_partition(change.spark)))
+            outcome = _note_findings(rows, plan, ignores_unknown_rows)
+            result = rows.where("is_kept").select(*value_columns(plan))
+        for more in (stored if changes is None else None, unchanged):
+            result = result if more is None else more if result is None else result.unionByName(more)
+        for column, name in zip(state.columns, names, strict=True):
+            column.stored_as = name
+        keys = tuple(
+            name.lower() for name, each in zip(names, state.columns, strict=True) if each.name in state.key
+        )
+        own = replace(definition, topic=",".join(state.topics), upsert_key=keys, tables=())
+        properties = {TABLE_PROPERTY: state.to_json()}
+        make_directory(table.uri)
+        if (own, properties[TABLE_PROPERTY]) != (
+            table.definition,
+            table.version.table_property(TABLE_PROPERTY),
+        ):
+            if any("timestamp_ntz" in each.type.sql for each in state.columns):
+                properties["delta.feature.timestampNtz"] = "supported"
+            change.define(own, owner, schema, properties)
+        if result is not None:
+            change.add(result.toDF(*schema.names))
+        change.remove(replaced)
+    if base is not None and base is not table:
+        change.set_erasure_mark(replace(base.erasure_mark, unchecked=1))
+    marks = (*divmod(plan.watermark.position + 1, 2**63), plan.watermark.time_ms + 1)
+    change.versions |= dict(zip(_WATERMARK, marks, strict=True))
+    change.versions |= {ROUND: this_round.number, _BASE_VERSION: table.version.version + 1}
+    change.commit(this_round.end)
+    return outcome
+
+
+@contextmanager
+def _cache() -> Iterator[list[DataFrame]]:
+    frames: list[DataFrame] = []
+    try:
+        yield frames
+    finally:
+        for frame in frames:
+            frame.unpersist()
+
+
+def _kept(cache: list[DataFrame], rows: DataFrame) -> DataFrame:
+    cache.append(rows.persist(StorageLevel.MEMORY_AND_DISK_DESER))
+    return rows
+
+
+def _schema(state: SourceTable) -> t.StructType:
+    kinds = [*(each.type.sql for each in state.columns), "bigint", *[ORIGINS_TYPE] * state.has_origins]
+    parsed = t.DataType.fromDDL(", ".join(f"c{index} {kind}" for index, kind in enumerate(kinds)))
+    assert isinstance(parsed, t.StructType)
+    names, own = (
+        [*state.stored_names(), OFFSET, ORIGINS],
+        [*(each.name for each in state.columns), OFFSET, ORIGINS],
+    )
+    return t.StructType(
+        [
+            t.StructField(
+                name,
+                field.dataType,
+                True,
+                {} if name == source else {ORIGINAL_NAME: source, "comment": f"The column {source!r}"},
+            )
+            for field, name, source in zip(parsed, names, own, strict=False)
+        ]
+    )
+
+
+def _has_same_columns(table: Target, state: SourceTable, names: Sequence[str]) -> bool:
+    """Return whether the table's files need no rewriting: it only gains columns, which are NULL in them."""
+    before = stored_state(table)
+    old = {each.stored_as: each.type.sql for each in before.columns} if before else {}
+    pairs = list(zip(state.columns, names, strict=True))
+    kept = {name: each.type.sql for each, name in pairs if each.stored_as == name}
+    return kept == old and all(each.fill is None for each, _ in pairs if each.stored_as is None)
+
+
+def _divide(
+    change: TargetChange, plan: TablePlan, base: Target, changes: DataFrame, keeps_files: bool
+) -> tuple[list[AddAction], DataFrame | None, DataFrame | None]:
+    """Return the files to replace, their rows that a change may concern, and their other rows."""
+    affected = changes if plan.state.key else changes.where("is_deletion")
+    values = identity(plan)
+    keys = affected.selectExpr(*(f"{each} AS key{n}" for n, each in enumerate(values)))
+    count = keys.count()
+    keys = F.broadcast(keys) if count <= MAX_BROADCAST_KEYS and plan.state.key else keys
+    matches = F.expr(" AND ".join(f"{each} <=> key{n}" for n, each in enumerate(values)))
+    files = [] if change.target.version.is_empty else change.files()
+    if keeps_files and (len(files) > 1 or not count):
+        named = with_file_names(as_current(change.read(files), plan))
+        files = files_named(files, named.join(keys, matches, "left_semi").select(FILE)) if count else []
+        if not files:
+            return [], None, None
+    rows = as_current(change.read(files) if base is change.target else base.rows, plan)
+    unchanged = rows.join(keys, matches, "left_anti")
+    if plan.replayed_to is not None:
+        unchanged = unchanged.where(f"offset < {plan.start}")
+    return files, rows.join(keys, matches, "left_semi"), unchanged
+
+
+def _note_findings(rows: DataFrame, plan: TablePlan, ignores_unknown_rows: bool) -> TableOutcome:
+    state = plan.state
+    aggregates = ("min(offset)", "bool_or(is_snapshot)", "count_if(is_written)", "count_if(is_deleted)")
+    groups = sorted(rows.groupBy("findings").agg(*map(F.expr, aggregates)).collect(), key=lambda row: row[1])
+    needs_replay = False
+    for findings, offset, is_snapshot, _, _ in groups:
+        for kind, _, index in (each.partition(":") for each in findings.split(",") if each):
+            if kind == KEEPS_NULLS:  # a snapshot is sent with one setting throughout
+                since = min(state.start_offset, offset) if is_snapshot else offset
+                state.nulls_from = since if state.nulls_from is None else min(since, state.nulls_from)
+            elif kind == UNLINKED:
+                needs_replay = True
+            elif kind != problems.UNKNOWN_ROW or not ignores_unknown_rows:
+                state.report(Problem(kind, offset, state.columns[int(index)].name if index else ""))
+    if (since_offset := state.nulls_from) is not None:
+        state.problems = [
+            each
+            for each in state.problems
+            if each.kind != problems.NULL_OR_DEFAULT or each.offset < since_offset
+        ]
+    return TableOutcome(sum(row[3] for row in groups), sum(row[4] for row in groups), needs_replay)

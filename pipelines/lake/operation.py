@@ -1,0 +1,287 @@
+"""The materialize operation: create, refresh and unregister targets."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from commitlake.pipelines.errors import BadInput, StoreError, with_period
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.lake.feeds.operation import materialize_feed
+from commitlake.pipelines.lake.feeds.request import split_list
+from commitlake.pipelines.lake.targets.definition import Definition
+from commitlake.pipelines.lake.targets.feed_state import open_feed
+from commitlake.pipelines.lake.targets.locations import (
+    add_to_catalog,
+    expect_vacant,
+    is_table_name,
+    make_directory,
+    resolve,
+)
+from commitlake.pipelines.lake.targets.ownership import take_over_advice
+from commitlake.pipelines.lake.targets.registry import (
+    Registration,
+    all_registrations,
+    own_registrations,
+    plan_register,
+    plan_unregister,
+)
+from commitlake.pipelines.lake.targets.result import MaterializeResult as MaterializeResult
+from commitlake.pipelines.lake.targets.rows import target_rows, topic_messages
+from commitlake.pipelines.lake.targets.target import Target, TargetChange, change_target
+from commitlake.pipelines.lake.topics.refresh import (
+    RefreshCounts,
+    RefreshRequest,
+    refresh,
+    requested_definition,
+)
+from commitlake.pipelines.lake.topics.upsert import as_changes
+from commitlake.pipelines.reading.query.queues import expect_topic
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.stray_spaces import warn_of_stray_space
+
+
+def materialize(
+    context: JobContext,
+    topic: str | Sequence[str] | None = None,
+    *,
+    to: str | None = None,
+    select: str | None = None,
+    upsert_key: str | Sequence[str] | None = None,
+    delete_where: str | None = None,
+    order_by: str | Sequence[str] | None = None,
+    partition_by: str | Sequence[str] | None = None,
+    changes: str | None = None,
+    time_zone: str | None = None,
+    tables: str | Sequence[str] | None = None,
+    rebuild: bool = False,
+    take_over: bool = False,
+    unregister: bool = False,
+    ignore_unreadable: int | None = None,
+) -> MaterializeResult:
+    """Write a topic's new messages to a plain Delta table with typed columns, creating and registering it if needed.
+
+    Each message is applied exactly once, even if runs are interrupted or concurrent. A target remembers its options, so
+    later runs need only `to`. Without `to`, all registered targets, or those of `topic`, are refreshed.
+
+    Args:
+        topic: The topic. Required for a new target. A change feed takes several, or patterns with `*`, and adds them
+            to those that it has.
+        to: The target: a path, a URI or `DATABASE.TABLE`. For a change feed, the directory of its tables.
+        select: Expressions such as `id, amount * 100 AS cents`, or a query of the topic's view that transforms each
+            message on its own. Default: the columns of the typed view.
+        upsert_key: Columns of the target. Only the newest row per key is kept.
+        delete_where: A condition on the target's columns. A row that matches deletes its key.
+        order_by: Columns of the target, such as a version. The greatest values decide which change to a key is the newest,
+            even if an older one arrives later. Default: the order of the log.
+        partition_by: Columns of the target, or `none`. Default: `message_date`, or none with `upsert_key`.
+        changes: `canal` or `debezium`: read a change feed, and keep one table per source table at
+            `DATABASE/[SCHEMA/]TABLE` in `to`. The feed gives their columns and keys, so the options above do not apply.
+        time_zone: The time zone of Canal's JVM, which its TIMESTAMP values need.
+        tables: Patterns such as `shop.order*` that select a feed's tables. One that starts with `!` excludes.
+        rebuild: Derive the rows of all retained messages again. Required to change an option.
+        take_over: Make this store the owner of a target that another store has written, for example after a failover.
+            The store's earlier erasures are then applied to it.
+        unregister: Remove the target from the store's registry instead of refreshing it. Its files remain.
+        ignore_unreadable: The offset of a feed's unreadable message, from its warning. That message and the earlier
+            ones of its topic are harmless, so they no longer make tables `inexact`.
+
+    Raises:
+        BadInput: If an option is invalid, or `to` holds other data or belongs to another store.
+        StoreError: If a target no longer matches the log and must be rebuilt, or a feed's table cannot be updated.
+            The feed's other tables are updated first.
+    """
+    options = {
+        "select": select,
+        "upsert_key": upsert_key,
+        "delete_where": delete_where,
+        "order_by": order_by,
+        "partition_by": partition_by,
+    }
+    topics = split_list(topic or ())
+    has_options = any(value is not None for value in options.values())
+    has_feed_options = any(value is not None for value in (changes, time_zone, tables, ignore_unreadable))
+    changes_target = rebuild or take_over or has_options or has_feed_options
+    if to is None and (changes_target or unregister):
+        raise BadInput("These options apply to one target; name it with --to.", code="MISSING_OPTION")
+    if unregister and changes_target:
+        raise BadInput("--unregister takes only --to.", code="CONFLICTING_OPTIONS")
+    if to is not None and not unregister and (changes is not None or is_feed_location(context, to)):
+        if has_options:
+            raise BadInput(
+                "A change feed takes its columns and keys from its messages, so --select, --upsert-key, --delete-where, "
+                "--order-by and --partition-by do not apply.",
+                code="CONFLICTING_OPTIONS",
+            )
+        result = materialize_feed(
+            context,
+            to,
+            topics,
+            changes=changes,
+            time_zone=time_zone,
+            tables=tables,
+            rebuild=rebuild,
+            take_over=take_over,
+            ignore_unreadable=ignore_unreadable,
+        )
+        result.expect_no_failure()
+        return result
+    if topic is not None and not isinstance(topic, str):
+        if len(topic) > 1:
+            context.warn(f"only a change feed has several topics, so the last one is used: {topic[-1]!r}")
+        topic = topic[-1] if topic else None
+    if has_feed_options or len(split_list(topic or ())) > 1:
+        raise BadInput(
+            "--time-zone, --tables, --ignore-unreadable and several topics need --changes.",
+            code="MISSING_OPTION",
+        )
+    if to is None:
+        result = refresh_registered(context, topic)
+        if topic is not None and not result.targets and not result.errors:
+            raise BadInput(f"Topic {topic!r} has no target yet; name one with --to.", code="MISSING_OPTION")
+        result.expect_no_failure()
+        return result
+    if unregister:
+        return _unregister(context, to)
+    return _materialize(context, to, RefreshRequest(topic, options, rebuild, take_over))
+
+
+def is_feed_location(context: JobContext, to: str) -> bool:
+    """Return whether `to` is the directory of a change feed."""
+    return (
+        not is_table_name(to)
+        and open_feed(context.spark, resolve(context.store.snapshot(), to).uri) is not None
+    )
+
+
+def refresh_registered(context: JobContext, topic: str | None = None) -> MaterializeResult:
+    """Refresh the store's targets, or those of one topic. A target that fails is reported and does not stop the others."""
+    snapshot = context.store.snapshot()
+    own, refreshed, errors = own_registrations(snapshot), [], []
+    feeds: list[MaterializeResult] = []
+    for inherited in all_registrations(snapshot).values():
+        if inherited not in own:
+            context.warn(
+                f"skipped {inherited.uri}, which the store at {inherited.store_uri} registered. Name it with --to, and "
+                "add --take-over or --unregister"
+            )
+    # With targets of its own, the store may have left the others to the former master on purpose.
+    if not own and (advice := take_over_advice(snapshot)):
+        context.warn_once(advice)
+    for registration in own:
+        if topic not in (None, *registration.topics):
+            continue
+        try:
+            if open_feed(context.spark, registration.uri) is not None:
+                feeds.append(materialize_feed(context, registration.uri))
+            else:
+                refreshed.append(_refresh(context, registration.uri, RefreshRequest(registration.topic)))
+        except Exception as failure:
+            if context.is_interruption(failure):
+                raise
+            error = failure if isinstance(failure, StoreError) else _as_error(failure)
+            errors.append(error)
+            context.warn(f"{registration.uri} was not refreshed: {error}")
+    refreshed += [RefreshCounts(each.next_offset or 0, each.written, each.deleted) for each in feeds]
+    result = _result(refreshed, [*errors, *(error for each in feeds for error in each.errors)])
+    return (
+        replace(result, tables=tuple(table for each in feeds for table in each.tables or ()))
+        if feeds
+        else result
+    )
+
+
+def _as_error(failure: Exception) -> StoreError:
+    error = StoreError(
+        with_period(" ".join(str(failure).strip().splitlines()[:2])), code="TARGET_REFRESH_FAILED"
+    )
+    error.__cause__ = failure
+    return error
+
+
+def _materialize(context: JobContext, to: str, request: RefreshRequest) -> MaterializeResult:
+    store = context.store
+    store.expect_writable()
+    location = resolve(store.snapshot(), to)
+    target = Target(context.spark, location.uri)
+    if target.definition is not None and target.definition.changes:
+        raise BadInput(
+            f"{location.uri} is a table of a change feed; name the feed's directory with --to.",
+            code="TARGET_OVERLAPS",
+        )
+    if target.definition is None and request.topic is not None:
+        expect_vacant(store.snapshot(), target)
+        warn_of_stray_space(context, location.uri)
+        definition = Definition(request.topic).with_options(**request.options)  # type: ignore[arg-type]
+        change_target(context.spark, location.uri, lambda change: _create(context, change, definition))
+        target = Target(context.spark, location.uri)
+    elif target.definition is None and location.uri not in (known := all_registrations(store.snapshot())):
+        raise BadInput(
+            f"There is no materialized table at {location.uri!r}; the store's targets are: {', '.join(known) or 'none'}. "
+            "To create one, add --topic.",
+            code="TARGET_NOT_FOUND",
+        )
+    topic = requested_definition(target, store, request).topic
+    is_registered = any(each.uri == location.uri for each in own_registrations(store.snapshot()))
+    if target.position.has_started and target.belongs_to(store.uri) and not is_registered:
+        change_target(context.spark, location.uri, _mark_unchecked)
+    # Registered before it has rows, so that retention and erasure cannot overlook it.
+    registration = Registration(location.uri, topic, location.table_name, store.uri)
+    context.commit(lambda snapshot: plan_register(snapshot, registration))
+    counts = _refresh(context, location.uri, request)
+    if to.lower() == location.table_name:
+        add_to_catalog(context.spark, location)
+    return _result([counts], [])
+
+
+def _mark_unchecked(change: TargetChange) -> None:
+    """Record that a target was out of the reach of erasures while it was unregistered."""
+    change.set_erasure_mark(replace(change.target.erasure_mark, unchecked=1))
+    change.commit()
+
+
+def _create(context: JobContext, change: TargetChange, definition: Definition) -> None:
+    """Check the definition and create an empty target, unless a concurrent run has created a table."""
+    if change.target.version.exists:
+        return
+    snapshot = context.store.snapshot()
+    expect_topic(snapshot, definition.topic)
+    messages = topic_messages(snapshot, change.spark, definition.topic, 0, 0)
+    rows, schema = target_rows(snapshot, messages, definition, None)
+    if definition.upsert_key:
+        as_changes(rows, definition, 0)
+    make_directory(change.target.uri)
+    change.define(definition, context.store.uri, schema)
+    change.commit()
+    context.wrote = True
+
+
+def _refresh(context: JobContext, uri: str, request: RefreshRequest) -> RefreshCounts:
+    counts = refresh(context, uri, request)
+    if counts.written:
+        context.info(f"{uri}: {plural(counts.written, 'row')} written")
+    return counts
+
+
+def _unregister(context: JobContext, to: str) -> MaterializeResult:
+    snapshot = context.store.snapshot()
+    uri, known = resolve(snapshot, to, use_catalog=False).uri, all_registrations(snapshot)
+    if uri not in known:
+        raise BadInput(
+            f"{to!r} is not registered; the store's targets are: {', '.join(known) or 'none'}.",
+            code="TARGET_NOT_FOUND",
+        )
+    context.commit(lambda latest: plan_unregister(latest, uri))
+    context.info(f"unregistered {uri}; its files remain, and the store no longer changes them")
+    return MaterializeResult(targets=1)
+
+
+def _result(refreshed: Sequence[RefreshCounts], errors: Sequence[StoreError]) -> MaterializeResult:
+    return MaterializeResult(
+        targets=len(refreshed),
+        written=sum(counts.written for counts in refreshed),
+        deleted=sum(counts.deleted for counts in refreshed),
+        body_errors=sum(counts.body_errors for counts in refreshed),
+        skipped=sum(counts.skipped for counts in refreshed),
+        next_offset=min((counts.next_offset for counts in refreshed), default=None),
+        failed_targets=len(errors),
+        errors=tuple(errors),
+    )

@@ -1,0 +1,93 @@
+"""The lag of a store's targets, for retention, metrics and the report."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.lake.feeds.problems import (
+    FeedLocation,
+    TableProblems,
+    table_problems,
+)
+from commitlake.pipelines.lake.targets.feed_state import FeedState, is_feed, open_registered
+from commitlake.pipelines.lake.targets.position import truncated_to
+from commitlake.pipelines.lake.targets.registry import Registration, own_registrations
+from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
+from commitlake.pipelines.storage.store.row_filter import between
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.sql_text import text_literal
+from commitlake.schemas import COMMITLOG, CUTS
+
+
+@dataclass(frozen=True)
+class TargetStatus:
+    """A registered target, or one topic of a change feed.
+
+    Attributes:
+        next_offset: The physical offset from which it still needs the log. 0 if it has a problem.
+        problem: Why its position is unknown, if it is.
+        is_feed: Whether `uri` is the directory of a change feed.
+        table_problems: Why tables of that feed may differ from their sources. Only its first topic has them.
+    """
+
+    uri: str
+    topic: str
+    is_upsert: bool = False
+    next_offset: int = 0
+    problem: str | None = None
+    is_feed: bool = False
+    table_problems: tuple[TableProblems, ...] = ()
+
+
+def target_statuses(snapshot: Snapshot) -> list[TargetStatus]:
+    """Return the status of each registered target, except those that another store has taken over. Never raises for one."""
+    return [
+        replace(status, topic=topic, table_problems=() if index else status.table_problems)
+        for registration in own_registrations(snapshot)
+        if (status := _status(snapshot, registration)) is not None
+        for index, topic in enumerate(registration.topics)
+    ]
+
+
+def backlogs(snapshot: Snapshot, statuses: Sequence[TargetStatus]) -> list[tuple[int, int | None]]:
+    """Return the number of messages that each target has yet to process, and their earliest store time, in one scan."""
+    if not statuses:
+        return []
+    positions = sorted({(each.topic, each.next_offset) for each in statuses})
+    listed = ", ".join(f"struct({text_literal(topic)}, {offset}L)" for topic, offset in positions)
+    log = snapshot.read(COMMITLOG, between("physical_offset", min(offset for _, offset in positions)))
+    targets = log.sparkSession.range(1).selectExpr(f"inline(array({listed})) AS (topic, next_offset)")
+    waiting = (
+        log.where(F.col("topic").isin([topic for topic, _ in positions]) & has_queue_entry())
+        .join(F.broadcast(targets), "topic")
+        .where(F.col("physical_offset") >= F.col("next_offset"))
+    )
+    counts = waiting.groupBy("topic", "next_offset").agg(F.count("*"), F.min("store_timestamp")).collect()
+    found = {(topic, offset): (messages, earliest_ms) for topic, offset, messages, earliest_ms in counts}
+    return [found.get((each.topic, each.next_offset), (0, None)) for each in statuses]
+
+
+def _status(snapshot: Snapshot, registration: Registration) -> TargetStatus | None:
+    uri, topic = registration.uri, registration.topic
+    try:
+        target = open_registered(snapshot.store.spark, uri)
+        if target.definition is None:
+            return TargetStatus(uri, topic, problem="it no longer exists")
+        if not target.belongs_to(snapshot.store.uri):
+            return None
+        position = target.position
+    except Exception as failure:
+        first_line = str(failure).strip().partition("\n")[0]
+        return TargetStatus(uri, topic, problem=f"it cannot be read ({first_line})")
+    append_seq = snapshot.transaction_version(COMMITLOG)
+    truncated_from = truncated_to(
+        position, [(row.append_seq, row.physical_offset) for row in snapshot.rows(CUTS)], append_seq
+    )
+    offset = position.offset if truncated_from is None else truncated_from
+    if not is_feed(target):
+        return TargetStatus(uri, topic, bool(target.definition.upsert_key), offset)
+    state = FeedState.of(target)
+    described = table_problems(state, target.definition, FeedLocation(snapshot.store.uri, uri))
+    needed = 0 if state.awaits_replay else state.needed_from(offset)  # a replay reads the whole log
+    return TargetStatus(uri, topic, True, needed, is_feed=True, table_problems=described)

@@ -1,0 +1,108 @@
+"""The options that determine a target's contents."""
+
+import json
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, fields, replace
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.lake.targets.columns import DATE
+
+NO_PARTITIONS = "none"
+
+
+@dataclass(frozen=True)
+class Definition:
+    """How a target is derived from a topic. `materialize` documents the fields.
+
+    Attributes:
+        topic: For a change feed, its topics, separated by commas.
+        partition_by: None for the default.
+    """
+
+    topic: str
+    select: str = ""
+    upsert_key: tuple[str, ...] = ()
+    delete_where: str = ""
+    partition_by: tuple[str, ...] | None = None
+    order_by: tuple[str, ...] = ()
+    changes: str = ""
+    time_zone: str = ""
+    tables: tuple[str, ...] = ()
+
+    @property
+    def topics(self) -> tuple[str, ...]:
+        return tuple(filter(None, self.topic.split(",")))
+
+    @property
+    def partition_columns(self) -> tuple[str, ...]:
+        """The chosen partition columns, or by default the day. Updates would move a key between days."""
+        if self.partition_by is not None:
+            return self.partition_by
+        return () if self.upsert_key else (DATE,)
+
+    def to_json(self) -> str:
+        # Without these keys, release 0.3.0 can still read the definition.
+        later = ("order_by", "changes", "time_zone", "tables")
+        return json.dumps({name: value for name, value in asdict(self).items() if value or name not in later})
+
+    @classmethod
+    def from_json(cls, text: str) -> "Definition":
+        stored = json.loads(text)
+        lists = {name: tuple(value) for name, value in stored.items() if isinstance(value, list)}
+        return cls(**stored | lists)
+
+    def with_options(
+        self,
+        select: str | None = None,
+        upsert_key: str | Sequence[str] | None = None,
+        delete_where: str | None = None,
+        partition_by: str | Sequence[str] | None = None,
+        order_by: str | Sequence[str] | None = None,
+    ) -> "Definition":
+        """Apply the options that are not None. Empty text clears an option.
+
+        Raises:
+            BadInput: If the result has `delete_where` or `order_by` without a key, or names a column twice.
+        """
+        changed = self
+        if select is not None:
+            changed = replace(changed, select=select.strip())
+        if upsert_key is not None:
+            changed = replace(changed, upsert_key=_names("--upsert-key", upsert_key))
+        if delete_where is not None:
+            changed = replace(changed, delete_where=delete_where.strip())
+        if partition_by is not None:
+            names = _names("--partition-by", partition_by)
+            changed = replace(changed, partition_by=() if names == (NO_PARTITIONS,) else names)
+        if order_by is not None:
+            changed = replace(changed, order_by=_names("--order-by", order_by))
+        if changed.order_by and not changed.upsert_key:
+            raise BadInput(
+                "--order-by needs --upsert-key, because it orders the changes to a key.",
+                code="CONFLICTING_OPTIONS",
+            )
+        if changed.delete_where and not changed.upsert_key:
+            raise BadInput(
+                "--delete-where needs --upsert-key, which identifies the row to delete. To leave out messages, use "
+                "a WHERE clause in --select.",
+                code="CONFLICTING_OPTIONS",
+            )
+        return changed
+
+    def changed_options(self, other: "Definition") -> list[str]:
+        """Return the command-line options whose effect differs between two definitions."""
+        one, two = (replace(each, partition_by=each.partition_columns) for each in (self, other))
+        return [
+            f"--{field.name.replace('_', '-')}"
+            for field in fields(self)
+            if getattr(one, field.name) != getattr(two, field.name)
+        ]
+
+
+def _names(option: str, given: str | Sequence[str]) -> tuple[str, ...]:
+    """Split comma-separated column names. They are case-insensitive, as in SQL."""
+    texts = [given] if isinstance(given, str) else given
+    names = tuple(name.strip().lower() for text in texts for name in text.split(",") if name.strip())
+    if len(set(names)) < len(names):
+        raise BadInput(f"{option} names a column twice: {', '.join(names)}.", code="INVALID_OPTION")
+    return names

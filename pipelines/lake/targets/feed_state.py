@@ -1,0 +1,236 @@
+"""The state of a change feed as a whole, and the locations of its tables.
+
+A feed is a directory of targets. One of them, `_feed`, has no rows: it holds the feed's definition, its position and the
+list of its tables. A table that a round does not change therefore needs no commit.
+"""
+
+import hashlib
+import json
+import re
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field, fields
+from fnmatch import fnmatchcase
+
+from pyspark.sql import SparkSession
+
+from commitlake.pipelines.lake.targets.position import Position
+from commitlake.pipelines.lake.targets.target import APP_PREFIX, SEQUENCE, Target
+
+# The database, the schema if the source has those, and the table.
+TableName = tuple[str, ...]
+
+STATE_DIRECTORY = "_feed"
+FEED_PROPERTY = "commitlake.feed"
+# Delta application ids. In `_feed`, the round that was begun last and its end. In a table, the last round applied to it.
+ROUND, ROUND_END_PREFIX = f"{APP_PREFIX}round", f"{APP_PREFIX}round_end."
+_FINISHED_ROUND = f"{APP_PREFIX}finished_round"
+
+_ESCAPED = re.compile(r"[^\w$-]|^_(?=feed$|delta_log$)")
+_MAX_DIRECTORY_BYTES = 200
+
+
+@dataclass(frozen=True)
+class Problem:
+    """A reason why a table may differ from its source. It never quotes a value.
+
+    Attributes:
+        kind: A key of `feeds.problems.CAUSES`.
+        offset: The physical offset of the message that showed it.
+        subject: The column, clause or topic concerned.
+    """
+
+    kind: str
+    offset: int
+    subject: str = ""
+
+
+@dataclass
+class TableEntry:
+    """What a feed knows about one of its tables without opening it.
+
+    Attributes:
+        is_written: Whether its Delta table has been created. It is listed before that, so that erasures find it.
+        has_start: Whether the feed showed the table's creation, a truncation or a snapshot.
+        start_offset: The offset of the last of those, before which no message matters.
+        stop: Why it is not being updated. Its `offset` is where it will resume.
+        must_replay: Whether the next round derives it again from the retained log.
+        lost_from: Until then, the offset from which it may reflect messages that the log does not have.
+        has_new_zone: Until then, whether its rows were read in another time zone than the feed's.
+    """
+
+    topics: list[str] = field(default_factory=list)
+    is_written: bool = False
+    is_dropped: bool = False
+    has_start: bool = False
+    start_offset: int = -1
+    problems: list[Problem] = field(default_factory=list)
+    stop: Problem | None = None
+    must_replay: bool = False
+    lost_from: int | None = None
+    has_new_zone: bool = False
+
+
+@dataclass
+class FeedState:
+    """The table property FEED_PROPERTY.
+
+    Attributes:
+        topic_patterns: The topics that match one join the feed when they appear.
+        unreadable: By topic, the offset of the last message that could not be attributed to a table.
+        unreadable_counts: By topic, the number of those messages.
+        ignored: By topic, the offset up to which the user has declared them harmless.
+        skipped: By topic, the offset up to which messages have expired that the feed may not have applied.
+        has_snapshot: Whether any table has had a snapshot.
+        must_replay: Whether the next round derives every table again, including those that are not listed yet.
+    """
+
+    tables: dict[TableName, TableEntry] = field(default_factory=dict)
+    topic_patterns: list[str] = field(default_factory=list)
+    unreadable: dict[str, int] = field(default_factory=dict)
+    unreadable_counts: dict[str, int] = field(default_factory=dict)
+    ignored: dict[str, int] = field(default_factory=dict)
+    skipped: dict[str, int] = field(default_factory=dict)
+    has_snapshot: bool = False
+    must_replay: bool = False
+
+    @classmethod
+    def of(cls, feed: Target) -> "FeedState":
+        stored = json.loads(feed.version.table_property(FEED_PROPERTY) or '{"tables": []}')
+        tables = {}
+        for name, entry in stored["tables"]:
+            problems, stop = [Problem(**each) for each in entry["problems"]], entry["stop"]
+            tables[tuple(name)] = TableEntry(
+                **entry | {"problems": problems, "stop": stop and Problem(**stop)}
+            )
+        return cls(**stored | {"tables": tables})
+
+    def to_json(self) -> str:
+        tables = [(name, asdict(entry)) for name, entry in sorted(self.tables.items())]
+        return json.dumps(vars(self) | {"tables": tables}, separators=(",", ":"))
+
+    @property
+    def awaits_replay(self) -> bool:
+        """Whether a table that is not stopped has to be derived again."""
+        return self.must_replay or any(each.must_replay and not each.stop for each in self.tables.values())
+
+    def note_unreadable(self, topic: str, last_offset: int, count: int) -> None:
+        """Record unreadable messages in the order of their last offsets, unless they are known or ignored."""
+        if last_offset > max(self.unreadable.get(topic, -1), self.ignored.get(topic, -1)):
+            earlier = self.unreadable_counts.get(topic, 1) if topic in self.unreadable else 0
+            self.unreadable[topic], self.unreadable_counts[topic] = last_offset, earlier + count
+
+    def ignore_unreadable(self, offset: int) -> bool:
+        """Stop reporting the unreadable messages of a topic whose last one is at `offset`. Return whether there is one."""
+        for topic in [topic for topic, last in self.unreadable.items() if last == offset]:
+            self.ignored[topic] = self.unreadable.pop(topic)
+        return offset in self.ignored.values()
+
+    def needed_from(self, offset: int, topic: str | None = None) -> int:
+        """Return the lowest offset at which a table resumes, given the feed's own.
+
+        Args:
+            topic: Count only the tables that need every later message of this topic.
+        """
+        entries = (
+            each
+            for each in self.tables.values()
+            if topic is None or (topic in each.topics and not each.must_replay)
+        )
+        return min([offset, *(each.stop.offset for each in entries if each.stop)])
+
+
+@dataclass(frozen=True)
+class Round:
+    """One pass over the feed's tables. Its end is committed first, so that every run that continues it plans alike."""
+
+    number: int
+    end: Position
+
+    @classmethod
+    def after(cls, feed: Target, end: Position) -> "Round":
+        return cls(feed.version.transaction_version(SEQUENCE) + 1, end)
+
+    @classmethod
+    def unfinished(cls, feed: Target) -> "Round | None":
+        stored = feed.version.transaction_version
+        if stored(ROUND) <= stored(_FINISHED_ROUND):
+            return None
+        return cls(
+            stored(ROUND), Position(*(stored(ROUND_END_PREFIX + each.name) for each in fields(Position)))
+        )
+
+    @property
+    def begun(self) -> dict[str, int]:
+        """The transaction versions that begin it."""
+        return {ROUND: self.number} | {
+            ROUND_END_PREFIX + name: value for name, value in asdict(self.end).items()
+        }
+
+    @property
+    def finished(self) -> dict[str, int]:
+        return {_FINISHED_ROUND: self.number}
+
+
+def is_selected(name: TableName, patterns: Sequence[str]) -> bool:
+    """Match `DATABASE.[SCHEMA.]TABLE` against patterns. One that starts with `!` excludes.
+
+    >>> [is_selected(("shop", name), ["shop.order*", "!*_old"]) for name in ("orders", "orders_old", "carts")]
+    [True, False, False]
+    """
+    text, wanted = ".".join(name), [each for each in patterns if not each.startswith("!")]
+    is_excluded = any(fnmatchcase(text, each[1:]) for each in patterns if each.startswith("!"))
+    return not is_excluded and (not wanted or any(fnmatchcase(text, each) for each in wanted))
+
+
+def state_uri(feed_uri: str) -> str:
+    return f"{feed_uri}/{STATE_DIRECTORY}"
+
+
+def open_feed(spark: SparkSession, uri: str) -> Target | None:
+    """Return the target that holds the state of the feed in a directory, or None if there is no feed."""
+    target = Target(spark, state_uri(uri))
+    return target if target.definition is not None and target.definition.changes else None
+
+
+def open_registered(spark: SparkSession, uri: str) -> Target:
+    """Return the target that has the definition, owner and position for a row of the registry."""
+    target = Target(spark, uri)
+    return target if target.definition is not None else open_feed(spark, uri) or target
+
+
+def is_feed(target: Target) -> bool:
+    """Return whether a target is the state of a feed, rather than a table."""
+    return target.version.exists and target.version.table_property(FEED_PROPERTY) is not None
+
+
+def table_uris(registered: Target, only_pending: bool = False) -> list[str]:
+    """Return the locations of the rows: a feed's tables, which may not exist yet, or else the target itself.
+
+    Args:
+        only_pending: Return only the tables that a round has listed, but may not have created yet.
+    """
+    if not is_feed(registered):
+        return [] if only_pending else [registered.uri]
+    directory = registered.uri.removesuffix(f"/{STATE_DIRECTORY}")
+    entries = FeedState.of(registered).tables.items()
+    return [
+        table_uri(directory, name)
+        for name, each in entries
+        if not (only_pending and (each.is_written or each.stop))
+    ]
+
+
+def table_uri(feed_uri: str, name: Sequence[str]) -> str:
+    """Return a table's location. Different names get different directories, all of them inside the feed's.
+
+    >>> table_uri("lake", ("shop", "订单_2")), table_uri("lake", ("..", "a/b c")), table_uri("lake", ("_feed", "~"))
+    ('lake/shop/订单_2', 'lake/~2E~2E/a~2Fb~20c', 'lake/~5Ffeed/~7E')
+    """
+    return "/".join([feed_uri, *map(_directory, name)])
+
+
+def _directory(part: str) -> str:
+    name = _ESCAPED.sub(lambda found: "".join(f"~{byte:02X}" for byte in found[0].encode()), part)
+    if 0 < len(name.encode()) <= _MAX_DIRECTORY_BYTES:
+        return name
+    return f"{name[:32]}~~{hashlib.sha256(name.encode()).hexdigest()[:32]}"

@@ -1,0 +1,85 @@
+"""The targets that a store has registered.
+
+Two stores never write one target. The registry is not replicated, a backup or other copy ignores the rows that it
+inherited, and each target names its owner, which a refresh checks in the same transaction as its write.
+"""
+
+import json
+from dataclasses import dataclass
+
+from commitlake.pipelines.lake.targets.feed_state import open_registered, table_uris
+from commitlake.pipelines.lake.targets.target import Target
+from commitlake.pipelines.storage.store.lock import is_same_directory
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.small_tables import write_if_changed
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.storage.store.table_commit import set_properties
+from commitlake.schemas import MATERIALIZED_TABLES
+
+# A property of `materialized_tables`: the JSON list of `masters_targets`.
+_MASTERS_TARGETS = "commitlake.mastersTargets"
+
+
+@dataclass(frozen=True)
+class Registration:
+    """A row of `materialized_tables`, which documents the fields."""
+
+    uri: str
+    topic: str
+    table_name: str | None
+    store_uri: str
+
+    @property
+    def topics(self) -> tuple[str, ...]:
+        return tuple(self.topic.split(","))
+
+
+def all_registrations(snapshot: Snapshot) -> dict[str, Registration]:
+    """Return the registry by target URI, including rows inherited from the store that this one is a copy of."""
+    rows = (Registration(**row.asDict()) for row in snapshot.rows(MATERIALIZED_TABLES))
+    return {row.uri: row for row in sorted(rows, key=lambda row: row.uri)}
+
+
+def own_registrations(snapshot: Snapshot) -> list[Registration]:
+    """Return the targets that were registered at the store's present location."""
+    rows = all_registrations(snapshot).values()
+    return [row for row in rows if is_same_directory(row.store_uri, snapshot.store.uri)]
+
+
+def owned_targets(snapshot: Snapshot) -> list[Target]:
+    """Open the registered targets that exist and have not been taken over by another store. A feed has several."""
+    spark = snapshot.store.spark
+    registered = (open_registered(spark, row.uri) for row in own_registrations(snapshot))
+    targets = (Target(spark, uri) for each in registered for uri in table_uris(each))
+    return [target for target in targets if target.belongs_to(snapshot.store.uri)]
+
+
+def masters_targets(snapshot: Snapshot) -> list[str]:
+    """Return the URIs of the targets that the store's present or last master knew. It may take them over one day."""
+    if snapshot.version(MATERIALIZED_TABLES) < 0:
+        return []
+    return list(json.loads(snapshot.table_property(MATERIALIZED_TABLES, _MASTERS_TARGETS) or "[]"))
+
+
+def note_masters_targets(slave: StoreTables, master: Snapshot) -> None:
+    """Update a slave's `masters_targets`, which a lost master can no longer be asked for."""
+    uris = sorted({*all_registrations(master), *masters_targets(master)})
+    if uris != masters_targets(slave.snapshot()):
+        slave.expect_writable()
+        set_properties(
+            slave.spark, slave.uri, slave.path(MATERIALIZED_TABLES), {_MASTERS_TARGETS: json.dumps(uris)}
+        )
+
+
+def plan_register(snapshot: Snapshot, registration: Registration) -> Plan:
+    """Plan to add or update a target's row. The plan is empty if the row is already there."""
+    known = all_registrations(snapshot)
+    changed = {**known, registration.uri: registration}
+    return Plan(write_if_changed(snapshot, MATERIALIZED_TABLES, known, changed))
+
+
+def plan_unregister(snapshot: Snapshot, uri: str) -> Plan:
+    known = all_registrations(snapshot)
+    kept = {name: row for name, row in known.items() if name != uri}
+    return Plan(write_if_changed(snapshot, MATERIALIZED_TABLES, known, kept))

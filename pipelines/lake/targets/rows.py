@@ -1,0 +1,236 @@
+"""Derive a target's rows from a range of the log."""
+
+import re
+from collections.abc import Sequence
+
+from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import functions as F
+from pyspark.sql import types as t
+
+from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
+from commitlake.pipelines.engine.spark_internals.parser import reads_of_query
+from commitlake.pipelines.engine.spark_internals.sessions import cloned, moved
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.lake.targets.columns import DATE, OFFSET, RESERVED, VERSION, portable_schema
+from commitlake.pipelines.lake.targets.definition import Definition
+from commitlake.pipelines.lake.targets.originals import with_original_versions
+from commitlake.pipelines.lake.targets.remainders import topic_remainders
+from commitlake.pipelines.storage.body_schemas.decoding import typed_rows
+from commitlake.pipelines.storage.body_schemas.names import (
+    BODY_ERROR,
+    MESSAGE,
+    column_names,
+    default_view_name,
+)
+from commitlake.pipelines.storage.body_schemas.upstream_field import names_upstream, with_upstream
+from commitlake.pipelines.storage.body_schemas.versions import read_histories
+from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
+from commitlake.pipelines.storage.rocketmq.upstream import ARCHIVE_WORD
+from commitlake.pipelines.storage.store.row_filter import between
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.sql_text import quoted_name
+from commitlake.pipelines.storage.views.read import ViewReader
+from commitlake.pipelines.storage.views.read_only_sql import QuerySession, expect_query, sql_errors
+from commitlake.schemas import COMMITLOG
+
+_SESSION_SETTINGS = {
+    # Every run must evaluate the user's SQL alike, whichever job it is part of.
+    "spark.sql.session.timeZone": "UTC",
+    "spark.sql.ansi.enabled": "true",
+    "spark.sql.variable.substitute": "false",
+    # Spark's default of INT96 is deprecated, and some engines read it as nanoseconds, which end in the year 2262.
+    "spark.sql.parquet.outputTimestampType": "TIMESTAMP_MICROS",
+    # Cached rows can include bodies of several megabytes.
+    "spark.sql.inMemoryColumnarStorage.batchSize": "128",
+}
+
+# A message that was sent again keeps the place of its original. Redrives record that offset. A broker's retries have it at
+# the end of ORIGIN_MESSAGE_ID, which refers to this log if it starts with the same store host as the message's own id.
+# For archived messages it never does, and `with_original_versions` finds their place.
+_ORIGIN_ID = "message.properties['ORIGIN_MESSAGE_ID']"
+VERSION_SQL = f"""least(
+    message.physical_offset,
+    IF(message.purpose = 'redrive', message.origin_offset, NULL),
+    IF({_ORIGIN_ID} RLIKE '^([0-9A-F]{{32}}|[0-9A-F]{{56}})$'
+       AND NOT startswith(message.append_id, '{ARCHIVE_WORD} ')
+       AND (message.purpose = 'redrive'
+            OR left({_ORIGIN_ID}, length({_ORIGIN_ID}) - 16) = left(message.message_id, length(message.message_id) - 16)),
+       try_cast(conv(right({_ORIGIN_ID}, 16), 16, 10) AS BIGINT), NULL))"""
+_LINEAGE_SQL = {
+    OFFSET: "message.physical_offset",
+    DATE: "CAST(message.store_time AS DATE)",
+    VERSION: VERSION_SQL,
+}
+_HIDDEN = "_commitlake_"
+
+_SELECT_KEYWORD = re.compile(r"(?:\s|--[^\n]*\n|/\*.*?\*/)*select\b", re.IGNORECASE | re.DOTALL)
+# Parsed SQL nodes whose result depends on several messages, and so on how messages happen to be split among refreshes.
+_ACROSS_MESSAGES = re.compile(
+    "Aggregate|Distinct|Except$|Having|Intersect|Join|Limit|Offset|Pivot|Repartition|Sample|Sort$|Union|Window|With$"
+    "|Subquery$|Exists|ListQuery"
+)
+
+
+def target_session(spark: SparkSession) -> SparkSession:
+    """Return a copy of the session with the settings under which targets are derived and written."""
+    tune_for_large_data(spark)
+    session = cloned(spark)
+    for name, value in _SESSION_SETTINGS.items():
+        session.conf.set(name, value)
+    return session
+
+
+def stored_messages(snapshot: Snapshot, topic: str, start: int, end: int) -> DataFrame:
+    """Return a topic's messages at the physical offsets [start, end), with each uncompressed body as `payload`."""
+    offset, segment = F.col("physical_offset"), F.col("segment")
+    first_segment = start - start % snapshot.store.settings.segment_bytes
+    # With the range, the driver chooses the files, which saves replaying the Delta log for a small refresh.
+    log = snapshot.read_in_tasks(COMMITLOG, between("physical_offset", start, end - 1))
+    messages = ViewReader(snapshot, {COMMITLOG.name: log}).with_payload("messages")
+    return messages.where(
+        (F.col("topic") == topic)
+        & (segment >= first_segment)
+        & (offset >= start)
+        & (offset < end)
+        & has_queue_entry()
+    )
+
+
+def topic_messages(snapshot: Snapshot, spark: SparkSession, topic: str, start: int, end: int) -> DataFrame:
+    """Return the typed view of a topic's messages at the physical offsets [start, end), in the session `spark`.
+
+    Without a body schema, the body's columns are `body_text` and `body`, both decompressed.
+    """
+    messages = stored_messages(snapshot, topic, start, end)
+    history = read_histories(snapshot).get(topic)
+    if history is not None:
+        typed, remainders = typed_rows(messages, history), topic_remainders(snapshot, history, start, end)
+        return moved(typed if remainders is None else typed.unionByName(remainders), spark)
+    unreadable = F.when(
+        F.col("payload").isNull(), "the compressed body is corrupt or expands beyond maxUnpackedBytes"
+    )
+    rows = messages.select(
+        "body_text",
+        F.col("payload").alias("body"),
+        F.struct(*(name for name in messages.columns if name != "payload")).alias(MESSAGE),
+        unreadable.alias(BODY_ERROR),
+    )
+    return moved(rows, spark)
+
+
+def earliest_version(snapshot: Snapshot, topic: str, messages: DataFrame, not_before: int) -> int | None:
+    """Return the lowest `message_version` of a topic's messages that is at least `not_before`. Decodes no body."""
+    versions = messages.selectExpr(*(f"{_LINEAGE_SQL[name]} AS {name}" for name in (OFFSET, VERSION)))
+    versions = with_original_versions(snapshot, topic, messages, versions).where(F.col(VERSION) >= not_before)
+    earliest: int | None = versions.agg(F.min(VERSION)).collect()[0][0]
+    return earliest
+
+
+def target_rows(
+    snapshot: Snapshot, messages: DataFrame, definition: Definition, existing: t.StructType | None
+) -> tuple[DataFrame, t.StructType]:
+    """Reshape the result of `topic_messages`, give it portable names and add the columns that identify each message.
+
+    Args:
+        existing: The target's schema so far, whose column names are kept.
+
+    Returns:
+        The rows, and the table schema for them.
+
+    Raises:
+        BadInput: If `select` is invalid, or an option names an unsuitable column.
+    """
+    lineage = [OFFSET, DATE, *([VERSION] if definition.upsert_key else [])]
+    hidden = [f"{_LINEAGE_SQL[name]} AS {_HIDDEN}{name}" for name in lineage]
+    if definition.select:
+        history = read_histories(snapshot).get(definition.topic)
+        view = history[-1].view_name if history else default_view_name(definition.topic)
+        messages = with_upstream(messages) if names_upstream(definition.select) else messages
+        shaped = _selected(messages, view, definition.select, hidden)
+    else:
+        shaped = messages.selectExpr(*hidden, "*")
+    own, source = shaped.schema.fields[: len(hidden)], t.StructType(shaped.schema.fields[len(hidden) :])
+    if len({name.lower() for name in source.names}) < len(source):
+        raise BadInput(
+            f"--select returns two columns with the same name: {', '.join(source.names)}. Rename one with AS.",
+            code="INVALID_TARGET_COLUMN",
+        )
+    schema = portable_schema(source, existing, RESERVED, body_field_names(snapshot, definition))
+    for name, field in zip(lineage, own, strict=True):
+        is_known = existing is not None and name in existing.names
+        schema.add(existing[name] if existing and is_known else t.StructField(name, field.dataType))
+    partitions = _partition_columns(schema, definition)
+    columns = []
+    for before, after in zip([*source, *own], schema, strict=True):
+        column = F.col(quoted_name(before.name))
+        if before.dataType.simpleString() != after.dataType.simpleString():
+            column = column.cast(after.dataType)  # renames nested fields by position
+        if after.name in partitions and after.dataType == t.StringType():
+            column = F.nullif(column, F.lit(""))  # as Delta reads it back
+        columns.append(column.alias(after.name))
+    rows = shaped.select(*columns)
+    if definition.upsert_key:
+        rows = with_original_versions(snapshot, definition.topic, messages, rows)
+    return rows, schema
+
+
+def body_field_names(snapshot: Snapshot, definition: Definition) -> dict[str, str]:
+    """Return the body's field for each column of the typed view, unless `select` names the columns."""
+    history = read_histories(snapshot).get(definition.topic)
+    if history is None or definition.select:
+        return {}
+    return {column: name for name, column in column_names(history[-1].fields.names).items()}
+
+
+def _selected(messages: DataFrame, view: str, select: str, hidden: Sequence[str]) -> DataFrame:
+    """Run a query, or a list of expressions, over `messages`. The `hidden` expressions become its first columns."""
+    spark = messages.sparkSession
+    query = select if _SELECT_KEYWORD.match(select) else f"SELECT {select}\nFROM {view}"
+    if {name.lower() for name in expect_query(spark, query)} != {view}:
+        raise BadInput(f"--select must read the view {view} and nothing else.", code="INVALID_SELECT")
+    unsupported = sorted(kind for kind in reads_of_query(spark, query).kinds if _ACROSS_MESSAGES.search(kind))
+    if unsupported:
+        raise BadInput(
+            f"--select uses {', '.join(unsupported)}, but it must transform each message on its own. Use expressions, WHERE "
+            "and LATERAL VIEW here, and aggregate or join when you query the target.",
+            code="INVALID_SELECT",
+        )
+    keyword = _SELECT_KEYWORD.match(query)
+    assert keyword is not None
+    # This reports mistakes in terms of the user's own text, and leaves the view in the session of its result.
+    session = QuerySession(spark, {}, lambda _: messages).rows(query).sparkSession
+    try:
+        with sql_errors():
+            return moved(session.sql(f"SELECT {', '.join(hidden)}, {query[keyword.end() :]}"), spark)
+    except BadInput as failure:
+        raise BadInput(
+            "Each row of --select must come from one message, so it cannot aggregate, and a subquery in FROM must "
+            f"return the column `{MESSAGE}`.",
+            code="INVALID_SELECT",
+        ) from failure
+
+
+def named_columns(schema: t.StructType, option: str, names: Sequence[str]) -> list[str]:
+    """Return the schema's spelling of lowercase column names. Raises BadInput unless each is a column of single values."""
+    by_name = {field.name.lower(): field for field in schema}
+    for name in names:
+        if name not in by_name or not isinstance(by_name[name].dataType, t.AtomicType):
+            found = f"a {by_name[name].dataType.typeName()}" if name in by_name else "not a column"
+            usable = ", ".join(field.name for field in schema if isinstance(field.dataType, t.AtomicType))
+            raise BadInput(
+                f"{option}: {name!r} is {found}; expected one of {usable}. To use a nested field or an expression, make "
+                "it a column with --select.",
+                code="INVALID_TARGET_COLUMN",
+            )
+    return [by_name[name].name for name in names]
+
+
+def _partition_columns(schema: t.StructType, definition: Definition) -> list[str]:
+    names = named_columns(schema, "--partition-by", definition.partition_columns)
+    for name in names:
+        if name in (OFFSET, VERSION, BODY_ERROR) or schema[name].dataType == t.BinaryType():
+            raise BadInput(
+                f"--partition-by: {name} cannot be a partition column; choose one with few distinct values.",
+                code="INVALID_TARGET_COLUMN",
+            )
+    return names

@@ -1,0 +1,267 @@
+"""Read a target's state, and change it with optimistic concurrency control.
+
+A target describes itself: table properties hold its definition and the store that owns it, and Delta transaction versions
+hold its position. Rows and position are therefore committed atomically, and both survive compaction and log cleanup.
+Every commit also increments one transaction version, so any two changes based on the same state conflict.
+"""
+
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, fields
+from functools import cached_property
+from itertools import takewhile
+from typing import TypeVar
+
+from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import functions as F
+from pyspark.sql.types import StructType
+
+from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
+from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
+from commitlake.pipelines.engine.spark_internals.delta_transaction import (
+    DataFiles,
+    TableChange,
+    changed_metadata,
+)
+from commitlake.pipelines.engine.spark_internals.sessions import make_active
+from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION
+from commitlake.pipelines.lake.targets.definition import Definition
+from commitlake.pipelines.lake.targets.position import Position
+from commitlake.pipelines.lake.targets.rows import named_columns, target_session
+from commitlake.pipelines.storage.store.commit_safety import expect_safe_commits
+from commitlake.pipelines.storage.store.format_version import FORMAT_VERSION
+from commitlake.pipelines.storage.store.lock import is_same_directory, under_lock
+from commitlake.pipelines.storage.store.retries import retry_conflicts
+from commitlake.pipelines.storage.store.s3 import enable_s3
+from commitlake.pipelines.storage.store.table_commit import commit_change
+from commitlake.pipelines.storage.store.tables import CHECKPOINTS, PLAIN_DELTA
+from commitlake.pipelines.storage.store.transaction_versions import expect_no_retention
+from commitlake.pipelines.uris import literal_path
+
+T = TypeVar("T")
+
+DEFINITION_PROPERTY, OWNER_PROPERTY = "commitlake.definition", "commitlake.store"
+# Delta application ids. Each field of Position has one, such as `commitlake.offset`.
+APP_PREFIX = "commitlake."
+SEQUENCE = f"{APP_PREFIX}sequence"
+_ERASURE_PREFIX, _UNSEARCHED = f"{APP_PREFIX}erasures.", f"{APP_PREFIX}unsearched_ms"
+# Set in a feed's table once an erasure has deleted rows, which later messages may still change.
+HAS_ERASED_ROWS = f"{APP_PREFIX}has_erased_rows"
+# The column that `with_file_names` adds.
+FILE = "_commitlake_file"
+
+
+@dataclass(frozen=True)
+class ErasureMark:
+    """The erasures that a target has applied. The defaults are those of a target that has no mark.
+
+    Attributes:
+        through_ms: The system time of the last of them.
+        digest: A hash of their ids, which reveals a store that has other erasures up to that time.
+        unchecked: 1 if the target's owner or log has changed since the mark was compared with the store's erasures.
+    """
+
+    through_ms: int = -1
+    digest: int = -1
+    unchecked: int = -1
+
+    @property
+    def is_unchecked(self) -> bool:
+        return self.unchecked > 0
+
+
+class Target:
+    """One version of a target, by default the latest. There may be no table at `uri`, or a foreign one."""
+
+    def __init__(self, spark: SparkSession, uri: str, version: DeltaSnapshot | None = None) -> None:
+        enable_s3(spark, uri)
+        self.spark, self.uri = spark, uri
+        self.log = TableLog(spark, uri)
+        self.version = version or self.log.update()
+
+    @cached_property
+    def definition(self) -> Definition | None:
+        """The stored definition, or None if `materialize` did not create a table here."""
+        text = self.version.table_property(DEFINITION_PROPERTY) if self.version.exists else None
+        return None if text is None else Definition.from_json(text)
+
+    @property
+    def topic(self) -> str | None:
+        return None if self.definition is None else self.definition.topic
+
+    @property
+    def topics(self) -> tuple[str, ...]:
+        """Its topic or, for a change feed and its tables, all of them."""
+        return () if self.definition is None else self.definition.topics
+
+    @property
+    def owner(self) -> str | None:
+        """The URI of the store that may write the target."""
+        return self.version.table_property(OWNER_PROPERTY) if self.version.exists else None
+
+    def belongs_to(self, store_uri: str) -> bool:
+        return self.owner is not None and is_same_directory(self.owner, store_uri)
+
+    @cached_property
+    def position(self) -> Position:
+        stored = {
+            field.name: self.version.transaction_version(APP_PREFIX + field.name)
+            for field in fields(Position)
+        }
+        return Position() if stored["offset"] < 0 else Position(**stored)
+
+    def position_history(self) -> Iterator[Position]:
+        """Yield the offset and fingerprint of each position in the Delta log, newest first."""
+        for commit in self.version.commits_after(-1):
+            offset, fingerprint = (
+                commit.transaction_version(APP_PREFIX + name) for name in ("offset", "fingerprint")
+            )
+            if offset is not None and fingerprint is not None:
+                yield Position(offset, fingerprint)
+
+    @property
+    def has_erased_rows(self) -> bool:
+        return self.version.exists and self.version.transaction_version(HAS_ERASED_ROWS) > 0
+
+    @cached_property
+    def erasure_mark(self) -> ErasureMark:
+        names = (_ERASURE_PREFIX + field.name for field in fields(ErasureMark))
+        return ErasureMark(*map(self.version.transaction_version, names))
+
+    @property
+    def unsearched_ms(self) -> int:
+        """The system time up to which replaced files may hold erased data that no offset identifies, or -1."""
+        return self.version.transaction_version(_UNSEARCHED)
+
+    @cached_property
+    def rows(self) -> DataFrame:
+        return self.version.read(self.spark)
+
+    def foreign_changes(self) -> list[str]:
+        """Name the operations by which other tools have changed rows since the last refresh. Deleting rows is allowed."""
+        since_refresh = takewhile(
+            lambda commit: commit.transaction_version(f"{APP_PREFIX}offset") is None,
+            self.version.commits_after(-1),
+        )
+        operations = [
+            commit.info.operation or "a commit"
+            for commit in since_refresh
+            if commit.changes_rows and commit.transaction_version(SEQUENCE) is None
+        ]
+        return [name for name in operations if name != "DELETE"]
+
+
+class TargetChange:
+    """An uncommitted change of a target. Its files stay invisible until `commit`.
+
+    Attributes:
+        spark: The session in which to build the rows.
+        target: The version that the change is based on.
+        versions: Further transaction versions to commit, by application id.
+    """
+
+    def __init__(self, spark: SparkSession, uri: str) -> None:
+        self.spark = spark
+        make_active(spark)
+        self.target = Target(spark, uri)
+        self.versions: dict[str, int] = {}
+        self._files = DataFiles(spark, self.target.version)
+        self._added: list[AddAction] = []
+        self._removed: list[AddAction] = []
+        self._is_unsearched = False
+
+    def files(self) -> list[AddAction]:
+        """List the data files that the target had when the change began."""
+        return self.target.version.all_files()
+
+    def read(self, files: Sequence[AddAction]) -> DataFrame:
+        """Return the rows of some of `files()`."""
+        make_active(self.spark)
+        return self._files.read(self.spark, files)
+
+    def define(
+        self, definition: Definition, owner: str, schema: StructType, more: Mapping[str, str] | None = None
+    ) -> None:
+        """Set the definition, owner, schema and `more` properties. Call it before `add`."""
+        # Statistics of body fields would keep their values in the Delta log after an erasure.
+        statistics = [OFFSET, *([VERSION] if definition.upsert_key and not definition.changes else [])]
+        properties = {
+            **({} if self.target.version.exists else PLAIN_DELTA | CHECKPOINTS),
+            "delta.dataSkippingStatsColumns": ",".join(statistics),
+            DEFINITION_PROPERTY: definition.to_json(),
+            OWNER_PROPERTY: owner,
+            **(more or {}),
+        }
+        partitions = named_columns(schema, "--partition-by", definition.partition_columns)
+        self._files.set_metadata(changed_metadata(self.target.version, properties, schema, partitions))
+
+    def add(self, rows: DataFrame) -> list[AddAction]:
+        """Write rows to new data files, and return those."""
+        make_active(self.spark)
+        files = self._files.write(rows)
+        self._added += files
+        return files
+
+    def read_added(self, files: Sequence[AddAction], columns: StructType) -> DataFrame:
+        """Read some columns, other than partition columns, of files that `add` has returned."""
+        paths = [literal_path(f"{self.target.uri}/{file.name}") for file in files]
+        return self.spark.read.schema(columns).parquet(*paths)
+
+    def remove(self, files: Sequence[AddAction]) -> None:
+        self._removed += files
+
+    def set_erasure_mark(self, mark: ErasureMark) -> None:
+        self.versions |= {_ERASURE_PREFIX + name: value for name, value in asdict(mark).items() if value >= 0}
+
+    def mark_unsearched(self) -> None:
+        """Make the completion of an erasure delete every file that this change or an earlier one has replaced."""
+        self._is_unsearched = True
+
+    def commit(self, position: Position | None = None) -> None:
+        """Commit the change, with a new position if one is given.
+
+        Raises:
+            CommitConflictError: If another writer committed first. The written files have then been deleted.
+        """
+        target = self.target
+        if target.version.exists:
+            expect_no_retention(target.uri, target.version)
+        expect_safe_commits(self.spark, target.uri, FORMAT_VERSION)
+        now_ms = time.time_ns() // 1_000_000
+        versions = self.versions | {SEQUENCE: target.version.transaction_version(SEQUENCE) + 1}
+        if self._is_unsearched:
+            versions[_UNSEARCHED] = now_ms
+        if position is not None:
+            versions |= {APP_PREFIX + name: value for name, value in asdict(position).items()}
+        # Another engine's statistics may quote values that are erased later.
+        removed = [file.updated(stats=None) for file in self._removed]
+        change = TableChange(
+            target.version, "refresh", self._added, removed, versions, self._files.metadata, now_ms
+        )
+        under_lock(self.spark, target.uri, lambda: commit_change(target.log, change))
+
+
+def change_target(spark: SparkSession, uri: str, apply: Callable[[TargetChange], T]) -> T:
+    """Call `apply` with a change based on the target's latest version, and again after each conflict."""
+    enable_s3(spark, uri)
+    session = target_session(spark)
+    try:
+        return retry_conflicts(lambda: apply(TargetChange(session, uri)))
+    finally:
+        make_active(spark)
+
+
+def with_file_names(rows: DataFrame) -> DataFrame:
+    """Add the name of each row's data file, without its directory, as the column FILE."""
+    return rows.withColumn(FILE, F.substring_index(F.input_file_name(), "/", -1))
+
+
+def files_named(files: Sequence[AddAction], rows: DataFrame) -> list[AddAction]:
+    """Return those of `files` that the column FILE of `rows` names."""
+    names = {row[FILE] for row in rows.select(FILE).distinct().collect()}  # one row per file
+    return [file for file in files if file.fields["path"].rpartition("/")[2] in names]
+
+
+def row_count(files: Sequence[AddAction]) -> int:
+    return sum(int(file.stats["numRecords"]) for file in files)

@@ -1,0 +1,1 @@
+"""Derive one target from the typed view of one topic."""

@@ -1,0 +1,113 @@
+"""Widen a topic's inferred schema before a refresh decodes messages with it.
+
+Every refresh examines exactly the messages that it is about to write. No row can therefore miss a field, whichever job
+refreshes the target and wherever an earlier one was killed.
+"""
+
+from functools import lru_cache
+from typing import Any
+
+from pyspark.sql.types import StructType
+
+from commitlake.pipelines.formatting import listed
+from commitlake.pipelines.lake.targets.columns import only_adds_fields
+from commitlake.pipelines.lake.targets.position import for_topic
+from commitlake.pipelines.lake.targets.rows import stored_messages
+from commitlake.pipelines.lake.targets.target import Target
+from commitlake.pipelines.lake.topics.expired_values import expired_shape
+from commitlake.pipelines.storage.body_schemas.compatibility import type_changes
+from commitlake.pipelines.storage.body_schemas.inferred import record_inferred
+from commitlake.pipelines.storage.body_schemas.options import flag
+from commitlake.pipelines.storage.body_schemas.proposal import detected_options
+from commitlake.pipelines.storage.body_schemas.sampling import SAMPLE_SIZE, newest_bodies, summarize_rows
+from commitlake.pipelines.storage.body_schemas.shapes import Sample, Shape
+from commitlake.pipelines.storage.body_schemas.versions import read_histories
+from commitlake.pipelines.storage.body_schemas.widening import MAX_ID_COLUMNS, id_columns, widen
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
+from commitlake.pipelines.storage.store.role import is_slave
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+
+_WARNINGS_PER_REFRESH = 10
+
+
+def first_fields(snapshot: Snapshot, topic: str, found: Shape, target: Target) -> StructType:
+    """Infer a topic's fields from a sample, and from the rows of expired messages if it had a schema and table before."""
+    fields = widen(StructType(), found).fields
+    if target.topic != topic:
+        return fields
+    log_start = for_topic(snapshot, read_log_offsets(snapshot), topic).min_offset
+    if (expired := expired_shape(target, fields, log_start)) is None:
+        return fields
+    expired.merge(found)
+    return widen(StructType(), expired).fields
+
+
+def widen_inferred_schema(
+    context: JobContext,
+    snapshot: Snapshot,
+    topic: str,
+    log_start: int,
+    start: int,
+    end: int,
+    target: Target | None,
+) -> bool:
+    """Make an inferred schema hold the messages at the physical offsets [start, end). Return whether it has changed.
+
+    Call it again until it has not, because ids can hide other keys at first.
+    A slave cannot record a schema. Its targets rewind when the master's next version arrives.
+
+    Args:
+        target: A table with the columns of the typed view. The schema must also hold its rows of expired messages.
+    """
+    known = read_histories(snapshot).get(topic, [None])[-1]
+    if known is None or known.inferred_from is None or start >= end or is_slave(snapshot):
+        return False
+    known_options = known.options.non_default()
+    charset = known_options.get("charset")
+
+    def examine(since: int) -> Sample:
+        return summarize_rows(stored_messages(snapshot, topic, since, end), charset, known.fields)
+
+    def options_for(found: Sample) -> dict[str, Any]:
+        options = detected_options(found) | known_options
+        # A stray body must not make every refresh examine a large topic again.
+        if options.keys() - known_options.keys() - {"unquoted_keys"}:
+            earlier = stored_messages(snapshot, topic, log_start, start).limit(SAMPLE_SIZE).count()
+            if earlier == SAMPLE_SIZE:
+                return {name: options[name] for name in options if name in (*known_options, "unquoted_keys")}
+        return options
+
+    found = examine(start)
+    widened, options, recent = widen(known.fields, found.root), options_for(found), None
+    if (widened.fields, options) != (known.fields, known_options):
+        recent = summarize_rows(newest_bodies(snapshot, topic)[0], charset).root
+        widened = widen(known.fields, found.root, recent)
+        # Earlier values may rule out the wider type or the character set.
+        if start > log_start and (
+            options != known_options or not only_adds_fields(known.fields, widened.fields)
+        ):
+            found = examine(log_start)
+            widened, options = widen(known.fields, found.root, recent), options_for(found)
+    if target is not None and (expired := expired_shape(target, widened.fields, log_start)):
+        found.root.merge(expired)
+        widened = widen(known.fields, found.root, recent)
+    if (widened.fields, options) == (known.fields, known_options):
+        warned = _left_out_fields(context.run_id, topic)
+        for left_out in [each for each in widened.left_out if each not in warned][:_WARNINGS_PER_REFRESH]:
+            context.warn(f"{topic}: no column for {left_out}; the values are in message.body_text")
+            warned.add(left_out)
+        return False
+    was_left_out = MAX_ID_COLUMNS <= len(id_columns(known.fields)) < len(id_columns(widened.fields))
+    if record_inferred(context, topic, widened.fields, options, known, log_start if was_left_out else start):
+        if added := type_changes(known.fields, widened.fields)[0]:
+            context.info(f"{topic}: added {listed(added)}")
+        for name in options.keys() - known_options.keys():
+            context.info(f"{topic}: now read with {flag(name)} {options[name]}".removesuffix(" True"))
+    return True
+
+
+@lru_cache(maxsize=1024)
+def _left_out_fields(_run_id: str, _topic: str) -> set[str]:
+    """Return the fields that a run has warned of, so that the rounds of `--every` name each once."""
+    return set()

@@ -1,0 +1,1 @@
+"""Layer 9: jobs that combine the features of several layers."""

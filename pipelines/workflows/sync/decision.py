@@ -1,0 +1,130 @@
+"""Decide from a topic's bodies whether it is a change feed, JSON or neither."""
+
+from collections.abc import Iterable
+
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+from pyspark.sql.types import StructType
+
+from commitlake.pipelines.lake.feeds.recognition import recognize
+from commitlake.pipelines.lake.targets.position import ABSENT
+from commitlake.pipelines.lake.targets.registry import own_registrations
+from commitlake.pipelines.lake.targets.rows import stored_messages
+from commitlake.pipelines.lake.targets.target import Target, row_count
+from commitlake.pipelines.lake.topics.inferred_schema import first_fields
+from commitlake.pipelines.storage.body_schemas.inferred import forget_inferred, record_inferred
+from commitlake.pipelines.storage.body_schemas.proposal import detected_options, has_only_data_keys
+from commitlake.pipelines.storage.body_schemas.sampling import SAMPLE_SIZE, newest_bodies, summarize_rows
+from commitlake.pipelines.storage.body_schemas.shapes import summarize
+from commitlake.pipelines.storage.body_schemas.versions import SchemaVersion, read_histories
+from commitlake.pipelines.storage.body_schemas.widening import widen
+from commitlake.pipelines.storage.rocketmq.names import DEAD_LETTER_PREFIX
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.workflows.sync.retirement import can_be_rebuilt
+
+# The number of bodies that the driver reads at a time.
+_DRIVER_SAMPLE = 20
+
+
+def decide(context: JobContext, topic: str, uri: str) -> str | None:
+    """Return a topic's format if it is a change feed, and leave it with an inferred schema only if it is other JSON.
+
+    A recorded schema is never changed.
+
+    Args:
+        uri: The location of the topic's table, which need not exist.
+    """
+    snapshot = context.store.snapshot()
+    known = read_histories(snapshot).get(topic, [None])[-1]
+    if known is not None and known.inferred_from is None:
+        return None
+    target = Target(context.spark, uri)
+    if not _is_undecided(snapshot, target, topic, known):
+        return None
+    # Adding or removing the schema would stop the refreshes of such a table until it is rebuilt.
+    others = [
+        each.uri
+        for each in own_registrations(snapshot)
+        if each.topic == topic
+        and each.uri != uri
+        and Target(context.spark, each.uri).belongs_to(context.store.uri)
+    ]
+    if known is not None and others:
+        return None
+    rows, sampled = newest_bodies(snapshot, topic)
+    objects = rows.where(F.ltrim(F.substring("payload", 1, 16).cast("string")).startswith("{"))
+    if _may_be_feed(topic) and (changes := feed_format(_newest_payloads(objects))) is not None:
+        return changes if known is None or forget_inferred(context, known) else None
+    sample = summarize_rows(rows, None)
+    if has_only_data_keys(sample.root):
+        if known is None or forget_inferred(context, known):
+            context.warn_once(f"{topic} is kept as text, because its top-level keys keep changing, as ids do")
+        return None
+    if known is not None or 2 * sample.root.kinds["object"] < sampled:
+        return None
+    if not (fields := first_fields(snapshot, topic, sample.root, target)):
+        return None
+    if others:
+        context.warn_once(
+            f"{topic} is JSON, but no schema is inferred, because {others[0]} reads it as text. To get columns, record "
+            "a schema and rebuild that table"
+        )
+    else:
+        record_inferred(context, topic, fields, detected_options(sample))
+    return None
+
+
+def feed_format(bodies: Iterable[bytes]) -> str | None:
+    """Return the change feed format of at least half of the bodies, if there is one."""
+    found = [recognize(body) for body in bodies]
+    return next((each for each in found if each and 2 * found.count(each) >= len(found)), None)
+
+
+def _may_be_feed(topic: str) -> bool:
+    """Dead letters repeat changes out of order."""
+    return not topic.startswith(DEAD_LETTER_PREFIX)
+
+
+def _is_undecided(snapshot: Snapshot, target: Target, topic: str, known: SchemaVersion | None) -> bool:
+    """Return whether to sample the topic, which scans the whole log.
+
+    A topic often starts with a few test messages, so a small table is reconsidered while it can be rebuilt, but only if
+    the messages that it lacks are of a new kind.
+    """
+    position = target.position
+    if (
+        target.topic != topic
+        or not position.has_started
+        or (known is None and position.body_schema != ABSENT)
+    ):
+        return True
+    if target.version.file_count >= SAMPLE_SIZE:
+        return False
+    files = target.version.all_files()
+    if all(file.stats for file in files) and row_count(files) >= SAMPLE_SIZE:
+        return False
+    log = read_log_offsets(snapshot)
+    if position.offset >= log.next_offset:
+        return False
+    bodies = _newest_payloads(stored_messages(snapshot, topic, position.offset, log.next_offset))
+    fields = StructType() if known is None else known.fields
+    has_new_fields = len(widen(fields, summarize(bodies, None).root).fields) > len(fields)
+    is_new_kind = has_new_fields or (_may_be_feed(topic) and any(map(recognize, bodies)))
+    return is_new_kind and can_be_rebuilt(snapshot, target)
+
+
+def _newest_payloads(rows: DataFrame) -> list[bytes]:
+    newest = (
+        rows.select("physical_offset", "payload").orderBy(F.desc("physical_offset")).limit(_DRIVER_SAMPLE)
+    )
+    return [bytes(row.payload or b"") for row in newest.collect()]
+
+
+def describe(schema: SchemaVersion | None) -> str:
+    """Describe how the table of a topic with this latest schema is derived."""
+    if schema is None:
+        return "text and bytes"
+    name = "JSON" if schema.format == "json" else schema.format.title()
+    return f"{name} with {'the recorded' if schema.inferred_from is None else 'an inferred'} schema"

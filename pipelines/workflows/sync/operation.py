@@ -1,0 +1,246 @@
+"""The sync operation: archive a cluster's topics, keep a table for each, and maintain both."""
+
+import math
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from commitlake.pipelines.brokers.archive.operation import (
+    ArchiveResult,
+    expect_valid_names,
+    parse_topics,
+    run_archive,
+)
+from commitlake.pipelines.brokers.archive.survey import ArchiveRequest
+from commitlake.pipelines.brokers.remoting.access import Endpoint, resolve_access
+from commitlake.pipelines.brokers.remoting.client import Client
+from commitlake.pipelines.brokers.remoting.errors import PartialFailureError, RemotingError
+from commitlake.pipelines.errors import BadInput, StoreError, capitalized
+from commitlake.pipelines.lake.operation import MaterializeResult
+from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
+from commitlake.pipelines.storage.body_schemas.options import BodyFormat, BodyOptions, given_options
+from commitlake.pipelines.storage.dispatch.operation import dispatch
+from commitlake.pipelines.storage.log.archive_positions import read_archive_positions
+from commitlake.pipelines.storage.provisioning.create import create_if_missing
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.lock import is_inside, is_same_directory
+from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, PYTHON_ONLY, OperationResult
+from commitlake.pipelines.storage.store.store import StoreTables, absolute
+from commitlake.pipelines.workflows.sync.backoff import Backoff
+from commitlake.pipelines.workflows.sync.failures import describe_failures
+from commitlake.pipelines.workflows.sync.lake import Lake
+from commitlake.pipelines.workflows.sync.upkeep import (
+    compact,
+    is_compaction_due,
+    is_maintenance_due,
+    maintain_and_record,
+)
+
+# The counts that a repeating command adds up. The others describe its last round.
+SUMMED = ("archived", "lost", "written", "deleted", "body_errors")
+# Tables do not need a dispatch, so a repeating command saves its time in most rounds.
+DISPATCH_SECONDS = 30
+
+
+@dataclass(frozen=True)
+class SyncResult(OperationResult):
+    """The outcome of a sync.
+
+    Attributes:
+        topics: Topics that are synced, including those without messages.
+        archived: Messages appended to the store.
+        lost: Messages that the cluster deleted before they were archived.
+        lag: Messages that still await archiving.
+        written: Rows appended to tables, or inserted or updated in those of a change feed.
+        deleted: Rows that change feeds deleted.
+        body_errors: Processed messages whose body could not be decoded.
+        failed_queues: Upstream queues that could not be archived to their end.
+        failed_steps: Tables that could not be refreshed, plus a failed erasure, dispatch or maintenance.
+        maintain: The result of the maintenance, if it was due.
+        decisions: By topic, what it has become and where.
+    """
+
+    topics: int
+    archived: int
+    lost: int
+    lag: int
+    written: int
+    deleted: int
+    body_errors: int
+    failed_queues: int
+    failed_steps: int
+    maintain: MaintainResult | None = field(default=None, metadata=OMIT_IF_NONE)
+    decisions: Mapping[str, str] = field(default_factory=dict, metadata=PYTHON_ONLY, repr=False)
+
+
+def sync(
+    context: JobContext,
+    namesrv: str | Sequence[str] | Endpoint,
+    topic: str | Sequence[str] = (),
+    *,
+    to: str,
+    time_zone: str | None = None,
+    group: str | None = None,
+    take_over: bool = False,
+) -> SyncResult:
+    """Keep a typed Delta table for every topic of a running RocketMQ cluster, and for every table of its change feeds.
+
+    Creates the store if needed, archives the new messages, applies each to its table exactly once, dispatches, and runs
+    the maintenance that is due. A recorded body schema is used if there is one. Otherwise Canal and Debezium feeds are
+    recognized, JSON gets an inferred schema that grows with its fields, and other bodies are kept as text and bytes.
+
+    Args:
+        namesrv: HOST:PORT of the name servers or of a remoting proxy, or an `Endpoint` for TLS and namespaces.
+        topic: Topics, as a list or separated by commas. Default: all that `archive` includes with `all_topics`.
+        to: The directory for the tables: a path or a URI.
+        time_zone: The zone of Canal's JVM, in which it writes TIMESTAMP columns.
+        group: Pull as this consumer group, and commit its offsets on the brokers.
+        take_over: Continue tables that another store has written, for example after a failover. Those that have
+            messages which this store lacks are rebuilt.
+
+    Raises:
+        BadInput: If an option is invalid, the store is a slave, or it is new and the cluster has none of the topics.
+        PartialFailureError: If some topics or brokers failed. The others were synced, and its `result` has the counts.
+        StoreError: If no name server answers.
+    """
+    return SyncJob(
+        context, namesrv, to, topic, time_zone=time_zone, group=group, take_over=take_over
+    ).run_round()
+
+
+class SyncJob:
+    """Checks the arguments of `sync`, creates the store, and runs any number of rounds."""
+
+    def __init__(
+        self,
+        context: JobContext,
+        namesrv: str | Sequence[str] | Endpoint,
+        to: str,
+        topic: str | Sequence[str] = (),
+        *,
+        time_zone: str | None = None,
+        group: str | None = None,
+        take_over: bool = False,
+    ) -> None:
+        topics = parse_topics(topic)
+        expect_valid_names(topics, group)
+        BodyOptions().updated(given_options(time_zone=time_zone), BodyFormat.json)  # checks the zone
+        self._request = ArchiveRequest(resolve_access(namesrv), topics, group=group, isolates_topics=True)
+        self._context, self._backoff = context, Backoff(context)
+        self._lake = Lake(context, _lake_uri(context, to), self._backoff, time_zone, take_over)
+        self._last_archive: ArchiveResult | None = None
+        self._dispatched = -math.inf
+        self._has_caught_up = False
+        # Topics that were archived earlier, but are not among those requested.
+        self._left_out: set[str] = set()
+        if not StoreTables(context.spark, context.store_uri).exists():
+            _expect_cluster(self._request)
+        create_if_missing(context)
+
+    def run_round(self) -> SyncResult:
+        """Run every step once. Raises the errors of `sync` after the steps that do not depend on the failed one."""
+        context = self._context
+        context.store.read_settings_again()
+        archive, outage = self._archive()
+        archived = {topic for topic, _, _ in read_archive_positions(context.store.snapshot()) if topic}
+        topics = archived & set(self._request.topics or archived)
+        if archived - topics != self._left_out:
+            self._left_out = archived - topics
+            self._lake.report_left_out(self._left_out)
+        refreshed = self._lake.refresh(topics)
+        maintained = self._maintain(topics, refreshed)
+        if archive is None:
+            assert outage is not None
+            raise outage
+        errors = [(f"{capitalized(name)}: {error}", error) for name, error in self._backoff.errors.items()]
+        errors += [(str(error), error) for own in self._lake.feed_errors.values() for error in own]
+        result = SyncResult(
+            topics=len(topics),
+            archived=archive.archived,
+            lost=archive.lost,
+            lag=archive.lag,
+            written=sum(each.written for each in refreshed),
+            deleted=sum(each.deleted for each in refreshed),
+            body_errors=sum(each.body_errors for each in refreshed),
+            failed_queues=archive.failed_queues,
+            failed_steps=len(errors),
+            maintain=maintained,
+            decisions=dict(self._lake.decisions),
+        )
+        if outage is not None:
+            causes = outage.causes if isinstance(outage, PartialFailureError) else [str(outage)]
+            errors[:0] = [(cause, outage) for cause in causes]
+        if errors:
+            self._has_caught_up = False
+            causes = [text for text, _ in errors]
+            message = describe_failures(causes, context.store_uri, self._request)
+            raise PartialFailureError(message, code=errors[0][1].code, result=result, causes=causes)
+        if not (self._has_caught_up or result.lag):
+            self._has_caught_up = True
+            context.info("the tables have caught up with the cluster")
+        return result
+
+    def _archive(self) -> tuple[ArchiveResult | None, StoreError | None]:
+        """Return the counts and the cluster's failure, if any. There are no counts if it has never answered."""
+        outage = None
+        try:
+            self._last_archive = run_archive(self._context, self._request)
+        except PartialFailureError as failure:
+            self._last_archive, outage = failure.result, failure
+        except RemotingError as failure:
+            last = self._last_archive
+            return None if last is None else ArchiveResult(0, 0, last.lag, last.failed_queues), failure
+        return self._last_archive, outage
+
+    def _maintain(self, topics: set[str], refreshed: list[MaterializeResult]) -> MaintainResult | None:
+        """Dispatch, maintain and compact, each if it is due. Adds to `refreshed`."""
+        context = self._context
+
+        def dispatch_now() -> None:
+            dispatch(context)
+            self._dispatched = time.monotonic()
+
+        def maintain_if_due() -> MaintainResult | None:
+            snapshot = context.store.snapshot()
+            if is_maintenance_due(snapshot, context.now_ms):
+                # Retention waits for all three.
+                refreshed.extend(self._lake.refresh(topics, even_idle=True))
+                self._lake.release_left_out(self._left_out)
+                dispatch_now()
+                return maintain_and_record(context)
+            if is_compaction_due(snapshot):
+                compact(context)
+            return None
+
+        if time.monotonic() - self._dispatched >= DISPATCH_SECONDS:
+            self._backoff.attempt("dispatch", dispatch_now)
+        return self._backoff.attempt("maintenance", maintain_if_due)
+
+
+def _expect_cluster(request: ArchiveRequest) -> None:
+    """Raise unless a name server answers and has any of the named topics, so that a typo creates no store."""
+    failures = []
+    with Client(request.access) as client:
+        if not request.topics:
+            client.topics()
+            return
+        for topic in request.topics:
+            try:
+                client.route(topic)
+                return
+            except StoreError as failure:
+                if isinstance(failure, RemotingError) and failure.is_transient:
+                    raise
+                failures.append(failure)
+    raise failures[0]
+
+
+def _lake_uri(context: JobContext, to: str) -> str:
+    if not to.strip() or "`" in to:
+        raise BadInput(f"--to is {to!r}; expected a path or URI without backticks.", code="INVALID_PATH")
+    uri, store_uri = absolute(context.spark, to), absolute(context.spark, context.store_uri)
+    if is_same_directory(uri, store_uri) or is_inside(uri, store_uri):
+        raise BadInput(
+            f"{uri} overlaps the store at {store_uri}; choose a separate directory.", code="TARGET_OVERLAPS"
+        )
+    return uri
