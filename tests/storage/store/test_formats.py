@@ -16,7 +16,9 @@ from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import STORE_SETTINGS
 from tests.harness import START_MS, Commitlake
+from tests.lake.feeds.recordings import assert_equals_source, recording
 from tests.paths import DATA
+from tests.workflows.sync.lakes import query
 
 RELEASED = DATA / "released"
 
@@ -55,34 +57,73 @@ def test_newer_format_is_rejected(store: StoreTables, commitlake: Commitlake) ->
     assert set(Path(store.uri).rglob("*.json")) == files
 
 
+@pytest.fixture
+def unpack_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """Return a function that unpacks a release's files into the working directory, and returns their description."""
+
+    def unpack(release: str) -> dict:
+        case = json.loads((RELEASED / f"store-{release}.json").read_text())
+        with tarfile.open(RELEASED / f"store-{release}.tar.gz") as archive:
+            archive.extractall(tmp_path, filter="data")
+        for name, text in case["files"].items():
+            (tmp_path / name).write_text(text)
+        return case
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delitem(sys.modules, "fixture_code", raising=False)
+    return unpack
+
+
+def assert_follow_up(commitlake: Commitlake, case: dict) -> None:
+    """Run the commands whose results the release recorded on its own store."""
+    files = {path.name: path for path in Path.cwd().iterdir() if path.is_file()}
+    for step in case["follow_up"]:
+        # The suite's JVM has a different working directory.
+        run = commitlake(*(files.get(word, word) for word in shlex.split(step["command"])))
+        assert run.exit_status == step["exit"], (step["command"], run.stderr)
+        assert {key: run.result[key] for key in step["result"]} == step["result"], step["command"]
+        if "rows" in step:
+            assert [json.loads(line) for line in run.lines] == step["rows"], step["command"]
+        tables = run.result.get("tables", []) if run.result["job"] == "materialize" else []
+        assert [each for each in tables if each["status"] != "ok"] == [], step["command"]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("release", "format_version"), [("6894987", 2), ("6c987a8", 2), ("837cb15", 3), ("d50e76f", 4)]
 )
 def test_released_store_keeps_working(
-    spark: SparkSession,
-    commitlake: Commitlake,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    release: str,
-    format_version: int,
+    spark: SparkSession, commitlake: Commitlake, unpack_release, release: str, format_version: int
 ) -> None:
-    case = json.loads((RELEASED / f"store-{release}.json").read_text())
-    with tarfile.open(RELEASED / f"store-{release}.tar.gz") as archive:
-        archive.extractall(tmp_path, filter="data")
-    for name, text in case["files"].items():
-        (tmp_path / name).write_text(text)
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.delitem(sys.modules, "fixture_code", raising=False)
+    case = unpack_release(release)
     assert StoreTables(spark, "store").format_version == format_version
+    assert_follow_up(commitlake, case)
 
-    for step in case["follow_up"]:
-        # The suite's JVM has a different working directory.
-        arguments = [
-            tmp_path / word if word in case["files"] else word for word in shlex.split(step["command"])
-        ]
-        run = commitlake(*arguments)
-        assert run.exit_status == step["exit"], (step["command"], run.stderr)
-        assert {key: run.result[key] for key in step["result"]} == step["result"], step["command"]
-        if "rows" in step:
-            assert [json.loads(line) for line in run.lines] == step["rows"], step["command"]
+
+@pytest.mark.slow
+def test_released_lake_continues(commitlake: Commitlake, unpack_release) -> None:
+    """The lake has the first half of three recorded feeds, and the follow-up commands put the rest."""
+    case = unpack_release("8b6253d")
+    sources = {
+        f"{feed}/{name.replace('.', '/')}": table
+        for feed, recordings in case["equal_to_source"].items()
+        for each in recordings
+        for name, table in recording(each).tables.items()
+    }
+    earlier = {path: query(path, "*", "ALL") for path in sources if Path(path).exists()}
+    assert len(earlier) == 15
+
+    assert_follow_up(commitlake, case)
+
+    assert [path for path, rows in earlier.items() if query(path, "*", "ALL") == rows] == []
+    for path, table in sources.items():
+        assert_equals_source(path, table)
+    assert query("lake/Events", "id, version, total, buyer.name, coupon") == [
+        *((n % 4, n, n + 0.5, f"b{n}", None) for n in range(6)),
+        (1, 2, 1.5, None, None),
+        (9, 9, None, None, "c"),
+    ]
+    # The release deleted key 1 at version 5, so its tombstone must reject version 2.
+    assert query("newest", "id, version", "id") == [(0, 4), (2, 2), (3, 3), (9, 9)]
+    amounts = [(0, 9.5), (1, 1.25), (2, 2.25), (4, 4.25), (5, 5.25)]
+    assert query("current", "id, amount", "id") == amounts
