@@ -22,6 +22,7 @@ OTHER_TESTS = {
         "tests/maintenance/erase/",
         "tests/s3/test_erase.py",
         "tests/s3/test_materialize.py",
+        "tests/storage/store/test_formats.py",
         "tests/workflows/",
     ),
     "pipelines/workflows/cycle/": ("tests/jobs/test_run_cycle.py",),

@@ -113,6 +113,24 @@ def test_changed_file_selects_its_tests(file, tests):
     assert changed.covering_tests([file]) == tests
 
 
+@pytest.mark.parametrize(
+    "part", ["operation.py", "targets/target.py", "topics/refresh.py", "feeds/rounds.py"]
+)
+@pytest.mark.parametrize(
+    "test",
+    [
+        "tests/workflows/sync/test_kills.py",
+        "tests/workflows/sync/test_sync.py",
+        "tests/maintenance/erase/test_erase.py",
+        "tests/s3/test_erase.py",
+        "tests/storage/store/test_formats.py",
+    ],
+)
+def test_lake_selects_the_sync_erasure_and_upgrade_tests(part, test):
+    assert (PROJECT / test).exists()
+    assert test.startswith(changed.covering_tests([f"pipelines/lake/{part}"]))
+
+
 def test_other_tests_exist():
     prefixes = {prefix for tests in changed.OTHER_TESTS.values() for prefix in tests}
     assert [prefix for prefix in prefixes if not any(PROJECT.glob(f"{prefix}*"))] == []
