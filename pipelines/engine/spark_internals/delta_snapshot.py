@@ -14,6 +14,7 @@ from typing import Any, Protocol
 
 import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql.types import StructType
 
 from commitlake.pipelines.engine.spark_internals.delta_commits import DeltaCommit, commit_file
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import (
@@ -76,6 +77,11 @@ class DeltaSnapshot:
     def metadata(self) -> Mapping[str, Any]:
         """The `metaData` action. For a table that does not exist, it has only a new id and defaults."""
         return dict(json.loads(self.java.metadata().json())["metaData"])
+
+    @cached_property
+    def schema(self) -> StructType:
+        """The table's schema. Unlike that of its rows, it includes Delta's own field metadata."""
+        return StructType.fromJson(json.loads(self.metadata["schemaString"]))
 
     @property
     def table_id(self) -> str:

@@ -17,6 +17,7 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructType
 
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction, row_count
+from commitlake.pipelines.engine.spark_internals.delta_schemas import feature_properties, with_mapping_of
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot, parsed_files
 from commitlake.pipelines.engine.spark_internals.jvm import is_class, java_session, jvm, per_application
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
@@ -64,9 +65,13 @@ def changed_metadata(
 ) -> dict[str, Any]:
     """Return a table's `metaData` action with added properties and, if given, a new schema and partitioning.
 
-    A property with the value None is removed.
+    A property with the value None is removed. The table gains the features that the schema needs, and with column
+    mapping, the fields that it already has keep their physical names.
     """
-    configuration = {**base.metadata["configuration"], **properties}
+    features = {} if schema is None else feature_properties(schema)
+    configuration = {**base.metadata["configuration"], **features, **properties}
+    if schema is not None and base.has_column_mapping:
+        schema = with_mapping_of(base.schema, schema)
     return {
         **base.metadata,
         "configuration": {name: value for name, value in configuration.items() if value is not None},
@@ -98,7 +103,12 @@ class DataFiles:
         make_active(self._spark)
         # The flag ignores the session's default table properties.
         self._transaction.updateMetadata(_action(self._spark, "metaData", metadata), True)
-        self.metadata = json.loads(self._transaction.metadata().json())["metaData"]
+        updated = json.loads(self._transaction.metadata().json())["metaData"]
+        # Delta has turned the properties that request a feature into this transaction's protocol, but another one commits.
+        self.metadata = {
+            **updated,
+            "configuration": {**metadata["configuration"], **updated["configuration"]},
+        }
 
     def read(self, spark: SparkSession, files: Sequence[AddAction]) -> DataFrame:
         """Return the rows of `files`."""

@@ -139,8 +139,6 @@ def write_table(
             table.definition,
             table.version.table_property(TABLE_PROPERTY),
         ):
-            if any("timestamp_ntz" in each.type.sql for each in state.columns):
-                properties["delta.feature.timestampNtz"] = "supported"
             change.define(own, owner, schema, properties)
         if result is not None:
             change.add(result.toDF(*schema.names))

@@ -19,6 +19,7 @@ MODULES = [module.name for module in pkgutil.iter_modules(spark_internals.__path
 TESTED_SEPARATELY = {
     "delta_file_lists",
     "delta_log_stores",
+    "delta_schemas",
     "hadoop_s3",
     "partitioning",
     "python_workers.enable_quick_ack",

@@ -265,6 +265,11 @@ def test_snapshot_transaction_version(sample):
     assert sample.snapshot.transaction_version("app") == 7
 
 
+def test_snapshot_schema(sample):
+    """Uses `schemaString` of Snapshot.metadata."""
+    assert sample.snapshot.schema["id"].dataType.simpleString() == "bigint"
+
+
 def test_snapshot_table_property(sample):
     """Uses `configuration` of Snapshot.metadata."""
     assert sample.snapshot.table_property("delta.none") is None
