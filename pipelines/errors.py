@@ -1,5 +1,12 @@
 """Exceptions raised by commitlake. Messages may change between releases; classes and codes do not."""
 
+import re
+
+# The first lines of these exceptions say only where they came from.
+_PY4J_CALL, _PYTHON_WORKER = "An error occurred while calling", "thrown from the Python worker"
+_JAVA_CAUSE = re.compile("Caused by: (.+)")
+_JAVA_PACKAGE = re.compile(r"\b(?:[a-z]\w*\.)+(?=[A-Z][\w$]*(?:Exception|Error)\b)")
+
 
 class StoreError(Exception):
     """An operation failed. Commits made before the failure remain. The CLI exits with status 1.
@@ -54,7 +61,29 @@ def as_sentence(phrase: str) -> str:
 
 
 def describe_failure(failure: BaseException) -> str:
-    """Turn an exception from reading or parsing a file into a short phrase for an error message.
+    """Describe any exception in one line that includes its cause, also if that was raised in the JVM or a Python worker."""
+    kind = type(failure).__name__
+    try:
+        text = str(failure).strip()
+    except Exception:  # the text of a Java exception is fetched from the JVM
+        return f"{kind}, after which the JVM could not be reached"
+    if not text:
+        return kind
+    if isinstance(failure, LookupError | AttributeError | TypeError | AssertionError):
+        text = f"{kind}: {text}"  # such as "KeyError: 'id'"
+    lines = text.splitlines()
+    if _PYTHON_WORKER in lines[0]:
+        return lines[-1]
+    if lines[0].startswith(_PY4J_CALL) and len(lines) > 1:
+        lines = [lines[1].removeprefix(": "), *lines[2:]]
+    first, root = lines[0], next(filter(None, map(_JAVA_CAUSE.match, reversed(lines))), None)
+    if root is not None and root[1] not in first:
+        first = f"{first.rstrip('.: ')}; caused by {root[1]}"
+    return _JAVA_PACKAGE.sub("", first)
+
+
+def describe_parse_failure(failure: BaseException) -> str:
+    """Turn an exception from reading or parsing one of RocketMQ's files into a short phrase for an error message.
 
     Exceptions whose own text would not help a user are reworded: `KeyError('x')` becomes "field 'x' is missing".
     """
@@ -62,4 +91,4 @@ def describe_failure(failure: BaseException) -> str:
         return f"field {failure} is missing"
     if isinstance(failure, AttributeError | TypeError):
         return "a value has a different type than RocketMQ writes"
-    return str(failure).strip().partition("\n")[0] or "it cannot be read"
+    return describe_failure(failure)

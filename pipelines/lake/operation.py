@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from commitlake.pipelines.errors import BadInput, StoreError, with_period
+from commitlake.pipelines.errors import BadInput, StoreError, describe_failure, with_period
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.feeds.operation import materialize_feed
 from commitlake.pipelines.lake.feeds.request import split_list
@@ -190,9 +190,7 @@ def refresh_registered(context: JobContext, topic: str | None = None) -> Materia
 
 
 def _as_error(failure: Exception) -> StoreError:
-    error = StoreError(
-        with_period(" ".join(str(failure).strip().splitlines()[:2])), code="TARGET_REFRESH_FAILED"
-    )
+    error = StoreError(with_period(describe_failure(failure)), code="TARGET_REFRESH_FAILED")
     error.__cause__ = failure
     return error
 

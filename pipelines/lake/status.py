@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.errors import describe_failure
 from commitlake.pipelines.lake.feeds.problems import (
     FeedLocation,
     TableProblems,
@@ -78,8 +79,7 @@ def _status(snapshot: Snapshot, registration: Registration) -> TargetStatus | No
             return None
         position = target.position
     except Exception as failure:
-        first_line = str(failure).strip().partition("\n")[0]
-        return TargetStatus(uri, topic, problem=f"it cannot be read ({first_line})")
+        return TargetStatus(uri, topic, problem=f"it cannot be read ({describe_failure(failure)})")
     append_seq = snapshot.transaction_version(COMMITLOG)
     truncated_from = truncated_to(
         position, [(row.append_seq, row.physical_offset) for row in snapshot.rows(CUTS)], append_seq

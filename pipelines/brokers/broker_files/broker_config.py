@@ -26,7 +26,7 @@ from pyspark.sql.types import BooleanType, DataType, IntegerType, LongType, MapT
 
 from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
 from commitlake.pipelines.brokers.broker_files.export_note import read_export_note
-from commitlake.pipelines.errors import BadInput, capitalized, describe_failure
+from commitlake.pipelines.errors import BadInput, capitalized, describe_parse_failure
 from commitlake.pipelines.storage.metadata.groups import QueueOfGroup, SubscriptionGroupConfig
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, queue_count_violation
 from commitlake.pipelines.storage.rocketmq.fastjson import parse_fastjson
@@ -202,7 +202,7 @@ def _load(directory: BrokerDirectory, name: str, parse: Callable[[Any], Parsed])
         try:
             return parse(parse_fastjson(content.decode()))
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as failure:
-            failures.append(f"{path} ({describe_failure(failure)})")
+            failures.append(f"{path} ({describe_parse_failure(failure)})")
     if failures:
         raise BadInput(
             f"Cannot read {' nor '.join(failures)}; expected RocketMQ's JSON. Restore the file, or move it and its .bak "

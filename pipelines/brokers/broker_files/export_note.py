@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
-from commitlake.pipelines.errors import BadInput, describe_failure
+from commitlake.pipelines.errors import BadInput, describe_parse_failure
 from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
 
 NOTE = "commitlake-export.json"
@@ -34,7 +34,7 @@ def parsed_note(content: bytes, directory_uri: str, required: Collection[str] = 
     try:
         found = json.loads(content)
     except (ValueError, RecursionError) as failure:
-        raise _unreadable(directory_uri, f"is not JSON ({describe_failure(failure)})") from failure
+        raise _unreadable(directory_uri, f"is not JSON ({describe_parse_failure(failure)})") from failure
     if not isinstance(found, dict):
         raise _unreadable(directory_uri, f"holds {_shown(found)}, expected a JSON object")
     for name, (expected, is_valid) in _VALUES.items():

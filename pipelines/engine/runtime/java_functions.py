@@ -15,7 +15,7 @@ from pyspark.sql.types import DataType
 
 from commitlake.pipelines.engine.runtime.log_store_jar import log_store_jar
 from commitlake.pipelines.engine.spark_internals.jvm import Py4JJavaError, per_application_by
-from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.errors import StoreError, describe_failure
 
 log = logging.getLogger("commitlake")
 
@@ -58,7 +58,7 @@ def _add_jar(spark: SparkSession, class_name: str, returns: DataType) -> bool:
             _register(spark, class_name, returns)
             return True
     except (StoreError, OSError, PySparkException, Py4JJavaError) as failure:
-        reason = str(failure).strip().partition("\n")[0]
+        reason = describe_failure(failure)
     log.warning(
         "warning: commitlake's Java functions are unavailable, so slower SQL replaces them: %s", reason
     )

@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from functools import partial
 
 from commitlake.pipelines.engine.spark_internals.process import process_of
+from commitlake.pipelines.errors import describe_failure
 from commitlake.pipelines.messaging.consume.offsets import Queue
 from commitlake.pipelines.messaging.consume.queue_locks import (
     LOCK_MS,
@@ -86,7 +87,7 @@ class HeldQueues:
             log.warning(
                 "Could not release the queue locks of group %s; they will expire: %s",
                 self.group,
-                _first_line(failure),
+                describe_failure(failure),
             )
 
     def stop_renewing(self) -> None:
@@ -111,9 +112,5 @@ class HeldQueues:
                 log.warning(
                     "Could not renew the queue locks of group %s: %s",
                     self.group,
-                    _first_line(failure),
+                    describe_failure(failure),
                 )
-
-
-def _first_line(failure: Exception) -> str:
-    return str(failure).strip().partition("\n")[0]

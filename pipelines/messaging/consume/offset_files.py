@@ -13,7 +13,7 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from commitlake.pipelines.errors import BadInput, describe_failure
+from commitlake.pipelines.errors import BadInput, describe_parse_failure
 from commitlake.pipelines.storage.rocketmq.fastjson import parse_fastjson
 
 # (topic, broker name, queue id)
@@ -44,7 +44,7 @@ def read_offsets(path: str | Path) -> dict[MessageQueue, int]:
         except FileNotFoundError:
             continue
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as failure:
-            failures.append(f"{candidate} ({describe_failure(failure)})")
+            failures.append(f"{candidate} ({describe_parse_failure(failure)})")
     if failures:
         raise BadInput(
             f"Cannot read {' or '.join(failures)}; expected the offsets of a RocketMQ client. Restore the file or its "

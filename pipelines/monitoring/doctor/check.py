@@ -4,6 +4,8 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 
+from commitlake.pipelines.errors import describe_failure
+
 
 class Verdict(StrEnum):
     """The severity of a result. With `warn`, jobs still run; with `bad`, jobs fail or a guarantee is at risk."""
@@ -44,5 +46,5 @@ def run_checks(checks: Iterable[tuple[str, CheckFunction]]) -> Iterator[Check]:
         try:
             yield check()
         except Exception as failure:
-            cause = str(failure).strip().partition("\n")[0] or type(failure).__name__
+            cause = describe_failure(failure)
             yield bad(name, f"the check failed: {cause}", "fix this error, then run doctor again")

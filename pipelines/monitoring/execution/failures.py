@@ -4,14 +4,14 @@ import re
 import traceback
 
 from commitlake.pipelines.engine.spark_internals.jvm import is_java_failure
-from commitlake.pipelines.errors import StoreError, with_period
+from commitlake.pipelines.errors import StoreError, describe_failure, with_period
 from commitlake.pipelines.maintenance.recovery.damaged import damaged_tables, describe_damage
 from commitlake.pipelines.monitoring.execution.run import BaseRun
 from commitlake.pipelines.storage.store.store import StoreTables
 
 # Exceptions that indicate a programming error. Their text is often only a key or a name.
 _BUGS = (ArithmeticError, AssertionError, AttributeError, LookupError, NameError, StopIteration, TypeError)
-_JAVA_CLASS = re.compile(r"^(?:[\w$]+\.)+[\w$]+: ")
+_JAVA_CLASS = re.compile(r"^[\w.$]+: ")
 
 # Code, pattern and explanation. Spark wraps remote causes, so they are recognized by text; the first match wins.
 KNOWN_CAUSES = (
@@ -90,9 +90,8 @@ def first_line(failure: BaseException) -> str:
         return ours[-1]
     if lines and "thrown from the Python worker" in lines[0]:
         return lines[-1]
-    if is_java_failure(failure):
-        # The first line names the py4j call; the second is Java's, prefixed with the exception class.
-        lines = [_JAVA_CLASS.sub("", line.removeprefix(": ")) for line in lines[1:]]
+    if is_java_failure(failure) and lines[1:]:
+        return _JAVA_CLASS.sub("", describe_failure(failure))
     if isinstance(failure, _BUGS) or not lines:
         summary = ": ".join([f"{type(failure).__name__}{_location(failure)}", *lines[:1]])
         return f"{summary}; this is a bug in commitlake. Please report it with the output of --debug"

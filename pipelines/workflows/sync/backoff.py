@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeVar
 
-from commitlake.pipelines.errors import StoreError, with_period
+from commitlake.pipelines.errors import StoreError, describe_failure, with_period
 from commitlake.pipelines.storage.store.context import JobContext
 
 T = TypeVar("T")
@@ -70,7 +70,6 @@ class Backoff:
 def _as_error(failure: Exception) -> StoreError:
     if isinstance(failure, StoreError):
         return failure
-    text = " ".join(str(failure).strip().splitlines()[:2]) or type(failure).__name__
-    error = StoreError(with_period(text), code="SYNC_STEP_FAILED")
+    error = StoreError(with_period(describe_failure(failure)), code="SYNC_STEP_FAILED")
     error.__cause__ = failure
     return error
