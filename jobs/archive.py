@@ -26,7 +26,10 @@ def archive(
     from_: Annotated[
         str,
         typer.Option(
-            "--from", metavar="first|last|TIME", help="Where to start a topic that was never archived."
+            "--from",
+            metavar="first|last|resume|TIME",
+            help="Where to start a topic that was never archived. `resume` is like `first`, "
+            "but --recover restarts each queue after the store time of its last archived message.",
         ),
     ] = "first",
     group: remote.PullGroup = None,

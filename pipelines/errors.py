@@ -1,6 +1,8 @@
 """Exceptions raised by commitlake. Messages may change between releases; classes and codes do not."""
 
 import re
+import shlex
+from dataclasses import dataclass
 
 # The first lines of these exceptions say only where they came from.
 _PY4J_CALL, _PYTHON_WORKER = "An error occurred while calling", "thrown from the Python worker"
@@ -8,17 +10,34 @@ _JAVA_CAUSE = re.compile("Caused by: (.+)")
 _JAVA_PACKAGE = re.compile(r"\b(?:[a-z]\w*\.)+(?=[A-Z][\w$]*(?:Exception|Error)\b)")
 
 
+@dataclass(frozen=True)
+class Command:
+    """A complete command that resolves a problem. Its text is for a message, in backticks and quoted for a shell."""
+
+    arguments: tuple[str, ...]
+
+    @classmethod
+    def of(cls, name: str, store_uri: str, *options: str) -> "Command":
+        return cls((name, "--store", store_uri, *options))
+
+    def __str__(self) -> str:
+        return f"`{shlex.join(('commitlake', *self.arguments))}`"
+
+
 class StoreError(Exception):
     """An operation failed. Commits made before the failure remain. The CLI exits with status 1.
 
     Attributes:
         code: Stable identifier of the cause, such as `COMMIT_CONFLICT`.
+        remedy: For some errors of `archive`, `materialize` and `sync`, the command that the message advises. Its
+            `arguments` are the words after `commitlake`.
     """
 
     code = "STORE_ERROR"
 
-    def __init__(self, *args: object, code: str | None = None) -> None:
+    def __init__(self, *args: object, code: str | None = None, remedy: Command | None = None) -> None:
         super().__init__(*args)
+        self.remedy = remedy
         if code is not None:
             self.code = code
 

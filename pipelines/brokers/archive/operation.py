@@ -22,10 +22,12 @@ from commitlake.pipelines.brokers.archive.staging import PullRules, staged_range
 from commitlake.pipelines.brokers.archive.survey import (
     FIRST,
     LAST,
+    RESUME,
     ArchiveRequest,
     QueueState,
     Survey,
     make_readable_command,
+    recovery_command,
     survey_cluster,
 )
 from commitlake.pipelines.brokers.remoting import errors
@@ -100,7 +102,8 @@ def archive(
         namesrv: HOST:PORT of the name servers or of a remoting proxy, or an `Endpoint` for TLS and namespaces.
         topic: One or more topics, as a list or separated by commas.
         all_topics: Archive every topic, including dead-letter topics but not system and retry topics.
-        from_: Where to start a topic that was never archived: "first", "last" or a store time.
+        from_: Where to start a topic that was never archived: "first", "last" or a store time. "resume" is like
+            "first", but `recover` restarts each queue after the store time of its last archived message.
         group: Pull as this consumer group, and commit its offsets on the brokers after each append.
         max_messages: Archive at most this many messages. The next run continues after them.
         recover: Restart recreated or truncated queues at `from_`, forget brokers that are gone, and count corrupt
@@ -118,7 +121,9 @@ def archive(
     expect_number("--max-messages", max_messages, 1)
     access = resolve_access(namesrv)
     start = (
-        from_ if isinstance(from_, str) and from_ in (FIRST, LAST) else resolve_time(context, "--from", from_)
+        from_
+        if isinstance(from_, str) and from_ in (FIRST, LAST, RESUME)
+        else resolve_time(context, "--from", from_)
     )
     request = ArchiveRequest(access, topics, FIRST if start is None else start, group, recover)
     return run_archive(context, request, max_messages)
@@ -197,8 +202,9 @@ class _ArchiveRun:
         )
         self._warn_of_write_only()
         self._warn_of_disorder()
+        remedy = recovery_command(self._context.store.uri, self._request, self._failures)
         raise_if_partial(
-            f"{plural(len(self._failures), 'queue')} could not be archived", self._failures, result
+            f"{plural(len(self._failures), 'queue')} could not be archived", self._failures, result, remedy
         )
         return result
 

@@ -8,10 +8,14 @@ from dataclasses import dataclass, field, replace
 
 from commitlake.pipelines.brokers.remoting.access import Access
 from commitlake.pipelines.brokers.remoting.client import Client, unregistered
-from commitlake.pipelines.brokers.remoting.errors import RemotingError, UnreadableSlaveError
+from commitlake.pipelines.brokers.remoting.errors import (
+    RemotingError,
+    UnlistedBrokerError,
+    UnreadableSlaveError,
+)
 from commitlake.pipelines.brokers.remoting.pulling import PullRange, identity_at, offset_at_time, queue_bounds
 from commitlake.pipelines.brokers.remoting.routes import BrokerRoute, RemoteQueue, Route
-from commitlake.pipelines.errors import BadInput, capitalized
+from commitlake.pipelines.errors import BadInput, Command, capitalized
 from commitlake.pipelines.storage.log.archive_positions import ArchivePosition, Positions
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
@@ -20,7 +24,7 @@ from commitlake.pipelines.storage.rocketmq.names import (
     SYSTEM_PREFIX,
 )
 
-FIRST, LAST = "first", "last"
+FIRST, LAST, RESUME = "first", "last", "resume"
 # The position that marks a store as archiving all topics. Topics that appear after it are new, not merely newly chosen.
 ALL_TOPICS = RemoteQueue("", "", 0)
 # Brokers that are surveyed at once.
@@ -33,7 +37,7 @@ class ArchiveRequest:
 
     Attributes:
         topics: Empty for all topics.
-        start: FIRST, LAST, or a store time in epoch milliseconds.
+        start: FIRST, LAST, RESUME, or a store time in epoch milliseconds.
         isolates_topics: A topic that the cluster lacks or the store rejects is a failure of its own, not of the run.
     """
 
@@ -140,6 +144,23 @@ def survey_cluster(
     return survey
 
 
+def recovery_command(
+    store_uri: str, request: ArchiveRequest, failures: Mapping[RemoteQueue, RemotingError]
+) -> Command | None:
+    """Return the command that gets past the lasting failures, without repeating or skipping a readable message."""
+    topics = {
+        queue.topic
+        for queue, failure in failures.items()
+        if isinstance(failure, UnlistedBrokerError)
+        or failure.code in ("ROCKETMQ_QUEUE_CHANGED", "ROCKETMQ_CORRUPT")
+    }
+    if not topics:
+        return None
+    group = () if request.group is None else ("--group", request.group)
+    recovery = ("--topic", ",".join(sorted(topics)), "--recover", "--from", RESUME)
+    return Command.of("archive", store_uri, *request.access.options, *group, *recovery)
+
+
 def make_readable_command(access: Access, topic: str) -> str:
     """Return the command with which an operator makes a write-only topic readable."""
     return f"mqadmin updateTopicPerm -c CLUSTER -t {shlex.quote(access.qualified(topic))} -p 6"
@@ -237,13 +258,14 @@ def _locate(
             raise RemotingError(
                 f"{capitalized(str(queue))} {change}. The topic was recreated, the broker lost messages in "
                 "a failover, or this is another "
-                "cluster. To restart such queues, run once with --recover and --from first, last or the time of the "
-                "change. Archive another cluster into another store.",
+                "cluster. --recover restarts such queues. Archive another cluster into another store.",
                 code="ROCKETMQ_QUEUE_CHANGED",
             )
         warning = f"{queue} {change}, so it restarts at --from"
         bounds = queue_bounds(client, queue, broker)
         first, end = bounds.start, bounds.end
+    if start == RESUME:  # after a failover, the queue still has the older messages
+        start = FIRST if seen is None or seen.store_timestamp is None else seen.store_timestamp + 1
     offset = first if start == FIRST else end
     if isinstance(start, int):
         offset = offset_at_time(client, bounds, start)

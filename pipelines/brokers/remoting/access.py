@@ -70,6 +70,7 @@ class Access:
         namespace: The prefix of topic and group names.
         namespace_v2: The namespace that is sent as a request field.
         tls_ca: Trusted certificates as PEM text; empty for the system's, None without TLS.
+        options: The command-line options that give this access, apart from the keys.
     """
 
     name_servers: tuple[str, ...]
@@ -78,6 +79,7 @@ class Access:
     tls_ca: str | None = field(default=None, repr=False)
     tls_server_name: str | None = None
     keys: Keys | None = None
+    options: tuple[str, ...] = field(default=(), compare=False, repr=False)
 
     def qualified(self, name: str) -> str:
         """Return the name that brokers use for a topic or group.
@@ -145,7 +147,20 @@ def resolve_access(endpoint: str | Sequence[str] | Endpoint) -> Access:
         tls_ca,
         endpoint.tls_server_name,
         Keys.from_environment(),
+        _as_options(endpoint, addresses),
     )
+
+
+def _as_options(endpoint: Endpoint, addresses: Sequence[str]) -> tuple[str, ...]:
+    values = {
+        "--namesrv": ";".join(addresses),
+        "--namespace": endpoint.namespace,
+        "--namespace-v2": endpoint.namespace_v2,
+        "--tls-ca": endpoint.tls_ca and os.path.abspath(endpoint.tls_ca),
+        "--tls-server-name": endpoint.tls_server_name,
+    }
+    pairs = (word for name, value in values.items() if value for word in (name, str(value)))
+    return (*pairs, *["--tls"] * endpoint.tls)
 
 
 def host_and_port(address: str) -> tuple[str, int] | None:

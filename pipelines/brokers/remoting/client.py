@@ -7,7 +7,12 @@ from typing import NamedTuple, Self
 
 from commitlake.pipelines.brokers.remoting.access import ACCESS_KEY, SECRET_KEY, Access
 from commitlake.pipelines.brokers.remoting.connection import Connection
-from commitlake.pipelines.brokers.remoting.errors import RemotingError, UnreadableSlaveError, invalid_reply
+from commitlake.pipelines.brokers.remoting.errors import (
+    RemotingError,
+    UnlistedBrokerError,
+    UnreadableSlaveError,
+    invalid_reply,
+)
 from commitlake.pipelines.brokers.remoting.frames import Frame
 from commitlake.pipelines.brokers.remoting.routes import (
     RemoteQueue,
@@ -74,9 +79,8 @@ def parse_pull(reply: Frame) -> PullReply:
 
 def unregistered(queue: RemoteQueue, advice: str) -> RemotingError:
     """Build the error for a known queue whose broker is missing from the topic's route."""
-    return RemotingError(
-        f"Broker {queue.broker_name} is unreachable: the name server no longer lists it for {queue.topic}. {advice}.",
-        code="ROCKETMQ_UNREACHABLE",
+    return UnlistedBrokerError(
+        f"Broker {queue.broker_name} is unreachable: the name server no longer lists it for {queue.topic}. {advice}."
     )
 
 

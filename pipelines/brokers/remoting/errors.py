@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 from tenacity import Retrying, retry_if_exception, wait_exponential
 
-from commitlake.pipelines.errors import StoreError, capitalized
+from commitlake.pipelines.errors import Command, StoreError, capitalized
 
 T = TypeVar("T")
 
@@ -32,6 +32,12 @@ class UnreadableSlaveError(RemotingError):
     code = "ROCKETMQ_UNREACHABLE"
 
 
+class UnlistedBrokerError(RemotingError):
+    """The name server no longer lists the broker of a known queue."""
+
+    code = "ROCKETMQ_UNREACHABLE"
+
+
 class PartialFailureError(StoreError):
     """`archive`, `sync` or `publish` could not finish some queues or topics. The others are committed.
 
@@ -41,13 +47,20 @@ class PartialFailureError(StoreError):
     """
 
     def __init__(
-        self, *args: object, code: str | None = None, result: Any = None, causes: Sequence[str] = ()
+        self,
+        *args: object,
+        code: str | None = None,
+        result: Any = None,
+        causes: Sequence[str] = (),
+        remedy: Command | None = None,
     ) -> None:
-        super().__init__(*args, code=code)
+        super().__init__(*args, code=code, remedy=remedy)
         self.result, self.causes = result, causes
 
 
-def raise_if_partial(summary: str, failures: Mapping[Any, RemotingError], result: object) -> None:
+def raise_if_partial(
+    summary: str, failures: Mapping[Any, RemotingError], result: object, remedy: Command | None = None
+) -> None:
     """Raise PartialFailureError if any queue has failed. It has the code of the first failure."""
     if not failures:
         return
@@ -57,8 +70,15 @@ def raise_if_partial(summary: str, failures: Mapping[Any, RemotingError], result
     causes = list(dict.fromkeys(map(str, [ordered[0], *examples.values(), *ordered])))
     more = [f"{len(causes) - CAUSES_LISTED:,} more"] if len(causes) > CAUSES_LISTED else []
     listed = [*causes[:CAUSES_LISTED], *more]
-    lines = "\n  ".join([f"{summary}:", *listed])
-    raise PartialFailureError(lines, code=ordered[0].code, result=result, causes=listed)
+    lines = "\n  ".join([f"{summary}:", *with_remedy(listed, remedy)])
+    raise PartialFailureError(lines, code=ordered[0].code, result=result, causes=listed, remedy=remedy)
+
+
+def with_remedy(lines: list[str], remedy: Command | None) -> list[str]:
+    """Add the command that gets past the failed queues, if there is one."""
+    return (
+        lines if remedy is None else [*lines, f"To recover, run {remedy}. A repeating job can keep running."]
+    )
 
 
 def invalid_reply(found: str) -> RemotingError:

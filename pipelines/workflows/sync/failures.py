@@ -1,28 +1,23 @@
-"""Describe what failed in a round, and name the commands that resolve it."""
+"""Combine the failures of a round into one error."""
 
-import shlex
 from collections.abc import Sequence
 
-from commitlake.pipelines.brokers.archive.survey import ArchiveRequest
-from commitlake.pipelines.uris import redact_uri
+from commitlake.pipelines.brokers.remoting.errors import PartialFailureError, with_remedy
+from commitlake.pipelines.errors import StoreError
 
 _CAUSES_LISTED = 10
 
 
-def describe_failures(causes: Sequence[str], store_uri: str, request: ArchiveRequest) -> str:
-    """List the causes. If they advise an option that `sync` lacks, add the command that has it."""
+def round_failure(
+    outage: StoreError | None, others: Sequence[tuple[str, StoreError]], result: object
+) -> PartialFailureError:
+    """List the cluster's failure, and the description and error of each other one. The first gives the code."""
+    of_cluster = outage.causes if isinstance(outage, PartialFailureError) else [str(outage)] if outage else []
+    causes = [*of_cluster, *(text for text, _ in others)]
     lines = [*causes[:_CAUSES_LISTED]]
     if len(causes) > _CAUSES_LISTED:
         lines.append(f"{len(causes) - _CAUSES_LISTED:,} more")
-    text, store = " ".join(lines), ("--store", redact_uri(store_uri))
-    if "--rebuild" in text:
-        command = ["commitlake", "materialize", *store, "--to", "DIRECTORY", "--rebuild"]
-        lines.append(f"To rebuild a table or feed, run `{shlex.join(command)}`.")
-    if "--recover" in text:
-        namesrv = ";".join(request.access.name_servers)
-        topics = ["--topic", ",".join(request.topics)] if request.topics else ["--all-topics"]
-        command = ["commitlake", "archive", *store, "--namesrv", namesrv, *topics, "--recover"]
-        lines.append(
-            f"To recover, run `{shlex.join(command)}`, with any options for TLS and namespaces. `sync` can keep running."
-        )
-    return "\n  ".join(["Several things failed:", *lines] if len(causes) > 1 else lines)
+    lines = with_remedy(lines, outage.remedy if outage else None)
+    message = "\n  ".join(["Several things failed:", *lines] if len(causes) > 1 else lines)
+    first = outage or others[0][1]
+    return PartialFailureError(message, code=first.code, result=result, causes=causes, remedy=first.remedy)

@@ -27,7 +27,7 @@ from commitlake.pipelines.storage.store.lock import is_inside, is_same_directory
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, PYTHON_ONLY, OperationResult
 from commitlake.pipelines.storage.store.store import StoreTables, absolute
 from commitlake.pipelines.workflows.sync.backoff import Backoff
-from commitlake.pipelines.workflows.sync.failures import describe_failures
+from commitlake.pipelines.workflows.sync.failures import round_failure
 from commitlake.pipelines.workflows.sync.lake import Lake
 from commitlake.pipelines.workflows.sync.upkeep import (
     compact,
@@ -167,14 +167,9 @@ class SyncJob:
             maintain=maintained,
             decisions=dict(self._lake.decisions),
         )
-        if outage is not None:
-            causes = outage.causes if isinstance(outage, PartialFailureError) else [str(outage)]
-            errors[:0] = [(cause, outage) for cause in causes]
-        if errors:
+        if outage is not None or errors:
             self._has_caught_up = False
-            causes = [text for text, _ in errors]
-            message = describe_failures(causes, context.store_uri, self._request)
-            raise PartialFailureError(message, code=errors[0][1].code, result=result, causes=causes)
+            raise round_failure(outage, errors, result)
         if not (self._has_caught_up or result.lag):
             self._has_caught_up = True
             context.info("the tables have caught up with the cluster")

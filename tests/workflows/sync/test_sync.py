@@ -1,8 +1,6 @@
 """`sync` against a fake cluster."""
 
 import json
-import re
-import shlex
 import shutil
 import time
 import zlib
@@ -210,7 +208,7 @@ def test_rounds_outlast_outages_and_refused_topics(cluster, spark, store, commit
     cluster.a.queues["Open", 0].clear()
     changed = failed_round(job)
     assert changed.code == "ROCKETMQ_QUEUE_CHANGED"
-    assert commitlake(*shlex.split(re.search("`commitlake (archive .*?)`", str(changed))[1])).exit_status == 0
+    assert commitlake(*changed.remedy.arguments).exit_status == 0
     assert job.run_round().failed_queues == 0
 
 
