@@ -1,6 +1,6 @@
 """The materialize operation: create, refresh and unregister targets."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from commitlake.pipelines.errors import BadInput, StoreError, describe_failure, with_period
@@ -16,7 +16,7 @@ from commitlake.pipelines.lake.targets.locations import (
     make_directory,
     resolve,
 )
-from commitlake.pipelines.lake.targets.ownership import take_over_advice
+from commitlake.pipelines.lake.targets.ownership import take_over_advice, take_over_command
 from commitlake.pipelines.lake.targets.registry import (
     Registration,
     all_registrations,
@@ -25,6 +25,7 @@ from commitlake.pipelines.lake.targets.registry import (
     plan_unregister,
 )
 from commitlake.pipelines.lake.targets.result import MaterializeResult as MaterializeResult
+from commitlake.pipelines.lake.targets.resumption import decide, find_membership
 from commitlake.pipelines.lake.targets.rows import target_rows, topic_messages
 from commitlake.pipelines.lake.targets.target import Target, TargetChange, change_target
 from commitlake.pipelines.lake.topics.refresh import (
@@ -96,14 +97,9 @@ def materialize(
         "order_by": order_by,
         "partition_by": partition_by,
     }
-    topics = split_list(topic or ())
-    has_options = any(value is not None for value in options.values())
-    has_feed_options = any(value is not None for value in (changes, time_zone, tables, ignore_unreadable))
-    changes_target = rebuild or take_over or has_options or has_feed_options
-    if to is None and (changes_target or unregister):
-        raise BadInput("These options apply to one target; name it with --to.", code="MISSING_OPTION")
-    if unregister and changes_target:
-        raise BadInput("--unregister takes only --to.", code="CONFLICTING_OPTIONS")
+    feed_options = (changes, time_zone, tables, ignore_unreadable)
+    has_options, has_feed_options = _has_any(options.values()), _has_any(feed_options)
+    _expect_location(to, unregister, changes_target=rebuild or take_over or has_options or has_feed_options)
     if to is not None and not unregister and (changes is not None or is_feed_location(context, to)):
         if has_options:
             raise BadInput(
@@ -114,7 +110,7 @@ def materialize(
         result = materialize_feed(
             context,
             to,
-            topics,
+            split_list(topic or ()),
             changes=changes,
             time_zone=time_zone,
             tables=tables,
@@ -124,6 +120,29 @@ def materialize(
         )
         result.expect_no_failure()
         return result
+    topic = _single_topic(context, topic, has_feed_options)
+    if to is None:
+        return _refresh_all(context, topic)
+    if unregister:
+        return _unregister(context, to)
+    return _materialize(context, to, RefreshRequest(topic, options, rebuild, take_over))
+
+
+def _has_any(options: Iterable[object]) -> bool:
+    return any(value is not None for value in options)
+
+
+def _expect_location(to: str | None, unregister: bool, changes_target: bool) -> None:
+    if to is None and (changes_target or unregister):
+        raise BadInput("These options apply to one target; name it with --to.", code="MISSING_OPTION")
+    if unregister and changes_target:
+        raise BadInput("--unregister takes only --to.", code="CONFLICTING_OPTIONS")
+
+
+def _single_topic(
+    context: JobContext, topic: str | Sequence[str] | None, has_feed_options: bool
+) -> str | None:
+    """Return the topic of a run that does not name a change feed."""
     if topic is not None and not isinstance(topic, str):
         if len(topic) > 1:
             context.warn(f"only a change feed has several topics, so the last one is used: {topic[-1]!r}")
@@ -133,15 +152,15 @@ def materialize(
             "--time-zone, --tables, --ignore-unreadable and several topics need --changes.",
             code="MISSING_OPTION",
         )
-    if to is None:
-        result = refresh_registered(context, topic)
-        if topic is not None and not result.targets and not result.errors:
-            raise BadInput(f"Topic {topic!r} has no target yet; name one with --to.", code="MISSING_OPTION")
-        result.expect_no_failure()
-        return result
-    if unregister:
-        return _unregister(context, to)
-    return _materialize(context, to, RefreshRequest(topic, options, rebuild, take_over))
+    return topic
+
+
+def _refresh_all(context: JobContext, topic: str | None) -> MaterializeResult:
+    result = refresh_registered(context, topic)
+    if topic is not None and not result.targets and not result.errors:
+        raise BadInput(f"Topic {topic!r} has no target yet; name one with --to.", code="MISSING_OPTION")
+    result.expect_no_failure()
+    return result
 
 
 def is_feed_location(context: JobContext, to: str) -> bool:
@@ -160,8 +179,8 @@ def refresh_registered(context: JobContext, topic: str | None = None) -> Materia
     for inherited in all_registrations(snapshot).values():
         if inherited not in own:
             context.warn(
-                f"skipped {inherited.uri}, which the store at {inherited.store_uri} registered. Name it with --to, and "
-                "add --take-over or --unregister"
+                f"skipped {inherited.uri}, which the store at {inherited.store_uri} registered. Run "
+                f"{take_over_command(context.store.uri, inherited.uri)}, or the same with --unregister instead"
             )
     # With targets of its own, the store may have left the others to the former master on purpose.
     if not own and (advice := take_over_advice(snapshot)):
@@ -218,8 +237,8 @@ def _materialize(context: JobContext, to: str, request: RefreshRequest) -> Mater
             code="TARGET_NOT_FOUND",
         )
     topic = requested_definition(target, store, request).topic
-    is_registered = any(each.uri == location.uri for each in own_registrations(store.snapshot()))
-    if target.position.has_started and target.belongs_to(store.uri) and not is_registered:
+    decision = decide(find_membership(store.snapshot(), target, location.uri), take_over=request.take_over)
+    if decision.may_lack_erasures and decision.findings.is_own:  # a take-over is marked by its refresh
         change_target(context.spark, location.uri, _mark_unchecked)
     # Registered before it has rows, so that retention and erasure cannot overlook it.
     registration = Registration(location.uri, topic, location.table_name, store.uri)
@@ -232,7 +251,7 @@ def _materialize(context: JobContext, to: str, request: RefreshRequest) -> Mater
 
 def _mark_unchecked(change: TargetChange) -> None:
     """Record that a target was out of the reach of erasures while it was unregistered."""
-    change.set_erasure_mark(replace(change.target.erasure_mark, unchecked=1))
+    change.mark_unchecked()
     change.commit()
 
 

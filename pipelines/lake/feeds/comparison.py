@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.errors import Command, StoreError
 from commitlake.pipelines.lake.feeds.evolution import TablePlan
 from commitlake.pipelines.lake.feeds.merging import as_current, merged
 from commitlake.pipelines.lake.feeds.planning import linked, plan_round, resolved
@@ -22,10 +22,9 @@ from commitlake.pipelines.lake.targets.feed_state import (
     state_uri,
     table_uri,
 )
-from commitlake.pipelines.lake.targets.position import continues
+from commitlake.pipelines.lake.targets.resumption import decide, expect_accepted, find_in_log, rebuild_command
 from commitlake.pipelines.lake.targets.rows import target_session
 from commitlake.pipelines.lake.targets.target import Target
-from commitlake.pipelines.lake.topics.refresh import unapplied_truncation
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import OpenStore, Snapshot
 
@@ -47,7 +46,7 @@ def compare_feed(store: OpenStore, uri: str) -> Iterator[TableComparison]:
     """
     spark = target_session(store.spark)
     feed = Target(spark, state_uri(uri))
-    state, definition, end = FeedState.of(feed), feed.definition, feed.position.offset
+    state, definition = FeedState.of(feed), feed.definition
     assert definition is not None
     names = [
         name for name, each in state.tables.items() if each.is_written and not (each.stop or each.must_replay)
@@ -57,18 +56,24 @@ def compare_feed(store: OpenStore, uri: str) -> Iterator[TableComparison]:
     }
     snapshot = Snapshot(store)  # pinned after the tables, which must not be ahead of it
     log = FeedLog(snapshot, read_unverified_log_offsets(snapshot), definition)
-    if state.must_replay or unapplied_truncation(snapshot, log.offsets, feed) is not None:
+    found = find_in_log(snapshot, log.offsets, feed, feed.position)
+    if state.must_replay or expect_accepted(decide(found), snapshot, feed, uri).action == "rewind":
+        remedy = Command.of("materialize", store.uri, "--to", uri)
         raise StoreError(
-            f"{uri} has to be derived again. Run `commitlake materialize`.", code="TARGET_DIVERGED"
+            f"{uri} has to be derived again. Run {remedy}.", code="TARGET_DIVERGED", remedy=remedy
         )
-    if not continues(snapshot, log.offsets, feed.position):
-        raise StoreError(f"{uri} was derived from another log. Run with --rebuild.", code="TARGET_DIVERGED")
     for name, table in list(tables.items()):
         if not table.version.exists or table.foreign_changes():
             del tables[name]
-            yield TableComparison(
-                table.uri, problem=f"another tool has changed {table.uri}. Run with --rebuild"
-            )
+            problem = f"another tool has changed {table.uri}. Run {rebuild_command(store.uri, uri)}"
+            yield TableComparison(table.uri, problem=problem)
+    yield from _compare_by_position(log, feed, tables)
+
+
+def _compare_by_position(
+    log: FeedLog, feed: Target, tables: dict[TableName, Target]
+) -> Iterator[TableComparison]:
+    spark, end = feed.spark, feed.position.offset
     # A running or interrupted round has advanced only some tables, so the comparison extends to its end for those.
     is_ahead = {name: table.position.offset > end for name, table in tables.items()}
     unfinished = Round.unfinished(Target(spark, feed.uri))

@@ -5,6 +5,7 @@ from pyspark.sql import functions as F
 from pyspark.sql import types as t
 
 from commitlake.pipelines.engine.spark_internals.sessions import moved
+from commitlake.pipelines.lake.feeds import table_json
 from commitlake.pipelines.lake.feeds.changes import typed_changes
 from commitlake.pipelines.lake.feeds.events import RowEvent
 from commitlake.pipelines.lake.feeds.evolution import TablePlan
@@ -59,7 +60,7 @@ def mark_unsplit(feed_uri: str, table: Target, offset: int) -> None:
         state = stored_state(change.target)
         assert state is not None
         state.report(Problem(UNSPLIT, offset))
-        set_property(change, TABLE_PROPERTY, state.to_json())
+        set_property(change, TABLE_PROPERTY, table_json.to_json(state))
         return state.problems
 
     def in_feed(change: TargetChange) -> None:

@@ -4,9 +4,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import takewhile
 
-from pyspark.sql import SparkSession
 from pyspark.sql import types as t
 
 from commitlake.pipelines.engine.runtime.query_size import tune_for_small_data
@@ -14,7 +12,12 @@ from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.errors import BadInput, CommitConflictError, StoreError, describe_failure
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.feeds import problems
-from commitlake.pipelines.lake.feeds.planning import names_in, resolved
+from commitlake.pipelines.lake.feeds.replays import (
+    decide_for_feed,
+    furthest_position,
+    mark_tables_of,
+    plan_replay,
+)
 from commitlake.pipelines.lake.feeds.request import FeedRequest, feed_location
 from commitlake.pipelines.lake.feeds.rounds import FeedLog, FeedRound, round_starts
 from commitlake.pipelines.lake.feeds.survey import surveyed
@@ -34,25 +37,22 @@ from commitlake.pipelines.lake.targets.feed_state import (
 )
 from commitlake.pipelines.lake.targets.locations import expect_vacant, make_directory
 from commitlake.pipelines.lake.targets.position import (
-    ABSENT,
     Position,
-    continues,
     fingerprint_before,
-    last_continued,
-    truncated_to,
 )
 from commitlake.pipelines.lake.targets.registry import Registration, own_registrations, plan_register
 from commitlake.pipelines.lake.targets.result import FeedTable, MaterializeResult
+from commitlake.pipelines.lake.targets.resumption import decide, expect_accepted, find_in_log, find_membership
 from commitlake.pipelines.lake.targets.rows import target_session
 from commitlake.pipelines.lake.targets.target import APP_PREFIX, Target, TargetChange, change_target
 from commitlake.pipelines.storage.log.redactions import last_redaction
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_log_offsets
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.replicas import confirm_offset
 from commitlake.pipelines.storage.store.retries import retry_conflicts
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.stray_spaces import warn_of_stray_space
-from commitlake.schemas import CUTS, ERASURES
+from commitlake.schemas import ERASURES
 
 # Up to this range of the log, a round is faster with the settings for small data.
 SMALL_ROUND_BYTES = 4 * 1024**2
@@ -96,9 +96,8 @@ def materialize_feed(
     uri = feed_location(snapshot, to)
     if (feed := open_feed(spark, uri)) is None:
         feed = _create(context, uri, request)
-    is_registered = any(each.uri == uri for each in own_registrations(snapshot))
     definition = request.definition_for(feed, snapshot)
-    if not feed.belongs_to(store.uri) or (feed.position.has_started and not is_registered):
+    if decide(find_membership(snapshot, feed, uri), take_over=take_over).may_lack_erasures:
         _adopt(context, uri, request)
     # Registered before it has rows, so that retention and erasure cannot overlook it.
     _register(context, uri, definition)
@@ -170,8 +169,9 @@ def _adopt(context: JobContext, uri: str, request: FeedRequest) -> None:
     """Become the owner of the feed and its tables, and note that they may have missed erasures. The feed comes last."""
     snapshot, owner = context.store.snapshot(), context.store.uri
     log, feed = read_log_offsets(snapshot), Target(context.spark, state_uri(uri))
-    if not feed.belongs_to(owner) and not request.rebuild:
-        _expect_same_log(snapshot, log, uri, _furthest(feed))
+    if not feed.belongs_to(owner):
+        found = find_in_log(snapshot, log, feed, furthest_position(feed))
+        expect_accepted(decide(found, rebuild=request.rebuild, take_over=True), snapshot, feed, uri)
 
     def adopt(change: TargetChange) -> None:
         target = change.target
@@ -183,26 +183,11 @@ def _adopt(context: JobContext, uri: str, request: FeedRequest) -> None:
             change.versions |= {
                 f"{APP_PREFIX}{each}append_seq": log.append_seq for each in ("", "round_end.")
             }
-        change.set_erasure_mark(replace(target.erasure_mark, unchecked=1))
+        change.mark_unchecked()
         change.commit()
 
     for each in (*table_uris(feed), feed.uri):
         change_target(context.spark, each, adopt)
-
-
-def _furthest(feed: Target) -> Position:
-    """Return the position up to which any of the tables may have rows."""
-    unfinished = Round.unfinished(feed)
-    return feed.position if unfinished is None else unfinished.end
-
-
-def _expect_same_log(snapshot: Snapshot, log: LogOffsets, uri: str, position: Position) -> None:
-    if not continues(snapshot, log, position):
-        raise StoreError(
-            f"{uri} was derived from a log that differs from this one before byte {position.offset}, as after a restore "
-            "or a failover that lost messages. Run with --rebuild to make it match this log.",
-            code="TARGET_DIVERGED",
-        )
 
 
 def _commit_state(
@@ -280,52 +265,26 @@ def _reconfigure(
     context: JobContext, change: TargetChange, log: FeedLog, state: FeedState, request: FeedRequest
 ) -> bool:
     """Commit a new definition or the need for a replay, if there is one, and return whether there was."""
-    feed, snapshot, offsets, definition = change.target, log.snapshot, log.offsets, log.definition
-    uri, furthest, stored = feed.uri.rpartition("/")[0], _furthest(feed), feed.definition
+    feed, definition = change.target, log.definition
+    uri, stored = feed.uri.rpartition("/")[0], feed.definition
     assert stored is not None
-    truncations = [(row.append_seq, row.physical_offset) for row in snapshot.rows(CUTS)]
-    lost_from = truncated_to(furthest, truncations, offsets.append_seq)
-    gaps = _gaps(feed, log, state)
-    if lost_from is not None:
-        context.warn(f"the log was truncated at byte {lost_from}, so the tables of {uri} are derived again")
-    elif request.rebuild and not continues(snapshot, offsets, furthest):
-        common = _common_end(feed, log)
-        gaps |= {topic: end for topic in feed.topics if (end := log.retained_from(topic, 0)) > common}
-        lost_from = max([common, *gaps.values()])  # nothing could replace the rows of expired messages
-    elif not request.rebuild:
-        _expect_same_log(snapshot, offsets, uri, furthest)
-    if gaps and not request.rebuild:
-        raise StoreError(
-            f"{uri} needs the log from byte {state.needed_from(feed.position.offset)}, but retention has deleted it up to "
-            f"byte {max(gaps.values())}. To continue without the messages in between, run with --rebuild.",
-            code="TARGET_BEHIND_RETENTION",
+    decision, gaps = decide_for_feed(feed, log, state, request.rebuild)
+    patterns, position = sorted({*state.topic_patterns, *request.topic_patterns}), None
+    if decision.rewinds_to is not None:
+        context.warn(
+            f"the log was truncated at byte {decision.rewinds_to}, so the tables of {uri} are derived again"
         )
-    patterns = sorted({*state.topic_patterns, *request.topic_patterns})
-    replays = request.rebuild or lost_from is not None
-    if not replays and (Round.unfinished(feed) or (definition, patterns) == (stored, state.topic_patterns)):
-        if definition != stored:  # the round must end as it began
-            log.definition = stored
-        return False
-    state.topic_patterns, position = patterns, None
-    if replays:
-        state.skipped |= {topic: end - 1 for topic, end in gaps.items()}
-        if lost_from is not None:  # other messages will have those offsets
-            state.ignored = {topic: last for topic, last in state.ignored.items() if last < lost_from}
-        state.must_replay = True
-        position = Position(offsets.min_offset, append_seq=offsets.append_seq)
+    if decision.action != "continue":
+        position = plan_replay(feed, log, state, decision, gaps)
         change.versions |= Round.after(feed, position).finished  # abandons an unfinished round
-        for name, entry in list(state.tables.items()):
-            if entry.stop and entry.stop.kind == problems.FOREIGN and not entry.is_written:
-                del state.tables[name]  # so that its directory is checked again
-            entry.stop, entry.must_replay = None, False
-            entry.lost_from = min(
-                (each for each in (lost_from, entry.lost_from) if each is not None), default=None
-            )
-            entry.has_new_zone |= stored.time_zone not in ("", definition.time_zone)
+    elif Round.unfinished(feed) or (definition, patterns) == (stored, state.topic_patterns):
+        log.definition = stored  # the round must end as it began
+        return False
     else:
-        _mark_tables_of(
+        mark_tables_of(
             change.spark, log, state, {*definition.topics} - {*stored.topics}, feed.position.offset
         )
+    state.topic_patterns = patterns
     _register(context, uri, definition)
     _commit_state(change, definition, state, position)
     context.wrote = True
@@ -340,36 +299,6 @@ def _left_out(state: FeedState, definition: Definition) -> list[TableName]:
     """Return the existing tables that the definition does not select."""
     written = (name for name, entry in state.tables.items() if entry.is_written)
     return sorted(name for name in written if not is_selected(name, definition.tables))
-
-
-def _gaps(feed: Target, log: FeedLog, state: FeedState) -> dict[str, int]:
-    """Return, by topic, the offset up to which messages have expired before the feed applied them."""
-    offset = feed.position.offset
-    if not feed.position.has_started or state.must_replay:
-        return {}
-    if state.needed_from(offset) < log.offsets.min_offset:
-        return {topic: log.retained_from(topic, 0) for topic in feed.topics}
-    needed = {topic: state.needed_from(offset, topic) for topic in feed.topics}
-    return {topic: end for topic, start in needed.items() if (end := log.retained_from(topic, start)) > start}
-
-
-def _common_end(feed: Target, log: FeedLog) -> int:
-    """Return the last position of a diverged feed that this log may continue, or 0."""
-    # A replay begins without a fingerprint, and the positions before it may be in yet another log.
-    positions = takewhile(lambda each: each.fingerprint != ABSENT, feed.position_history())
-    return last_continued(positions, partial(continues, log.snapshot, log.offsets))
-
-
-def _mark_tables_of(spark: SparkSession, log: FeedLog, state: FeedState, topics: set[str], end: int) -> None:
-    """Have the tables derived again that new topics changed before the feed's position."""
-    if topics and log.offsets.min_offset < end:
-        definition = log.definition
-        with surveyed(
-            log.snapshot, spark, definition.changes, sorted(topics), {log.offsets.min_offset}, end
-        ) as survey:
-            for event in resolved(survey.events, state.tables):
-                for name in (each for each in names_in(event) if is_selected(each, definition.tables)):
-                    state.tables.setdefault(name, TableEntry()).must_replay = True
 
 
 def _result(
@@ -391,7 +320,8 @@ def _result(
         if found:
             table = replace(table, code=problems.CAUSES[found[0].kind].code, problem=text)
         if entry.stop:
-            errors.append(StoreError(problems.summary([name], True, text), code=table.code))
+            remedy = problems.remedy_of(entry.stop, at)
+            errors.append(StoreError(problems.summary([name], True, text), code=table.code, remedy=remedy))
             if (failure := progress.failures.get(name)) is not None:
                 errors[-1].__cause__ = failure
                 context.warn(f"{table.uri} was not refreshed: {describe_failure(failure)}")

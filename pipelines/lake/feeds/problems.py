@@ -1,10 +1,10 @@
 """Why a table may differ from its source, and what the user can do about it."""
 
-import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from commitlake.pipelines.errors import Command
 from commitlake.pipelines.formatting import listed, plural
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_state import (
@@ -46,11 +46,17 @@ _RELOAD = {
 
 @dataclass(frozen=True)
 class Cause:
-    """The error code and text of a kind of problem. `remedy` can name the format's way to `{reload}` a table."""
+    """The error code and text of a kind of problem.
+
+    Attributes:
+        remedy: It can name the format's way to `{reload}` a table, and the `{command}`.
+        options: The options with which `materialize` for the feed is that command.
+    """
 
     code: str
     text: str
     remedy: str = "To repair it, {reload}"
+    options: tuple[str, ...] = ()
 
 
 _MISSING, _SCHEMA, _MESSAGE = "FEED_ROWS_MISSING", "FEED_SCHEMA_CHANGED", "FEED_MESSAGE_UNREADABLE"
@@ -85,7 +91,8 @@ CAUSES = {
         _MESSAGE,
         "The message at byte {offset} of topic {subject} is not a readable change, and may concern any of its tables",
         "The view `messages` has it at physical_offset {offset}. If it is harmless, as test messages are, run "
-        "`commitlake materialize --store {store} --to {feed} --ignore-unreadable {offset}`. Otherwise {reload}",
+        "{command}. Otherwise {reload}",
+        ("--ignore-unreadable", "{offset}"),
     ),
     NO_IMAGE: Cause(
         _MESSAGE,
@@ -148,11 +155,14 @@ CAUSES = {
     FAILED: Cause(
         "TARGET_REFRESH_FAILED", "Its refresh failed with {subject}", "The next refresh tries again"
     ),
-    MODIFIED: Cause("TARGET_MODIFIED", "Another tool has changed it ({subject})", "Run with --rebuild"),
+    MODIFIED: Cause(
+        "TARGET_MODIFIED", "Another tool has changed it ({subject})", "Run {command}", ("--rebuild",)
+    ),
     FOREIGN: Cause(
         "TARGET_NOT_EMPTY",
         "Its directory holds other data, or overlaps that of another table",
-        "Move that data or leave the table out with --tables, and run with --rebuild",
+        "Move that data or leave the table out with --tables, and run {command}",
+        ("--rebuild",),
     ),
 }
 
@@ -242,6 +252,16 @@ def status_of(entry: TableEntry, found: list[Problem]) -> Status:
 def describe(found: list[Problem], changes: str, at: FeedLocation) -> str:
     """Return the causes, followed by their remedies."""
     causes = [CAUSES[each.kind].text.format(offset=each.offset, subject=each.subject) for each in found]
-    values = {"reload": _RELOAD[changes], "store": shlex.quote(at.store), "feed": shlex.quote(at.directory)}
-    remedies = dict.fromkeys(CAUSES[each.kind].remedy.format(offset=each.offset, **values) for each in found)
+    remedies = dict.fromkeys(
+        CAUSES[each.kind].remedy.format(
+            offset=each.offset, reload=_RELOAD[changes], command=remedy_of(each, at)
+        )
+        for each in found
+    )
     return " ".join(f"{sentence}." for sentence in (*causes, *remedies))
+
+
+def remedy_of(problem: Problem, at: FeedLocation) -> Command | None:
+    """Return the command that resolves a problem, if one does."""
+    options = [each.format(offset=problem.offset) for each in CAUSES[problem.kind].options]
+    return Command.of("materialize", at.store, "--to", at.directory, *options) if options else None

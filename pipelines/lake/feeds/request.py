@@ -10,7 +10,7 @@ from commitlake.pipelines.lake.feeds.survey import FORMATS
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_state import FeedState
 from commitlake.pipelines.lake.targets.locations import is_table_name, resolve
-from commitlake.pipelines.lake.targets.ownership import owned_by_another
+from commitlake.pipelines.lake.targets.resumption import expect_owner
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.reading.query.queues import expect_topic
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
@@ -98,8 +98,7 @@ class FeedRequest:
         """Return the definition to refresh an existing feed with. Raises BadInput if the request does not fit it."""
         stored, uri = feed.definition, feed.uri.rpartition("/")[0]
         assert stored is not None
-        if not self.take_over and not feed.belongs_to(snapshot.store.uri):
-            raise owned_by_another(snapshot, uri, feed.owner)
+        expect_owner(snapshot, feed, uri, self.take_over)
         state = FeedState.of(feed)
         definition = self._applied(stored, snapshot, state.topic_patterns)
         free = {"--topic", *([] if stored.time_zone else ["--time-zone"])}

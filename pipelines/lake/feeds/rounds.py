@@ -316,8 +316,7 @@ class FeedRound:
             plan, change, log = self._plans[name], self._changes[name], self._log
             base, owner = None if plan.base is None else self._bases[plan.base], log.snapshot.store.uri
             if self.state.tables[name].lost_from is not None:
-                change.mark_unsearched()
-                change.set_erasure_mark(replace(change.target.erasure_mark, digest=0, unchecked=1))
+                change.mark_diverged()
             try:
                 parsed = self._survey.parsed
                 return write_table(

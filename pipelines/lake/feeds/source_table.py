@@ -1,9 +1,7 @@
 """The structure and history of one source table, which its Delta table keeps as a property."""
 
-import json
 import re
-from dataclasses import asdict, dataclass, field
-from typing import Any
+from dataclasses import dataclass, field
 
 from commitlake.pipelines.lake.feeds.column_types import ColumnType
 from commitlake.pipelines.lake.targets.columns import OFFSET, ORIGINS
@@ -93,19 +91,6 @@ class SourceTable:
     nulls_from: int | None = None
     latent: list[tuple[int, Problem]] = field(default_factory=list)
 
-    def to_json(self) -> str:
-        return json.dumps(asdict(self), separators=(",", ":"))
-
-    @classmethod
-    def from_json(cls, text: str) -> "SourceTable":
-        stored = json.loads(text)
-        parsed = {
-            "columns": list(map(_column, stored["columns"])),
-            "problems": [Problem(**each) for each in stored["problems"]],
-            "latent": [(position, Problem(**each)) for position, each in stored["latent"]],
-        }
-        return cls(**stored | parsed)
-
     def column(self, name: str, ignores_case: bool = True) -> SourceColumn | None:
         """Find a column. MySQL ignores the case of column names, and PostgreSQL does not."""
         similar = (each for each in self.columns if ignores_case and each.name.lower() == name.lower())
@@ -156,11 +141,3 @@ class SourceTable:
             taken.add(name.lower())
             names[index] = name
         return [names[index] for index in range(len(wanted))]
-
-
-def _column(stored: dict[str, Any]) -> SourceColumn:
-    parsed = {
-        name: stored[name] and ColumnType(**stored[name] | {"labels": tuple(stored[name]["labels"])})
-        for name in ("type", "declared")
-    }
-    return SourceColumn(**stored | parsed | {"former_names": list(map(tuple, stored["former_names"]))})

@@ -1,8 +1,9 @@
 """Read the state of one of a feed's Delta tables, and write a round's changes to it."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import reduce
 
 from pyspark import StorageLevel
 from pyspark.sql import DataFrame
@@ -11,7 +12,7 @@ from pyspark.sql import types as t
 
 from commitlake.pipelines.engine.runtime.query_size import has_one_partition
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
-from commitlake.pipelines.lake.feeds import problems
+from commitlake.pipelines.lake.feeds import problems, table_json
 from commitlake.pipelines.lake.feeds.changes import KEEPS_NULLS, typed_changes
 from commitlake.pipelines.lake.feeds.evolution import TablePlan
 from commitlake.pipelines.lake.feeds.merging import (
@@ -59,7 +60,7 @@ class TableOutcome:
 
 def stored_state(table: Target) -> SourceTable | None:
     text = table.version.table_property(TABLE_PROPERTY) if table.version.exists else None
-    return None if text is None else SourceTable.from_json(text)
+    return None if text is None else table_json.from_json(text, table.uri)
 
 
 def stored_plan(name: TableName, table: Target, start: int) -> TablePlan:
@@ -104,52 +105,77 @@ def write_table(
         base: The table that `plan.base` names.
         ignores_unknown_rows: Whether the log has erased messages, whose rows later messages may change.
     """
-    table, state = change.target, plan.state
     if base is not None and base.has_erased_rows:
         ignores_unknown_rows, change.versions[HAS_ERASED_ROWS] = True, 1
-    schema, names = _schema(state), state.stored_names()
-    files = [] if table.version.is_empty else change.files()
-    keeps_files = base is table and plan.replayed_to is None and _has_same_columns(table, state, names)
+    outcome = TableOutcome()
     with _cache() as cache:
-        changes, outcome, result = changes_of(parsed, plan, definition), TableOutcome(), None
-        replaced, stored, unchanged = files, None, None
-        if keeps_files and changes is None:
-            replaced = []
-        elif base is not None and not base.version.is_empty:
-            if changes is None or is_small(base):
-                stored = as_current(change.read(files) if base is table else base.rows, plan)
-            else:
-                changes = _kept(cache, changes)
-                replaced, stored, unchanged = _divide(change, plan, base, changes, keeps_files)
+        changes = changes_of(parsed, plan, definition)
+        old = _stored_rows(change, plan, base, changes, cache)
+        rows = old.concerned
         if changes is not None:
-            rows = _kept(cache, merged(changes, stored, plan, has_one_partition(change.spark)))
+            rows = _kept(cache, merged(changes, old.concerned, plan, has_one_partition(change.spark)))
             outcome = _note_findings(rows, plan, ignores_unknown_rows)
-            result = rows.where("is_kept").select(*value_columns(plan))
-        for more in (stored if changes is None else None, unchanged):
-            result = result if more is None else more if result is None else result.unionByName(more)
-        for column, name in zip(state.columns, names, strict=True):
-            column.stored_as = name
-        keys = tuple(
-            name.lower() for name, each in zip(names, state.columns, strict=True) if each.name in state.key
-        )
-        own = replace(definition, topic=",".join(state.topics), upsert_key=keys, tables=())
-        properties = {TABLE_PROPERTY: state.to_json()}
-        make_directory(table.uri)
-        if (own, properties[TABLE_PROPERTY]) != (
-            table.definition,
-            table.version.table_property(TABLE_PROPERTY),
-        ):
-            change.define(own, owner, schema, properties)
-        if result is not None:
-            change.add(result.toDF(*schema.names))
-        change.remove(replaced)
+            rows = rows.where("is_kept").select(*value_columns(plan))
+        schema = _define(change, plan.state, definition, owner)
+        if parts := [each for each in (rows, old.unchanged) if each is not None]:
+            change.add(reduce(DataFrame.unionByName, parts).toDF(*schema.names))
+        change.remove(old.files)
+    _commit(change, plan, base, this_round)
+    return outcome
+
+
+@dataclass(frozen=True)
+class _StoredRows:
+    """The files that a round replaces, their rows that a change may concern, and their other rows."""
+
+    files: list[AddAction]
+    concerned: DataFrame | None = None
+    unchanged: DataFrame | None = None
+
+
+def _stored_rows(
+    change: TargetChange,
+    plan: TablePlan,
+    base: Target | None,
+    changes: DataFrame | None,
+    cache: list[DataFrame],
+) -> _StoredRows:
+    table = change.target
+    files = [] if table.version.is_empty else change.files()
+    keeps_files = base is table and plan.replayed_to is None and _has_same_columns(table, plan.state)
+    if keeps_files and changes is None:
+        return _StoredRows([])
+    if base is None or base.version.is_empty:
+        return _StoredRows(files)
+    if changes is None or is_small(base):
+        return _StoredRows(files, as_current(change.read(files) if base is table else base.rows, plan))
+    return _divide(change, plan, base, _kept(cache, changes), keeps_files)
+
+
+def _define(change: TargetChange, state: SourceTable, definition: Definition, owner: str) -> t.StructType:
+    """Store the table's state and schema if they have changed, and return the schema."""
+    table, schema, names = change.target, _schema(state), state.stored_names()
+    for column, name in zip(state.columns, names, strict=True):
+        column.stored_as = name
+    keys = tuple(
+        name.lower() for name, each in zip(names, state.columns, strict=True) if each.name in state.key
+    )
+    own = replace(definition, topic=",".join(state.topics), upsert_key=keys, tables=())
+    properties = {TABLE_PROPERTY: table_json.to_json(state)}
+    make_directory(table.uri)
+    if (own, properties[TABLE_PROPERTY]) != (table.definition, table.version.table_property(TABLE_PROPERTY)):
+        change.define(own, owner, schema, properties)
+    return schema
+
+
+def _commit(change: TargetChange, plan: TablePlan, base: Target | None, this_round: Round) -> None:
+    table = change.target
     if base is not None and base is not table:
-        change.set_erasure_mark(replace(base.erasure_mark, unchecked=1))
+        change.mark_unchecked(base.erasure_mark)
     marks = (*divmod(plan.watermark.position + 1, 2**63), plan.watermark.time_ms + 1)
     change.versions |= dict(zip(_WATERMARK, marks, strict=True))
     change.versions |= {ROUND: this_round.number, _BASE_VERSION: table.version.version + 1}
     change.commit(this_round.end)
-    return outcome
 
 
 @contextmanager
@@ -188,19 +214,19 @@ def _schema(state: SourceTable) -> t.StructType:
     )
 
 
-def _has_same_columns(table: Target, state: SourceTable, names: Sequence[str]) -> bool:
+def _has_same_columns(table: Target, state: SourceTable) -> bool:
     """Return whether the table's files need no rewriting: it only gains columns, which are NULL in them."""
     before = stored_state(table)
     old = {each.stored_as: each.type.sql for each in before.columns} if before else {}
-    pairs = list(zip(state.columns, names, strict=True))
+    pairs = list(zip(state.columns, state.stored_names(), strict=True))
     kept = {name: each.type.sql for each, name in pairs if each.stored_as == name}
     return kept == old and all(each.fill is None for each, _ in pairs if each.stored_as is None)
 
 
 def _divide(
     change: TargetChange, plan: TablePlan, base: Target, changes: DataFrame, keeps_files: bool
-) -> tuple[list[AddAction], DataFrame | None, DataFrame | None]:
-    """Return the files to replace, their rows that a change may concern, and their other rows."""
+) -> _StoredRows:
+    """Find the files and rows of a large table that the changes concern."""
     affected = changes if plan.state.key else changes.where("is_deletion")
     values = identity(plan)
     keys = affected.selectExpr(*(f"{each} AS key{n}" for n, each in enumerate(values)))
@@ -212,12 +238,12 @@ def _divide(
         named = with_file_names(as_current(change.read(files), plan))
         files = files_named(files, named.join(keys, matches, "left_semi").select(FILE)) if count else []
         if not files:
-            return [], None, None
+            return _StoredRows([])
     rows = as_current(change.read(files) if base is change.target else base.rows, plan)
     unchanged = rows.join(keys, matches, "left_anti")
     if plan.replayed_to is not None:
         unchanged = unchanged.where(f"offset < {plan.start}")
-    return files, rows.join(keys, matches, "left_semi"), unchanged
+    return _StoredRows(files, rows.join(keys, matches, "left_semi"), unchanged)
 
 
 def _note_findings(rows: DataFrame, plan: TablePlan, ignores_unknown_rows: bool) -> TableOutcome:

@@ -2,10 +2,11 @@
 
 import json
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import dataclass, fields, replace
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.lake.targets.columns import DATE
+from commitlake.pipelines.lake.targets.stored_json import written_by_newer_release
 
 NO_PARTITIONS = "none"
 
@@ -41,15 +42,41 @@ class Definition:
         return () if self.upsert_key else (DATE,)
 
     def to_json(self) -> str:
-        # Without these keys, release 0.3.0 can still read the definition.
-        later = ("order_by", "changes", "time_zone", "tables")
-        return json.dumps({name: value for name, value in asdict(self).items() if value or name not in later})
+        stored = {
+            "topic": self.topic,
+            "select": self.select,
+            "upsert_key": self.upsert_key,
+            "delete_where": self.delete_where,
+            "partition_by": self.partition_by,
+        }
+        # Without these keys, a release that predates an option can still read the definition.
+        later = {
+            "order_by": self.order_by,
+            "changes": self.changes,
+            "time_zone": self.time_zone,
+            "tables": self.tables,
+        }
+        return json.dumps(stored | {name: value for name, value in later.items() if value})
 
     @classmethod
-    def from_json(cls, text: str) -> "Definition":
+    def from_json(cls, text: str, uri: str = "the table") -> "Definition":
+        """Read a definition. Raises StoreError if it has an option of a newer release."""
         stored = json.loads(text)
-        lists = {name: tuple(value) for name, value in stored.items() if isinstance(value, list)}
-        return cls(**stored | lists)
+        partition_by = stored.pop("partition_by")
+        definition = cls(
+            topic=stored.pop("topic"),
+            select=stored.pop("select"),
+            upsert_key=tuple(stored.pop("upsert_key")),
+            delete_where=stored.pop("delete_where"),
+            partition_by=None if partition_by is None else tuple(partition_by),
+            order_by=tuple(stored.pop("order_by", ())),
+            changes=stored.pop("changes", ""),
+            time_zone=stored.pop("time_zone", ""),
+            tables=tuple(stored.pop("tables", ())),
+        )
+        if stored:
+            raise written_by_newer_release(uri, f"the unknown option {next(iter(stored))!r}")
+        return definition
 
     def with_options(
         self,

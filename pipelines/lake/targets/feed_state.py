@@ -5,14 +5,15 @@ list of its tables. A table that a round does not change therefore needs no comm
 """
 
 import hashlib
-import json
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from fnmatch import fnmatchcase
+from typing import Any
 
 from pyspark.sql import SparkSession
 
+from commitlake.pipelines.lake.targets import stored_json
 from commitlake.pipelines.lake.targets.position import Position
 from commitlake.pipelines.lake.targets.target import APP_PREFIX, SEQUENCE, Target
 
@@ -43,6 +44,13 @@ class Problem:
     offset: int
     subject: str = ""
 
+    def to_stored(self) -> dict[str, Any]:
+        return {"kind": self.kind, "offset": self.offset, "subject": self.subject}
+
+    @classmethod
+    def from_stored(cls, stored: Mapping[str, Any]) -> "Problem":
+        return cls(stored["kind"], stored["offset"], stored["subject"])
+
 
 @dataclass
 class TableEntry:
@@ -68,6 +76,35 @@ class TableEntry:
     must_replay: bool = False
     lost_from: int | None = None
     has_new_zone: bool = False
+
+    def to_stored(self) -> dict[str, Any]:
+        return {
+            "topics": self.topics,
+            "is_written": self.is_written,
+            "is_dropped": self.is_dropped,
+            "has_start": self.has_start,
+            "start_offset": self.start_offset,
+            "problems": [each.to_stored() for each in self.problems],
+            "stop": self.stop and self.stop.to_stored(),
+            "must_replay": self.must_replay,
+            "lost_from": self.lost_from,
+            "has_new_zone": self.has_new_zone,
+        }
+
+    @classmethod
+    def from_stored(cls, stored: Mapping[str, Any]) -> "TableEntry":
+        return cls(
+            topics=stored["topics"],
+            is_written=stored["is_written"],
+            is_dropped=stored["is_dropped"],
+            has_start=stored["has_start"],
+            start_offset=stored["start_offset"],
+            problems=list(map(Problem.from_stored, stored["problems"])),
+            stop=stored["stop"] and Problem.from_stored(stored["stop"]),
+            must_replay=stored["must_replay"],
+            lost_from=stored["lost_from"],
+            has_new_zone=stored["has_new_zone"],
+        )
 
 
 @dataclass
@@ -95,18 +132,36 @@ class FeedState:
 
     @classmethod
     def of(cls, feed: Target) -> "FeedState":
-        stored = json.loads(feed.version.table_property(FEED_PROPERTY) or '{"tables": []}')
-        tables = {}
-        for name, entry in stored["tables"]:
-            problems, stop = [Problem(**each) for each in entry["problems"]], entry["stop"]
-            tables[tuple(name)] = TableEntry(
-                **entry | {"problems": problems, "stop": stop and Problem(**stop)}
-            )
-        return cls(**stored | {"tables": tables})
+        text = feed.version.table_property(FEED_PROPERTY)
+        return cls() if text is None else cls.from_json(text, feed.uri)
+
+    @classmethod
+    def from_json(cls, text: str, uri: str) -> "FeedState":
+        stored = stored_json.load(text, uri)
+        return cls(
+            tables={tuple(name): TableEntry.from_stored(entry) for name, entry in stored["tables"]},
+            topic_patterns=stored["topic_patterns"],
+            unreadable=stored["unreadable"],
+            unreadable_counts=stored["unreadable_counts"],
+            ignored=stored["ignored"],
+            skipped=stored["skipped"],
+            has_snapshot=stored["has_snapshot"],
+            must_replay=stored["must_replay"],
+        )
 
     def to_json(self) -> str:
-        tables = [(name, asdict(entry)) for name, entry in sorted(self.tables.items())]
-        return json.dumps(vars(self) | {"tables": tables}, separators=(",", ":"))
+        return stored_json.dump(
+            {
+                "tables": [(name, entry.to_stored()) for name, entry in sorted(self.tables.items())],
+                "topic_patterns": self.topic_patterns,
+                "unreadable": self.unreadable,
+                "unreadable_counts": self.unreadable_counts,
+                "ignored": self.ignored,
+                "skipped": self.skipped,
+                "has_snapshot": self.has_snapshot,
+                "must_replay": self.must_replay,
+            }
+        )
 
     @property
     def awaits_replay(self) -> bool:

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection
 
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput, Command
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.targets.registry import all_registrations, masters_targets
 from commitlake.pipelines.storage.store.role import follows, is_slave
@@ -11,17 +11,29 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 def owned_by_another(snapshot: Snapshot, uri: str, owner: str | None) -> BadInput:
     """Build the error for refreshing a target that belongs to the store at `owner`."""
+    here = snapshot.store.uri
+    unregister = Command.of("materialize", here, "--to", uri, "--unregister")
+    is_registered = uri in all_registrations(snapshot)
     if owner is not None and follows(snapshot, owner):
-        forget = ", and --unregister it here" if uri in all_registrations(snapshot) else ""
+        remedy = Command.of("materialize", owner, "--to", uri)
+        forget = f", and remove it from this store with {unregister}" if is_registered else ""
         return BadInput(
-            f"{uri} belongs to this store's master at {owner}. Refresh it from that store{forget}.",
+            f"{uri} belongs to this store's master at {owner}. Refresh it with {remedy}{forget}.",
             code="TARGET_OF_ANOTHER_STORE",
+            remedy=remedy,
         )
+    remedy = take_over_command(here, uri)
+    otherwise = f"run {unregister}" if is_registered else "choose another location"
     return BadInput(
         f"{uri} belongs to the store at {owner}. If this store replaces that one, after a failover, restore or move, add "
-        "--take-over; otherwise choose another location or --unregister it.",
+        f"--take-over or run {remedy}. Otherwise {otherwise}.",
         code="TARGET_OF_ANOTHER_STORE",
+        remedy=remedy,
     )
+
+
+def take_over_command(store_uri: str, uri: str) -> Command:
+    return Command.of("materialize", store_uri, "--to", uri, "--take-over")
 
 
 def take_over_advice(snapshot: Snapshot, also: Collection[str] = ()) -> str | None:
@@ -35,5 +47,5 @@ def take_over_advice(snapshot: Snapshot, also: Collection[str] = ()) -> str | No
         return None
     return (
         f"this store does not refresh or erase {plural(len(pending), 'materialized table')} of its former master: "
-        f"{', '.join(pending)}. Take over each with `commitlake materialize --to URI --take-over`"
+        f"{', '.join(pending)}. Take over each, as in {take_over_command(snapshot.store.uri, pending[0])}"
     )

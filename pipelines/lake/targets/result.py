@@ -84,4 +84,5 @@ class MaterializeResult(OperationResult):
             raise StoreError(
                 f"{self.failed_targets} of {plural(self.failed_targets + self.targets, 'target')} failed: {first}",
                 code=first.code,
+                remedy=first.remedy,
             ) from first

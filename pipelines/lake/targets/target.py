@@ -7,7 +7,7 @@ Every commit also increments one transaction version, so any two changes based o
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, fields, replace
 from functools import cached_property
 from itertools import takewhile
 from typing import TypeVar
@@ -84,7 +84,7 @@ class Target:
     def definition(self) -> Definition | None:
         """The stored definition, or None if `materialize` did not create a table here."""
         text = self.version.table_property(DEFINITION_PROPERTY) if self.version.exists else None
-        return None if text is None else Definition.from_json(text)
+        return None if text is None else Definition.from_json(text, self.uri)
 
     @property
     def topic(self) -> str | None:
@@ -213,6 +213,15 @@ class TargetChange:
 
     def set_erasure_mark(self, mark: ErasureMark) -> None:
         self.versions |= {_ERASURE_PREFIX + name: value for name, value in asdict(mark).items() if value >= 0}
+
+    def mark_unchecked(self, mark: ErasureMark | None = None) -> None:
+        """Have the store's erasures compared with the target's mark, or with that of the table whose rows it takes."""
+        self.set_erasure_mark(replace(mark or self.target.erasure_mark, unchecked=1))
+
+    def mark_diverged(self) -> None:
+        """Record that its files hold messages of another log, which even complete erasures must purge."""
+        self.mark_unsearched()
+        self.mark_unchecked(replace(self.target.erasure_mark, digest=0))
 
     def mark_unsearched(self) -> None:
         """Make the completion of an erasure delete every file that this change or an earlier one has replaced."""

@@ -3,17 +3,17 @@
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.errors import Command, StoreError
 from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION
 from commitlake.pipelines.lake.targets.position import for_topic
+from commitlake.pipelines.lake.targets.resumption import decide, expect_accepted
 from commitlake.pipelines.lake.targets.rows import target_rows, target_session, topic_messages
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.lake.topics.deleted_keys import as_tombstones, read_tombstones
 from commitlake.pipelines.lake.topics.refresh import (
     RefreshRequest,
-    expect_resumable,
+    find_resumption,
     requested_definition,
-    unapplied_truncation,
 )
 from commitlake.pipelines.lake.topics.upsert import (
     IS_DELETION,
@@ -43,13 +43,14 @@ def row_counts(store: OpenStore, uri: str) -> DataFrame:
     definition = requested_definition(target, store, RefreshRequest())
     snapshot = Snapshot(store)  # pinned after the target, which must not be ahead of it
     log = for_topic(snapshot, read_unverified_log_offsets(snapshot), definition.topic)
-    if (truncated_from := unapplied_truncation(snapshot, log, target)) is not None:
+    decision = expect_accepted(decide(find_resumption(snapshot, log, target)), snapshot, target, uri)
+    if decision.action == "rewind":
+        remedy = Command.of("materialize", store.uri, "--to", uri)
         raise StoreError(
-            f"{uri} has rows of messages that a truncation at byte {truncated_from} removed. Run `commitlake materialize`.",
+            f"{uri} has rows of messages that a truncation at byte {decision.rewinds_to} removed. Run {remedy}.",
             code="TARGET_DIVERGED",
+            remedy=remedy,
         )
-    if target.position.has_started:
-        expect_resumable(snapshot, log, target, None)
     messages = topic_messages(snapshot, spark, definition.topic, log.min_offset, target.position.offset)
     expected, _ = target_rows(snapshot, messages, definition, target.rows.schema)
     found, identity = target.rows.where(F.col(OFFSET) >= log.min_offset), [OFFSET]

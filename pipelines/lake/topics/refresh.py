@@ -7,25 +7,30 @@ expired messages are kept, because they cannot be derived again.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import reduce
+from functools import partial
 
-from pyspark.sql import Column, DataFrame
+from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
-from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
-from commitlake.pipelines.errors import BadInput, StoreError
-from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION, only_adds_fields
+from commitlake.pipelines.errors import BadInput, Command
+from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION
 from commitlake.pipelines.lake.targets.definition import Definition
-from commitlake.pipelines.lake.targets.ownership import owned_by_another
 from commitlake.pipelines.lake.targets.position import (
     Position,
-    continues,
     fingerprint_before,
     for_topic,
     schema_hashes,
-    truncated_to,
+)
+from commitlake.pipelines.lake.targets.resumption import (
+    Findings,
+    Resumption,
+    decide,
+    expect_accepted,
+    expect_owner,
+    find_in_log,
+    mark_for_erasures,
+    unapplied_truncation,
 )
 from commitlake.pipelines.lake.targets.rows import (
     body_field_names,
@@ -37,24 +42,26 @@ from commitlake.pipelines.lake.targets.target import Target, TargetChange, chang
 from commitlake.pipelines.lake.topics.deleted_keys import DeletedKeys, erased_offsets
 from commitlake.pipelines.lake.topics.inferred_schema import widen_inferred_schema
 from commitlake.pipelines.lake.topics.notices import renaming_notice, retyping_notice, unused_warning
-from commitlake.pipelines.lake.topics.retyping import retyped_rows
-from commitlake.pipelines.lake.topics.schema_changes import first_reinterpreted, rounded_columns
+from commitlake.pipelines.lake.topics.rewinding import (
+    KeptRows,
+    has_inferred_schema,
+    rewind,
+    without_deletions,
+)
+from commitlake.pipelines.lake.topics.schema_changes import first_reinterpreted
 from commitlake.pipelines.lake.topics.upsert import (
     apply_changes,
     as_changes,
     key_columns,
     with_history,
 )
-from commitlake.pipelines.storage.body_schemas.compatibility import type_incompatibilities
 from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR, MESSAGE
-from commitlake.pipelines.storage.body_schemas.versions import read_histories
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.epochs import read_epochs
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_log_offsets
 from commitlake.pipelines.storage.store.replicas import confirm_offset
 from commitlake.pipelines.storage.store.snapshot import OpenStore, Snapshot
-from commitlake.pipelines.storage.views.read_only_sql import is_predicate_over, sql_errors
-from commitlake.schemas import CUTS
+from commitlake.pipelines.storage.views.read_only_sql import sql_errors
 
 Options = Mapping[str, str | Sequence[str] | None]
 
@@ -101,18 +108,19 @@ def requested_definition(target: Target, store: OpenStore, request: RefreshReque
     """Return the definition to refresh an existing target with. Raises BadInput if the request does not fit the target."""
     stored = target.definition
     if stored is None:
+        remedy = Command.of("materialize", store.uri, "--to", target.uri, "--unregister")
         raise BadInput(
-            f"There is no materialized table at {target.uri}. Create it again with `commitlake materialize --topic "
-            "TOPIC --to URI` and its options, or remove it from the store with --unregister.",
+            f"There is no materialized table at {target.uri}. Create it again with --topic and its other options, or "
+            f"remove it from the store with {remedy}.",
             code="TARGET_NOT_FOUND",
+            remedy=remedy,
         )
     if request.topic not in (None, stored.topic):
         raise BadInput(
             f"{target.uri} holds topic {stored.topic!r}, not {request.topic!r}; choose another location.",
             code="TARGET_OF_ANOTHER_TOPIC",
         )
-    if not request.take_over and not target.belongs_to(store.uri):
-        raise owned_by_another(Snapshot(store), target.uri, target.owner)
+    expect_owner(Snapshot(store), target, target.uri, request.take_over)
     definition = stored.with_options(**request.options)  # type: ignore[arg-type]
     changed = definition.changed_options(stored)
     if changed and target.position.has_started and not request.rebuild:
@@ -124,261 +132,196 @@ def requested_definition(target: Target, store: OpenStore, request: RefreshReque
     return definition
 
 
+def find_resumption(snapshot: Snapshot, log: LogOffsets, target: Target, rebuild: bool = False) -> Findings:
+    """Compare a topic's target with the log. `log` starts where the topic's retained messages do."""
+    position = target.position
+    found = find_in_log(snapshot, log, target, position)
+    if rebuild or not position.has_started:
+        return found
+    return replace(
+        found,
+        foreign_change=next(reversed(target.foreign_changes()), None),
+        is_schema_replaced=position.body_schema not in schema_hashes(snapshot, target.topic or ""),
+        expired=range(position.offset, log.min_offset),
+    )
+
+
+def needs_only_new_messages(snapshot: Snapshot, log: LogOffsets, target: Target) -> bool:
+    """Return whether a target is up to date, apart from messages after its position."""
+    return (
+        _has_latest_schema(snapshot, target)
+        and decide(find_resumption(snapshot, log, target)).action == "continue"
+    )
+
+
+def _has_latest_schema(snapshot: Snapshot, target: Target) -> bool:
+    return target.position.body_schema == schema_hashes(snapshot, target.topic or "")[-1]
+
+
+@dataclass(frozen=True)
+class _Plan:
+    """The messages that a refresh applies, at the offsets [start, end).
+
+    Attributes:
+        log: Its start is that of the topic's retained messages.
+        is_rebuild: Whether no row of a retained message stays, as in a new target.
+        replays: Whether it reads all retained messages.
+    """
+
+    snapshot: Snapshot
+    log: LogOffsets
+    definition: Definition
+    decision: Resumption
+    is_rebuild: bool
+    replays: bool
+    start: int
+    end: int
+
+    def bounds(self, stored: StructType) -> dict[str, int]:
+        """Return, by column, the value below which the stored rows stay."""
+        bounds = {} if self.decision.rewinds_to is None else {OFFSET: self.decision.rewinds_to}
+        if self.replays:
+            column = VERSION if VERSION in stored.names else OFFSET
+            bounds[column] = min(self.log.min_offset, bounds.get(column, self.log.min_offset))
+        return bounds
+
+
 def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest) -> RefreshCounts:
-    target, position = change.target, change.target.position
-    definition = requested_definition(target, context.store, request)
+    target = change.target
+    plan = _plan(context, target, request)
+    if _is_up_to_date(plan, target):
+        return RefreshCounts(plan.end)
+    if _widen_schema(context, plan, target):
+        return _refresh(context, change, request)
+
+    snapshot, definition, found = plan.snapshot, plan.definition, plan.decision.findings
+    messages = topic_messages(snapshot, change.spark, definition.topic, plan.start, plan.end)
+    rows, schema = target_rows(snapshot, messages, definition, target.rows.schema)
+    kept = rewind(snapshot, change, definition, schema, plan.bounds(target.rows.schema), plan.is_rebuild)
+    if not found.is_own or (definition, schema) != (target.definition, target.rows.schema):
+        change.define(definition, context.store.uri, schema)
+    mark_for_erasures(change, plan.decision)
+    with sql_errors():  # the user's expressions can fail on a message
+        write = _upsert if definition.upsert_key else _append
+        counts, errors = write(plan, change, messages, rows, schema, kept)
+        body_errors, new_errors = (0, 0) if errors is None else _count_body_errors(errors, target, plan.start)
+    change.commit(_end_position(plan))
+    context.wrote = True
+
+    _report_columns(context, snapshot, target, definition, schema)
+    if warning := unused_warning(target.uri, definition, new_errors, counts.skipped):
+        context.warn(warning)
+    return replace(
+        counts,
+        body_errors=body_errors,
+        truncated_to=found.truncated_to,
+        reinterpreted_from=found.reinterpreted_from,
+    )
+
+
+def _plan(context: JobContext, target: Target, request: RefreshRequest) -> _Plan:
+    """Decide how the target resumes, and which messages that takes."""
+    definition, position = requested_definition(target, context.store, request), target.position
     # The log is pinned after the target, so that a deletion from the log and then the target makes this change conflict.
     snapshot = context.store.snapshot()
     log = read_log_offsets(snapshot)
     is_rebuild = request.rebuild or not position.has_started
-    is_adopted = not target.belongs_to(context.store.uri)
-    truncated_from = unapplied_truncation(snapshot, log, target)
-    is_same_log = not (is_rebuild or is_adopted) and truncated_from is None
-    log = for_topic(snapshot, log, definition.topic, position if is_same_log else None)
-    reinterpreted = None
-    if not is_rebuild:
-        expect_resumable(snapshot, log, target, truncated_from)
+    is_known = target.belongs_to(context.store.uri) and unapplied_truncation(snapshot, log, target) is None
+    log = for_topic(snapshot, log, definition.topic, position if is_known and not is_rebuild else None)
+
+    decided = partial(decide, rebuild=request.rebuild, take_over=request.take_over)
+    found = find_resumption(snapshot, log, target, request.rebuild)
+    decision = expect_accepted(decided(found), snapshot, target, target.uri)
+    if not is_rebuild:  # this may scan the log, so it follows the refusals
         reinterpreted = first_reinterpreted(snapshot, definition.topic, position, log.min_offset)
-    rewound_to = min(
-        (offset for offset in (truncated_from, reinterpreted) if offset is not None), default=None
-    )
+        decision = decided(replace(found, reinterpreted_from=reinterpreted))
+
     # Rewinding a key needs its earlier states, which may be anywhere in the log.
-    replays = is_rebuild or (rewound_to is not None and bool(definition.upsert_key))
-    start = (
-        log.min_offset
-        if replays
-        else max(log.min_offset, position.offset if rewound_to is None else rewound_to)
-    )
+    replays = is_rebuild or (decision.action == "rewind" and bool(definition.upsert_key))
+    resumed_at = position.offset if decision.rewinds_to is None else decision.rewinds_to
+    start = log.min_offset if replays else max(log.min_offset, resumed_at)
     end = max(start, confirm_offset(snapshot, log.next_offset))
-    body_schema = schema_hashes(snapshot, definition.topic)[-1]
-    is_unchanged = (end, definition) == (position.offset, target.definition) and not request.rebuild
-    if is_unchanged and needs_only_new_messages(snapshot, log, target):
-        return RefreshCounts(end)
-    as_view = None if definition.select or (target.definition and target.definition.select) else target
-    if widen_inferred_schema(context, snapshot, definition.topic, log.min_offset, start, end, as_view):
-        return _refresh(context, change, request)
-
-    old_schema = target.rows.schema
-    messages = topic_messages(snapshot, change.spark, definition.topic, start, end)
-    rows, schema = target_rows(snapshot, messages, definition, old_schema)
-    bounds = {} if rewound_to is None else {OFFSET: rewound_to}
-    if replays:
-        column = VERSION if VERSION in old_schema.names else OFFSET
-        bounds[column] = min(log.min_offset, bounds.get(column, log.min_offset))
-    retypes = is_rebuild and _is_inferred(snapshot, definition.topic)
-    files, carried = _rewind(change, definition, schema, bounds, is_rebuild, retypes)
-    if carried is not None:
-        _expect_no_rounding(snapshot, target, definition, carried, schema)
-        carried = carried.to(schema)
-    if is_adopted or (definition, schema) != (target.definition, old_schema):
-        change.define(definition, context.store.uri, schema)
-    _mark_for_erasures(
-        change, is_adopted, truncated_from, request.rebuild and not continues(snapshot, log, position)
-    )
-    errors: DataFrame | None = messages.select(F.col(MESSAGE)["physical_offset"].alias(OFFSET), BODY_ERROR)
-    with sql_errors():  # the user's expressions can fail on a message
-        if definition.upsert_key:
-            changes = _changes(snapshot, messages, rows, definition, schema, log.min_offset, start)
-            erased = None
-            if replays and definition.order_by:
-                erased = erased_offsets(snapshot, _common_end(snapshot, log, position, truncated_from))
-            dropped, deleted_keys = 0, DeletedKeys(change, definition, bounds, is_rebuild, erased)
-            if carried is not None and is_rebuild and definition.delete_where:
-                deleted_keys.include_matching(carried)
-                carried, dropped = _without_deletions(target, carried, definition.delete_where)
-            applied = apply_changes(change, changes, definition, deleted_keys, files, carried, schema)
-            written, deleted, skipped = applied.written, applied.deleted + dropped, applied.skipped
-        else:
-            if carried is not None:
-                change.add(carried)
-            added = change.add(rows)
-            written, deleted, skipped = row_count(added), 0, 0
-            if not definition.select:  # cheaper than decoding the bodies again
-                errors = (
-                    change.read_added(added, StructType([schema[OFFSET], schema[BODY_ERROR]]))
-                    if added
-                    else None
-                )
-        body_errors, new_errors = (0, 0) if errors is None else _count_body_errors(errors, target, start)
-    change.commit(
-        Position(end, fingerprint_before(snapshot, end), log.append_seq, body_schema, log.min_offset)
-    )
-    context.wrote = True
-    _report_columns(context, snapshot, target, definition, schema)
-    if warning := unused_warning(target.uri, definition, new_errors, skipped):
-        context.warn(warning)
-    return RefreshCounts(end, written, deleted, body_errors, skipped, truncated_from, reinterpreted)
+    return _Plan(snapshot, log, definition, decision, is_rebuild, replays, start, end)
 
 
-def _common_end(snapshot: Snapshot, log: LogOffsets, position: Position, truncated_from: int | None) -> int:
-    """Return the offset below which the target was derived from this log. A log that differs does so from its failover."""
-    if truncated_from is not None:
-        return truncated_from
-    return position.offset if continues(snapshot, log, position) else read_epochs(snapshot)[-1].start_offset
-
-
-def _mark_for_erasures(
-    change: TargetChange, is_adopted: bool, truncated_from: int | None, has_diverged: bool
-) -> None:
-    """Record that the target may have missed erasures, or that its replaced files hold messages which the log lacks."""
-    mark = change.target.erasure_mark
-    if has_diverged or truncated_from is not None:
-        change.mark_unsearched()
-    if has_diverged and truncated_from is None:
-        change.set_erasure_mark(
-            replace(mark, digest=0, unchecked=1)
-        )  # complete erasures must purge those files
-    elif is_adopted:
-        change.set_erasure_mark(replace(mark, unchecked=1))
-
-
-def unapplied_truncation(snapshot: Snapshot, log: LogOffsets, target: Target) -> int | None:
-    """Return the offset of a log truncation that the target has not followed yet, if there is one."""
-    if not target.belongs_to(snapshot.store.uri):
-        return None  # transaction versions differ between replicas
-    # A truncation is recorded before it is applied, so `cuts` is pinned after the log.
-    truncations = [(row.append_seq, row.physical_offset) for row in snapshot.rows(CUTS)]
-    return truncated_to(target.position, truncations, log.append_seq)
-
-
-def needs_only_new_messages(snapshot: Snapshot, log: LogOffsets, target: Target) -> bool:
-    """Return whether a target that passes `expect_resumable` is up to date, apart from messages after its position."""
+def _is_up_to_date(plan: _Plan, target: Target) -> bool:
     return (
-        target.belongs_to(snapshot.store.uri)
-        and target.position.body_schema == schema_hashes(snapshot, target.topic or "")[-1]
-        and unapplied_truncation(snapshot, log, target) is None
+        plan.decision.action == "continue"
+        and plan.decision.findings.is_own
+        and (plan.end, plan.definition) == (target.position.offset, target.definition)
+        and _has_latest_schema(plan.snapshot, target)
     )
 
 
-def expect_resumable(snapshot: Snapshot, log: LogOffsets, target: Target, truncated_from: int | None) -> None:
-    """Raise StoreError if continuing from the target's position would lose or duplicate messages."""
-    offset = target.position.offset
-    if operations := target.foreign_changes():
-        raise StoreError(
-            f"Another tool has changed the rows of {target.uri} ({operations[-1]}), so they no longer match its position. "
-            "Run with --rebuild.",
-            code="TARGET_MODIFIED",
-        )
-    if truncated_from is None and not continues(snapshot, log, target.position):
-        raise StoreError(
-            f"{target.uri} was derived from a log that differs from this one before byte {offset}, as after a restore or "
-            "a failover that lost messages. Run with --rebuild to make it match this log.",
-            code="TARGET_DIVERGED",
-        )
-    if target.position.body_schema not in schema_hashes(snapshot, target.topic or ""):
-        raise StoreError(
-            f"Topic {target.topic} has had its body schema recorded, replaced or deleted since {target.uri} was derived, "
-            "so old and new rows would differ in meaning. Run with --rebuild.",
-            code="TARGET_SCHEMA_CHANGED",
-        )
-    if offset < log.min_offset:
-        raise StoreError(
-            f"{target.uri} ends at byte {offset}, but retention has deleted the log up to byte {log.min_offset}. To "
-            "continue without the messages in between, run with --rebuild.",
-            code="TARGET_BEHIND_RETENTION",
-        )
+def _widen_schema(context: JobContext, plan: _Plan, target: Target) -> bool:
+    """Fit an inferred schema to the planned messages, and return whether it has changed."""
+    has_select = plan.definition.select or (target.definition and target.definition.select)
+    topic, log_start = plan.definition.topic, plan.log.min_offset
+    return widen_inferred_schema(
+        context, plan.snapshot, topic, log_start, plan.start, plan.end, None if has_select else target
+    )
 
 
-def _rewind(
+def _append(
+    plan: _Plan,
     change: TargetChange,
-    definition: Definition,
+    messages: DataFrame,
+    rows: DataFrame,
     schema: StructType,
-    bounds: Mapping[str, int],
-    is_rebuild: bool,
-    retypes: bool,
-) -> tuple[list[AddAction], DataFrame | None]:
-    """Remove the rows that are not below `bounds`, and the files that do not fit the new schema or partitioning.
+    kept: KeptRows,
+) -> tuple[RefreshCounts, DataFrame | None]:
+    """Write the rows. Return the counts, and the offset and `body_error` of each message."""
+    if kept.carried is not None:
+        change.add(kept.carried)
+    added = change.add(rows)
+    counts = RefreshCounts(plan.end, row_count(added))
+    if plan.definition.select:
+        return counts, _body_errors(messages)
+    columns = StructType([schema[OFFSET], schema[BODY_ERROR]])
+    return counts, change.read_added(added, columns) if added else None  # cheaper than decoding again
 
-    Args:
-        retypes: The rows that remain follow the changes of an inferred schema; see `retyped_rows`.
 
-    Returns:
-        The remaining files, unless an append needs no list of them, and the rows of removed files to write again, which
-        still have the old schema.
-    """
-    target, stored = change.target, change.target.definition
-    assert stored is not None
-    kept_schema = (retyped_rows(target.rows, schema) if retypes else target.rows).schema
-    problems = list(type_incompatibilities(kept_schema, schema))
-    if problems and not is_rebuild:
-        raise StoreError(
-            f"The columns of topic {definition.topic} no longer fit {target.uri}: {'; '.join(problems)}. "
-            "Run with --rebuild.",
-            code="TARGET_SCHEMA_CHANGED",
-        )
-    fits = only_adds_fields(target.rows.schema, schema) and (
-        definition.partition_columns == stored.partition_columns
+def _upsert(
+    plan: _Plan,
+    change: TargetChange,
+    messages: DataFrame,
+    rows: DataFrame,
+    schema: StructType,
+    kept: KeptRows,
+) -> tuple[RefreshCounts, DataFrame | None]:
+    """Apply the rows as changes to their keys. Returns the same as `_append`."""
+    target, definition, carried, dropped = change.target, plan.definition, kept.carried, 0
+    changes = _changes(plan.snapshot, messages, rows, definition, schema, plan.log.min_offset, plan.start)
+    erased = (
+        erased_offsets(plan.snapshot, _common_end(plan)) if plan.replays and definition.order_by else None
     )
-    if target.version.is_empty or (fits and not bounds and not definition.upsert_key):
-        return [], None
-    files = change.files()
-    surviving = [file for file in files if _is_below(file, "minValues", bounds, if_unknown=True)]
-    if definition.upsert_key != stored.upsert_key:
-        problems.insert(0, "--upsert-key changed")
-    if problems and surviving and definition == stored:
-        raise BadInput(
-            f"{target.uri} has rows of messages that have expired from the log, and they do not fit the body schema of "
-            f"topic {definition.topic}: {'; '.join(problems)}. Record a schema that keeps these columns and types. If "
-            "`sync` writes the table, `commitlake topics delete-body-schema` lets it infer such a schema for JSON. Or "
-            "move the directory away, where it is no longer updated or erased, and `sync` or `materialize --topic` "
-            "starts a new table from the retained messages.",
-            code="TARGET_HAS_EXPIRED_ROWS",
-        )
-    if problems and surviving:
-        raise BadInput(
-            f"{target.uri} has rows of messages that have expired from the log, and they do not fit the new definition: "
-            f"{'; '.join(problems)}. Materialize to another location, or delete this table first.",
-            code="TARGET_HAS_EXPIRED_ROWS",
-        )
-    # A rebuild must read the rows of expired messages to apply `delete_where` to them.
-    can_keep = fits and not (is_rebuild and definition.delete_where)
-    kept = {file for file in surviving if can_keep and _is_below(file, "maxValues", bounds, if_unknown=False)}
-    change.remove([file for file in files if file not in kept])
-    partial = [file for file in surviving if file not in kept]
-    is_kept = reduce(Column.__and__, (F.col(name) < bound for name, bound in bounds.items()), F.lit(True))
-    carried = change.read(partial).where(is_kept) if partial else None
-    if carried is not None and retypes:
-        carried = retyped_rows(carried, schema)
-    return [file for file in files if file in kept], carried
+    deleted_keys = DeletedKeys(change, definition, plan.bounds(target.rows.schema), plan.is_rebuild, erased)
+    if carried is not None and plan.is_rebuild and definition.delete_where:
+        deleted_keys.include_matching(carried)
+        carried, dropped = without_deletions(target, carried, definition.delete_where)
+    applied = apply_changes(change, changes, definition, deleted_keys, kept.files, carried, schema)
+    counts = RefreshCounts(plan.end, applied.written, applied.deleted + dropped, skipped=applied.skipped)
+    return counts, _body_errors(messages)
 
 
-def _expect_no_rounding(
-    snapshot: Snapshot, target: Target, definition: Definition, carried: DataFrame, schema: StructType
-) -> None:
-    """Raise BadInput if widening would round kept rows, unless the schema or a new `select` asks for that."""
-    history = read_histories(snapshot).get(definition.topic)
-    assert target.definition is not None
-    if not history or history[-1].options.allow_rounding or definition.select != target.definition.select:
-        return
-    if columns := rounded_columns(carried, schema):
-        raise BadInput(
-            f"{target.uri} has rows of expired messages with integers that DOUBLE would round, in: {', '.join(columns)}. "
-            "Record the body schema again with --allow-rounding, or materialize to another location.",
-            code="TARGET_HAS_EXPIRED_ROWS",
-        )
+def _body_errors(messages: DataFrame) -> DataFrame:
+    return messages.select(F.col(MESSAGE)["physical_offset"].alias(OFFSET), BODY_ERROR)
 
 
-def _without_deletions(target: Target, expired: DataFrame, delete_where: str) -> tuple[DataFrame, int]:
-    """Return the rows of expired messages that do not match `delete_where`, and the number of those that do.
-
-    Raises:
-        BadInput: If rows match a predicate on a new column. They lack its values, and the target has their only copy.
-    """
-    is_deletion = F.coalesce(F.expr(delete_where), F.lit(False))
-    matches = expired.where(is_deletion).count()
-    if matches and not is_predicate_over(target.rows, delete_where):
-        raise BadInput(
-            f"--delete-where matches {plural(matches, 'row')} of expired messages in {target.uri}, but reads a new column "
-            "that is NULL in them. Rebuild with the new columns first, check those rows, and then add --delete-where.",
-            code="TARGET_HAS_EXPIRED_ROWS",
-        )
-    return expired.where(~is_deletion), matches
+def _common_end(plan: _Plan) -> int:
+    """Return the offset below which the target was derived from this log. A log that differs does so from its failover."""
+    found = plan.decision.findings
+    if found.truncated_to is not None:
+        return found.truncated_to
+    return found.offset if found.is_same_log else read_epochs(plan.snapshot)[-1].start_offset
 
 
-def _is_below(file: AddAction, side: str, bounds: Mapping[str, int], if_unknown: bool) -> bool:
-    """Return whether a file's minimum or maximum values are below all `bounds`."""
-    values = file.stats.get(side, {})
-    return all(values[name] < bound if name in values else if_unknown for name, bound in bounds.items())
+def _end_position(plan: _Plan) -> Position:
+    snapshot, log = plan.snapshot, plan.log
+    body_schema = schema_hashes(snapshot, plan.definition.topic)[-1]
+    return Position(
+        plan.end, fingerprint_before(snapshot, plan.end), log.append_seq, body_schema, log.min_offset
+    )
 
 
 def _changes(
@@ -419,14 +362,9 @@ def _report_columns(
     if renamed := renaming_notice(target.uri, old, schema, body_field_names(snapshot, definition)):
         context.info(renamed)
     if retyped := retyping_notice(target.uri, old, schema):
-        if _is_inferred(snapshot, definition.topic):
+        if has_inferred_schema(snapshot, definition.topic):
             context.warn(
                 f"{retyped} to fit the messages. To choose the types, record a schema with `commitlake topics body-schema`"
             )
         else:
             context.info(retyped)
-
-
-def _is_inferred(snapshot: Snapshot, topic: str) -> bool:
-    history = read_histories(snapshot).get(topic)
-    return history is not None and history[-1].inferred_from is not None

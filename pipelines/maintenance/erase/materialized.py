@@ -9,7 +9,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.sessions import moved
-from commitlake.pipelines.errors import describe_failure
+from commitlake.pipelines.errors import Command, describe_failure
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.deletion import advance_erasure_mark, delete_messages
 from commitlake.pipelines.lake.feeds.deletion import fenced_tables, mark_unsplit
@@ -17,8 +17,8 @@ from commitlake.pipelines.lake.targets.columns import OFFSET
 from commitlake.pipelines.lake.targets.feed_state import is_feed, open_registered, table_uris
 from commitlake.pipelines.lake.targets.position import continues
 from commitlake.pipelines.lake.targets.registry import own_registrations
+from commitlake.pipelines.lake.targets.resumption import rebuild_command, unapplied_truncation
 from commitlake.pipelines.lake.targets.target import Target
-from commitlake.pipelines.lake.topics.refresh import unapplied_truncation
 from commitlake.pipelines.maintenance.erase.erased_rows import ErasedRows
 from commitlake.pipelines.maintenance.erase.file_search import FILE_NAME, files_holding
 from commitlake.pipelines.maintenance.erase.incoming import IMPORTED_REASON
@@ -141,13 +141,21 @@ def _purge(
     if (truncated_from := unapplied_truncation(snapshot, log, target)) is not None:
         is_truncated = F.col("topic").isin(*target.topics) & (F.col("physical_offset") >= truncated_from)
         if not erased.listed.rows.where(is_truncated).isEmpty():
-            yield f"{named} still has rows of truncated messages. Run `commitlake materialize` for its store"
+            yield f"{named} still has rows of truncated messages. Run {Command.of('materialize', store.uri)}"
     elif not continues(snapshot, log, target.position):
-        yield f"{named} has rows of messages that this log lacks. Run `commitlake materialize --rebuild` for it"
+        yield f"{named} has rows of messages that this log lacks. Run {_rebuild(store, target)}"
     if operations := target.foreign_changes():  # only its history shows that it needs a rebuild
-        yield f"another tool has changed {named} ({operations[-1]}). Run `commitlake materialize --rebuild` for it"
+        yield f"another tool has changed {named} ({operations[-1]}). Run {_rebuild(store, target)}"
     elif names_deleted_values(target):
         delete_history(target)
+
+
+def _rebuild(store: StoreTables, target: Target) -> Command:
+    """Return the command that rebuilds a target, or the feed that contains it."""
+    feeds = (
+        each.uri for each in own_registrations(store.snapshot()) if target.uri.startswith(f"{each.uri}/")
+    )
+    return rebuild_command(store.uri, next(feeds, target.uri))
 
 
 def has_unsearched_files(store: StoreTables) -> bool:
@@ -180,7 +188,7 @@ def _in_each_target(
         except Exception as failure:
             yield (
                 f"the materialized table {registration.uri} could not be erased ({describe_failure(failure)}). Fix "
-                "that, then run `commitlake maintain`"
+                f"that, then run {Command.of('maintain', store.uri)}"
             )
 
 

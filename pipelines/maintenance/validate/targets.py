@@ -7,6 +7,7 @@ from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.lake.feeds.comparison import compare_feed
 from commitlake.pipelines.lake.status import target_statuses
 from commitlake.pipelines.lake.targets.columns import OFFSET
+from commitlake.pipelines.lake.targets.resumption import rebuild_command
 from commitlake.pipelines.lake.topics.comparison import row_counts
 from commitlake.pipelines.maintenance.validate.invariant import Invariant, InvariantCheck, check, violation
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -25,28 +26,36 @@ def target_rows_match(snapshot: Snapshot) -> InvariantCheck:
         if status.problem is not None:
             problems.append((0, 0, 0, status.uri, f"{status.uri}: {status.problem}"))
             continue
+        remedy = F.lit(str(rebuild_command(snapshot.store.uri, status.uri)))
         try:
             if status.is_feed:
                 for table in compare_feed(snapshot.store, status.uri):
                     if table.counts is None:
                         problems.append((0, 0, 0, table.uri, str(table.problem)))
                     else:
-                        compared.append(moved(table.counts, spark).withColumn("uri", F.lit(table.uri)))
+                        compared.append(
+                            moved(table.counts, spark).withColumns(
+                                {"uri": F.lit(table.uri), "remedy": remedy}
+                            )
+                        )
                 continue
             compared.append(
-                moved(row_counts(snapshot.store, status.uri), spark).withColumn("uri", F.lit(status.uri))
+                moved(row_counts(snapshot.store, status.uri), spark).withColumns(
+                    {"uri": F.lit(status.uri), "remedy": remedy}
+                )
             )
         except StoreError as failure:
             problems.append((0, 0, 0, status.uri, str(failure)))
-    rows = spark.createDataFrame(problems, schema)
+    rows = spark.createDataFrame(problems, schema).withColumn("remedy", F.lit(""))
     for counts in compared:
         rows = rows.unionByName(counts, allowMissingColumns=True)
     mismatch = F.format_string(
-        "%s has %d rows of the message at byte %d; expected %d. Run `commitlake materialize --rebuild` for it",
+        "%s has %d rows of the message at byte %d; expected %d. Run %s",
         "uri",
         "found",
         OFFSET,
         "expected",
+        "remedy",
     )
     return check(
         "targets",

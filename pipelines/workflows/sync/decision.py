@@ -44,13 +44,7 @@ def decide(context: JobContext, topic: str, uri: str) -> str | None:
     if not _is_undecided(snapshot, target, topic, known):
         return None
     # Adding or removing the schema would stop the refreshes of such a table until it is rebuilt.
-    others = [
-        each.uri
-        for each in own_registrations(snapshot)
-        if each.topic == topic
-        and each.uri != uri
-        and Target(context.spark, each.uri).belongs_to(context.store.uri)
-    ]
+    others = _other_targets(snapshot, topic, uri)
     if known is not None and others:
         return None
     rows, sampled = newest_bodies(snapshot, topic)
@@ -74,6 +68,12 @@ def decide(context: JobContext, topic: str, uri: str) -> str | None:
     else:
         record_inferred(context, topic, fields, detected_options(sample))
     return None
+
+
+def _other_targets(snapshot: Snapshot, topic: str, uri: str) -> list[str]:
+    store = snapshot.store
+    uris = (each.uri for each in own_registrations(snapshot) if each.topic == topic and each.uri != uri)
+    return [each for each in uris if Target(store.spark, each).belongs_to(store.uri)]
 
 
 def feed_format(bodies: Iterable[bytes]) -> str | None:

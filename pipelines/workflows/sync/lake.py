@@ -7,7 +7,6 @@ step can be repeated after a kill. The state in memory only saves opening the ta
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import partial
 
@@ -21,8 +20,9 @@ from commitlake.pipelines.lake.operation import MaterializeResult, materialize
 from commitlake.pipelines.lake.targets.feed_state import open_feed, open_registered
 from commitlake.pipelines.lake.targets.locations import resolve
 from commitlake.pipelines.lake.targets.registry import Registration, own_registrations, plan_unregister
+from commitlake.pipelines.lake.targets.resumption import DIVERGED, SCHEMA_CHANGED
 from commitlake.pipelines.lake.targets.target import Target
-from commitlake.pipelines.lake.topics.refresh import expect_resumable, needs_only_new_messages
+from commitlake.pipelines.lake.topics.refresh import needs_only_new_messages
 from commitlake.pipelines.storage.body_schemas.versions import SchemaVersion, read_histories
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.lock import is_same_directory
@@ -142,10 +142,8 @@ class Lake:
         def consider(topic: str) -> None:
             target = Target(self._context.spark, self._location(topic, names))
             if target.uri in registered and needs_only_new_messages(snapshot, log, target):
-                with suppress(StoreError):  # the refresh handles or reports it
-                    expect_resumable(snapshot, log, target, None)
-                    candidates[topic] = target
-                    self._may_lack_erasures |= target.erasure_mark.is_unchecked
+                candidates[topic] = target
+                self._may_lack_erasures |= target.erasure_mark.is_unchecked
 
         for topic in states if registered else ():
             self._backoff.attempt(f"topic {topic}", partial(consider, topic))
@@ -244,9 +242,7 @@ class Lake:
         try:
             result = run(take_over=take_over)
         except StoreError as failure:
-            if failure.code != "TARGET_SCHEMA_CHANGED" and not (
-                take_over and failure.code == "TARGET_DIVERGED"
-            ):
+            if failure.code != SCHEMA_CHANGED and not (take_over and failure.code == DIVERGED):
                 raise
             self._context.info(f"rebuilding {uri}")
             result = run(take_over=take_over, rebuild=True)

@@ -5,7 +5,7 @@ from functools import cache
 
 import pytest
 
-from commitlake.pipelines.lake.feeds import debezium, problems
+from commitlake.pipelines.lake.feeds import debezium, problems, table_json
 from commitlake.pipelines.lake.feeds.evolution import TablePlan
 from commitlake.pipelines.lake.feeds.mysql_ddl import parse_ddl
 from commitlake.pipelines.lake.feeds.planning import (
@@ -66,7 +66,7 @@ def planned(*rounds):
         before = {name: tables.get(name, TablePlan()) for each in events for name in names_in(each)}
         for name, plan in plan_round(events, before).items():
             assert not plan.is_disordered
-            state = SourceTable.from_json(plan.state.to_json())
+            state = table_json.from_json(table_json.to_json(plan.state), "lake")
             tables[name] = TablePlan(state, name, applied=plan.watermark, watermark=plan.watermark)
     return {".".join(name): plan.state for name, plan in tables.items() if not plan.state.is_dropped}
 

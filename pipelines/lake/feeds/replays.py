@@ -1,0 +1,90 @@
+"""Decide whether a feed's tables are derived again from the retained log, and note that in its state."""
+
+from dataclasses import replace
+from functools import partial
+from itertools import takewhile
+
+from pyspark.sql import SparkSession
+
+from commitlake.pipelines.lake.feeds import problems
+from commitlake.pipelines.lake.feeds.planning import names_in, resolved
+from commitlake.pipelines.lake.feeds.rounds import FeedLog
+from commitlake.pipelines.lake.feeds.survey import surveyed
+from commitlake.pipelines.lake.targets.feed_state import FeedState, Round, TableEntry, is_selected
+from commitlake.pipelines.lake.targets.position import ABSENT, Position, continues, last_continued
+from commitlake.pipelines.lake.targets.resumption import Resumption, decide, expect_accepted, find_in_log
+from commitlake.pipelines.lake.targets.target import Target
+
+
+def furthest_position(feed: Target) -> Position:
+    """Return the position up to which any of the tables may have rows."""
+    unfinished = Round.unfinished(feed)
+    return feed.position if unfinished is None else unfinished.end
+
+
+def decide_for_feed(
+    feed: Target, log: FeedLog, state: FeedState, rebuild: bool
+) -> tuple[Resumption, dict[str, int]]:
+    """Return how a feed resumes, and by topic the offset up to which it has missed messages. Raises a refusal."""
+    gaps = _gaps(feed, log, state)
+    found = find_in_log(log.snapshot, log.offsets, feed, furthest_position(feed))
+    found = replace(
+        found, expired=range(state.needed_from(feed.position.offset), max(gaps.values(), default=0))
+    )
+    uri = feed.uri.rpartition("/")[0]
+    return expect_accepted(decide(found, rebuild=rebuild), log.snapshot, feed, uri), gaps
+
+
+def plan_replay(
+    feed: Target, log: FeedLog, state: FeedState, decision: Resumption, gaps: dict[str, int]
+) -> Position:
+    """Change the state so that the next round derives every table again. Return the position at which it starts."""
+    assert feed.definition is not None
+    lost_from = decision.rewinds_to
+    if decision.findings.has_diverged:
+        common = _common_end(feed, log)
+        gaps = gaps | {topic: end for topic in feed.topics if (end := log.retained_from(topic, 0)) > common}
+        lost_from = max([common, *gaps.values()])  # nothing could replace the rows of expired messages
+    state.skipped |= {topic: end - 1 for topic, end in gaps.items()}
+    if lost_from is not None:  # other messages will have those offsets
+        state.ignored = {topic: last for topic, last in state.ignored.items() if last < lost_from}
+    state.must_replay = True
+    for name, entry in list(state.tables.items()):
+        if entry.stop and entry.stop.kind == problems.FOREIGN and not entry.is_written:
+            del state.tables[name]  # so that its directory is checked again
+        entry.stop, entry.must_replay = None, False
+        entry.lost_from = min(
+            (each for each in (lost_from, entry.lost_from) if each is not None), default=None
+        )
+        entry.has_new_zone |= feed.definition.time_zone not in ("", log.definition.time_zone)
+    return Position(log.offsets.min_offset, append_seq=log.offsets.append_seq)
+
+
+def _gaps(feed: Target, log: FeedLog, state: FeedState) -> dict[str, int]:
+    """Return, by topic, the offset up to which messages have expired before the feed applied them."""
+    offset = feed.position.offset
+    if not feed.position.has_started or state.must_replay:
+        return {}
+    if state.needed_from(offset) < log.offsets.min_offset:
+        return {topic: log.retained_from(topic, 0) for topic in feed.topics}
+    needed = {topic: state.needed_from(offset, topic) for topic in feed.topics}
+    return {topic: end for topic, start in needed.items() if (end := log.retained_from(topic, start)) > start}
+
+
+def _common_end(feed: Target, log: FeedLog) -> int:
+    """Return the last position of a diverged feed that this log may continue, or 0."""
+    # A replay begins without a fingerprint, and the positions before it may be in yet another log.
+    positions = takewhile(lambda each: each.fingerprint != ABSENT, feed.position_history())
+    return last_continued(positions, partial(continues, log.snapshot, log.offsets))
+
+
+def mark_tables_of(spark: SparkSession, log: FeedLog, state: FeedState, topics: set[str], end: int) -> None:
+    """Have the tables derived again that new topics changed before the feed's position."""
+    if topics and log.offsets.min_offset < end:
+        definition = log.definition
+        with surveyed(
+            log.snapshot, spark, definition.changes, sorted(topics), {log.offsets.min_offset}, end
+        ) as survey:
+            for event in resolved(survey.events, state.tables):
+                for name in (each for each in names_in(event) if is_selected(each, definition.tables)):
+                    state.tables.setdefault(name, TableEntry()).must_replay = True

@@ -1,0 +1,101 @@
+"""Write and read the table property that holds a source table's state, in any released version."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from commitlake.pipelines.lake.feeds.column_types import ColumnType
+from commitlake.pipelines.lake.feeds.source_table import SourceColumn, SourceTable
+from commitlake.pipelines.lake.targets import stored_json
+from commitlake.pipelines.lake.targets.feed_state import Problem
+
+
+def to_json(table: SourceTable) -> str:
+    return stored_json.dump(
+        {
+            "columns": list(map(_stored_column, table.columns)),
+            "problems": [each.to_stored() for each in table.problems],
+            "latent": [(position, each.to_stored()) for position, each in table.latent],
+            "key": table.key,
+            "topics": table.topics,
+            "is_dropped": table.is_dropped,
+            "has_rows": table.has_rows,
+            "has_origins": table.has_origins,
+            "has_start": table.has_start,
+            "start_offset": table.start_offset,
+            "first_offset": table.first_offset,
+            "barrier_offset": table.barrier_offset,
+            "cleared_at": table.cleared_at,
+            "changed_at": table.changed_at,
+            "statement_at": table.statement_at,
+            "renamed_at": table.renamed_at,
+            "snapshot_at": table.snapshot_at,
+            "statement_digest": table.statement_digest,
+            "restarts_ms": table.restarts_ms,
+            "nulls_from": table.nulls_from,
+        }
+    )
+
+
+def from_json(text: str, uri: str) -> SourceTable:
+    """Read the state of the table at `uri`. Raises StoreError if a newer release wrote it."""
+    stored = stored_json.load(text, uri)
+    return SourceTable(
+        columns=list(map(_column, stored["columns"])),
+        problems=list(map(Problem.from_stored, stored["problems"])),
+        latent=[(position, Problem.from_stored(each)) for position, each in stored["latent"]],
+        key=stored["key"],
+        topics=stored["topics"],
+        is_dropped=stored["is_dropped"],
+        has_rows=stored["has_rows"],
+        has_origins=stored["has_origins"],
+        has_start=stored["has_start"],
+        start_offset=stored["start_offset"],
+        first_offset=stored["first_offset"],
+        barrier_offset=stored["barrier_offset"],
+        cleared_at=stored["cleared_at"],
+        changed_at=stored["changed_at"],
+        statement_at=stored["statement_at"],
+        renamed_at=stored["renamed_at"],
+        snapshot_at=stored["snapshot_at"],
+        statement_digest=stored["statement_digest"],
+        restarts_ms=stored["restarts_ms"],
+        nulls_from=stored["nulls_from"],
+    )
+
+
+def _stored_column(column: SourceColumn) -> dict[str, Any]:
+    return {
+        "name": column.name,
+        "type": _stored_type(column.type),
+        "declared": column.declared and _stored_type(column.declared),
+        "is_confirmed": column.is_confirmed,
+        "is_unsigned": column.is_unsigned,
+        "is_retired": column.is_retired,
+        "since": column.since,
+        "fill": column.fill,
+        "former_names": column.former_names,
+        "stored_as": column.stored_as,
+    }
+
+
+def _column(stored: Mapping[str, Any]) -> SourceColumn:
+    return SourceColumn(
+        name=stored["name"],
+        type=_type(stored["type"]),
+        declared=stored["declared"] and _type(stored["declared"]),
+        former_names=[(position, name) for position, name in stored["former_names"]],
+        is_confirmed=stored["is_confirmed"],
+        is_unsigned=stored["is_unsigned"],
+        is_retired=stored["is_retired"],
+        since=stored["since"],
+        fill=stored["fill"],
+        stored_as=stored["stored_as"],
+    )
+
+
+def _stored_type(kind: ColumnType) -> dict[str, Any]:
+    return {"sql": kind.sql, "family": kind.family, "scale": kind.scale, "labels": kind.labels}
+
+
+def _type(stored: Mapping[str, Any]) -> ColumnType:
+    return ColumnType(stored["sql"], stored["family"], stored["scale"], tuple(stored["labels"]))

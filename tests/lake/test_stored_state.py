@@ -1,0 +1,73 @@
+"""The JSON in the lake's table properties, without Spark."""
+
+import json
+import tarfile
+from dataclasses import fields
+from functools import cache
+
+import pytest
+
+from commitlake import StoreError
+from commitlake.pipelines.lake.feeds import table_json
+from commitlake.pipelines.lake.feeds.source_table import SourceColumn, SourceTable
+from commitlake.pipelines.lake.targets import stored_json
+from commitlake.pipelines.lake.targets.definition import Definition
+from commitlake.pipelines.lake.targets.feed_state import FeedState, TableEntry
+from tests.paths import DATA
+
+pytestmark = pytest.mark.quick
+
+FORMATS = {
+    "commitlake.definition": (Definition.from_json, Definition.to_json),
+    "commitlake.feed": (FeedState.from_json, FeedState.to_json),
+    "commitlake.sourceTable": (table_json.from_json, table_json.to_json),
+}
+
+
+@cache
+def released(name):
+    """Return every value that release 0.4.0 gave a table property in its fixture."""
+    with tarfile.open(DATA / "released" / "store-8b6253d.tar.gz") as archive:
+        commits = [each for each in archive if "_delta_log" in each.name and each.name.endswith(".json")]
+        actions = [json.loads(line) for each in commits for line in archive.extractfile(each)]
+    properties = [each["metaData"]["configuration"] for each in actions if "metaData" in each]
+    return [each[name] for each in properties if name in each]
+
+
+def within(old, new):
+    """Return the part of `new` that has the keys of `old`."""
+    if isinstance(old, dict):
+        return {key: within(value, new[key]) for key, value in old.items() if key in new}
+    return [within(*pair) for pair in zip(old, new, strict=True)] if isinstance(old, list) else new
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_released_properties_keep_their_keys_and_values(name):
+    read, write = FORMATS[name]
+    assert len(released(name)) > 2
+    for text in released(name):
+        old, written = json.loads(text), write(read(text, "lake"))
+        assert within(old, json.loads(written)) == old
+        assert write(read(written, "lake")) == written
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_newer_state_is_refused(name):
+    newer = json.loads(released(name)[-1]) | {"version": stored_json.VERSION + 1}
+    with pytest.raises(StoreError) as raised:
+        FORMATS[name][0](json.dumps(newer), "lake")
+    assert raised.value.code == "TARGET_FORMAT_TOO_NEW"
+
+
+def test_every_attribute_is_stored():
+    feed = json.loads(FeedState.from_json(released("commitlake.feed")[-1], "lake").to_json())
+    table = json.loads(
+        table_json.to_json(table_json.from_json(released("commitlake.sourceTable")[-1], "lake"))
+    )
+    stored = {
+        FeedState: feed.keys() - {"version"},
+        TableEntry: feed["tables"][0][1],
+        SourceTable: table.keys() - {"version"},
+        SourceColumn: table["columns"][0],
+    }
+    assert {cls: len(keys) for cls, keys in stored.items()} == {cls: len(fields(cls)) for cls in stored}
