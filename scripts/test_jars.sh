@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
 # scripts/test_jars.sh NAME POM: download a POM's dependencies to .setup/NAME and verify them against scripts/NAME.sha256.
-# Idempotent. Run by `make prepare-slow`.
+# Idempotent. Run by `make prepare-slow` and `make databases`.
 #
 #   broker    a complete RocketMQ broker, for the live import test: tests/brokers/import_store/pom.xml
+#   canal     Canal's parser and routing, for the live runs of change feeds: tests/databases/canal/pom.xml
 #   cluster4  RocketMQ 4 servers, for the archive and publish tests: tests/brokers/remoting/cluster4/pom.xml
 #   cluster48 the same for RocketMQ 4.8, whose routes are not valid JSON: tests/brokers/remoting/cluster48/pom.xml
 #   cluster5  the same for RocketMQ 5, with the proxy: tests/brokers/remoting/cluster5/pom.xml
+#   debezium  Debezium's engine and connectors, for the same runs: tests/databases/debezium/pom.xml
 #   hdfs      Hadoop's minicluster, for the HDFS and YARN tests: tests/scenarios/pom.xml
 #   rocketmq  RocketMQ's message store, for the tests that open an export: tests/brokers/export_store/pom.xml
 set -euo pipefail

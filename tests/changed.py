@@ -18,6 +18,7 @@ OTHER_TESTS = {
     "pipelines/lake/": (
         "tests/brokers/archive/test_upsert_targets.py",
         "tests/combined/",
+        "tests/databases/",
         "tests/lake/",
         "tests/maintenance/erase/",
         "tests/s3/test_erase.py",

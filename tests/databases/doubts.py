@@ -1,0 +1,75 @@
+"""Find the tables that a routing or a repeat makes unprovable. This reads only the messages, never the product."""
+
+import json
+import re
+from collections import defaultdict
+
+# A row shows which columns it was written with, and cannot precede its table. So its order with a CREATE or an ALTER of
+# columns follows from the messages. Its order with these statements does not.
+REPLACES_ROWS = ("TRUNCATE", "RENAME", "ERASE")
+
+
+def unprovable_tables(recording, routing):
+    """Return, by table, why it need only be equal or reported. Every other table must be equal and `ok`."""
+    reasons = dict(recording.unprovable)
+    if recording.tool.startswith("canal"):
+        messages = recording.routings[routing]
+        reasons |= _repeated_without_key(messages)
+        together = defaultdict(list)
+        for each in messages:
+            together[each.batch, each.payload["es"]].append(each)
+        for group in together.values():
+            reasons |= _unordered_statements(group) | _unordered_keys(group)
+        _follow_renames(reasons, messages)
+    return reasons
+
+
+def _named_tables(message):
+    words = re.findall(r"[\w.]+", re.sub(r"`|/\*.*?\*/", "", message.statement))
+    keywords = {"ALTER", "RENAME", "TRUNCATE", "DROP", "TABLE", "TO", "IF", "EXISTS"}
+    return {each if "." in each else f"shop.{each}" for each in words if each not in keywords}
+
+
+def _unordered_statements(group):
+    """Canal's messages of one batch and second are ordered only within a queue."""
+    reasons = {}
+    for statement in (each for each in group if each.payload["type"] in REPLACES_ROWS):
+        named = _named_tables(statement)
+        for other in group:
+            if other.table in named and (other.topic, other.queue) != (statement.topic, statement.queue):
+                reasons[other.table] = (
+                    f"`{statement.statement}` shares its batch and second with another queue"
+                )
+    return reasons
+
+
+def _unordered_keys(group):
+    """A key update goes to the queue of the new key, apart from the other changes of the old one."""
+    queues = defaultdict(set)
+    for message in group:
+        names = message.payload["pkNames"] or ()
+        olds = message.payload["old"] or [{}] * len(message.rows)
+        for row, old in zip(message.rows, olds, strict=True):
+            for image in (row, row | old):
+                queues[message.table, *(image[name] for name in names)].add(message.queue)
+    reason = "changes of one key share a batch and second, but not a queue"
+    return {table: reason for (table, *key), used in queues.items() if key and len(used) > 1}
+
+
+def _repeated_without_key(messages):
+    seen, reasons = {}, {}
+    for each in messages:
+        if each.rows and not each.payload["pkNames"]:
+            change = json.dumps([each.table, *map(each.payload.get, ("es", "type", "data", "old"))])
+            if seen.setdefault(change, each.batch) != each.batch:
+                reasons[each.table] = (
+                    "without a key, a repeated message looks like a second, identical change"
+                )
+    return reasons
+
+
+def _follow_renames(reasons, messages):
+    for each in messages:
+        if each.payload["type"] == "RENAME" and (doubted := sorted(_named_tables(each) & reasons.keys())):
+            for name in _named_tables(each):
+                reasons.setdefault(name, f"it shares a rename with {doubted[0]}")
