@@ -21,6 +21,7 @@ SCENARIOS = (
     "tests/brokers/publish/test_publish.py::test_replay_resumes_and_sends_once",
     "tests/lake/test_exactly_once.py::test_interrupted_and_concurrent_runs",
     "tests/lake/feeds/test_recovery.py::test_interrupted_and_concurrent_runs",
+    "tests/workflows/sync/test_kills.py::test_killed_rounds_apply_each_message_once",
     "tests/s3/test_commands.py::test_concurrent_put_deliver_and_consume",
 )
 # Besides the scenarios, the core set has the slow tests of these files.
