@@ -7,10 +7,12 @@ from itertools import zip_longest
 from pathlib import Path
 
 from tests.combined import files
-from tests.combined.messages import SEGMENT_BYTES, body_of, columns_of, fields_of, number_of
+from tests.combined.messages import SEGMENT_BYTES, body_of, number_of
+from tests.combined.rows import columns_of, event_fields, fields_of
 from tests.combined.system import Report
-from tests.model.deployment import SEGMENT_RECORDS, Deployment, Replica
-from tests.model.feed import DATABASE, FEED, TABLES
+from tests.model.deployment import EVENTS, SEGMENT_RECORDS, Deployment, Replica
+from tests.model.events import EVENTS_TABLE, widened_types
+from tests.model.feed import DATABASE, TABLES, Feed, changes_in
 from tests.model.operations import Publish
 from tests.model.operations.base import Operation, Outcome
 
@@ -38,7 +40,11 @@ def _log(store: Replica, directory: Path) -> Violations:
         for row in rows
     ]
     expected = [
-        (index // SEGMENT_RECORDS, each.topic, body_of(each.changes).encode() if each.has_content else BLANK)
+        (
+            index // SEGMENT_RECORDS,
+            each.topic,
+            body_of(each.changes, each.topic).encode() if each.has_content else BLANK,
+        )
         for index, each in store.retained()
     ]
     if found != expected:
@@ -64,14 +70,19 @@ def targets(model: Deployment, directory: Path, earlier: Deployment | None = Non
     """
     allowed = _expected_rows(earlier or model)
     for (name, path), expected in _expected_rows(model).items():
-        ignored = ("message_", *(["extra"] if name == FEED and model.targets[name].has_gap else []))
+        target = model.targets[name]
+        ignored = ("message", "padding", *(["extra"] if isinstance(target, Feed) and target.has_gap else []))
+        stored = files.read_table(directory / path)
+        if name == EVENTS_TABLE:
+            stored = list(map(_widened, stored))
         found, expected, most = (
             Counter(
                 _text({column: row[column] for column in row if not column.startswith(ignored)})
                 for row in rows
             )
-            for rows in (files.read_table(directory / path), expected, allowed[name, path])
+            for rows in (stored, expected, allowed.get((name, path), []))
         )
+        most |= expected
         if not expected <= found <= most:
             missing, extra = sorted((expected - found).elements()), sorted((found - most).elements())
             yield f"{path} target", f"lacks {missing}, and should not have {extra}"
@@ -81,24 +92,41 @@ def _expected_rows(model: Deployment) -> dict[tuple[str, str], list[dict[str, ob
     """Return the rows of each table, by the name of its target and its path."""
     tables = {}
     for name, target in model.targets.items():
-        if name != FEED:
+        if isinstance(target, Feed):
+            for table in TABLES:
+                rows = [columns_of(row, target.extras(table)) for _, row in target.rows if row.table == table]
+                tables[name, f"{name}/{DATABASE}/{table}"] = rows
+        elif name == EVENTS_TABLE:
+            tables[name, name] = [_widened(event_fields(event)) for _, event in target.rows]
+        else:
             tables[name, name] = [{"number": change.number, **fields_of(change)} for _, change in target.rows]
-            continue
-        for table in TABLES:
-            rows = [columns_of(row, target.extras(table)) for _, row in target.rows if row.table == table]
-            tables[name, f"{name}/{DATABASE}/{table}"] = rows
     return tables
+
+
+def _widened(event: dict[str, object]) -> dict[str, object]:
+    """Give an event its widest types. Those of its table also depend on messages that have been erased or lost."""
+    return event | {"amount": float(event["amount"]), "code": str(event["code"])}
+
+
+def inferred_types(model: Deployment, directory: Path) -> Violations:
+    """An inferred column is BIGINT until a message needs a wider type."""
+    if EVENTS_TABLE not in model.targets:
+        return
+    found = files.column_types(directory / EVENTS_TABLE)
+    widened = widened_types(changes_in(model.upstream[EVENTS].records, EVENTS))
+    for column in ("id", "amount", "code"):
+        if found.get(column) not in ("long", widened.get(column, "long")):
+            yield f"type of {column}", str(found.get(column))
 
 
 def feed_problems(model: Deployment, report: Report) -> Violations:
     """A refresh reports each table that differs from the database, and none unless messages were lost."""
-    if report.inexact is None:
-        return
-    feed = model.targets[FEED]
-    if unreported := feed.differing_tables(model.master) - report.inexact.keys():
-        yield "unreported differences", str(sorted(unreported))
-    if report.inexact and not feed.has_lost_messages:
-        yield "false alarms", str(report.inexact)
+    for name, inexact in report.inexact.items():
+        feed = model.targets[name]
+        if unreported := feed.differing_tables(model.master) - inexact.keys():
+            yield f"unreported differences in {name}", str(sorted(unreported))
+        if inexact and not feed.has_lost_messages:
+            yield f"false alarms in {name}", str(inexact)
 
 
 def _text(row: dict[str, object]) -> str:

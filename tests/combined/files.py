@@ -1,5 +1,6 @@
 """Read stores and targets without Spark or the code under test."""
 
+import json
 import re
 from collections import defaultdict
 from functools import lru_cache
@@ -24,6 +25,10 @@ def read_table(table: Path) -> list[dict[str, Any]]:
         return []
     paths = map(local_path, DeltaTable(table).file_uris())
     return [row for path in paths for row in pq.ParquetFile(path).read().to_pylist()]
+
+
+def column_types(table: Path) -> dict[str, object]:
+    return {each["name"]: each["type"] for each in json.loads(DeltaTable(table).schema().to_json())["fields"]}
 
 
 def erasure_states(store: Path) -> dict[int, set[str]]:

@@ -13,7 +13,7 @@ from tests.combined import checks
 from tests.combined.system import System
 from tests.model.deployment import Deployment
 from tests.model.generator import apply
-from tests.model.operations import Erase
+from tests.model.operations import Erase, Sync
 from tests.model.operations.base import Operation
 
 
@@ -61,8 +61,9 @@ def _run_step(system: System, model: Deployment, step: Operation) -> dict[str, s
         finished = deepcopy(model)
         apply(finished, step)
         before = checks.atomic_state(model, directory)
-        # An erasure deletes the rows of expired messages first, and then the others.
-        after = checks.atomic_state(finished, directory, model if isinstance(step, Erase) else None)
+        # An erasure deletes the rows of expired messages in a commit of their own, also after a take-over.
+        erases = isinstance(step, Erase) or (isinstance(step, Sync) and step.take_over)
+        after = checks.atomic_state(finished, directory, model if erases else None)
         violations = {f"{subject} after the kill": after[subject] for subject in before.keys() & after.keys()}
     report = system.finish(step)
     expected = apply(model, step, report.delivered)
@@ -70,4 +71,5 @@ def _run_step(system: System, model: Deployment, step: Operation) -> dict[str, s
     violations |= checks.atomic_state(model, directory)
     violations |= checks.outcome(model, directory, step, expected, report)
     violations |= checks.feed_problems(model, report)
+    violations |= checks.inferred_types(model, directory)
     return violations

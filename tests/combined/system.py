@@ -5,7 +5,7 @@ import json
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
@@ -17,14 +17,16 @@ from commitlake.pipelines.maintenance.maintain import compact_log
 from commitlake.pipelines.maintenance.recovery import backup
 from tests.brokers.remoting.fake_cluster import FakeCluster
 from tests.combined import files
-from tests.combined.messages import SEGMENT_BYTES, SELECT, body_of, buyer, ddl_of, listener
+from tests.combined.messages import SEGMENT_BYTES, SELECT, body_of, ddl_of, listener
+from tests.combined.rows import buyer
 from tests.combined.upstream import QUEUES, Upstream
 from tests.model import operations as steps
-from tests.model.deployment import BINLOG, GROUP, ORDERS, UPSTREAM_DEAD_LETTERS, Deployment, Schema
-from tests.model.feed import DATABASE, FEED
+from tests.model.deployment import BINLOG, GROUP, ORDERS, SYNCED, UPSTREAM_DEAD_LETTERS, Deployment, Schema
+from tests.model.feed import DATABASE, DEBEZIUM_FEED, FEED
 from tests.model.operations.base import Operation
 from tests.model.operations.recovery import Recovery
 from tests.model.operations.targets import Refresh
+from tests.monitoring.metrics.test_metrics import samples
 from tests.soak.crashes import JobAborted, around_commits
 
 MINUTE_MS, DAY_MS = 60_000, 86_400_000
@@ -38,6 +40,7 @@ COMMITS = {
     "binlog": 2,
     FEED: 4,
     "archive": 2,
+    "sync": 8,
     "consume": 6,
     "erase": 4,
     "expire_topic": 3,
@@ -53,13 +56,13 @@ class Report:
     """A step's observed side effects outside the tables. See `Outcome`.
 
     Attributes:
-        inexact: If it refreshed the feed, the problem of each table that has one.
+        inexact: For each feed that it refreshed, the problem of each table that has one.
     """
 
     delivered: list[int]
     lost: int = 0
     was_killed: bool = False
-    inexact: dict[str, str] | None = None
+    inexact: dict[str, dict[str, str]] = field(default_factory=dict)
 
 
 class System:
@@ -86,6 +89,8 @@ class System:
         self.calls.write_text("")
         if isinstance(step, steps.Archive):
             self.upstream.produce(step, self.now_ms - MINUTE_MS)
+        if isinstance(step, steps.Sync):
+            self.upstream.produce_synced(step, self.now_ms - MINUTE_MS)
         if step.kill is None:
             return
         remaining = itertools.count(int(step.kill * 2 * COMMITS.get(step.name, 1)), -1)
@@ -122,7 +127,11 @@ class System:
         path = self.directory / f"input-{self.model.day}.jsonl"
         if not path.exists():
             rows = (
-                {"topic": topic, "body": body_of(message), "keys": [change.secret for change in message]}
+                {
+                    "topic": topic,
+                    "body": body_of(message, topic),
+                    "keys": [change.secret for change in message],
+                }
                 for message in step.messages
             )
             path.write_text("".join(json.dumps(row) + "\n" for row in rows))
@@ -138,6 +147,18 @@ class System:
         # One run per topic, because the order of different topics in the log is not specified.
         for topic in sorted({ORDERS, UPSTREAM_DEAD_LETTERS} & cluster.a.topics.keys(), reverse=True):
             self.report.lost += self.master.archive(cluster.address, topic, now_ms=self.now_ms).lost
+
+    def sync(self, step: steps.Sync) -> None:
+        address, lake = self.upstream.cluster.address, self.directory / "lake"
+        result = self.master.sync(address, SYNCED, to=lake, take_over=step.take_over, now_ms=self.now_ms)
+        self.report.lost += result.lost
+        # Its result does not list the tables, so operators rely on this metric.
+        problems = (key for key in samples(self.master.metrics().text) if key[0] == "feed_table_problems")
+        self.report.inexact[DEBEZIUM_FEED] = {
+            table.removeprefix(f"{DATABASE}."): status
+            for *_, status, table, target in problems
+            if target.endswith(DEBEZIUM_FEED)
+        }
 
     def publish(self, step: steps.Publish) -> None:
         is_relay = step.publisher == "relay"
@@ -248,7 +269,7 @@ class System:
             self.master.materialize(ORDERS, to=to, select=SELECT, **options, now_ms=self.now_ms)
             return
         tables = self.master.materialize(to=to, **options, now_ms=self.now_ms).tables
-        self.report.inexact = {
+        self.report.inexact[FEED] = {
             each.table.removeprefix(f"{DATABASE}."): each.problem for each in tables if each.problem
         }
 

@@ -49,6 +49,11 @@ SHORT_RUNS = {
         "binlog binlog! feed! upsert retention erase feed expire_topic backup binlog replicate binlog feed promote "
         "replicate promote feed maintain restore take_over binlog feed",
     ),
+    "sync": (
+        262,
+        "sync put binlog upsert erase retention append change_schema consume redrive publish archive feed backup "
+        "replicate sync! erase expire_topic promote take_over sync! maintain restore sync",
+    ),
 }
 
 

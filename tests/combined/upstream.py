@@ -4,10 +4,12 @@ import itertools
 from dataclasses import replace
 
 from tests.brokers.remoting.fake_cluster import FakeCluster, Stored
+from tests.combined.feed_messages import debezium_key
 from tests.combined.messages import body_of, number_of
-from tests.model.deployment import ORDERS, UPSTREAM_DEAD_LETTERS
+from tests.model.deployment import CDC, EVENTS, ORDERS, SYNCED, UPSTREAM_DEAD_LETTERS
 from tests.model.log import properties_string
 from tests.model.operations.messaging import Archive, Message
+from tests.model.operations.sync import Sync
 
 QUEUES = 2
 # The fake brokers' address in a message id, 10.0.0.1:10911.
@@ -15,11 +17,13 @@ STORE_HOST = "0A00000100002A9F"
 
 
 class Upstream:
-    """A topic with two queues on each of two brokers. No two of its messages have the same store time."""
+    """Topics with two queues on each of two brokers, and Debezium's with one. No two messages have the same store time."""
 
     def __init__(self, cluster: FakeCluster) -> None:
         self.cluster, self.clock_ms = cluster, 0
         cluster.create(ORDERS, QUEUES)
+        cluster.create(EVENTS, QUEUES)
+        cluster.create(CDC, brokers="a")
         cluster.b.log_end = (
             10**12
         )  # the brokers have one address, so only offsets tell their message ids apart
@@ -32,7 +36,8 @@ class Upstream:
         for message in step.expiring:
             self._send(message)
         for broker in self.cluster.brokers.values() if step.expiring else ():
-            broker.min_offsets.update({queue: len(stored) for queue, stored in broker.queues.items()})
+            ends = {queue: len(stored) for queue, stored in broker.queues.items() if queue[0] not in SYNCED}
+            broker.min_offsets.update(ends)
         sent = {message[0].number: self._send(message) for message in step.messages}
         if step.dead_letter is not None:
             failed = sent[step.dead_letter]
@@ -47,6 +52,21 @@ class Upstream:
                 properties=failed.properties + origin,
                 stored_ms=self._tick(),
             )
+
+    def produce_synced(self, step: Sync, now_ms: int) -> None:
+        self.clock_ms = now_ms
+        for message in step.changes:
+            self._add(self.cluster.a, CDC, 0, message, debezium_key(*message))
+        for message in step.events:
+            broker, queue = self.queues[message[0].number % len(self.queues)]
+            self._add(broker, EVENTS, queue, message, message[0].secret)
+
+    def _add(self, broker, topic: str, queue: int, message: Message, keys: str) -> None:
+        stored_ms = self._tick()
+        properties = ({"KEYS": keys} if keys else {}) | {"UNIQ_KEY": f"AC110003{stored_ms:024X}"}
+        broker.log_end += 10_000
+        body = body_of(message, topic)
+        broker.add(topic, queue, body, properties=properties_string(properties), stored_ms=stored_ms)
 
     def has_received(self) -> bool:
         return any(

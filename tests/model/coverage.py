@@ -2,7 +2,7 @@
 
 from itertools import product
 
-from tests.model.deployment import Deployment
+from tests.model.deployment import ORDERS, SYNCED, Deployment
 from tests.model.generator import apply, scripted_steps
 from tests.model.operations import OPERATIONS
 from tests.model.operations.base import Operation
@@ -25,7 +25,7 @@ SITUATIONS = {
     "a rebuild keeps rows of expired messages",
     "a rebuild of the append target keeps rows of an erased message",
     "a rebuild of the upsert target keeps rows of an erased message",
-    "an erased message comes back from a broker",
+    *(f"an erased message of {topic} comes back from a broker" for topic in (ORDERS, *SYNCED)),
     "an erasure finds rows of expired messages",
     "an erasure is repeated after a restore",
     "a shared message is erased before the take-over from a lost master",
@@ -39,15 +39,26 @@ SITUATIONS = {
     "a take-over meets erased rows",
     "a take-over meets an expired remainder",
     *(
-        f"a feed meets {kind}"
-        for kind in ("an insert", "an update", "a key update", "a deletion", "an added column")
+        f"a {source} feed {situation}"
+        for source in ("Canal", "Debezium")
+        for situation in (
+            *(f"meets {kind}" for kind in ("an insert", "an update", "a key update", "a deletion")),
+            "meets an added column",
+            "changes a row of an expired message",
+            "changes identical rows",
+        )
     ),
-    "a feed changes a row of an expired message",
-    "a feed changes identical rows",
-    "a rebuild of the feed keeps rows of an erased message",
-    "a rebuild of the feed keeps rows of expired messages",
-    "a feed follows a truncation",
-    "a feed from another log keeps rows of messages that expired before their segment",
+    "a rebuild of the Canal feed keeps rows of an erased message",
+    "a rebuild of the Canal feed keeps rows of expired messages",
+    "a Canal feed follows a truncation",
+    "a Canal feed from another log keeps rows of messages that expired before their segment",
+    "an inferred schema gains a field",
+    "an inferred schema widens amount",
+    "an inferred schema widens code",
+    "an inferred schema widens rows of expired messages",
+    "sync archives messages again",
+    "sync completes an erasure",
+    "sync takes over a lake with lost messages",
 }
 
 

@@ -10,6 +10,8 @@ from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
 ORDERS, BINLOG, GROUP = "orders", "binlog", "billing"
+# The cluster's topics that `sync` follows, in the order in which a round appends them.
+SYNCED = CDC, EVENTS = "cdc", "events"
 DEAD_LETTERS, UPSTREAM_DEAD_LETTERS = f"%DLQ%{GROUP}", "%DLQ%shipping"
 SEGMENT_RECORDS = 3
 PEOPLE, KEYS = 4, 6
@@ -41,6 +43,11 @@ class Change:
     def secret(self) -> str:
         """Personal data that no other change has, by which files are searched."""
         return f"zq{self.number}x{self.key}qz"
+
+    @property
+    def images(self) -> tuple["Change", ...]:
+        """The rows that its message shows."""
+        return (self,)
 
 
 @dataclass(frozen=True)
@@ -297,7 +304,7 @@ class Deployment:
         backup_of: The name of the master that wrote the backup.
         produced: Every change that a producer has sent.
         forbidden: By day of erasure, the changes that no file may hold once that erasure is complete.
-        situations: The noteworthy combinations that have occurred. See `generator.SITUATIONS`.
+        situations: The noteworthy combinations that have occurred. See `coverage.SITUATIONS`.
     """
 
     day: int = 0
@@ -317,6 +324,15 @@ class Deployment:
     def stores(self) -> list[Replica]:
         return [self.master, *([self.slave] if self.slave else [])]
 
+    @property
+    def next_number(self) -> int:
+        return self.produced[-1].number + 1 if self.produced else 0
+
+    @property
+    def lake(self) -> dict[str, Target]:
+        """The targets that `sync` writes."""
+        return {name: target for name, target in self.targets.items() if target.topic in SYNCED}
+
     def targets_of(self, *stores: Replica) -> dict[str, Target]:
         owners = {store.name for store in stores}
         return {name: target for name, target in self.targets.items() if target.owner in owners}
@@ -331,11 +347,22 @@ class Deployment:
         self.master.log.append(replace(record, day=self.day, is_erased=is_erased, **changed))
         return len(self.master.log) - 1
 
+    def archive(self, name: str) -> int:
+        """Append the new messages of an upstream topic to the master's log. Return the number of those that are lost."""
+        topic = self.upstream[name]
+        position = self.master.archived.get(name, topic.start)
+        for record in topic.records[max(position, topic.start) :]:
+            stored = self.master.log[self.append(record, is_archived=True)]
+            self.note(f"an erased message of {name} comes back from a broker", stored.is_erased)
+            self.exempt(image for change in stored.changes if stored.has_content for image in change.images)
+        self.master.archived[name] = len(topic.records)
+        return max(topic.start - position, 0)
+
     def exempt(self, changes: Iterable[Change]) -> None:
         """Allow changes that arrive from a place that was out of an erasure's reach, until the next erasure."""
-        arrived = set(changes)
+        arrived = {change.secret for change in changes}
         for each in self.forbidden.values():
-            each -= arrived
+            each -= {change for change in each if change.secret in arrived}
 
     def replicated_to(self) -> int:
         """Return the position up to which expiry need not wait for a slave."""

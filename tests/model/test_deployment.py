@@ -9,7 +9,8 @@ import pytest
 from tests.model import operations as steps
 from tests.model.coverage import coverage, share_state
 from tests.model.deployment import Change, Deployment, Schema
-from tests.model.feed import FEED
+from tests.model.events import EVENTS_TABLE, Event
+from tests.model.feed import DEBEZIUM_FEED, FEED
 from tests.model.generator import apply, random_steps
 
 NONE = frozenset()
@@ -128,6 +129,14 @@ def test_restored_store_archives_again_or_counts_the_loss(model):
     assert [each.number for each in model.master.log] == [0, 3]
 
 
+def test_sync_archives_again_what_a_failover_lost(model):
+    first, second = (steps.Sync((), ((Event(number, 1),),)) for number in range(2))
+    run(model, first, steps.Replicate("slave"), second, FAILOVER, put(2, 2))
+    run(model, steps.Sync((), (), take_over=True))
+    assert [each.number for each in model.master.log] == [0, 2, 1]
+    assert rows(model, EVENTS_TABLE) == [(0, 1), (1, 1)]
+
+
 def test_replay_repeats_only_after_a_kill(model):
     replay = steps.Publish("replay")
     assert run(model, put(0, 1), replay).delivered == [0]
@@ -160,8 +169,9 @@ def test_long_run_has_every_operation_and_keeps_the_invariants(seed):
             change.key for target in model.targets.values() if target.is_upsert for _, change in target.rows
         ]
         assert len(keys) == len(set(keys))
-        if step.name == FEED and not model.targets[FEED].has_lost_messages:
-            assert model.targets[FEED].differing_tables(model.master) == set()
+        feed = model.targets.get({FEED: FEED, "sync": DEBEZIUM_FEED}.get(step.name))
+        if feed and not feed.has_lost_messages:
+            assert feed.differing_tables(model.master) == set()
     assert names == {each.name for each in steps.OPERATIONS}
 
 

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, replace
 
-from tests.model.deployment import BINLOG, ORDERS, SEGMENT_RECORDS, Deployment
+from tests.model.deployment import BINLOG, ORDERS, SEGMENT_RECORDS, SYNCED, Deployment
 from tests.model.operations.base import TARGETS, Operation, Outcome
 
 
@@ -52,9 +52,8 @@ class ExpireTopic(Maintain):
 
     @classmethod
     def choose(cls, model, chance):
-        step = cls(
-            chance.randint(1, 6), chance.choice((ORDERS, BINLOG)) if model.master.readable(BINLOG) else ORDERS
-        )
+        topics = [ORDERS, *(topic for topic in (BINLOG, *SYNCED) if model.master.readable(topic))]
+        step = cls(chance.randint(1, 6), chance.choice(topics))
         foreign = model.targets.keys() - model.targets_of(model.master).keys()
         # The model could not place the rows of lost records relative to an offset inside a segment.
         is_ambiguous = any(model.targets[name].has_diverged(model.master) for name in foreign)
@@ -84,7 +83,10 @@ class Retention(Maintain):
     @classmethod
     def choose(cls, model, chance):
         step = cls(chance.randint(1, 6))
-        return step if step.new_start(model) > model.master.start else None
+        start = step.new_start(model)
+        # Retention does not wait for an earlier master's lake, and `sync` does not continue one after a gap.
+        passes_lake = any(target.position_in(model.master) <= start for target in model.lake.values())
+        return step if start > model.master.start and not passes_lake else None
 
     def new_start(self, model: Deployment) -> int:
         log, start, replicated = model.master.log, model.master.start, model.replicated_to()

@@ -8,6 +8,7 @@ from tests.model.deployment import (
     GROUP,
     KEYS,
     ORDERS,
+    SYNCED,
     UPSTREAM_DEAD_LETTERS,
     Change,
     Deployment,
@@ -23,7 +24,7 @@ Message = tuple[Change, ...]
 
 def new_messages(model: Deployment, chance: Random, count: int) -> tuple[Message, ...]:
     """Invent messages. Some hold several people's changes, and some have an amount that needs a wider schema."""
-    first, schema = model.produced[-1].number + 1 if model.produced else 0, model.schemas[-1]
+    first, schema = model.next_number, model.schemas[-1]
 
     def change(number: int, key: int) -> Change:
         amount = 10**schema.digits if chance.random() < 0.1 else chance.randrange(1_000)
@@ -55,7 +56,7 @@ class Archive(Operation):
     """Producers send `messages` to the brokers in turn, and `archive` copies the topic and its dead letters.
 
     Attributes:
-        expiring: Sent first. The brokers then delete all that they have.
+        expiring: Sent first. The brokers then delete all that they have of these topics.
         dead_letter: The number of a message on which one of the cluster's consumers fails.
     """
 
@@ -75,22 +76,14 @@ class Archive(Operation):
         orders = model.upstream[ORDERS]
         model.produced += [change for message in (*self.expiring, *self.messages) for change in message]
         orders.records += map(Record, self.expiring)
-        for topic in model.upstream.values() if self.expiring else ():
-            topic.start = len(topic.records)
+        for name in model.upstream.keys() - SYNCED if self.expiring else ():
+            model.upstream[name].start = len(model.upstream[name].records)
         orders.records += map(Record, self.messages)
         for message in self.messages:
             if message[0].number == self.dead_letter:
                 dead = Record(message, UPSTREAM_DEAD_LETTERS, route="archived dead letter")
                 model.upstream.setdefault(UPSTREAM_DEAD_LETTERS, UpstreamTopic()).records.append(dead)
-        lost = 0
-        for name, topic in model.upstream.items():
-            position = model.master.archived.get(name, topic.start)
-            lost += max(topic.start - position, 0)
-            for record in topic.records[max(position, topic.start) :]:
-                stored = model.master.log[model.append(record, is_archived=True)]
-                model.note("an erased message comes back from a broker", stored.is_erased)
-                model.exempt(stored.changes if stored.has_content else ())
-            model.master.archived[name] = len(topic.records)
+        lost = sum(model.archive(name) for name in model.upstream if name not in SYNCED)
         model.note("messages expire upstream", lost)
         return Outcome(lost=lost)
 

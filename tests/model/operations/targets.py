@@ -120,7 +120,7 @@ class RefreshFeed(Refresh):
 
 @dataclass(frozen=True)
 class TakeOver(Operation):
-    """The master takes over the `targets` of an earlier master, and rebuilds some."""
+    """The master takes over the `targets` of an earlier master, and rebuilds some. `sync` takes over its own."""
 
     name, reads, writes = "take_over", {"log", "binlog", "schemas", "erasures"}, TARGETS
     targets: tuple[str, ...]
@@ -128,7 +128,7 @@ class TakeOver(Operation):
 
     @classmethod
     def choose(cls, model, chance):
-        names = sorted(model.targets.keys() - model.targets_of(model.master).keys())
+        names = sorted(model.targets.keys() - model.targets_of(model.master).keys() - model.lake.keys())
         rebuilt = [
             name for name in names if model.targets[name].needs_rebuild(model.master) or chance.random() < 0.2
         ]
