@@ -93,6 +93,13 @@ def materialize(
             help="Declare a feed's unreadable message harmless, with the earlier ones of its topic.",
         ),
     ] = None,
+    source: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME=PATTERN",
+            help="Give the databases of a feed's matching Debezium connectors or Canal topics the prefix NAME_. Repeatable.",
+        ),
+    ] = None,
     every: Annotated[
         float | None,
         typer.Option(metavar="SECONDS", min=0.1, help="Keep running, and refresh at this interval."),
@@ -141,6 +148,7 @@ def materialize(
             take_over=take_over,
             unregister=unregister,
             ignore_unreadable=ignore_unreadable,
+            source=source or None,
         )
 
     if every is None:

@@ -57,6 +57,7 @@ def materialize(
     take_over: bool = False,
     unregister: bool = False,
     ignore_unreadable: int | None = None,
+    source: str | Sequence[str] | None = None,
 ) -> MaterializeResult:
     """Write a topic's new messages to a plain Delta table with typed columns, creating and registering it if needed.
 
@@ -84,6 +85,9 @@ def materialize(
         unregister: Remove the target from the store's registry instead of refreshing it. Its files remain.
         ignore_unreadable: The offset of a feed's unreadable message, from its warning. That message and the earlier
             ones of its topic are harmless, so they no longer make tables `inexact`.
+        source: Rules such as `west=cdc_west*` for a feed from several servers. The databases of the Debezium connectors
+            or Canal topics that match get the prefix `west_`. The name `default` declares them to be the feed's main
+            server instead. Adding a rule needs `rebuild`.
 
     Raises:
         BadInput: If an option is invalid, or `to` holds other data or belongs to another store.
@@ -97,7 +101,7 @@ def materialize(
         "order_by": order_by,
         "partition_by": partition_by,
     }
-    feed_options = (changes, time_zone, tables, ignore_unreadable)
+    feed_options = (changes, time_zone, tables, ignore_unreadable, source)
     has_options, has_feed_options = _has_any(options.values()), _has_any(feed_options)
     _expect_location(to, unregister, changes_target=rebuild or take_over or has_options or has_feed_options)
     if to is not None and not unregister and (changes is not None or is_feed_location(context, to)):
@@ -117,6 +121,7 @@ def materialize(
             rebuild=rebuild,
             take_over=take_over,
             ignore_unreadable=ignore_unreadable,
+            source=source,
         )
         result.expect_no_failure()
         return result
@@ -149,7 +154,7 @@ def _single_topic(
         topic = topic[-1] if topic else None
     if has_feed_options or len(split_list(topic or ())) > 1:
         raise BadInput(
-            "--time-zone, --tables, --ignore-unreadable and several topics need --changes.",
+            "--time-zone, --tables, --source, --ignore-unreadable and several topics need --changes.",
             code="MISSING_OPTION",
         )
     return topic

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pyspark.sql import DataFrame
 
 from commitlake.pipelines.lake.feeds import problems
+from commitlake.pipelines.lake.feeds.column_types import BINARY, UNBOUNDED_DECIMAL
 from commitlake.pipelines.lake.feeds.events import Shape, ShapeField
 from commitlake.pipelines.lake.feeds.formats import (
     IMAGE,
@@ -16,18 +17,25 @@ from commitlake.pipelines.lake.feeds.formats import (
 )
 from commitlake.pipelines.lake.feeds.mysql_types import parse_type
 from commitlake.pipelines.lake.feeds.source_table import SourceColumn
+from commitlake.pipelines.lake.feeds.stamps import STAMP_SQL
 from commitlake.pipelines.storage.store.sql_text import text_literal
 
 _HEADER = (
     "database string, table string, type string, isDdl boolean, sql string, es bigint, mysqlType string, "
-    "pkNames string, corrupt string"
+    "id string, ts string, pkNames string, corrupt string"
 )
+_CHANGES_ROWS = r"(?is)^\s*(/\*.*?\*/\s*)*+(insert|replace|update|delete|load|with|select|call)\b"
+_STAMP = STAMP_SQL.format(ts="try_cast(h.ts AS bigint)", id="try_cast(h.id AS bigint)")
+# A repeated message has another `id` and `ts`, and may spell its types differently.
+_CHANGE = "h.es, h.type, get_json_object(text, '$.data'), get_json_object(text, '$.old')"
 _KIND = f"""CASE
     WHEN text = '' THEN NULL
     WHEN h.corrupt IS NOT NULL THEN '{UNREADABLE}'
-    WHEN h.isDdl AND h.sql IS NOT NULL THEN '{STATEMENT}'
-    WHEN h.type IN ('INSERT', 'UPDATE', 'DELETE') AND h.database != '' AND h.table != '' THEN '{ROWS}'
-    WHEN h.type IN ('QUERY', 'GTID', 'XACOMMIT', 'XAROLLBACK', 'MHEARTBEAT') AND NOT h.isDdl THEN NULL
+    WHEN h.isDdl AND h.sql IS NOT NULL THEN IF(h.sql RLIKE {text_literal(_CHANGES_ROWS)}, '{problems.AS_SQL}', '{STATEMENT}')
+    WHEN h.type IN ('INSERT', 'UPDATE', 'DELETE') AND h.sql != '' AND h.mysqlType IS NULL THEN '{problems.AS_SQL}'
+    WHEN h.type IN ('INSERT', 'UPDATE', 'DELETE', 'INIT') AND h.database != '' AND h.table != '' THEN '{ROWS}'
+    WHEN h.type = 'XAROLLBACK' THEN '{problems.ROLLBACK}'
+    WHEN h.type IN ('QUERY', 'GTID', 'XACOMMIT', 'MHEARTBEAT') AND NOT h.isDdl THEN NULL
     ELSE '{UNREADABLE}' END"""
 
 
@@ -42,13 +50,17 @@ def parse(messages: DataFrame) -> DataFrame:
         "CAST(NULL AS STRING) AS namespace",
         "h.table",
         "'canal' AS source",
+        "topic AS origin",
         "h.mysqlType AS shape",
         "h.pkNames AS key",
         "IF(h.isDdl, h.sql, NULL) AS statement",
         "offset AS place",
-        "IF(h.isDdl, h.es, 0) AS time_ms",
-        "'' AS log_name",
-        "false AS is_read",
+        "'' AS transaction",
+        "coalesce(h.es, 0) AS time_ms",
+        f"{_STAMP} AS stamp",
+        f"IF(coalesce(h.pkNames, '[]') = '[]', shiftrightunsigned(xxhash64({_CHANGE}), 2), 0) AS digest",
+        "concat(topic, ' ', queue) AS lane",
+        "coalesce(h.type IN ('INIT', 'INIT_DDL'), false) AS is_read",
         "false AS has_positions",
         "false AS has_placeholders",
         "h.type AS op",
@@ -58,14 +70,22 @@ def parse(messages: DataFrame) -> DataFrame:
 
 def shape(shape_id: int, source: str, text: str | None, key: str | None) -> Shape | None:
     try:
-        fields = tuple(ShapeField(name, parse_type(kind)) for name, kind in json.loads(text or "{}").items())
+        fields = tuple(_field(name, kind) for name, kind in json.loads(text or "{}").items())
         names = tuple(map(str, json.loads(key or "[]")))
     except (ValueError, TypeError, AttributeError):
         return None
     return Shape(shape_id, "canal", fields, names) if fields else None
 
 
-def images(parsed: DataFrame, key: Sequence[str], kept: Sequence[str]) -> DataFrame:
+def _field(name: str, text: str) -> ShapeField:
+    """Canal leaves out a size only if the statement did, but other producers of its format always do."""
+    kind = parse_type(text)
+    if "(" in text or not (kind.family == "decimal" or (kind.family == "binary" and kind.scale)):
+        return ShapeField(name, kind)
+    return ShapeField(name, UNBOUNDED_DECIMAL if kind.family == "decimal" else BINARY, is_sized=False)
+
+
+def images(parsed: DataFrame, key: Sequence[str], kept: Sequence[str], shapes: Sequence[Shape]) -> DataFrame:
     rows = parsed.selectExpr(
         *kept, "op", f"from_json(text, 'data array<{IMAGE}>, old array<{IMAGE}>') AS body"
     )
@@ -83,13 +103,15 @@ def images(parsed: DataFrame, key: Sequence[str], kept: Sequence[str]) -> DataFr
         *kept,
         f"CASE WHEN NOT is_former THEN data WHEN old IS NOT NULL THEN {former} END AS image",
         "is_former OR op = 'DELETE' AS is_deletion",
-        "is_former OR op != 'INSERT' AND NOT moves AS expects_row",
+        "is_former AS is_move",
+        "is_former OR op NOT IN ('INSERT', 'INIT') AND NOT moves AS expects_row",
         "2 * coalesce(number, 0) + IF(is_former, 0, 1) AS sequence",
     )
 
 
 def decode(text: str, shown: ShapeField, column: SourceColumn, shape: Shape, zone: str) -> DecodedValue:
-    kind, labels = shown.type, list(map(text_literal, shown.type.labels))
+    kind = column.type if not shown.is_sized and column.type.family == shown.type.family else shown.type
+    labels = list(map(text_literal, kind.labels))
     is_zero = f"startswith({text}, '0000') OR contains(left({text}, 10), '-00')"
     match kind.family:
         case "date" | "datetime":
@@ -111,7 +133,13 @@ def decode(text: str, shown: ShapeField, column: SourceColumn, shape: Shape, zon
         case "binary":  # one character per byte, without the trailing zeros of BINARY(n)
             content = f"encode({text}, 'ISO-8859-1')"
             content = f"rpad({content}, {kind.scale}, X'00')" if kind.scale else content
+            content = f"IF(length({text}) > {kind.scale}, NULL, {content})" if kind.scale else content
             sql = f"IF({text} RLIKE concat('[^', chr(0), '-', chr(255), ']'), NULL, {content})"
+            if not (shown.is_sized or kind.scale):
+                return DecodedValue(sql, kind.sql, doubts={problems.NO_SIZE: f"{text} = ''"})
+        case "decimal" if kind.sql != "string":  # a cast would round
+            is_rounded = f"instr({text}, '.') BETWEEN 1 AND length(rtrim('0', {text})) - {kind.scale + 1}"
+            sql = f"IF({is_rounded}, NULL, try_cast({text} AS {kind.sql}))"
         case _:
             sql = text if kind.sql == "string" else f"try_cast({text} AS {kind.sql})"
     return DecodedValue(sql, kind.sql)

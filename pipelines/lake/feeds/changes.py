@@ -11,10 +11,12 @@ from pyspark.sql import DataFrame
 
 from commitlake.pipelines.lake.feeds import formats, problems
 from commitlake.pipelines.lake.feeds.column_types import converted
-from commitlake.pipelines.lake.feeds.events import Shape
+from commitlake.pipelines.lake.feeds.events import Shape, ShapeField
 from commitlake.pipelines.lake.feeds.evolution import TablePlan
 from commitlake.pipelines.lake.feeds.formats import DecodedValue, FeedFormat
-from commitlake.pipelines.lake.feeds.source_table import ERA, SourceColumn
+from commitlake.pipelines.lake.feeds.restarts import era_sql
+from commitlake.pipelines.lake.feeds.source_table import SourceColumn
+from commitlake.pipelines.lake.targets.feed_state import TableName
 from commitlake.pipelines.storage.store.sql_text import text_literal
 
 # Not a problem, but a finding: the row has NULL in a column with a default.
@@ -46,18 +48,19 @@ def key_indexes(plan: TablePlan) -> list[int]:
 def typed_changes(parsed: DataFrame, plan: TablePlan, reader: FeedFormat, zone: str) -> DataFrame:
     """Return a plan's changes.
 
-    Besides the table's columns they have `offset`, `position`, `sequence`, `is_snapshot`, `is_deletion`, `expects_row`,
-    `is_skipped` and `findings`, which lists problems as `KIND:COLUMN_INDEX`. With origins, `kept0` and so on tell whether
-    the value is a placeholder.
+    Besides the table's columns they have `offset`, `position`, `sequence`, `is_snapshot`, `is_deletion`, `is_move`,
+    `expects_row`, the `ordering_columns`, `is_skipped` and `findings`, which lists problems as `KIND:COLUMN_INDEX`. With
+    origins, `kept0` and so on tell whether the value is a placeholder.
     """
     state, keys = plan.state, key_indexes(plan)
     shapes = list({event.shape.id: event.shape for event in plan.rows if event.shape}.values())
-    eras = "".join(f" + IF(time_ms >= {each}, {ERA}BD, 0)" for each in state.restarts_ms)
-    rows = parsed.selectExpr("*", f"place{eras} AS position", f"kind = '{formats.SNAPSHOT}' AS is_snapshot")
-    kept = ["offset", "position", "is_snapshot", "shape_id"]
+    position = _position(plan)
+    rows = parsed.selectExpr("*", f"{position} AS position", f"kind = '{formats.SNAPSHOT}' AS is_snapshot")
+    details = ordering_columns(plan)
+    kept = ["offset", "position", "is_snapshot", "shape_id", *details]
     names = {state.columns[index].name for index in keys}
     names |= {name for index in keys for _, name in state.columns[index].former_names}
-    rows = reader.images(rows.where(_selection(plan, shapes)), sorted(names), kept)
+    rows = reader.images(rows.where(_selection(plan, shapes)), sorted(names), kept, shapes)
 
     texts: dict[str, str] = {}
 
@@ -67,7 +70,16 @@ def typed_changes(parsed: DataFrame, plan: TablePlan, reader: FeedFormat, zone: 
     first = min(event.span.first_position for event in plan.rows)
     readings = [list(_readings(column, shapes, first, text_of, reader, zone)) for column in state.columns]
     sizes = " ".join(f"WHEN {shape.id}L THEN {len(shape.fields)}" for shape in shapes)
-    common = ["offset", "position", "sequence", "is_snapshot", "is_deletion", "expects_row"]
+    common = [
+        "offset",
+        "position",
+        "sequence",
+        "is_snapshot",
+        "is_deletion",
+        "is_move",
+        "expects_row",
+        *details,
+    ]
     rows = rows.selectExpr(
         *common,
         "shape_id",
@@ -93,18 +105,56 @@ def typed_changes(parsed: DataFrame, plan: TablePlan, reader: FeedFormat, zone: 
     )
 
 
+def ordering_columns(plan: TablePlan) -> list[str]:
+    """Name the further columns of the messages that ordering this table's changes, or telling repeats, needs."""
+    sources = {event.shape.source for event in plan.rows if event.shape}
+    if "mysql" in sources:
+        return ["row"] if plan.state.key else ["row", "stamp"]
+    if "canal" not in sources or plan.watermark.stamp <= 0:
+        return []
+    return ["stamp", "digest"] if not plan.state.key else ["stamp", "lane"] * plan.state.has_several_queues
+
+
+def _sent_as(origin: str, name: TableName) -> str:
+    namespace = f"= {text_literal(name[1])}" if len(name) > 2 else "IS NULL"
+    return (
+        f"`table` = {text_literal(name[-1])} AND database = {text_literal(name[0])} AND namespace {namespace} "
+        f"AND origin = {text_literal(origin)}"
+    )
+
+
+def _reordered(plan: TablePlan) -> dict[str, int]:
+    """If Canal's messages were reordered, return the condition and the lowest position of each run of them."""
+    runs: dict[tuple[str, int], list[int]] = {}
+    for event in plan.rows:
+        if event.floor is not None:
+            condition = f"{_sent_as(*event.sent_as)} AND lane = {text_literal(event.lane)}"
+            runs.setdefault((condition, event.floor), []).extend(
+                (event.span.first_offset, event.span.last_offset)
+            )
+    return {
+        f"{condition} AND offset BETWEEN {min(offsets)} AND {max(offsets)}": floor
+        for (condition, floor), offsets in runs.items()
+    }
+
+
+def _position(plan: TablePlan) -> str:
+    floors = " ".join(f"WHEN {condition} THEN {floor}L" for condition, floor in _reordered(plan).items())
+    return f"greatest(place, CASE {floors} END)" if floors else f"place{era_sql(plan.state.restarts)}"
+
+
 def _selection(plan: TablePlan, shapes: Sequence[Shape]) -> str:
     """Match the plan's messages. A table that was renamed has some under each name."""
-    ranges = []
-    for name, events in groupby(plan.rows, lambda event: event.table):
+    ranges = list(_reordered(plan))
+    for _, run in () if ranges else groupby(plan.rows, lambda event: event.table):
+        events = list(run)
         spans = [event.span for event in events]
         first, last = min(each.first_position for each in spans), max(each.last_position for each in spans)
-        namespace = f"= {text_literal(name[1])}" if len(name) > 2 else "IS NULL"
-        ranges.append(
-            f"`table` = {text_literal(name[-1])} AND database = {text_literal(name[0])} AND namespace {namespace} "
-            f"AND offset >= {max(plan.start, min(each.first_offset for each in spans))} "
+        ranges += [
+            f"{_sent_as(*sent_as)} AND offset >= {max(plan.start, min(each.first_offset for each in spans))} "
             f"AND position BETWEEN {position_literal(first)} AND {position_literal(last)}"
-        )
+            for sent_as in sorted({event.sent_as for event in events})
+        ]
     return (
         f"({' OR '.join(ranges)}) AND kind IN ('{formats.ROWS}', '{formats.SNAPSHOT}') AND shape_id IN "
         f"({', '.join(f'{shape.id}L' for shape in shapes)}) AND position > {position_literal(plan.state.cleared_at)}"
@@ -128,10 +178,7 @@ def _readings(
         bounds += [] if until is None else [f"position <= {position_literal(until)}"]
         found: list[tuple[_Reading, list[int]]] = []
         for shape in shapes:
-            similar = (
-                each for each in shape.fields if shape.source != "other" and each.name.lower() == name.lower()
-            )
-            if shown := next((each for each in shape.fields if each.name == name), next(similar, None)):
+            if shown := _field_named(shape, name):
                 text = text_of(shown.name)
                 reading = _Reading("", text, reader.decode(text, shown, column, shape, zone))
                 ids = next((ids for each, ids in found if each == reading), None)
@@ -142,6 +189,11 @@ def _readings(
             )
             yield replace(reading, condition=" AND ".join([*bounds, *among]) or "true")
         after = after if until is None else until
+
+
+def _field_named(shape: Shape, name: str) -> ShapeField | None:
+    similar = (each for each in shape.fields if shape.source != "other" and each.name.lower() == name.lower())
+    return next((each for each in shape.fields if each.name == name), next(similar, None))
 
 
 def _value(column: SourceColumn, readings: Sequence[_Reading], first_position: int) -> str:

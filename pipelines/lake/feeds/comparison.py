@@ -9,7 +9,8 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.errors import Command, StoreError
 from commitlake.pipelines.lake.feeds.evolution import TablePlan
 from commitlake.pipelines.lake.feeds.merging import as_current, merged
-from commitlake.pipelines.lake.feeds.planning import linked, plan_round, resolved
+from commitlake.pipelines.lake.feeds.names import linked, resolved
+from commitlake.pipelines.lake.feeds.planning import plan_round
 from commitlake.pipelines.lake.feeds.rounds import FeedLog, replay_plan
 from commitlake.pipelines.lake.feeds.survey import surveyed
 from commitlake.pipelines.lake.feeds.tables import changes_of, stored_plan
@@ -87,9 +88,7 @@ def _compare(
     log: FeedLog, chosen: dict[TableName, Target], tables: dict[TableName, Target], end: int
 ) -> Iterator[TableComparison]:
     definition, spark, start = log.definition, next(iter(chosen.values())).spark, log.offsets.min_offset
-    with surveyed(
-        log.snapshot, spark, definition.changes, definition.topics, {start}, max(start, end)
-    ) as survey:
+    with surveyed(log.snapshot, spark, definition, {start}, max(start, end)) as survey:
         events, stored = (
             resolved(survey.events, tables),
             {n: stored_plan(n, each, 0) for n, each in tables.items()},
@@ -101,7 +100,7 @@ def _compare(
                 log.has_all_of(stored[each].state) for each in related
             )
             plans[name] = TablePlan() if is_whole else replay_plan(plan, tables[name], log, None)
-        for name, plan in plan_round(events, plans).items():
+        for name, plan in plan_round(events, plans, definition.changes).items():
             if name not in chosen:
                 continue
             rows = chosen[name].rows

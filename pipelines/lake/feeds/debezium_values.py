@@ -2,7 +2,8 @@
 
 import base64
 import json
-from collections.abc import Mapping
+import re
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from commitlake.pipelines.lake.feeds import column_types as types
@@ -43,13 +44,28 @@ _TIMES = {
     "ZonedTimestamp": ColumnType("timestamp", "instant", 6),
     "Date": types.DATE,
 }
+# RocketMQ Connect has logical types of its own, with the names and encodings of Kafka Connect's.
+_LOGICAL_PACKAGES = ("io.debezium.", "org.apache.kafka.", "io.openmessaging.connector.")
+_NUMBER = "#"
 # The years 1 to 9999. PostgreSQL's infinities are beyond them.
 _DAYS, _MICROS = "-719162 AND 2932896", "-62135596800000000 AND 253402300799999999"
 
 
 def _logical_name(schema: Schema) -> str:
     name = str(schema.get("name", ""))
-    return name.rpartition(".")[2] if name.startswith(("io.debezium.", "org.apache.kafka.")) else ""
+    return name.rpartition(".")[2] if name.startswith(_LOGICAL_PACKAGES) else ""
+
+
+def with_marked_numbers(image: str, fields: Sequence[ShapeField]) -> str:
+    """Return SQL that turns the decimals that are numbers in a row's JSON into marked strings. 1500 is also valid Base64."""
+    decimals = (
+        each for each in fields if "Decimal" in each.encoding and each.type.family in ("decimal", "other")
+    )
+    names = sorted({re.escape(json.dumps(each.name, ensure_ascii=False)) for each in decimals})
+    if not names:
+        return image
+    pattern = text_literal(f"([{{,](?:{'|'.join(names)}):)(-?[0-9][^,}}]*)")
+    return f"""regexp_replace({image}, {pattern}, concat('$', '1"{_NUMBER}', '$', '2"'))"""
 
 
 def field_type(schema: Schema) -> ColumnType:
@@ -94,7 +110,8 @@ def decode(text: str, shown: ShapeField, column: SourceColumn, shape: Shape, zon
         doubts[problems.SIGN] = f"startswith({text}, '-')"
     default = schema.get("default") if is_optional else None
     if default is not None:
-        default = value(text_literal(default if isinstance(default, str) else json.dumps(default)))
+        mark = _NUMBER if kind.family == "decimal" and isinstance(default, int | float) else ""
+        default = value(text_literal(default if isinstance(default, str) else mark + json.dumps(default)))
     placeholders = [] if is_mysql else list(map(text_literal, _placeholders(schema)))
     is_placeholder = f"{text} IN ({', '.join(placeholders)})" if placeholders else "false"
     result = types.UNSIGNED_BIGINT if is_unsigned else kind
@@ -124,6 +141,8 @@ def _value(text: str, schema: Schema, depth: int = 0) -> str:
             parts = f"abs(us) DIV 3600000000, abs(us) DIV 60000000 % 60, abs(us) DIV 1000000 % 60, abs(us) % {10**6}"
             clock = f"format_string('%s%02d:%02d:%02d.%06d', IF(us < 0, '-', ''), {parts})"
             return _let("us", micros, f"IF(us IS NULL, NULL, {clock})")
+        case "decimal" if kind != types.UNBOUNDED_DECIMAL:
+            return f"IF(startswith({text}, '{_NUMBER}'), {_number(f'substr({text}, 2)', kind)}, {_decimal(text, kind)})"
         case "decimal":
             return _decimal(text, kind)
         case "bits":
@@ -135,6 +154,9 @@ def _value(text: str, schema: Schema, depth: int = 0) -> str:
     if schema["type"] == "array":
         item = f"item{depth}"
         items, decoded = f"from_json({text}, 'array<string>')", _value(item, schema["items"], depth + 1)
+        if _logical_name(schema["items"]) == "Decimal":
+            numbers = f"regexp_replace({text}, '(-?[0-9][-+.0-9E]*)', concat('\"{_NUMBER}', '$', '1\"'))"
+            items = f"""from_json(IF(contains({text}, '"'), {text}, {numbers}), 'array<string>')"""
         is_unfit = f"exists({items}, {item} -> {item} IS NOT NULL AND ({decoded}) IS NULL)"
         return f"IF({is_unfit}, NULL, transform({items}, {item} -> {decoded}))"
     return text if kind.sql == "string" else f"try_cast({text} AS {kind.sql})"
@@ -151,6 +173,14 @@ def _hex(text: str) -> str:
 
 def _big_endian(digits: str) -> str:
     return f"concat('00', array_join(reverse(regexp_extract_all({digits}, '..', 0)), ''))"
+
+
+def _number(text: str, kind: ColumnType) -> str:
+    """Read a JSON number. One with an exponent, or with more digits than Spark's decimals, has passed through a double."""
+    is_rounded = f"{text} RLIKE '[.][0-9]{{14,}}E'"
+    if kind.sql == "string":
+        return f"IF({text} RLIKE '^-?[0-9]+$' AND {kind.scale <= 0}, {text}, NULL)"
+    return f"IF({is_rounded}, NULL, try_cast({text} AS {kind.sql}))"
 
 
 def _decimal(text: str, kind: ColumnType) -> str:

@@ -11,7 +11,8 @@ from commitlake.pipelines.lake.feeds.events import RowEvent
 from commitlake.pipelines.lake.feeds.evolution import TablePlan
 from commitlake.pipelines.lake.feeds.merging import as_current, identity
 from commitlake.pipelines.lake.feeds.problems import UNSPLIT
-from commitlake.pipelines.lake.feeds.survey import FORMATS, as_events, parse, summarize
+from commitlake.pipelines.lake.feeds.summaries import FORMATS, as_events
+from commitlake.pipelines.lake.feeds.survey import parse, summarize
 from commitlake.pipelines.lake.feeds.tables import TABLE_PROPERTY, stored_state
 from commitlake.pipelines.lake.targets.columns import OFFSET, ORIGINS
 from commitlake.pipelines.lake.targets.feed_state import (
@@ -91,13 +92,11 @@ def remaining_rows(table: Target, remainders: DataFrame, deleted: DataFrame) -> 
     if state is None or definition is None or definition.changes != "canal":
         return None
     messages = moved(remainder_messages(remainders), deleted.sparkSession).selectExpr(
-        "physical_offset AS offset", "topic", "body_text AS text", "false AS may_be_copy"
+        "physical_offset AS offset", "topic", "body_text AS text", "false AS may_be_copy", "'' AS queue"
     )
     own = deleted.select(F.col(OFFSET).alias("offset"))
     parsed = parse(messages.join(own, "offset", "left_semi"), definition.changes).localCheckpoint()
-    events = [
-        each for each in as_events(summarize(parsed, ()), definition.changes) if isinstance(each, RowEvent)
-    ]
+    events = [each for each in as_events(summarize(parsed, ()), definition) if isinstance(each, RowEvent)]
     plan = TablePlan(state, rows=[each for each in events if each.shape is not None])
     if not plan.rows:
         return None

@@ -1,10 +1,11 @@
 """What a range of a feed contains, summarized so that the driver can plan without seeing a row."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from commitlake.pipelines.lake.feeds.column_types import ColumnType
 from commitlake.pipelines.lake.feeds.mysql_ddl import Statement
+from commitlake.pipelines.lake.feeds.stamps import Mark
 from commitlake.pipelines.lake.targets.feed_state import TableName
 
 # How a source reveals schema changes. Canal and Debezium's MySQL connector send statements, and `other` sends none.
@@ -18,12 +19,14 @@ class ShapeField:
     Attributes:
         encoding: Debezium's schema of the field, as JSON.
         may_have_default: Whether existing rows may have got a value other than NULL when it was added.
+        is_sized: False for a DECIMAL or BINARY whose size the message leaves out.
     """
 
     name: str
     type: ColumnType
     encoding: str = ""
     may_have_default: bool = True
+    is_sized: bool = True
 
 
 @dataclass(frozen=True)
@@ -38,9 +41,9 @@ class Shape:
 
 @dataclass(frozen=True)
 class Span:
-    """The least and greatest physical offset, source position and source time of some messages.
+    """The least and greatest physical offset, source position, source time and stamp of some messages.
 
-    A position orders changes as the source made them. Canal has none, so there it is the offset.
+    A position orders changes as the source made them. Canal has none, so there it is derived from the offset.
     """
 
     first_offset: int
@@ -49,55 +52,91 @@ class Span:
     last_position: int
     first_ms: int = 0
     last_ms: int = 0
+    first_stamp: int = 0
+    last_stamp: int = 0
 
 
 @dataclass(frozen=True)
-class RowEvent:
+class _Messages:
+    """What all events have.
+
+    Attributes:
+        lane: For Canal, the topic and queue. For Debezium, the server id, binlog file and day.
+        source: The identity of the database server, as `sources.named` gives it.
+        has_positions: Whether the source gave them positions, by which repeated ones can be recognized.
+    """
+
+    topic: str
+    span: Span
+    lane: str = field(default="", kw_only=True)
+    source: str = field(default="", kw_only=True)
+    has_positions: bool = field(default=False, kw_only=True)
+
+    @property
+    def mark(self) -> Mark:
+        return Mark(self.lane, self.span.first_stamp, self.span.first_offset)
+
+
+@dataclass(frozen=True)
+class RowEvent(_Messages):
     """Messages with rows of one table and shape, between which no statement concerns that table.
 
     Attributes:
+        sent_as: The source and the table as the messages name them.
         shape: None if the messages do not describe their columns.
         is_snapshot: Whether they belong to a snapshot that replaces the table's rows.
         is_read: Whether they were read from the table rather than from its log, as in any kind of snapshot.
-        has_positions: Whether the source gave them positions, by which repeated ones can be recognized.
         has_placeholders: Whether a value may stand for an unchanged TOAST value.
+        last_digest: For Canal's table without a key, a hash of the last message's change.
+        floor: If Canal's messages were reordered, the lowest position that these have.
     """
 
     table: TableName
-    topic: str
-    span: Span
+    sent_as: tuple[str, TableName]
     shape: Shape | None
     is_snapshot: bool = False
     is_read: bool = False
-    has_positions: bool = False
     has_placeholders: bool = False
+    last_digest: int = 0
+    floor: int | None = None
+
+    @property
+    def names(self) -> tuple[TableName, ...]:
+        return (self.table,)
 
 
 @dataclass(frozen=True)
-class StatementEvent:
+class StatementEvent(_Messages):
     """One message with a statement.
 
     Attributes:
+        database: The database that the message names, if any.
         is_snapshot: Whether it only describes an existing table at the start of a snapshot.
         is_in_band: Whether it travels with the table's rows, rather than with the other statements.
-        digest: Identifies a statement on several tables, which Canal may send once for each.
+        digest: Equal for a statement and its repeats.
+        is_late: Whether Canal may have sent it before messages that an earlier round has applied.
     """
 
-    topic: str
-    span: Span
     statements: tuple[Statement, ...]
+    database: str = ""
     is_snapshot: bool = False
     is_in_band: bool = False
     digest: str = ""
+    is_late: bool = False
+
+    @property
+    def names(self) -> tuple[TableName, ...]:
+        """The tables that it changes."""
+        return tuple(dict.fromkeys(name for each in self.statements for name in each.names))
 
 
 @dataclass(frozen=True)
-class UnreadableEvent:
-    """Messages of a topic that cannot be attributed to a table."""
+class UnreadableEvent(_Messages):
+    """Messages of a topic whose effect cannot be attributed to a table. `kind` is the problem."""
 
-    topic: str
-    span: Span
+    kind: str
     count: int = 1
 
 
-Event = RowEvent | StatementEvent | UnreadableEvent
+TableEvent = RowEvent | StatementEvent
+Event = TableEvent | UnreadableEvent

@@ -1,10 +1,10 @@
 """Follow one table's structure through statements and the shapes of its rows. Nothing here uses Spark.
 
-Debezium's statements have a topic of their own, so they may arrive before or after the rows around them. Rows that
-arrive late are mapped by their position. A statement that arrives late and changes values is a DISORDER.
+Statements travel apart from rows, so they may arrive before or after the rows around them. Rows that arrive late are
+mapped by their position. A statement that arrives late and changes values is a DISORDER.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from commitlake.pipelines.lake.feeds import problems
@@ -13,7 +13,7 @@ from commitlake.pipelines.lake.feeds.column_types import (
     ColumnType,
     keeps_values,
 )
-from commitlake.pipelines.lake.feeds.events import RowEvent, Shape, ShapeField
+from commitlake.pipelines.lake.feeds.events import RowEvent, Shape, ShapeField, Source
 from commitlake.pipelines.lake.feeds.mysql_ddl import AlterTable, CreateTable
 from commitlake.pipelines.lake.feeds.mysql_types import ColumnDefinition
 from commitlake.pipelines.lake.feeds.source_table import (
@@ -22,15 +22,17 @@ from commitlake.pipelines.lake.feeds.source_table import (
     SourceTable,
     Watermark,
 )
+from commitlake.pipelines.lake.feeds.stamps import follows_restart
 from commitlake.pipelines.lake.targets.feed_state import Problem, TableName
 
 
 @dataclass(frozen=True)
 class Moment:
-    """A message's source position, including its era, and its physical offset."""
+    """A message's source position, including its era, and its physical offset. `is_late` is that of its event."""
 
     position: int
     offset: int
+    is_late: bool = False
 
 
 @dataclass
@@ -47,6 +49,7 @@ class TablePlan:
             their own messages have expired. Otherwise None.
         lost_from: The stored rows from this offset on are dropped, because the log lacks their messages.
         is_disordered: Whether messages arrived in an order that only a replay can resolve.
+        rival: A second source that has sent rows for it.
     """
 
     state: SourceTable = field(default_factory=SourceTable)
@@ -58,10 +61,16 @@ class TablePlan:
     replayed_to: int | None = None
     lost_from: int | None = None
     is_disordered: bool = False
+    rival: str | None = None
+
+    def restart(self) -> None:
+        """Forget a table that never had rows, and have it derived again."""
+        self.state, self.base, self.is_disordered = SourceTable(), None, True
+        self.applied = self.watermark = Watermark()
 
     def is_late(self, at: Moment) -> bool:
         """Return whether an earlier round has applied a change that the source made after this moment."""
-        return at.position < self.applied.position
+        return at.is_late or at.position < self.applied.position
 
     def disorder(self, at: Moment) -> None:
         self.is_disordered = True
@@ -82,6 +91,7 @@ class TablePlan:
         state.columns = [each for each in state.columns if not each.is_retired]
         state.problems, state.has_rows, state.has_start, state.start_offset = [], False, True, at.offset
         state.latent = [(position, each) for position, each in state.latent if position > at.position]
+        state.rows_from = NEVER
 
     def truncate(self, at: Moment) -> None:
         if at.position <= self.state.cleared_at or at.position < self.state.snapshot_at:
@@ -106,6 +116,7 @@ class TablePlan:
         state.is_dropped, state.changed_at = False, at.position
         if like is None:
             state.columns = list(map(_defined, statement.columns))
+            state.key = []
             self._set_key(statement.key, at)
         else:
             columns = (each for each in like.columns if not each.is_retired)
@@ -114,7 +125,7 @@ class TablePlan:
 
     def declare(self, statement: CreateTable, at: Moment) -> None:
         """Learn the declared types of a table that may already have rows."""
-        state, is_late = self.state, at.position <= self.applied.position
+        state, is_late = self.state, at.is_late or at.position <= self.applied.position
         state.is_dropped = False
         for definition in statement.columns:
             column, defined = state.column(definition.name), _defined(definition)
@@ -162,7 +173,7 @@ class TablePlan:
             self._add(definition, at)
         state.key = [each.name if each else name for name, each in zip(state.key, keys, strict=True)]
         remaining = [name for name in state.key if state.column(name)]
-        self._set_key(remaining if statement.key is None else statement.key, at)
+        self._set_key(remaining if statement.key is None else statement.key, at, is_declared=True)
 
     def _commutes(self, statement: AlterTable) -> bool:
         """Return whether a statement has the same effect after the rows that followed it."""
@@ -195,7 +206,7 @@ class TablePlan:
         if (shown := state.column(name)) is None:
             state.columns.append(replace(_defined(definition), since=at.position, fill=definition.fill))
             return
-        shown.declared = definition.type
+        shown.declared, shown.since = definition.type, min(shown.since, at.position)
         if definition.fill is None:
             state.retract(problems.NEW_COLUMN, shown.name)
 
@@ -208,10 +219,12 @@ class TablePlan:
         column.is_unsigned = new == UNSIGNED_BIGINT or (column.is_unsigned and new.family != "integer")
         column.declared = new
 
-    def _set_key(self, names: Sequence[str], at: Moment) -> None:
+    def _set_key(self, names: Sequence[str], at: Moment, is_declared: bool = False) -> None:
         key = [column.name for name in names if (column := self.state.column(name)) is not None]
         if set(key) != set(self.state.key):
-            if self.state.has_rows or self.state.key:
+            # A longer key was unique all along, and MySQL's earlier updates show how they changed it.
+            is_extended = is_declared and set() < set(self.state.key) < set(key)
+            if (self.state.has_rows or self.state.key) and not is_extended:
                 self.doubt(problems.NEW_KEY, at)
             self.state.key = key
 
@@ -229,21 +242,50 @@ class TablePlan:
             return
         if event.is_snapshot and at.position != state.snapshot_at:
             self._begin_snapshot(at)
-        elif event.is_read and not event.has_positions:
+        elif event.is_read and not event.is_snapshot:
             state.has_start = True
         for position, problem in state.latent:
             if state.cleared_at < position and at.position < position:
                 state.report(problem)
+        self._check_order(event, at, event.shape.source)
         self.observe(event.shape, at)
-        is_repeat = event.has_positions and not event.is_snapshot and at.position <= self.applied.position
-        if is_repeat and not state.key and self.replayed_to is None:
-            self.disorder(at)  # without a key, only the earlier messages can tell a repeat from a late change
-        state.has_rows = True
+        if not state.key:
+            self._check_repeats(event, at, event.shape.source)
+        self._accept(event)
+
+    def _check_order(self, event: RowEvent, at: Moment, source: Source) -> None:
+        if source == "canal" and self.state.is_dropped:
+            self.disorder(at)  # they are repeats, or their CREATE TABLE is still to come
+        elif source == "mysql" and not event.has_positions and self.watermark.position > at.position:
+            self.state.report(Problem(problems.UNORDERED, at.offset))
+
+    def _check_repeats(self, event: RowEvent, at: Moment, source: Source) -> None:
+        """Without a key, a repeated change does not simply overwrite the first."""
+        state, applied = self.state, self.applied
+        if self.replayed_to is not None or event.is_snapshot:
+            return
+        if event.has_positions and at.position <= applied.position:
+            self.disorder(at)  # only the earlier messages can tell a repeat from a late change
+        elif source == "canal":
+            is_loaded_again = event.is_read and state.has_rows and not state.is_loading
+            is_resumed = follows_restart(applied.stamp, event.span.first_stamp) and self.base is not None
+            if is_loaded_again or (is_resumed and event.span.first_ms <= applied.time_ms):
+                state.report(Problem(problems.REPEAT, at.offset))
+
+    def _accept(self, event: RowEvent) -> None:
+        state, span = self.state, event.span
+        state.has_rows = state.has_had_rows = True
         state.has_origins |= event.has_placeholders and bool(state.key)
         self.rows.append(event)
-        self.watermark = Watermark(
-            max(self.watermark.position, span.last_position), max(self.watermark.time_ms, span.last_ms)
-        )
+        if event.is_read and not event.is_snapshot:  # the time of such rows is the clock's
+            span = replace(span, last_ms=NEVER)
+        is_last = span.last_position >= self.watermark.position
+        self.watermark = self.watermark.advanced(span)
+        if event.shape is not None and event.shape.source == "canal":
+            since = span.first_stamp or span.first_offset
+            state.rows_from = since if state.rows_from == NEVER else min(since, state.rows_from)
+            state.lanes, state.is_loading = sorted({*state.lanes, event.lane}), event.is_read
+            self.watermark.digest = event.last_digest if is_last else self.watermark.digest
 
     def _begin_snapshot(self, at: Moment) -> None:
         if self.is_late(at):
@@ -259,26 +301,17 @@ class TablePlan:
         """Reconcile the columns and the key with those of a row, unless they have changed since that row."""
         state = self.state
         if at.position < state.changed_at:
+            for column in filter(None, (state.column(each.name, False) for each in shape.fields)):
+                if (
+                    column.declared is None and self.replayed_to is None
+                ):  # it predates the rows of another queue
+                    column.since = min(column.since, at.position - 1)
             return
         state.is_dropped = False
         is_mysql = shape.source != "other"
         found = {each.name: state.column(each.name, is_mysql) for each in shape.fields}
-        kept = [column for column in found.values() if column is not None]
-        added = [each for each in shape.fields if found[each.name] is None]
-        missing = [each for each in state.columns if not each.is_retired and each not in kept]
-        is_reordered = not is_mysql and kept != [each for each in state.columns if each in kept]
-        if added or missing or is_reordered:
-            state.changed_at = at.position
-        if is_reordered and state.has_rows:  # PostgreSQL cannot move a column, so one was replaced
-            moved = next(new for new, old in zip(kept, state.columns, strict=False) if new is not old)
-            state.report(Problem(problems.LOST_COLUMN, at.offset, moved.name))
-        for column in missing:
-            if state.has_rows and (is_mysql or added):
-                column.is_retired = True
-                state.report(Problem(problems.LOST_COLUMN, at.offset, column.name))
-            else:
-                state.columns.remove(column)
-        for each in added:
+        self._note_missing(found, is_mysql, at)
+        for each in (one for one in shape.fields if found[one.name] is None):
             since = at.position - 1 if state.has_rows else NEVER
             found[each.name] = SourceColumn(each.name, each.type, since=since)
             if each.may_have_default and state.has_rows:
@@ -289,11 +322,32 @@ class TablePlan:
         is_declared = shape.source == "mysql" and bool(state.key) and state.statement_at != NEVER
         self._set_key(shape.key if shape.key and not is_declared else state.key, at)
 
+    def _note_missing(self, found: Mapping[str, SourceColumn | None], is_mysql: bool, at: Moment) -> None:
+        """Handle the columns that a row lacks or has elsewhere. `found` has the known column for each of the row's."""
+        state = self.state
+        kept = [column for column in found.values() if column is not None]
+        has_added = len(kept) < len(found)
+        missing = [each for each in state.columns if not each.is_retired and each not in kept]
+        is_reordered = not is_mysql and kept != [each for each in state.columns if each in kept]
+        if has_added or missing or is_reordered:
+            state.changed_at = at.position
+        if is_reordered and state.has_rows:  # PostgreSQL cannot move a column, so one was replaced
+            moved = next(new for new, old in zip(kept, state.columns, strict=False) if new is not old)
+            state.report(Problem(problems.LOST_COLUMN, at.offset, moved.name))
+        for column in missing:
+            if state.has_rows and (is_mysql or has_added):
+                column.is_retired = True
+                state.report(Problem(problems.LOST_COLUMN, at.offset, column.name))
+            else:
+                state.columns.remove(column)
+
     def _confirmed(
         self, column: SourceColumn | None, shown: ShapeField, shape: Shape, at: Moment
     ) -> SourceColumn:
         assert column is not None
         kind: ColumnType = shown.type
+        if not shown.is_sized and column.type.family == kind.family:
+            kind = column.type  # a statement or an earlier message may have given the size
         if shape.source == "mysql" and column.is_unsigned and kind.sql == "bigint":
             kind = UNSIGNED_BIGINT
         if kind != column.type and column.is_confirmed:

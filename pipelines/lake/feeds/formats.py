@@ -6,11 +6,20 @@ from typing import Protocol
 
 from pyspark.sql import DataFrame
 
+from commitlake.pipelines.lake.feeds import problems
 from commitlake.pipelines.lake.feeds.events import Shape, ShapeField
 from commitlake.pipelines.lake.feeds.source_table import SourceColumn
 
 # The values of the column `kind`. Messages that change nothing, such as heartbeats, have NULL.
-ROWS, SNAPSHOT, STATEMENT, TRUNCATE, UNREADABLE = "rows", "snapshot", "statement", "truncate", "unreadable"
+ROWS, SNAPSHOT, STATEMENT, TRUNCATE, UNREADABLE = (
+    "rows",
+    "snapshot",
+    "statement",
+    "truncate",
+    problems.UNREADABLE,
+)
+# The kinds of messages that cannot be attributed to a table are those of their problems.
+UNATTRIBUTED = (UNREADABLE, problems.ROLLBACK, problems.AS_SQL)
 IMAGE = "map<string,string>"
 
 
@@ -38,21 +47,24 @@ class FeedFormat(Protocol):
     """A module that reads one format."""
 
     def parse(self, messages: DataFrame) -> DataFrame:
-        """Read what is needed to route each message, from the columns `text` and `keys`.
+        """Read what is needed to route each message, from the columns `text`, `keys` and `queue`.
 
         The result keeps `offset`, `topic` and `may_be_copy`. It adds `kind`, `database`, `namespace`, `table`, `source`,
-        `shape`, `key`, `statement`,
-        `place`, `time_ms`, `log_name`, `is_read`, `has_positions`, `has_placeholders`, and the inputs of `images`.
+        `origin`, `shape`, `key`, `statement`, `transaction`, `place`, `time_ms`, `stamp`, `digest`, `lane`, `is_read`,
+        `has_positions`, `has_placeholders`, and the inputs of `images`.
         """
 
     def shape(self, shape_id: int, source: str, text: str | None, key: str | None) -> Shape | None:
         """Read the columns `source`, `shape` and `key`. None if they do not describe a table."""
 
-    def images(self, parsed: DataFrame, key: Sequence[str], kept: Sequence[str]) -> DataFrame:
+    def images(
+        self, parsed: DataFrame, key: Sequence[str], kept: Sequence[str], shapes: Sequence[Shape]
+    ) -> DataFrame:
         """Return one row per row that is deleted or written, with the `kept` columns.
 
-        The others are `image` (its values as text, or NULL if it is unreadable), `is_deletion`, `expects_row` and
-        `sequence` within the message. An update that changes `key`, or has none, also deletes its former row.
+        The others are `image` (its values as text, or NULL if it is unreadable), `is_deletion`, `is_move`, `expects_row` and
+        `sequence` within the message. An update that changes `key`, or has none, also deletes its former row,
+        which is a move.
         """
 
     def decode(

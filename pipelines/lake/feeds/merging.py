@@ -9,14 +9,19 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.lake.feeds import problems
-from commitlake.pipelines.lake.feeds.changes import fill_of, key_indexes, position_literal
+from commitlake.pipelines.lake.feeds.changes import fill_of, key_indexes, ordering_columns, position_literal
 from commitlake.pipelines.lake.feeds.column_types import converted
 from commitlake.pipelines.lake.feeds.evolution import TablePlan
+from commitlake.pipelines.lake.feeds.stamps import batch_of, batch_sql
 from commitlake.pipelines.lake.targets.columns import OFFSET, ORIGINS
 from commitlake.pipelines.storage.store.sql_text import text_literal
 
 # A finding: a key update lacks a large value, and its deletion is not among the changes.
 UNLINKED = "unlinked"
+# A finding: Canal's key update may have overtaken changes of the former key, which are in another queue.
+EARLY_MOVE = "early_move"
+# Debezium takes longer than this to restart, so a change that it sends again sooner is not a repeat.
+_RESTART_US = 1_000_000
 ORIGINS_TYPE = "map<string,bigint>"
 _REPLAYED, _STORED, _SNAPSHOT, _NEW = range(4)
 
@@ -73,7 +78,10 @@ def merged(
     origins = [f"CAST(NULL AS {ORIGINS_TYPE}) AS origins"] if plan.state.has_origins else []
     rows = changes.selectExpr("*", f"{phase} AS phase", *origins)
     if stored is not None:
-        flags = (f"false AS {name}" for name in ("is_snapshot", "is_deletion", "expects_row", "is_skipped"))
+        flags = (
+            f"false AS {name}"
+            for name in ("is_snapshot", "is_deletion", "is_move", "expects_row", "is_skipped")
+        )
         rows = rows.unionByName(stored.selectExpr("*", *flags, f"{_STORED} AS phase", "'' AS findings"), True)
     rows = rows.coalesce(1) if is_small else rows
     rows = _by_key(rows, plan) if plan.state.key else _by_count(rows, plan)
@@ -91,8 +99,44 @@ def _with_finding(condition: str, kind: str) -> str:
     return f"IF({condition}, concat(findings, ',{kind}'), findings)"
 
 
+def _change_order(plan: TablePlan) -> list[str]:
+    """The statements of a compressed MySQL transaction share a position and each count their rows, so the queue decides."""
+    return ["position - row" if "row" in ordering_columns(plan) else "position", "offset", "sequence"]
+
+
+def _with_moves_placed(rows: DataFrame, same_key: str) -> DataFrame:
+    """Order a key's changes by their stamps if one is a key update, which Canal sends to the queue of the new key.
+
+    Among changes with one stamp, it came first if the key's insertions outnumber its deletions, and otherwise last.
+    """
+    by_stamp = f"OVER ({same_key} ORDER BY phase, stamp RANGE BETWEEN"
+    tied = f"{by_stamp} CURRENT ROW AND CURRENT ROW)"
+    count = "CASE WHEN is_deletion THEN -1 WHEN expects_row THEN 0 ELSE 1 END"
+    rows = rows.selectExpr(
+        "*",
+        f"IF(max(is_move) {by_stamp} UNBOUNDED PRECEDING AND UNBOUNDED FOLLOWING), stamp, 0) AS turn",
+        f"coalesce(max(is_move) {tied} AND min(lane) {tied} != max(lane) {tied}, false) AS is_tied",
+        f"sum({count}) {by_stamp} UNBOUNDED PRECEDING AND CURRENT ROW) > 0 AND max({count}) {tied} > 0 AS is_refilled",
+    )
+    return rows.selectExpr("*", "IF(is_move AND is_tied, IF(is_refilled, -1, 1), 0) AS tie_rank")
+
+
+def _with_move_findings(rows: DataFrame, plan: TablePlan, window: str | None) -> DataFrame:
+    """Flag the key updates that do not find the row which they moved. `window` is given if there are several queues."""
+    if window is None:
+        return rows.withColumn("findings", F.expr(_with_finding("is_move AND lacks_row", f"{EARLY_MOVE}:")))
+    values = f"xxhash64({', '.join(f'c{index}' for index in range(len(plan.state.columns)))})"
+    rows = rows.selectExpr("*", f"is_move AND (lacks_row OR lag({values}) {window} != {values}) AS is_astray")
+    is_late = f"was_stored AND NOT lacks_row AND stamp <= {plan.applied.stamp} AND {plan.replayed_to is None}"
+    found = f"concat(findings, IF({is_late}, ',{problems.DISORDER}:', ',{EARLY_MOVE}:'))"
+    return rows.withColumn("findings", F.expr(f"IF(is_astray, {found}, findings)"))
+
+
 def _by_key(rows: DataFrame, plan: TablePlan) -> DataFrame:
-    window = f"OVER (PARTITION BY {', '.join(identity(plan))}, is_skipped ORDER BY phase, position, offset, sequence"
+    same_key, order = f"PARTITION BY {', '.join(identity(plan))}, is_skipped", _change_order(plan)
+    if has_queues := "lane" in ordering_columns(plan):
+        rows, order = _with_moves_placed(rows, same_key), ["turn", "tie_rank", *order]
+    window = f"OVER ({same_key} ORDER BY phase, {', '.join(order)}"
     running = f"{window} ROWS UNBOUNDED PRECEDING)"
     if plan.state.has_origins:
         rows = _with_unchanged_values(rows, plan, running)
@@ -111,6 +155,10 @@ def _by_key(rows: DataFrame, plan: TablePlan) -> DataFrame:
     if plan.replayed_to is not None:
         is_unknown += f" AND offset >= {plan.replayed_to}"
         is_stale = f"phase = {_STORED} AND offset >= {plan.start}"
+    if has_queues:
+        is_unknown += " AND NOT is_tied"
+    if plan.watermark.stamp > 0 and not any(event.has_positions for event in plan.rows):
+        rows = _with_move_findings(rows, plan, f"{window})" if has_queues else None)
     flags = {
         "findings": _with_finding(is_unknown, f"{problems.UNKNOWN_ROW}:"),
         "is_kept": f"is_last AND NOT is_deletion AND NOT ({is_stale})",
@@ -123,21 +171,10 @@ def _by_count(rows: DataFrame, plan: TablePlan) -> DataFrame:
     """Without a key, a deletion removes the newest of the identical rows."""
     equal = f"OVER (PARTITION BY {', '.join(identity(plan))}, is_skipped ORDER BY"
     if any(event.has_positions for event in plan.rows):
-        previous = f"lag(struct(position, sequence)) {equal} phase, position, sequence, offset)"
-        is_repeat = f"NOT is_snapshot AND phase != {_STORED} AND {previous} <=> struct(position, sequence)"
-        is_old = f"phase = {_NEW} AND position <= {position_literal(plan.applied.position)}"
-        rows = rows.selectExpr("*", f"{is_repeat} AS is_repeat")
-        # PostgreSQL gives one position to all rows that COPY writes to a page.
-        is_unclear = (
-            f"is_repeat AND {any(event.shape and event.shape.source == 'other' for event in plan.rows)}"
-        )
-        rows = rows.withColumns(
-            {
-                "findings": F.expr(_with_finding(is_unclear, f"{problems.REPEAT}:")),
-                "is_skipped": F.expr(f"is_skipped OR is_repeat OR {is_old}"),
-            }
-        )
-    backwards = f"{equal} phase DESC, position DESC, sequence DESC, offset DESC"
+        rows = _without_repeats(rows, plan, equal)
+    elif "digest" in ordering_columns(plan):
+        rows = _with_possible_repeats(rows, plan, equal)
+    backwards = f"{equal} phase DESC, {', '.join(f'{each} DESC' for each in _change_order(plan))}"
     rows = rows.selectExpr(
         "*", f"sum(IF(is_deletion, -1, 1)) {backwards} ROWS UNBOUNDED PRECEDING) AS surplus"
     )
@@ -153,6 +190,37 @@ def _by_count(rows: DataFrame, plan: TablePlan) -> DataFrame:
         "is_deleted": f"surplus <= later AND phase = {_STORED}",
     }
     return rows.withColumns({name: F.expr(sql) for name, sql in flags.items()})
+
+
+def _without_repeats(rows: DataFrame, plan: TablePlan, equal: str) -> DataFrame:
+    """Skip Debezium's repeats in a table without a key. `equal` begins the window of identical rows."""
+    window = f"{equal} phase, position, sequence, offset)"
+    previous = f"lag(struct(position, sequence)) {window}"
+    is_repeat = f"NOT is_snapshot AND phase != {_STORED} AND {previous} <=> struct(position, sequence)"
+    is_old = f"phase = {_NEW} AND position <= {position_literal(plan.applied.position)}"
+    # Different changes share a position if COPY writes them to one page, or MySQL compresses their transaction.
+    may_differ = (
+        f"stamp - lag(stamp) {window} BETWEEN 1 AND {_RESTART_US}"
+        if "row" in ordering_columns(plan)
+        else "true"
+    )
+    rows = rows.selectExpr("*", f"{is_repeat} AS is_repeat", f"{may_differ} AS may_differ")
+    return rows.withColumns(
+        {
+            "findings": F.expr(_with_finding("is_repeat AND may_differ", f"{problems.REPEAT}:")),
+            "is_skipped": F.expr(f"is_skipped OR is_repeat OR {is_old}"),
+        }
+    )
+
+
+def _with_possible_repeats(rows: DataFrame, plan: TablePlan, equal: str) -> DataFrame:
+    """Flag Canal's messages that make the same change in the same second as one of another batch."""
+    window, applied = f"{equal} digest, offset)", plan.applied
+    is_twin = f"lag(digest) {window} = digest AND lag({batch_sql('stamp')}) {window} != {batch_sql('stamp')}"
+    if plan.base is not None and plan.replayed_to is None:
+        is_twin += f" OR digest = {applied.digest} AND {batch_sql('stamp')} != {batch_of(applied.stamp)}"
+    rows = rows.selectExpr("*", f"{is_twin} AS is_twin")
+    return rows.withColumn("findings", F.expr(_with_finding("is_twin", f"{problems.REPEAT}:")))
 
 
 def _with_unchanged_values(rows: DataFrame, plan: TablePlan, running: str) -> DataFrame:

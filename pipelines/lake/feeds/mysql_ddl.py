@@ -1,7 +1,7 @@
 """Parse the MySQL statements that change a table's name, columns, key or rows."""
 
-from collections.abc import Iterator
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field, replace
 
 from commitlake.pipelines.lake.feeds.mysql_tokens import (
     MysqlSyntaxError,
@@ -29,11 +29,24 @@ _UNLOGGED = (
 )  # fmt: skip
 
 
+# The database of a name that has none, until that of the session is known.
+UNQUALIFIED = ""
+
+
 @dataclass
-class CreateTable:
+class _OnTable:
+    table: TableName
+
+    @property
+    def names(self) -> tuple[TableName, ...]:
+        """The tables that it changes."""
+        return (self.table,)
+
+
+@dataclass
+class CreateTable(_OnTable):
     """CREATE TABLE, with its columns or `like` another table."""
 
-    table: TableName
     columns: list[ColumnDefinition] = field(default_factory=list)
     key: list[str] = field(default_factory=list)
     like: TableName | None = None
@@ -41,14 +54,13 @@ class CreateTable:
 
 
 @dataclass
-class AlterTable:
+class AlterTable(_OnTable):
     """The clauses of ALTER TABLE. All names on the left refer to the table before the statement.
 
     Attributes:
         key: The new primary key. None if it stays.
     """
 
-    table: TableName
     added: list[ColumnDefinition] = field(default_factory=list)
     dropped: list[str] = field(default_factory=list)
     changed: dict[str, ColumnDefinition] = field(default_factory=dict)
@@ -57,35 +69,45 @@ class AlterTable:
 
 
 @dataclass
-class RenameTable:
-    table: TableName
+class RenameTable(_OnTable):
     to: TableName
 
+    @property
+    def names(self) -> tuple[TableName, ...]:
+        return self.table, self.to
+
 
 @dataclass
-class DropTable:
+class DropTable(_OnTable):
     """DROP TABLE, or DROP DATABASE if the name has only one part."""
 
-    table: TableName
+
+@dataclass
+class TruncateTable(_OnTable):
+    pass
 
 
 @dataclass
-class TruncateTable:
-    table: TableName
+class OpaqueChange(_OnTable):
+    """A statement whose effect on a table's rows is unknown. `kind` is the problem to report, if it has its own."""
 
-
-@dataclass
-class OpaqueChange:
-    """A statement whose effect on a table's rows is unknown."""
-
-    table: TableName
     clause: str
+    kind: str | None = None
 
 
 Statement = CreateTable | AlterTable | RenameTable | DropTable | TruncateTable | OpaqueChange
 
 
-def parse_ddl(sql: str, database: str) -> list[Statement]:
+def with_names(statement: Statement, convert: Callable[[TableName], TableName]) -> Statement:
+    """Convert the name of each table in a statement."""
+    if isinstance(statement, RenameTable):
+        return RenameTable(convert(statement.table), convert(statement.to))
+    if isinstance(statement, CreateTable) and statement.like:
+        statement = replace(statement, like=convert(statement.like))
+    return replace(statement, table=convert(statement.table))
+
+
+def parse_ddl(sql: str, database: str = UNQUALIFIED) -> list[Statement]:
     """Return the effects of a statement, in order. One that concerns no table, such as GRANT, has none.
 
     >>> parse_ddl("rename /* gh-ost */ table a to old.a, `a``b` to a", "shop")[1]
@@ -94,8 +116,19 @@ def parse_ddl(sql: str, database: str) -> list[Statement]:
     Raises:
         MysqlSyntaxError: If it starts like a statement on tables, but cannot be read.
     """
-    statements = TokenReader(tokenize(sql)).split(";")
-    return [each for tokens in statements for each in _statement(tokens, database)]
+    found: list[Statement] = []
+    for tokens in TokenReader(tokenize(sql)).split(";"):
+        if tokens.accept("SET STATEMENT"):  # MariaDB's settings for one statement
+            while not tokens.accept("FOR"):
+                tokens.take()
+        if tokens.accept("USE"):
+            database = tokens.name()
+        elif tokens.keyword != "SET":
+            # The rest of any other statement may be the body of a stored program, which has not run.
+            if not (effects := list(_statement(tokens, database))):
+                break
+            found += effects
+    return found
 
 
 def _statement(tokens: TokenReader, database: str) -> Iterator[Statement]:
@@ -131,8 +164,6 @@ def _table(tokens: TokenReader, database: str) -> TableName:
     first = tokens.name()
     if tokens.accept("."):
         return first, tokens.name()
-    if not database:
-        raise MysqlSyntaxError("no database is selected")
     return database, first
 
 

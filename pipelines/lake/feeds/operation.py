@@ -42,7 +42,13 @@ from commitlake.pipelines.lake.targets.position import (
 )
 from commitlake.pipelines.lake.targets.registry import Registration, own_registrations, plan_register
 from commitlake.pipelines.lake.targets.result import FeedTable, MaterializeResult
-from commitlake.pipelines.lake.targets.resumption import decide, expect_accepted, find_in_log, find_membership
+from commitlake.pipelines.lake.targets.resumption import (
+    decide,
+    expect_accepted,
+    find_in_log,
+    find_membership,
+    rebuild_command,
+)
 from commitlake.pipelines.lake.targets.rows import target_session
 from commitlake.pipelines.lake.targets.target import APP_PREFIX, Target, TargetChange, change_target
 from commitlake.pipelines.storage.log.redactions import last_redaction
@@ -82,6 +88,7 @@ def materialize_feed(
     rebuild: bool = False,
     take_over: bool = False,
     ignore_unreadable: int | None = None,
+    source: str | Sequence[str] | None = None,
     retries_failed: bool = True,
 ) -> MaterializeResult:
     """Refresh the feed in a directory, after creating it or adding `topics` if needed. `materialize` documents the options.
@@ -91,7 +98,7 @@ def materialize_feed(
     """
     store, spark = context.store, context.spark
     store.expect_writable()
-    request = FeedRequest.parse(topics, changes, time_zone, tables, rebuild, take_over)
+    request = FeedRequest.parse(topics, changes, time_zone, tables, rebuild, take_over, source)
     snapshot = store.snapshot()
     uri = feed_location(snapshot, to)
     if (feed := open_feed(spark, uri)) is None:
@@ -104,6 +111,8 @@ def materialize_feed(
     if ignore_unreadable is not None:
         change_target(spark, feed.uri, partial(_ignore_unreadable, context, ignore_unreadable))
     progress = _Progress(request, FeedState.of(feed), retries_failed)
+    if progress.before.needs_repair:
+        change_target(spark, feed.uri, partial(_advise_repair, context, rebuild))
     try:
         if rebuild and Round.unfinished(feed):
             _finish_round(context, uri, progress.before)
@@ -118,7 +127,8 @@ def _ignore_unreadable(context: JobContext, offset: int, change: TargetChange) -
     state, definition = FeedState.of(change.target), change.target.definition
     assert definition is not None
     if not state.ignore_unreadable(offset):
-        reported = ", ".join(f"{last} in topic {topic}" for topic, last in sorted(state.unreadable.items()))
+        places = (f"{last} in topic {topic}" for topic, last in sorted(state.unreadable.items()))
+        reported = ", ".join([*places, *(str(last) for last, _ in state.doubts.values())])
         raise BadInput(
             f"--ignore-unreadable is {offset!r}; expected the offset of a topic's last unreadable message: "
             f"{reported or 'the feed has none'}.",
@@ -126,6 +136,20 @@ def _ignore_unreadable(context: JobContext, offset: int, change: TargetChange) -
         )
     _commit_state(change, definition, state)
     context.wrote = True
+
+
+def _advise_repair(context: JobContext, is_rebuild: bool, change: TargetChange) -> None:
+    """Tell the user once that an earlier release may have derived tables wrongly."""
+    state, feed = FeedState.of(change.target), change.target
+    assert feed.definition is not None
+    if state.tables and not is_rebuild:
+        uri = feed.uri.rpartition("/")[0]
+        context.warn(
+            f"release 0.4.0 derived the tables of {uri}, and may have misapplied table swaps, stored programs, failovers "
+            f"and some decimals. To derive them again, run {rebuild_command(context.store.uri, uri)}"
+        )
+    state.needs_repair = False
+    _commit_state(change, feed.definition, state)
 
 
 def _finish_round(context: JobContext, uri: str, before: FeedState) -> None:
@@ -222,7 +246,7 @@ def _step(context: JobContext, uri: str, progress: _Progress) -> tuple[Definitio
     )
     if end - min(starts) <= SMALL_ROUND_BYTES:
         tune_for_small_data(spark)
-    with surveyed(snapshot, spark, definition.changes, definition.topics, starts, end) as survey:
+    with surveyed(snapshot, spark, definition, starts, end) as survey:
         work = FeedRound(spark, uri, log, state, position, this, survey)
         if work.plan():
             if unfinished is None:
@@ -308,6 +332,8 @@ def _result(
     tables, errors, changes = [], [], definition.changes
     at = problems.FeedLocation(context.store.uri, uri)
     for warning in problems.new_problem_warnings(progress.before, state, definition, at):
+        context.warn(warning)
+    for warning in problems.unattributed_warnings(progress.before, state, changes, at):
         context.warn(warning)
     affected = problems.problems_by_table(state, definition)
     for name, entry in sorted(state.tables.items()):

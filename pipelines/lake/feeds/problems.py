@@ -6,6 +6,7 @@ from typing import Literal
 
 from commitlake.pipelines.errors import Command
 from commitlake.pipelines.formatting import listed, plural
+from commitlake.pipelines.lake.feeds.stamps import may_share_batch
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_state import (
     FeedState,
@@ -31,10 +32,13 @@ OPAQUE, RENAMED, DISORDER, REPEAT, LOST_MESSAGES, NEW_ZONE = (
     "lost",
     "zone",
 )
-SKIPPED, UNSPLIT = "skipped", "unsplit"
+SKIPPED, UNSPLIT, UNORDERED, RESTART, MIXED = "skipped", "unsplit", "unordered", "restart", "mixed"
+# These may concern any table of the feed.
+ROLLBACK, AS_SQL = "rollback", "sql"
 VALUE, NULL_OR_DEFAULT, ZERO_DATE, SIGN, TOAST, CLOCK = "value", "null", "zero_date", "sign", "toast", "clock"
+NO_SIZE = "size"
 # These stop a table.
-NO_ZONE, FAILED, MODIFIED, FOREIGN = "no_zone", "failed", "modified", "foreign"
+NO_ZONE, FAILED, MODIFIED, FOREIGN, RIVAL = "no_zone", "failed", "modified", "foreign", "rival"
 
 Status = Literal["ok", "inexact", "stopped", "dropped"]
 
@@ -61,7 +65,45 @@ class Cause:
 
 _MISSING, _SCHEMA, _MESSAGE = "FEED_ROWS_MISSING", "FEED_SCHEMA_CHANGED", "FEED_MESSAGE_UNREADABLE"
 _VALUE, _ORDER = "FEED_VALUE_UNKNOWN", "FEED_OUT_OF_ORDER"
+_IGNORE = ("--ignore-unreadable", "{offset}")
+_SEPARATE = ("--source", "{last}={last}", "--rebuild")
+_SOURCES = (
+    "If they are different servers, run {command}, which keeps the databases of {last} under the prefix {last}_. If they "
+    "are one, use --source default={last} in it instead"
+)
 CAUSES = {
+    ROLLBACK: Cause(
+        _MISSING,
+        "The XA ROLLBACK at byte {offset} undoes changes that Canal has sent, and does not say which",
+        "If that transaction changed no selected table, run {command}. Otherwise {reload}",
+        _IGNORE,
+    ),
+    AS_SQL: Cause(
+        _MESSAGE,
+        "The message at byte {offset} has a statement instead of the rows that it changed",
+        "Set binlog_format=ROW for every session. If such statements changed no selected table, run {command}. "
+        "Otherwise {reload}",
+        _IGNORE,
+    ),
+    UNORDERED: Cause(
+        _ORDER,
+        "The messages do not show the order of the one at byte {offset} and the changes around it",
+        "To repair it, {reload}. With Canal, canal.instance.get.ddl.isolation=true prevents this",
+    ),
+    RESTART: Cause(
+        _ORDER,
+        "The database's log started anew at byte {offset}, as after a failover, so repeated rows look like new ones",
+        "Give the table a primary key, then {reload}",
+    ),
+    MIXED: Cause("FEED_SOURCES_MIXED", "It has changes from the topics {subject}", _SOURCES, _SEPARATE),
+    RIVAL: Cause(
+        "FEED_SOURCES_MIXED", "Both of the sources {subject} have a table of this name", _SOURCES, _SEPARATE
+    ),
+    NO_SIZE: Cause(
+        _VALUE,
+        "The value of {subject} at byte {offset} may lack trailing zero bytes, because its type has no length",
+        "Declare the column's length, then {reload}",
+    ),
     NO_SNAPSHOT: Cause(_MISSING, "The feed starts without a snapshot, so earlier rows are missing"),
     UNKNOWN_ROW: Cause(
         _MISSING,
@@ -92,7 +134,7 @@ CAUSES = {
         "The message at byte {offset} of topic {subject} is not a readable change, and may concern any of its tables",
         "The view `messages` has it at physical_offset {offset}. If it is harmless, as test messages are, run "
         "{command}. Otherwise {reload}",
-        ("--ignore-unreadable", "{offset}"),
+        _IGNORE,
     ),
     NO_IMAGE: Cause(
         _MESSAGE,
@@ -113,11 +155,11 @@ CAUSES = {
     NEW_KEY: Cause(_SCHEMA, "Its primary key changed at byte {offset}"),
     DISORDER: Cause(
         _ORDER,
-        "The message at byte {offset} arrived out of order, after the table's first messages had expired",
+        "The message at byte {offset} arrived out of order, and the retained messages cannot correct that",
     ),
     REPEAT: Cause(
         _ORDER,
-        "The message at byte {offset} has the same row and position as an earlier one, and was taken for a repeat",
+        "The message at byte {offset} may repeat an earlier one, or make the same change again",
         "Give the table a primary key, then {reload}",
     ),
     VALUE: Cause(
@@ -128,7 +170,8 @@ CAUSES = {
     NULL_OR_DEFAULT: Cause(
         _VALUE,
         "The value of {subject} at byte {offset} is the column's default, which Debezium also sends for NULL",
-        "Set the converter's replace.null.with.default=false, then {reload}",
+        "Set the converter's replace.null.with.default=false or, if it has no such setting, remove the column's default. "
+        "Then {reload}",
     ),
     ZERO_DATE: Cause(
         _VALUE,
@@ -180,7 +223,37 @@ def problems_of(feed: FeedState, entry: TableEntry, changes: str) -> list[Proble
                 earlier = feed.unreadable_counts.get(topic, 1) - 1 if kind == UNREADABLE else 0
                 subject = f"{topic}, like {plural(earlier, 'earlier one')}," if earlier else topic
                 found.append(Problem(kind, offset, subject))
-    return found
+    doubts = (
+        Problem(kind, at[0]) for kind, at in sorted(feed.doubts.items()) if _may_concern(entry, kind, *at)
+    )
+    return [*found, *doubts]
+
+
+def _may_concern(entry: TableEntry, kind: str, offset: int, stamp: int) -> bool:
+    if kind != ROLLBACK:
+        return offset > entry.start_offset
+    return 0 <= entry.rows_from <= (stamp or offset) or (
+        stamp > 0 and may_share_batch(entry.rows_from, stamp)
+    )
+
+
+def unattributed_warnings(before: FeedState, after: FeedState, changes: str, at: "FeedLocation") -> list[str]:
+    """Describe the new problems of the feed that no table reports, for example because it has none yet."""
+    shown = {
+        (each.kind, each.offset)
+        for entry in after.tables.values()
+        for each in problems_of(after, entry, changes)
+    }
+    found = [
+        Problem(UNREADABLE, offset, topic)
+        for topic, offset in after.unreadable.items() - before.unreadable.items()
+    ]
+    found += [
+        Problem(kind, last[0])
+        for kind, last in after.doubts.items() - before.doubts.items()
+        if kind != ROLLBACK
+    ]
+    return [describe([each], changes, at) for each in found if (each.kind, each.offset) not in shown]
 
 
 @dataclass(frozen=True)
@@ -253,9 +326,7 @@ def describe(found: list[Problem], changes: str, at: FeedLocation) -> str:
     """Return the causes, followed by their remedies."""
     causes = [CAUSES[each.kind].text.format(offset=each.offset, subject=each.subject) for each in found]
     remedies = dict.fromkeys(
-        CAUSES[each.kind].remedy.format(
-            offset=each.offset, reload=_RELOAD[changes], command=remedy_of(each, at)
-        )
+        CAUSES[each.kind].remedy.format(reload=_RELOAD[changes], command=remedy_of(each, at), **_words(each))
         for each in found
     )
     return " ".join(f"{sentence}." for sentence in (*causes, *remedies))
@@ -263,5 +334,9 @@ def describe(found: list[Problem], changes: str, at: FeedLocation) -> str:
 
 def remedy_of(problem: Problem, at: FeedLocation) -> Command | None:
     """Return the command that resolves a problem, if one does."""
-    options = [each.format(offset=problem.offset) for each in CAUSES[problem.kind].options]
+    options = [each.format(**_words(problem)) for each in CAUSES[problem.kind].options]
     return Command.of("materialize", at.store, "--to", at.directory, *options) if options else None
+
+
+def _words(problem: Problem) -> dict[str, object]:
+    return {"offset": problem.offset, "last": problem.subject.rpartition(" ")[2]}

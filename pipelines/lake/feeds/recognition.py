@@ -1,6 +1,7 @@
 """Recognize the messages of change feeds."""
 
 import json
+import re
 from typing import Literal
 
 _DEBEZIUM_MARKERS = (
@@ -34,4 +35,27 @@ def recognize(body: bytes | str) -> Literal["canal", "debezium"] | None:
             return "debezium"
         case {"schema": {"fields": list()}, "payload": {"source": dict(), "ddl": str()}}:
             return "debezium"
+    return None
+
+
+def unsupported_format(body: bytes) -> str | None:
+    """If a body is a database's change in a format that feeds cannot read, name the format and what helps."""
+    try:
+        message = json.loads(body)
+    except (ValueError, RecursionError):
+        # A packet of the type MESSAGES, after an optional magic number and version.
+        is_canal = re.match(rb"(\x08\x11)?(\x10\x01)?\x18\x07(\x20.)?\x2a", body, re.DOTALL)
+        return (
+            "Canal's Protobuf format. For a table per source table, set canal.mq.flatMessage=true"
+            if is_canal
+            else None
+        )
+    match message:
+        case {"op": str(), "source": {"connector": str()}} | {"ddl": str(), "source": {"connector": str()}}:
+            return "Debezium's JSON without schemas. For a table per source table, set the converter's schemas.enable=true"
+        case {"database": str(), "table": str(), "type": str(), "ts": int(), "data": dict()}:
+            return (
+                "Maxwell's format, which lacks the columns' types. For the current rows of a table, use `commitlake "
+                "materialize` with --select, --upsert-key and --delete-where"
+            )
     return None

@@ -6,10 +6,11 @@ from itertools import takewhile
 
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.lake.feeds import problems
-from commitlake.pipelines.lake.feeds.planning import names_in, resolved
+from commitlake.pipelines.lake.feeds import problems, sources
+from commitlake.pipelines.lake.feeds.names import resolved
 from commitlake.pipelines.lake.feeds.rounds import FeedLog
 from commitlake.pipelines.lake.feeds.survey import surveyed
+from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_state import FeedState, Round, TableEntry, is_selected
 from commitlake.pipelines.lake.targets.position import ABSENT, Position, continues, last_continued
 from commitlake.pipelines.lake.targets.resumption import Resumption, decide, expect_accepted, find_in_log
@@ -45,9 +46,11 @@ def plan_replay(
         common = _common_end(feed, log)
         gaps = gaps | {topic: end for topic in feed.topics if (end := log.retained_from(topic, 0)) > common}
         lost_from = max([common, *gaps.values()])  # nothing could replace the rows of expired messages
+    gaps = gaps | _gaps_of_moved_tables(feed.definition, log, state)
     state.skipped |= {topic: end - 1 for topic, end in gaps.items()}
     if lost_from is not None:  # other messages will have those offsets
         state.ignored = {topic: last for topic, last in state.ignored.items() if last < lost_from}
+        state.ignored_doubts = {kind: last for kind, last in state.ignored_doubts.items() if last < lost_from}
     state.must_replay = True
     for name, entry in list(state.tables.items()):
         if entry.stop and entry.stop.kind == problems.FOREIGN and not entry.is_written:
@@ -71,6 +74,20 @@ def _gaps(feed: Target, log: FeedLog, state: FeedState) -> dict[str, int]:
     return {topic: end for topic, start in needed.items() if (end := log.retained_from(topic, start)) > start}
 
 
+def _gaps_of_moved_tables(stored: Definition, log: FeedLog, state: FeedState) -> dict[str, int]:
+    """Return `_gaps` for the tables to which --source gives another name. Their expired messages cannot follow them."""
+
+    def has_moved(source: str) -> bool:
+        return sources.named(source, stored.source)[1] != sources.named(source, log.definition.source)[1]
+
+    moved = (
+        each
+        for each in state.tables.values()
+        if any(map(has_moved, [each.source] if each.source else each.topics))
+    )
+    return {topic: end for each in moved for topic in each.topics if (end := log.retained_from(topic, 0)) > 0}
+
+
 def _common_end(feed: Target, log: FeedLog) -> int:
     """Return the last position of a diverged feed that this log may continue, or 0."""
     # A replay begins without a fingerprint, and the positions before it may be in yet another log.
@@ -83,8 +100,12 @@ def mark_tables_of(spark: SparkSession, log: FeedLog, state: FeedState, topics: 
     if topics and log.offsets.min_offset < end:
         definition = log.definition
         with surveyed(
-            log.snapshot, spark, definition.changes, sorted(topics), {log.offsets.min_offset}, end
+            log.snapshot,
+            spark,
+            replace(definition, topic=",".join(sorted(topics))),
+            {log.offsets.min_offset},
+            end,
         ) as survey:
             for event in resolved(survey.events, state.tables):
-                for name in (each for each in names_in(event) if is_selected(each, definition.tables)):
+                for name in (each for each in event.names if is_selected(each, definition.tables)):
                     state.tables.setdefault(name, TableEntry()).must_replay = True

@@ -6,7 +6,8 @@ from fnmatch import fnmatchcase
 
 from commitlake.pipelines import times
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.lake.feeds.survey import FORMATS
+from commitlake.pipelines.lake.feeds.sources import expect_rules
+from commitlake.pipelines.lake.feeds.summaries import FORMATS
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_state import FeedState
 from commitlake.pipelines.lake.targets.locations import is_table_name, resolve
@@ -40,7 +41,7 @@ def feed_location(snapshot: Snapshot, to: str) -> str:
 
 @dataclass(frozen=True)
 class FeedRequest:
-    """The options of one run. None keeps the stored value, and topics are added to the stored ones."""
+    """The options of one run. None keeps the stored value, and topics and sources are added to the stored ones."""
 
     topics: tuple[str, ...] = ()
     changes: str | None = None
@@ -48,6 +49,7 @@ class FeedRequest:
     tables: tuple[str, ...] | None = None
     rebuild: bool = False
     take_over: bool = False
+    source: tuple[str, ...] = ()
 
     @classmethod
     def parse(
@@ -58,6 +60,7 @@ class FeedRequest:
         tables: str | Sequence[str] | None,
         rebuild: bool,
         take_over: bool,
+        source: str | Sequence[str] | None = None,
     ) -> "FeedRequest":
         if changes not in (None, *FORMATS):
             raise BadInput(
@@ -74,7 +77,8 @@ class FeedRequest:
                 f"--tables has {unqualified[0]!r}; expected a pattern for DATABASE.TABLE, such as '*.{unqualified[0]}'.",
                 code="INVALID_OPTION",
             )
-        return cls(split_list(topics), changes, time_zone, patterns, rebuild, take_over)
+        expect_rules(rules := split_list(source or ()))
+        return cls(split_list(topics), changes, time_zone, patterns, rebuild, take_over, rules)
 
     @property
     def topic_patterns(self) -> list[str]:
@@ -129,6 +133,7 @@ class FeedRequest:
             changes=self.changes or stored.changes,
             time_zone=self.time_zone or stored.time_zone,
             tables=stored.tables if self.tables is None else self.tables,
+            source=(*(each for each in stored.source if each not in self.source), *self.source),
         )
 
 

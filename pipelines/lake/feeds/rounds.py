@@ -4,6 +4,7 @@ A round commits its end to the feed, then each changed table, then the feed's ne
 that it has applied, so a run that continues an interrupted or concurrent round skips it.
 """
 
+import re
 from collections.abc import Callable, Collection, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
@@ -13,17 +14,12 @@ from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
-from commitlake.pipelines.errors import CommitConflictError, StoreError
-from commitlake.pipelines.lake.feeds import problems
+from commitlake.pipelines.errors import CommitConflictError, StoreError, describe_failure
+from commitlake.pipelines.lake.feeds import problems, sources
 from commitlake.pipelines.lake.feeds.events import RowEvent, UnreadableEvent
 from commitlake.pipelines.lake.feeds.evolution import TablePlan
-from commitlake.pipelines.lake.feeds.planning import (
-    linked,
-    names_in,
-    plan_round,
-    resolved,
-    write_order,
-)
+from commitlake.pipelines.lake.feeds.names import linked, resolved
+from commitlake.pipelines.lake.feeds.planning import plan_round, write_order
 from commitlake.pipelines.lake.feeds.source_table import NEVER, SourceTable
 from commitlake.pipelines.lake.feeds.survey import Survey
 from commitlake.pipelines.lake.feeds.tables import (
@@ -57,7 +53,14 @@ from commitlake.schemas import ERASURES
 
 TABLE_THREADS = 4
 # Problems that a replay finds again if they still exist.
-_OF_MESSAGES = (problems.NO_TYPES, problems.NO_IMAGE, problems.VALUE, problems.CLOCK, problems.SIGN)
+_OF_MESSAGES = (
+    problems.NO_TYPES,
+    problems.NO_IMAGE,
+    problems.VALUE,
+    problems.CLOCK,
+    problems.SIGN,
+    problems.NO_SIZE,
+)
 
 
 @dataclass
@@ -116,14 +119,20 @@ def replay_plan(plan: TablePlan, table: Target, log: FeedLog, lost_from: int | N
     state = deepcopy(plan.state)
     start = max(log.complete_from(state.topics), state.barrier_offset)
     state.problems = [each for each in state.problems if each.kind not in _OF_MESSAGES or each.offset < start]
+    rules = log.definition.source
+    for each in [one for one in state.problems if one.kind == problems.MIXED]:
+        if any(not sources.named(name, rules)[0] for name in each.subject.split(" and ")):
+            state.retract(each.kind, each.subject)  # the user has declared them to be one source
+    state.source = "" if rules else state.source
     replayed_to = table.position.offset
     if lost_from is None or lost_from >= replayed_to:
         return replace(plan, state=state, start=min(start, replayed_to), replayed_to=replayed_to)
     state.report(Problem(problems.LOST_MESSAGES, lost_from))
-    if log.definition.changes == "canal":  # its positions are offsets, which other messages now have
+    if log.definition.changes == "canal":  # its positions follow offsets, which other messages now have
         state.rewind(lost_from)
     elif state.barrier_offset >= lost_from:
         state.snapshot_at = NEVER
+    state.restarts = [each for each in state.restarts if each.offset < lost_from]
     # It has no watermark, by which the messages that follow would count as late or repeated.
     return TablePlan(state, plan.base, min(start, lost_from), replayed_to=lost_from, lost_from=lost_from)
 
@@ -159,50 +168,71 @@ class FeedRound:
 
     def plan(self) -> bool:
         """Open the tables that the round concerns, list new ones in the state, and return whether there are any."""
-        state, patterns = self.state, self._log.definition.tables
-        marked = {name for name, entry in state.tables.items() if entry.must_replay and self._is_due(name)}
-        named = {name for event in self._events for name in names_in(event)}
-        self._replayed = {*state.tables, *named} if state.must_replay else linked(self._events, marked)
-        names = {
-            n for each in self._events for n in names_in(each) if each.span.last_offset >= self._start_of(n)
-        }
-        names |= self._replayed | {
-            name for name, entry in state.tables.items() if entry.stop and self._is_due(name)
-        }
-        names = {name for name in names if is_selected(name, patterns)}
+        names = self._concerned()
         self._note_feed_events()
-        current = [
-            each
-            for each in self._events
-            if each.span.last_offset >= min(map(self._start_of, names_in(each)), default=0)
-        ]
+        stops = self._open(names)
+        before = {name: self._initial_plan(name) for name in self._changes.keys() - stops.keys()}
+        self._plans = plan_round(self._events, before, self._log.definition.changes, self._template)
+        for name, plan in list(self._plans.items()):
+            if (stop := self._planned_stop(plan)) is not None:
+                stops[name] = stop
+            elif not (plan.state.columns or plan.state.problems or name in self.state.tables):
+                del self._plans[name]  # only statements name it, such as DROP TABLE IF EXISTS
+            elif not plan.state.topics and self._log.definition.source:
+                plan.state.is_dropped = True  # its messages now belong to a table with a prefix
+        self._stop_linked(stops, names)
+        for name in self._plans:
+            self.state.tables.setdefault(name, TableEntry())
+        self._defer_disordered()
+        return bool(self._plans)
+
+    def _concerned(self) -> set[TableName]:
+        """Return the selected tables that have messages to apply, and note those that are derived again."""
+        state, events = self.state, self._events
+        marked = {name for name, entry in state.tables.items() if entry.must_replay and self._is_due(name)}
+        named = {name for event in events for name in event.names}
+        self._replayed = {*state.tables, *named} if state.must_replay else linked(events, marked)
+        changed = {
+            name for each in events for name in each.names if each.span.last_offset >= self._start_of(name)
+        }
+        resumed = {name for name, entry in state.tables.items() if entry.stop and self._is_due(name)}
+        return {
+            name
+            for name in changed | self._replayed | resumed
+            if is_selected(name, self._log.definition.tables)
+        }
+
+    def _open(self, names: set[TableName]) -> dict[TableName, Problem]:
+        """Begin a change of each table, and return why some cannot be updated."""
         stops = {
-            name: entry.stop
-            for name in names
-            if not self._is_due(name) and (entry := state.tables[name]).stop
+            name: stop for name in names if not self._is_due(name) and (stop := self.state.tables[name].stop)
         }
         for name in sorted(names - stops.keys()):
             self._changes[name] = TargetChange(self._spark, table_uri(self._uri, name))
             if (stop := self._obstacle(name)) is not None:
                 stops[name] = stop
-        before = {name: self._initial_plan(name) for name in self._changes.keys() - stops.keys()}
-        self._plans = plan_round(self._events, before, self._template)
-        for name, plan in list(self._plans.items()):
-            zoned = (each for event in plan.rows if event.shape for each in event.shape.fields)
-            needs_zone = self._log.definition.changes == "canal" and not self._log.definition.time_zone
-            if needs_zone and (
-                column := next((each for each in zoned if each.type.family == "instant"), None)
-            ):
-                stops[name] = Problem(problems.NO_ZONE, 0, column.name)
-            elif not (plan.state.columns or plan.state.problems or name in state.tables):
-                del self._plans[name]  # only statements name it, such as DROP TABLE IF EXISTS
+        return stops
+
+    def _planned_stop(self, plan: TablePlan) -> Problem | None:
+        if plan.rival is not None:
+            return Problem(problems.RIVAL, 0, f"{plan.state.source} and {plan.rival}")
+        if self._log.definition.changes != "canal" or self._log.definition.time_zone:
+            return None
+        fields = (each for event in plan.rows if event.shape for each in event.shape.fields)
+        return next(
+            (Problem(problems.NO_ZONE, 0, each.name) for each in fields if each.type.family == "instant"),
+            None,
+        )
+
+    def _stop_linked(self, stops: Mapping[TableName, Problem], names: set[TableName]) -> None:
+        current = [
+            each
+            for each in self._events
+            if each.span.last_offset >= min(map(self._start_of, each.names), default=0)
+        ]
         for name, stop in stops.items():
             for other in linked(current, [name]) & names:
                 self._stop(other, stop)
-        for name in self._plans:
-            state.tables.setdefault(name, TableEntry())
-        self._defer_disordered()
-        return bool(self._plans)
 
     def _is_due(self, name: TableName) -> bool:
         entry = self.state.tables.get(name, TableEntry())
@@ -219,9 +249,13 @@ class FeedRound:
                 {topic: offset for topic, offset in each.items() if offset < self._log.complete_from([topic])}
                 for each in (state.unreadable, state.skipped)
             )
+            start = self._log.complete_from(self._log.definition.topics) if state.doubts else 0
+            state.doubts = {kind: last for kind, last in state.doubts.items() if last[0] < start}
         for event in sorted(self._survey.events, key=lambda each: each.span.last_offset):
-            if isinstance(event, UnreadableEvent):
+            if isinstance(event, UnreadableEvent) and event.kind == problems.UNREADABLE:
                 state.note_unreadable(event.topic, event.span.last_offset, event.count)
+            elif isinstance(event, UnreadableEvent):
+                state.note_doubt(event.kind, event.span.last_offset, event.span.last_stamp)
             elif isinstance(event, RowEvent) and event.is_read:
                 state.has_snapshot = True
 
@@ -294,14 +328,32 @@ class FeedRound:
 
     def _defer_disordered(self) -> None:
         """Leave the tables that a replay can put in order to the next round."""
+        states = {name: plan.state for name, plan in self._plans.items()}
         for name in [name for name, plan in self._plans.items() if plan.is_disordered]:
-            group = linked(self._events, [name]) & self._plans.keys()
-            if name not in self._replayed and all(
-                self._log.has_all_of(self._plans[each].state) for each in group
-            ):
+            group = linked(self._events, [name]) & states.keys()
+            # The messages may belong to the table that had this name before a rename.
+            heirs = {states[name].heir or name} & self.state.tables.keys() - states.keys()
+            related = [*(states[each] for each in group), *filter(None, map(self._template, heirs))]
+            if name not in self._replayed and all(map(self._log.has_all_of, related)):
                 for each in group:
                     self.state.tables[each].must_replay = True
-                    del self._plans[each]
+                    self._plans.pop(each, None)
+            else:
+                self._doubt_heir(states[name])
+
+    def _doubt_heir(self, state: SourceTable) -> None:
+        name, found = state.heir, [each for each in state.problems if each.kind == problems.DISORDER]
+        if (
+            name is None
+            or name not in self.state.tables
+            or not is_selected(name, self._log.definition.tables)
+        ):
+            return
+        if name not in self._changes and not self._open({name}):
+            self._plans[name] = self._initial_plan(name)
+        plan = self._plans.get(name)
+        if found and plan is not None and not plan.state.is_dropped:
+            plan.state.report(found[0])
 
     def write(self, is_interruption: Callable[[BaseException], bool]) -> None:
         """Commit the planned tables concurrently. One that fails is stopped, and tried again by the next refresh."""
@@ -349,9 +401,22 @@ class FeedRound:
                 if is_shared or isinstance(failure, CommitConflictError) or is_interruption(failure):
                     raise failure
                 self.failures[name] = failure
-                self._stop(name, Problem(problems.FAILED, 0, type(failure).__name__))
+                self._stop(name, Problem(problems.FAILED, 0, _kind_of(failure)))
 
     def _note_table(self, name: TableName, state: SourceTable) -> None:
         self.state.tables[name] = TableEntry(
-            state.topics, True, state.is_dropped, state.has_start, state.start_offset, list(state.problems)
+            state.topics,
+            True,
+            state.is_dropped,
+            state.has_start,
+            state.start_offset,
+            list(state.problems),
+            source=state.source,
+            rows_from=state.rows_from,
         )
+
+
+def _kind_of(failure: Exception) -> str:
+    """Name the class of the deepest cause. Unlike its text, that cannot quote a row."""
+    found = re.search(r"(?:.*caused by |)(\w+(?:Exception|Error))\b", describe_failure(failure))
+    return found[1] if found and found.start() == 0 else type(failure).__name__

@@ -4,8 +4,9 @@ import re
 from dataclasses import dataclass, field
 
 from commitlake.pipelines.lake.feeds.column_types import ColumnType
+from commitlake.pipelines.lake.feeds.events import Span
 from commitlake.pipelines.lake.targets.columns import OFFSET, ORIGINS
-from commitlake.pipelines.lake.targets.feed_state import Problem
+from commitlake.pipelines.lake.targets.feed_state import Problem, TableName
 
 NEVER = -1
 # Added to the positions after each restart of the source's numbering. They have up to 36 digits.
@@ -42,10 +43,31 @@ class SourceColumn:
 
 @dataclass
 class Watermark:
-    """The greatest position and source time of the changes that a table has applied."""
+    """The greatest position, source time and stamp of the changes that a table has applied, and the last one's digest."""
 
     position: int = NEVER
     time_ms: int = NEVER
+    stamp: int = NEVER
+    digest: int = NEVER
+
+    def advanced(self, span: Span) -> "Watermark":
+        position, stamp = max(self.position, span.last_position), max(self.stamp, span.last_stamp)
+        return Watermark(position, max(self.time_ms, span.last_ms), stamp, self.digest)
+
+
+@dataclass(frozen=True)
+class Restart:
+    """Where positions started anew: in one topic at an offset, and in the others after a source time.
+
+    Attributes:
+        lane: Messages of this lane are also new from `since_ms` on.
+    """
+
+    topic: str
+    offset: int
+    lane: str
+    since_ms: int
+    until_ms: int
 
 
 @dataclass
@@ -63,9 +85,17 @@ class SourceTable:
         changed_at: The position of the last change of its columns.
         statement_at: The position of the last statement, other than Debezium's truncations.
         renamed_at: The position at which a table last got or lost this name.
+        heir: The table that got the rows when one last lost this name.
         snapshot_at: The position of its last snapshot.
-        statement_digest: The `digest` of the last statement.
-        restarts_ms: The source times at which positions started anew, as after a failover of the database.
+        statement_ms: The latest source time up to that statement, and `statement_lane` its lane.
+        statements: The digest and stamp of the last few statements, oldest first.
+        restarts: Where Debezium's positions started anew, as after a failover of the database.
+        source: The identity of the server that it comes from, and `server` MySQL's id of the current master.
+        has_had_rows: Whether it ever had rows.
+        rows_from: The stamp, or else the offset, of Canal's first row since the table was last empty.
+        lanes: The lanes in which Canal has sent its rows.
+        early_move_stamp: Canal's changes up to this stamp may precede a key update that has been applied.
+        is_loading: Whether its last rows were read from the table, rather than from its log.
         nulls_from: The offset from which Debezium is known to send NULL instead of a column's default.
         latent: Problems that apply only if rows up to a position still arrive, each after that position.
     """
@@ -85,9 +115,19 @@ class SourceTable:
     changed_at: int = NEVER
     statement_at: int = NEVER
     renamed_at: int = NEVER
+    heir: TableName | None = None
     snapshot_at: int = NEVER
-    statement_digest: str = ""
-    restarts_ms: list[int] = field(default_factory=list)
+    statement_ms: int = NEVER
+    statement_lane: str = ""
+    statements: list[tuple[str, int]] = field(default_factory=list)
+    restarts: list[Restart] = field(default_factory=list)
+    source: str = ""
+    server: str = ""
+    has_had_rows: bool = False
+    rows_from: int = NEVER
+    lanes: list[str] = field(default_factory=list)
+    early_move_stamp: int = NEVER
+    is_loading: bool = False
     nulls_from: int | None = None
     latent: list[tuple[int, Problem]] = field(default_factory=list)
 
@@ -114,10 +154,12 @@ class SourceTable:
         self.key = [each.name for each in keys if each is not None and each in self.columns]
         for name in ("cleared_at", "changed_at", "statement_at", "renamed_at"):
             setattr(self, name, min(getattr(self, name), position - 1))
+        self.statements = []
 
-    def era_of(self, time_ms: int) -> int:
-        """Return the amount to add to the position of a change that the source made at this time."""
-        return ERA * sum(time_ms >= each for each in self.restarts_ms)
+    @property
+    def has_several_queues(self) -> bool:
+        """Whether Canal spreads its rows over queues, so that a key update leaves the queue of the former key."""
+        return len({lane.partition(" ")[2] for lane in self.lanes}) > 1
 
     def stored_names(self) -> list[str]:
         """Return each column's name in the Delta table: its own, unless Delta forbids that or it is taken.

@@ -1,10 +1,9 @@
 """Parse a range of a feed's messages once, and summarize it as events."""
 
-import hashlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
-from functools import cache, reduce
+from dataclasses import dataclass
+from functools import reduce
 from typing import Any
 
 from pyspark import StorageLevel
@@ -13,7 +12,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.runtime.query_size import has_one_partition
 from commitlake.pipelines.engine.spark_internals.sessions import moved
-from commitlake.pipelines.lake.feeds import canal, debezium, formats
+from commitlake.pipelines.lake.feeds import formats
 from commitlake.pipelines.lake.feeds.events import (
     Event,
     RowEvent,
@@ -21,10 +20,10 @@ from commitlake.pipelines.lake.feeds.events import (
     StatementEvent,
     UnreadableEvent,
 )
-from commitlake.pipelines.lake.feeds.formats import FeedFormat
-from commitlake.pipelines.lake.feeds.mysql_ddl import OpaqueChange, TruncateTable, parse_ddl
-from commitlake.pipelines.lake.feeds.mysql_tokens import MysqlSyntaxError
+from commitlake.pipelines.lake.feeds.stamps import may_share_batch_sql
+from commitlake.pipelines.lake.feeds.summaries import BOUNDED, FORMATS, as_events
 from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION
+from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.originals import with_original_versions
 from commitlake.pipelines.lake.targets.remainders import remainder_messages, valid_remainders
 from commitlake.pipelines.lake.targets.rows import VERSION_SQL
@@ -33,20 +32,23 @@ from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.log.redactions import IDENTITY
 from commitlake.pipelines.storage.rocketmq.published import PUBLISHED_BY
 from commitlake.pipelines.storage.rocketmq.redaction import is_erased
+from commitlake.pipelines.storage.rocketmq.upstream import IS_ARCHIVED_SQL, upstream_sql
+from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.storage.store.holes import holes_of_log
 from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import ViewReader
 from commitlake.schemas import COMMITLOG
 
-FORMATS: Mapping[str, FeedFormat] = {"canal": canal, "debezium": debezium}
-
 _GROUPED = (
-    "topic", "kind", "database", "namespace", "table", "source", "shape", "key", "shape_id", "statement", "log_name",
-    "is_read", "has_positions",
+    "topic", "kind", "database", "namespace", "table", "source", "shape", "key", "shape_id", "statement", "lane",
+    "origin", "transaction", "is_read", "has_positions",
 )  # fmt: skip
 _RESENT = f"coalesce(properties['{PUBLISHED_BY}'], properties['ORIGIN_MESSAGE_ID'])"
 _MAY_BE_COPY = f"purpose <=> 'redrive' OR {_RESENT} IS NOT NULL"
+# The broker's queue. Messages that were put have the order of their input, whichever queue they got.
+_QUEUE = f"""CASE WHEN {IS_ARCHIVED_SQL} THEN concat({upstream_sql("queue_id")}, ' ', {upstream_sql("broker_name")})
+    WHEN startswith(append_id, '{IMPORT_PREFIX}') THEN string(queue_id) ELSE '' END"""
 
 
 @dataclass(frozen=True)
@@ -61,39 +63,41 @@ class Survey:
 def surveyed(
     snapshot: Snapshot,
     spark: SparkSession,
-    changes: str,
-    topics: Sequence[str],
+    definition: Definition,
     starts: Collection[int],
     end: int,
 ) -> Iterator[Survey]:
     """Survey the messages from the least of `starts` up to `end`. No event spans one of `starts`."""
-    messages = _messages(snapshot, topics, min(starts), end)
+    messages, changes = _messages(snapshot, definition.topics, min(starts), end), definition.changes
     with _cached(spark, changes, messages) as parsed:
         groups = summarize(parsed, starts)
         resent = sorted({each["topic"] for each in groups if each["may_be_copy"]})
         if not resent:
-            yield _survey(snapshot, parsed, changes, groups, topics, starts, end)
+            yield _survey(snapshot, parsed, definition, groups, starts, end)
             return
     with _cached(spark, changes, _without_copies(snapshot, messages, resent)) as parsed:
-        yield _survey(snapshot, parsed, changes, summarize(parsed, starts), topics, starts, end)
+        yield _survey(snapshot, parsed, definition, summarize(parsed, starts), starts, end)
 
 
 def _survey(
     snapshot: Snapshot,
     parsed: DataFrame,
-    changes: str,
+    definition: Definition,
     groups: Sequence[Mapping[str, Any]],
-    topics: Sequence[str],
     starts: Collection[int],
     end: int,
 ) -> Survey:
-    events = as_events(groups, changes)
+    events = as_events(groups, definition)
     offsets, positions = dividers(events)
-    if offsets or positions:
-        events = as_events(summarize(parsed, {*starts, *offsets}, positions), changes)
+    contested = contested_stamps(events) if definition.changes == "canal" else set()
+    if offsets or positions or contested:
+        events = as_events(summarize(parsed, {*starts, *offsets}, positions, contested), definition)
     for hole in holes_of_log(snapshot):
         if min(starts) <= hole.from_offset < end:
-            events += [UnreadableEvent(topic, Span(*[hole.from_offset] * 4)) for topic in topics]
+            events += [
+                UnreadableEvent(topic, Span(*[hole.from_offset] * 4), formats.UNREADABLE)
+                for topic in definition.topics
+            ]
     return Survey(parsed, events)
 
 
@@ -129,6 +133,7 @@ def _cached(spark: SparkSession, changes: str, messages: DataFrame) -> Iterator[
         "body_text AS text",
         "properties['KEYS'] AS keys",
         f"{_MAY_BE_COPY} AS may_be_copy",
+        f"{_QUEUE} AS queue",
     )
     parsed = parse(texts, changes)
     # Sorted, so that the query of one table skips the cached batches of the others.
@@ -146,9 +151,12 @@ def parse(texts: DataFrame, changes: str) -> DataFrame:
 
 
 def summarize(
-    parsed: DataFrame, offsets: Collection[int], positions: Collection[int] = ()
+    parsed: DataFrame, offsets: Collection[int], positions: Collection[int] = (), stamps: Collection[int] = ()
 ) -> list[dict[str, Any]]:
-    """Collect one row per statement, and per table and shape between the given offsets and positions."""
+    """Collect one row per statement, and per table and shape between the given offsets, positions and stamps.
+
+    Each message that may share a batch with one of the stamps gets its own row.
+    """
 
     def interval(column: str, bounds: Collection[int], suffix: str) -> str:
         passed = (
@@ -156,59 +164,29 @@ def summarize(
         )
         return f"size({passed})" if bounds else "0"
 
-    single = f"""CASE WHEN kind IN ('{formats.STATEMENT}', '{formats.TRUNCATE}') THEN offset
+    listed = ", ".join(f"{each}L" for each in stamps)
+    is_near = (
+        f"exists(array({listed}), other -> {may_share_batch_sql('stamp', 'other')})" if stamps else "false"
+    )
+    single = f"""CASE WHEN kind IN ('{formats.STATEMENT}', '{formats.TRUNCATE}') OR {is_near} THEN offset
         WHEN kind = '{formats.SNAPSHOT}' THEN place END"""
-    parts = (single, interval("offset", sorted(offsets)[1:], "L"), interval("place", positions, "BD"))
+    parts = (
+        single,
+        interval("offset", sorted(offsets)[1:], "L"),
+        interval("place", positions, "BD"),
+        interval("stamp", stamps, "L"),
+    )
     rows = parsed.where("kind IS NOT NULL").selectExpr(
         "*", *(f"{each} AS part{n}" for n, each in enumerate(parts))
     )
     aggregates = [
-        *(
-            f"{name}({column}) AS {name}_{column}"
-            for column in ("offset", "place", "time_ms")
-            for name in ("min", "max")
-        ),
+        *(f"{name}({column}) AS {name}_{column}" for column in BOUNDED for name in ("min", "max")),
         *(f"bool_or({column}) AS {column}" for column in ("has_placeholders", "may_be_copy")),
         "count(*) AS messages",
+        "max_by(digest, offset) AS digest",
     ]
-    groups = rows.groupBy(*_GROUPED, "part0", "part1", "part2").agg(*map(F.expr, aggregates))
+    groups = rows.groupBy(*_GROUPED, "part0", "part1", "part2", "part3").agg(*map(F.expr, aggregates))
     return [row.asDict() for row in groups.collect()]
-
-
-def as_events(groups: Sequence[Mapping[str, Any]], changes: str) -> list[Event]:
-    """Convert the result of `summarize`."""
-    shape, events = cache(FORMATS[changes].shape), list[Event]()
-    for group in groups:
-        bounds = (f"{name}_{column}" for column in ("offset", "place", "time_ms") for name in ("min", "max"))
-        topic, kind, span = group["topic"], group["kind"], Span(*(int(group[name] or 0) for name in bounds))
-        table = tuple(part for part in (group["database"], group["namespace"], group["table"]) if part)
-        if kind == formats.STATEMENT:
-            events.append(_statement(group, span))
-        elif kind == formats.TRUNCATE:
-            events.append(StatementEvent(topic, span, (TruncateTable(table),), is_in_band=True))
-        elif kind == formats.UNREADABLE:
-            events.append(UnreadableEvent(topic, span, group["messages"]))
-        else:
-            shown = shape(group["shape_id"], group["source"], group["shape"], group["key"])
-            flags = (group[name] for name in ("is_read", "has_positions", "has_placeholders"))
-            events.append(RowEvent(table, topic, span, shown, kind == formats.SNAPSHOT, *flags))
-    return events
-
-
-def _statement(group: Mapping[str, Any], span: Span) -> Event:
-    sql, database, table = group["statement"], group["database"] or "", group["table"]
-    event = StatementEvent(group["topic"], span, (), is_snapshot=group["is_read"])
-    try:
-        statements = tuple(parse_ddl(sql, database))
-    except MysqlSyntaxError:
-        if not (database and table):  # no statement on a table lacks them
-            return event
-        return replace(
-            event, statements=(OpaqueChange((database, table), "a statement that cannot be parsed"),)
-        )
-    is_repeatable = group["source"] == "canal" and len(statements) > 1
-    digest = hashlib.sha256(f"{span.first_ms} {sql}".encode()).hexdigest()[:16] if is_repeatable else ""
-    return replace(event, statements=statements, digest=f"{digest} {table}" if digest else "")
 
 
 def dividers(events: Sequence[Event]) -> tuple[set[int], set[int]]:
@@ -221,9 +199,7 @@ def dividers(events: Sequence[Event]) -> tuple[set[int], set[int]]:
     for event in events:
         at, names = event.span, list[str]()
         if isinstance(event, StatementEvent):
-            named = [
-                name for each in event.statements for name in (each.table, getattr(each, "to", each.table))
-            ]
+            named = event.names
             names = (
                 list(spans) if any(len(name) == 1 for name in named) else [name[-1].lower() for name in named]
             )
@@ -237,3 +213,19 @@ def dividers(events: Sequence[Event]) -> tuple[set[int], set[int]]:
         if any(span.first_position < at.first_position <= span.last_position for span in around):
             positions.add(at.first_position)
     return offsets, positions
+
+
+def contested_stamps(events: Sequence[Event]) -> set[int]:
+    """Return the stamps of Canal's statements on tables that have rows in another lane."""
+    lanes: dict[str, set[str]] = {}
+    for event in events:
+        if isinstance(event, RowEvent):
+            for name in (event.table[-1].lower(), ""):
+                lanes.setdefault(name, set()).add(event.lane)
+    return {
+        event.span.first_stamp
+        for event in events
+        if isinstance(event, StatementEvent) and event.span.first_stamp > 0
+        for name in event.names
+        if lanes.get(name[-1].lower() if len(name) > 1 else "", set()) - {event.lane}
+    }

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from commitlake.pipelines.lake.feeds.column_types import ColumnType
-from commitlake.pipelines.lake.feeds.source_table import SourceColumn, SourceTable
+from commitlake.pipelines.lake.feeds.source_table import NEVER, Restart, SourceColumn, SourceTable
 from commitlake.pipelines.lake.targets import stored_json
 from commitlake.pipelines.lake.targets.feed_state import Problem
 
@@ -29,8 +29,20 @@ def to_json(table: SourceTable) -> str:
             "statement_at": table.statement_at,
             "renamed_at": table.renamed_at,
             "snapshot_at": table.snapshot_at,
-            "statement_digest": table.statement_digest,
-            "restarts_ms": table.restarts_ms,
+            "statements": table.statements,
+            "restarts": [
+                (each.topic, each.offset, each.lane, each.since_ms, each.until_ms) for each in table.restarts
+            ],
+            "statement_ms": table.statement_ms,
+            "statement_lane": table.statement_lane,
+            "source": table.source,
+            "heir": table.heir,
+            "server": table.server,
+            "has_had_rows": table.has_had_rows,
+            "rows_from": table.rows_from,
+            "lanes": table.lanes,
+            "early_move_stamp": table.early_move_stamp,
+            "is_loading": table.is_loading,
             "nulls_from": table.nulls_from,
         }
     )
@@ -39,6 +51,8 @@ def to_json(table: SourceTable) -> str:
 def from_json(text: str, uri: str) -> SourceTable:
     """Read the state of the table at `uri`. Raises StoreError if a newer release wrote it."""
     stored = stored_json.load(text, uri)
+    if stored["version"] == 1:
+        stored |= _added_in_version_2(stored)
     return SourceTable(
         columns=list(map(_column, stored["columns"])),
         problems=list(map(Problem.from_stored, stored["problems"])),
@@ -57,10 +71,38 @@ def from_json(text: str, uri: str) -> SourceTable:
         statement_at=stored["statement_at"],
         renamed_at=stored["renamed_at"],
         snapshot_at=stored["snapshot_at"],
-        statement_digest=stored["statement_digest"],
-        restarts_ms=stored["restarts_ms"],
+        statements=[(digest, stamp) for digest, stamp in stored["statements"]],
+        restarts=[Restart(*each) for each in stored["restarts"]],
+        statement_ms=stored["statement_ms"],
+        statement_lane=stored["statement_lane"],
+        source=stored["source"],
+        heir=stored["heir"] and tuple(stored["heir"]),
+        server=stored["server"],
+        has_had_rows=stored["has_had_rows"],
+        rows_from=stored["rows_from"],
+        lanes=stored["lanes"],
+        early_move_stamp=stored["early_move_stamp"],
+        is_loading=stored["is_loading"],
         nulls_from=stored["nulls_from"],
     )
+
+
+def _added_in_version_2(stored: Mapping[str, Any]) -> dict[str, Any]:
+    digest = stored["statement_digest"].partition(" ")[0]
+    return {
+        "statements": [(digest, 0)] if digest else [],
+        "restarts": [("", 0, "", time_ms, time_ms - 1) for time_ms in stored["restarts_ms"]],
+        "statement_ms": NEVER,
+        "statement_lane": "",
+        "source": "",
+        "heir": None,
+        "server": "",
+        "has_had_rows": stored["has_rows"],
+        "rows_from": 0 if stored["has_rows"] else NEVER,
+        "lanes": [],
+        "early_move_stamp": NEVER,
+        "is_loading": False,
+    }
 
 
 def _stored_column(column: SourceColumn) -> dict[str, Any]:

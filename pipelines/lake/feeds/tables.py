@@ -16,6 +16,7 @@ from commitlake.pipelines.lake.feeds import problems, table_json
 from commitlake.pipelines.lake.feeds.changes import KEEPS_NULLS, typed_changes
 from commitlake.pipelines.lake.feeds.evolution import TablePlan
 from commitlake.pipelines.lake.feeds.merging import (
+    EARLY_MOVE,
     ORIGINS_TYPE,
     UNLINKED,
     as_current,
@@ -23,8 +24,8 @@ from commitlake.pipelines.lake.feeds.merging import (
     merged,
     value_columns,
 )
-from commitlake.pipelines.lake.feeds.source_table import SourceTable, Watermark
-from commitlake.pipelines.lake.feeds.survey import FORMATS
+from commitlake.pipelines.lake.feeds.source_table import NEVER, SourceTable, Watermark
+from commitlake.pipelines.lake.feeds.summaries import FORMATS
 from commitlake.pipelines.lake.targets.columns import OFFSET, ORIGINAL_NAME, ORIGINS
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_state import ROUND, Problem, Round, TableName
@@ -44,7 +45,7 @@ TABLE_PROPERTY = "commitlake.sourceTable"
 # The Delta version that the table's last round started from, plus one.
 _BASE_VERSION = f"{APP_PREFIX}base_version"
 # A position has up to 38 digits, so it takes two transaction versions.
-_WATERMARK = [f"{APP_PREFIX}watermark.{name}" for name in ("high", "low", "time_ms")]
+_WATERMARK = [f"{APP_PREFIX}watermark.{name}" for name in ("high", "low", "time_ms", "stamp", "digest")]
 # Up to this size, rewriting a table is faster than finding the files that change.
 SMALL_TABLE_BYTES = 1024**2
 
@@ -67,8 +68,8 @@ def stored_plan(name: TableName, table: Target, start: int) -> TablePlan:
     """Return a plan that continues from a table's stored rows."""
     if (state := stored_state(table)) is None:
         return TablePlan(start=start)
-    high, low, time_ms = map(table.version.transaction_version, _WATERMARK)
-    applied = Watermark((high << 63) + low - 1, time_ms - 1)
+    high, low, time_ms, stamp, digest = map(table.version.transaction_version, _WATERMARK)
+    applied = Watermark((high << 63) + low - 1, time_ms - 1, max(stamp - 1, NEVER), max(digest - 1, NEVER))
     return TablePlan(state, name, start, applied, applied)
 
 
@@ -160,7 +161,7 @@ def _define(change: TargetChange, state: SourceTable, definition: Definition, ow
     keys = tuple(
         name.lower() for name, each in zip(names, state.columns, strict=True) if each.name in state.key
     )
-    own = replace(definition, topic=",".join(state.topics), upsert_key=keys, tables=())
+    own = replace(definition, topic=",".join(state.topics), upsert_key=keys, tables=(), source=())
     properties = {TABLE_PROPERTY: table_json.to_json(state)}
     make_directory(table.uri)
     if (own, properties[TABLE_PROPERTY]) != (table.definition, table.version.table_property(TABLE_PROPERTY)):
@@ -172,7 +173,8 @@ def _commit(change: TargetChange, plan: TablePlan, base: Target | None, this_rou
     table = change.target
     if base is not None and base is not table:
         change.mark_unchecked(base.erasure_mark)
-    marks = (*divmod(plan.watermark.position + 1, 2**63), plan.watermark.time_ms + 1)
+    mark = plan.watermark
+    marks = (*divmod(mark.position + 1, 2**63), mark.time_ms + 1, mark.stamp + 1, mark.digest + 1)
     change.versions |= dict(zip(_WATERMARK, marks, strict=True))
     change.versions |= {ROUND: this_round.number, _BASE_VERSION: table.version.version + 1}
     change.commit(this_round.end)
@@ -258,8 +260,11 @@ def _note_findings(rows: DataFrame, plan: TablePlan, ignores_unknown_rows: bool)
                 state.nulls_from = since if state.nulls_from is None else min(since, state.nulls_from)
             elif kind == UNLINKED:
                 needs_replay = True
+            elif kind == EARLY_MOVE:
+                state.early_move_stamp = plan.watermark.stamp
             elif kind != problems.UNKNOWN_ROW or not ignores_unknown_rows:
                 state.report(Problem(kind, offset, state.columns[int(index)].name if index else ""))
+                needs_replay |= kind == problems.DISORDER
     if (since_offset := state.nulls_from) is not None:
         state.problems = [
             each

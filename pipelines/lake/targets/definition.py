@@ -29,6 +29,7 @@ class Definition:
     changes: str = ""
     time_zone: str = ""
     tables: tuple[str, ...] = ()
+    source: tuple[str, ...] = ()
 
     @property
     def topics(self) -> tuple[str, ...]:
@@ -55,6 +56,7 @@ class Definition:
             "changes": self.changes,
             "time_zone": self.time_zone,
             "tables": self.tables,
+            "source": self.source,
         }
         return json.dumps(stored | {name: value for name, value in later.items() if value})
 
@@ -73,6 +75,7 @@ class Definition:
             changes=stored.pop("changes", ""),
             time_zone=stored.pop("time_zone", ""),
             tables=tuple(stored.pop("tables", ())),
+            source=tuple(stored.pop("source", ())),
         )
         if stored:
             raise written_by_newer_release(uri, f"the unknown option {next(iter(stored))!r}")

@@ -64,6 +64,7 @@ class TableEntry:
         must_replay: Whether the next round derives it again from the retained log.
         lost_from: Until then, the offset from which it may reflect messages that the log does not have.
         has_new_zone: Until then, whether its rows were read in another time zone than the feed's.
+        source: Like `rows_from`, a copy of the table's own attribute.
     """
 
     topics: list[str] = field(default_factory=list)
@@ -76,6 +77,8 @@ class TableEntry:
     must_replay: bool = False
     lost_from: int | None = None
     has_new_zone: bool = False
+    source: str = ""
+    rows_from: int = -1
 
     def to_stored(self) -> dict[str, Any]:
         return {
@@ -89,6 +92,8 @@ class TableEntry:
             "must_replay": self.must_replay,
             "lost_from": self.lost_from,
             "has_new_zone": self.has_new_zone,
+            "source": self.source,
+            "rows_from": self.rows_from,
         }
 
     @classmethod
@@ -104,6 +109,8 @@ class TableEntry:
             must_replay=stored["must_replay"],
             lost_from=stored["lost_from"],
             has_new_zone=stored["has_new_zone"],
+            source=stored.get("source", ""),
+            rows_from=stored.get("rows_from", 0),
         )
 
 
@@ -117,6 +124,9 @@ class FeedState:
         unreadable_counts: By topic, the number of those messages.
         ignored: By topic, the offset up to which the user has declared them harmless.
         skipped: By topic, the offset up to which messages have expired that the feed may not have applied.
+        doubts: By kind of problem, the offset and stamp of the last message that may concern any table of the feed.
+        ignored_doubts: By kind, the offset up to which the user has declared those harmless.
+        needs_repair: Whether release 0.4.0 derived the tables, and the user has not been told to rebuild them.
         has_snapshot: Whether any table has had a snapshot.
         must_replay: Whether the next round derives every table again, including those that are not listed yet.
     """
@@ -127,6 +137,9 @@ class FeedState:
     unreadable_counts: dict[str, int] = field(default_factory=dict)
     ignored: dict[str, int] = field(default_factory=dict)
     skipped: dict[str, int] = field(default_factory=dict)
+    doubts: dict[str, tuple[int, int]] = field(default_factory=dict)
+    ignored_doubts: dict[str, int] = field(default_factory=dict)
+    needs_repair: bool = False
     has_snapshot: bool = False
     must_replay: bool = False
 
@@ -145,6 +158,9 @@ class FeedState:
             unreadable_counts=stored["unreadable_counts"],
             ignored=stored["ignored"],
             skipped=stored["skipped"],
+            doubts={kind: (offset, stamp) for kind, (offset, stamp) in stored.get("doubts", {}).items()},
+            ignored_doubts=stored.get("ignored_doubts", {}),
+            needs_repair=stored.get("needs_repair", True),
             has_snapshot=stored["has_snapshot"],
             must_replay=stored["must_replay"],
         )
@@ -158,6 +174,9 @@ class FeedState:
                 "unreadable_counts": self.unreadable_counts,
                 "ignored": self.ignored,
                 "skipped": self.skipped,
+                "doubts": self.doubts,
+                "ignored_doubts": self.ignored_doubts,
+                "needs_repair": self.needs_repair,
                 "has_snapshot": self.has_snapshot,
                 "must_replay": self.must_replay,
             }
@@ -174,11 +193,19 @@ class FeedState:
             earlier = self.unreadable_counts.get(topic, 1) if topic in self.unreadable else 0
             self.unreadable[topic], self.unreadable_counts[topic] = last_offset, earlier + count
 
+    def note_doubt(self, kind: str, offset: int, stamp: int) -> None:
+        """Record a message that may concern any table, unless it is known or ignored."""
+        last_offset, last_stamp = self.doubts.get(kind, (-1, 0))
+        if offset > self.ignored_doubts.get(kind, -1):
+            self.doubts[kind] = max(offset, last_offset), max(stamp, last_stamp)
+
     def ignore_unreadable(self, offset: int) -> bool:
-        """Stop reporting the unreadable messages of a topic whose last one is at `offset`. Return whether there is one."""
+        """Stop reporting the messages of a topic or kind whose last one is at `offset`. Return whether there is one."""
         for topic in [topic for topic, last in self.unreadable.items() if last == offset]:
             self.ignored[topic] = self.unreadable.pop(topic)
-        return offset in self.ignored.values()
+        for kind in [kind for kind, (last, _) in self.doubts.items() if last == offset]:
+            self.ignored_doubts[kind] = self.doubts.pop(kind)[0]
+        return offset in (*self.ignored.values(), *self.ignored_doubts.values())
 
     def needed_from(self, offset: int, topic: str | None = None) -> int:
         """Return the lowest offset at which a table resumes, given the feed's own.

@@ -47,5 +47,6 @@ def take_over_advice(snapshot: Snapshot, also: Collection[str] = ()) -> str | No
         return None
     return (
         f"this store does not refresh or erase {plural(len(pending), 'materialized table')} of its former master: "
-        f"{', '.join(pending)}. Take over each, as in {take_over_command(snapshot.store.uri, pending[0])}"
+        f"{', '.join(pending)}. Take over each, as in {take_over_command(snapshot.store.uri, pending[0])}, or add "
+        "--take-over to `sync` if that writes them"
     )

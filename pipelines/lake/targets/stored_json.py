@@ -10,7 +10,7 @@ from typing import Any
 from commitlake.pipelines.errors import StoreError
 
 # Release 0.4.0 wrote version 1, which has no key for the version.
-VERSION = 1
+VERSION = 2
 
 
 def dump(stored: dict[str, Any]) -> str:

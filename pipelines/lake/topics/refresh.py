@@ -14,6 +14,7 @@ from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
 from commitlake.pipelines.errors import BadInput, Command
+from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.position import (
@@ -22,6 +23,7 @@ from commitlake.pipelines.lake.targets.position import (
     for_topic,
     schema_hashes,
 )
+from commitlake.pipelines.lake.targets.registry import masters_targets
 from commitlake.pipelines.lake.targets.resumption import (
     Findings,
     Resumption,
@@ -209,6 +211,7 @@ def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest)
     context.wrote = True
 
     _report_columns(context, snapshot, target, definition, schema)
+    _warn_of_lost_rows(context, plan, target)
     if warning := unused_warning(target.uri, definition, new_errors, counts.skipped):
         context.warn(warning)
     return replace(
@@ -352,6 +355,19 @@ def _count_body_errors(errors: DataFrame, target: Target, start: int) -> tuple[i
     if not count or start >= target.position.offset or BODY_ERROR not in target.rows.columns:
         return count, count
     return count, errors.join(target.rows.where(F.col(BODY_ERROR).isNotNull()), OFFSET, "left_anti").count()
+
+
+def _warn_of_lost_rows(context: JobContext, plan: _Plan, target: Target) -> None:
+    """A rebuild takes the rows of messages that a failover lost for expired ones, if their offsets have expired here."""
+    if plan.decision.findings.is_own or target.uri not in masters_targets(plan.snapshot):
+        return
+    start = read_epochs(plan.snapshot)[-1].start_offset
+    end = min(target.position.offset, plan.log.min_offset)
+    if start < end and (lost := target.rows.where(F.col(OFFSET).between(start, end - 1)).count()):
+        context.warn(
+            f"{target.uri} keeps {plural(lost, 'row')} of messages that the failover lost. If those messages have been "
+            f"archived or put again, delete the rows WHERE {OFFSET} BETWEEN {start} AND {end - 1}"
+        )
 
 
 def _report_columns(

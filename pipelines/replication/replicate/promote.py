@@ -159,7 +159,8 @@ def _depose(context: JobContext, old: StoreTables, broker_id: int) -> None:
     if begins < ends:
         context.warn(
             f"the old master at {old.uri} has {ends - begins} bytes from byte {begins} on that were not replicated. They "
-            "will move to its cut_rows table when it replicates from this store; put those messages again here"
+            "will move to its cut_rows table when it replicates from this store. Put those messages again here, except "
+            "archived ones, which `archive` and `sync` fetch again"
         )
     try:
         repeated = _unreplicated_consumption(context.store.snapshot(), old.snapshot())

@@ -1,12 +1,13 @@
 """Decide from a topic's bodies whether it is a change feed, JSON or neither."""
 
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Sequence
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
-from commitlake.pipelines.lake.feeds.recognition import recognize
+from commitlake.pipelines.lake.feeds.recognition import recognize, unsupported_format
 from commitlake.pipelines.lake.targets.position import ABSENT
 from commitlake.pipelines.lake.targets.registry import own_registrations
 from commitlake.pipelines.lake.targets.rows import stored_messages
@@ -49,8 +50,10 @@ def decide(context: JobContext, topic: str, uri: str) -> str | None:
         return None
     rows, sampled = newest_bodies(snapshot, topic)
     objects = rows.where(F.ltrim(F.substring("payload", 1, 16).cast("string")).startswith("{"))
-    if _may_be_feed(topic) and (changes := feed_format(_newest_payloads(objects))) is not None:
+    newest = _newest_payloads(objects) if _may_be_feed(topic) else []
+    if (changes := feed_format(newest)) is not None:
         return changes if known is None or forget_inferred(context, known) else None
+    _warn_of_unsupported_feed(context, topic, newest or _newest_payloads(rows))
     sample = summarize_rows(rows, None)
     if has_only_data_keys(sample.root):
         if known is None or forget_inferred(context, known):
@@ -68,6 +71,13 @@ def decide(context: JobContext, topic: str, uri: str) -> str | None:
     else:
         record_inferred(context, topic, fields, detected_options(sample))
     return None
+
+
+def _warn_of_unsupported_feed(context: JobContext, topic: str, bodies: Sequence[bytes]) -> None:
+    found = Counter(filter(None, map(unsupported_format, bodies)))
+    for advice, count in found.items():
+        if 2 * count >= len(bodies) and _may_be_feed(topic):
+            context.warn_once(f"{topic} gets one row per message, because it has {advice}")
 
 
 def _other_targets(snapshot: Snapshot, topic: str, uri: str) -> list[str]:

@@ -4,7 +4,7 @@ import re
 import zlib
 from collections.abc import Callable, Collection
 
-from commitlake.pipelines.lake.feeds.survey import FORMATS
+from commitlake.pipelines.lake.feeds.summaries import FORMATS
 
 # The formats of change feeds. All topics of one format share a directory of this name.
 FEED_FORMATS = tuple(FORMATS)

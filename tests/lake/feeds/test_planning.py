@@ -8,54 +8,24 @@ import pytest
 from commitlake.pipelines.lake.feeds import debezium, problems, table_json
 from commitlake.pipelines.lake.feeds.evolution import TablePlan
 from commitlake.pipelines.lake.feeds.mysql_ddl import parse_ddl
+from commitlake.pipelines.lake.feeds.names import resolved
 from commitlake.pipelines.lake.feeds.planning import (
-    names_in,
     plan_round,
-    resolved,
     write_order,
 )
 from commitlake.pipelines.lake.feeds.recognition import recognize
 from commitlake.pipelines.lake.feeds.source_table import SourceTable
-from commitlake.pipelines.lake.feeds.survey import as_events
 from tests.lake.feeds.messages import canal_ddl, canal_rows
 from tests.lake.feeds.recordings import NAMES, recording
-
-
-def group_of(offset, body, key=None):
-    """Summarize one message, as `summarize` does in Spark."""
-    if "isDdl" in body:
-        kind, place, time_ms = "statement" if body["isDdl"] else "rows", offset, body["es"]
-        own = {
-            "database": body["database"],
-            "table": body["table"],
-            "source": "canal",
-            "statement": body["sql"],
-        }
-        shape, key, source, is_read = body["mysqlType"], body["pkNames"], {}, False
-    else:
-        payload, source = body["payload"], body["payload"]["source"]
-        kind = {None: "statement", "t": "truncate", "r": "snapshot"}.get(payload.get("op"), "rows")
-        if "file" in source:
-            place = source["pos"] * 10**10 + source["row"]
-        else:
-            place = int(json.loads(source["sequence"])[0] or source["lsn"]) * 10**18 + source["lsn"]
-        own = {"database": source["db"], "table": source["table"], "statement": payload.get("ddl")}
-        own["source"], time_ms = "mysql" if "file" in source else "other", source["ts_ms"]
-        shape = next((each["fields"] for each in body["schema"]["fields"] if each["field"] == "after"), None)
-        key, is_read = key and list(json.loads(key)["payload"]), source["snapshot"] != "false"
-    bounds = {"offset": offset, "place": place, "time_ms": time_ms}
-    return own | {f"{side}_{name}": value for name, value in bounds.items() for side in ("min", "max")} | {
-        "topic": "T", "kind": kind, "namespace": source.get("schema"), "shape": json.dumps(shape), "shape_id": 0,
-        "key": key and json.dumps(key), "is_read": is_read, "has_positions": bool(source), "has_placeholders": False,
-    }  # fmt: skip
+from tests.lake.feeds.summaries import events_from, events_of, group_of
 
 
 @cache
-def events_of(name):
+def recorded_events(name):
     feed = recording(name)
     records = (each for each in feed.records if each["body"])
-    groups = [group_of(n, json.loads(each["body"]), each["key"]) for n, each in enumerate(records)]
-    return as_events(groups, feed.changes)
+    groups = [group_of(1000 * n, json.loads(each["body"]), each["key"]) for n, each in enumerate(records)]
+    return events_from(groups, feed.changes)
 
 
 def planned(*rounds):
@@ -63,8 +33,10 @@ def planned(*rounds):
     tables = {}
     for events in rounds:
         events = resolved(events, tables)
-        before = {name: tables.get(name, TablePlan()) for each in events for name in names_in(each)}
-        for name, plan in plan_round(events, before).items():
+        before = {name: tables.get(name, TablePlan()) for each in events for name in each.names}
+        for name, plan in plan_round(
+            events, before, "debezium" if events[0].has_positions else "canal"
+        ).items():
             assert not plan.is_disordered
             state = table_json.from_json(table_json.to_json(plan.state), "lake")
             tables[name] = TablePlan(state, name, applied=plan.watermark, watermark=plan.watermark)
@@ -80,7 +52,7 @@ def outline(tables):
 
 @pytest.mark.parametrize("name", NAMES)
 def test_every_split_gives_the_columns_and_keys_of_the_database(name):
-    events = events_of(name)
+    events = recorded_events(name)
     whole = planned(events)
     for label, table in recording(name).tables.items():
         assert [each.name for each in whole[label].columns if not each.is_retired] == [
@@ -92,7 +64,7 @@ def test_every_split_gives_the_columns_and_keys_of_the_database(name):
 
 
 def test_statements_may_arrive_before_their_rows():
-    events = events_of("debezium-mysql-a")
+    events = recorded_events("debezium-mysql-a")
     statements = [each for each in events if getattr(each, "is_in_band", True) is False]
     rows = [each for each in events if each not in statements]
     assert outline(planned(statements, rows)) == outline(planned(events))
@@ -107,7 +79,7 @@ def test_recorded_messages_are_recognized(name):
 def after(*statements):
     bodies = [canal_rows("INSERT", [{"id": "1", "a": "x", "b": "2"}], id="int", a="varchar(9)", b="int")]
     bodies += map(canal_ddl, statements)
-    return planned(as_events([group_of(n, body) for n, body in enumerate(bodies)], "canal"))
+    return planned(events_of(bodies))
 
 
 @pytest.mark.parametrize(
@@ -133,7 +105,7 @@ def test_exact_alterations(clauses, columns):
         ("ALTER TABLE t ADD c datetime DEFAULT CURRENT_TIMESTAMP", problems.NEW_DEFAULT),
         ("ALTER TABLE t ADD c int AS (b + 1)", problems.NEW_DEFAULT),
         ("ALTER TABLE t MODIFY a int", problems.NEW_TYPE),
-        ("ALTER TABLE t DROP PRIMARY KEY, ADD PRIMARY KEY (id, b)", problems.NEW_KEY),
+        ("ALTER TABLE t DROP PRIMARY KEY, ADD PRIMARY KEY (b)", problems.NEW_KEY),
         ("ALTER TABLE t DROP PARTITION p0, p1", problems.OPAQUE),
         ("ALTER TABLE t ADD (", problems.OPAQUE),
         ("RENAME TABLE t TO old, unseen TO t", problems.RENAMED),
@@ -145,7 +117,14 @@ def test_inexact_alterations_are_reported_until_a_truncation(statement, kind):
 
 
 @pytest.mark.parametrize(
-    "sql", ["GRANT ALL ON *.* TO x", "CREATE VIEW v AS SELECT 1", "DROP TEMPORARY TABLE t"]
+    "sql",
+    [
+        "GRANT ALL ON *.* TO x",
+        "CREATE VIEW v AS SELECT 1",
+        "DROP TEMPORARY TABLE t",
+        "CREATE EVENT e ON SCHEDULE EVERY 1 DAY DO BEGIN DO 1; TRUNCATE TABLE t; END",
+        "CREATE DEFINER=`a`@`%` PROCEDURE p() BEGIN DROP TABLE t; DROP TABLE u; END",
+    ],
 )
 def test_statements_without_an_effect(sql):
     assert parse_ddl(sql, "shop") == []
@@ -156,9 +135,9 @@ def test_statements_without_an_effect(sql):
     [("a TO b", ["bc", "a"]), ("a TO b, c TO a", ["b", "a", "c"]), ("a TO x, b TO a, x TO b", ["c", "ab"])],
 )
 def test_renamed_rows_are_committed_before_their_table_is_emptied(renames, order):
-    events = resolved(as_events([group_of(1, canal_ddl(f"RENAME TABLE {renames}"))], "canal"), ())
+    events = resolved(events_of([canal_ddl(f"RENAME TABLE {renames}")]), ())
     stored = {("shop", name): TablePlan(SourceTable(has_start=True), ("shop", name)) for name in "abc"}
-    plans = plan_round(events, stored | {("shop", "x"): TablePlan()})
+    plans = plan_round(events, stored | {("shop", "x"): TablePlan()}, "canal")
     del plans["shop", "x"]
     assert ["".join(name for _, name in group) for group in write_order(plans)] == order
 

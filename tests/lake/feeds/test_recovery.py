@@ -61,7 +61,7 @@ def test_stopped_table_keeps_its_segments_and_shows_as_lag(harness):
     feed = Feed(harness(mappedFileSizeCommitLog="1024"))
     feed.put(TIMED, *(person("INSERT", (key, "ann" if key else "bob")) for key in range(4)))
     feed.put(person("INSERT", (4, "cy")), topic="Other")
-    assert error_of(feed, topic=["Feed", "Other"]) == "TIME_ZONE_REQUIRED"
+    assert error_of(feed, topic=["Feed", "Other"], source="default=Other") == "TIME_ZONE_REQUIRED"
     feed.store.dispatch(now_ms=START_MS)
     assert expire_segments(feed.harness, START_MS + DAY_MS) == 0
     metrics = feed.store.metrics(now_ms=START_MS).text.splitlines()

@@ -1,0 +1,248 @@
+"""Give Canal's messages positions that follow the binlog, although its statements and rows travel apart.
+
+A position is the message's offset, unless something that precedes it in the binlog comes later in the log. It is then just
+above the position of that. Rows that share a batch with a statement are placed by their columns. If that leaves a choice
+that matters, the table is reported.
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise
+
+from commitlake.pipelines.lake.feeds import problems, stamps
+from commitlake.pipelines.lake.feeds.events import RowEvent, StatementEvent, TableEvent
+from commitlake.pipelines.lake.feeds.evolution import Moment, TablePlan
+from commitlake.pipelines.lake.feeds.mysql_ddl import CreateTable, OpaqueChange
+from commitlake.pipelines.lake.feeds.outlines import Outline, can_precede, has_same_effect
+from commitlake.pipelines.lake.feeds.stamps import Mark
+from commitlake.pipelines.lake.feeds.statement_order import EARLIER_ROUND, Step, ordered_steps
+from commitlake.pipelines.lake.targets.feed_state import Problem, TableName
+
+# As the index of the step that some rows follow: they precede all of their table's.
+_START = -1
+# Problems that a late statement may explain.
+_OF_MISSING_STATEMENTS = (problems.UNORDERED, problems.LOST_COLUMN, problems.DISORDER)
+
+
+@dataclass
+class _Rows:
+    """Rows, and the steps of their table that they may directly follow, in order."""
+
+    event: RowEvent
+    places: list[int]
+
+
+def in_binlog_order(events: Sequence[TableEvent], plans: Mapping[TableName, TablePlan]) -> list[TableEvent]:
+    """Position the events of tables that statements connect, without the repeats. Note in the plans what came too late."""
+    rows = sorted(
+        (each for each in events if isinstance(each, RowEvent)), key=lambda each: each.span.first_offset
+    )
+    for event in rows:
+        _check_late_rows(plans[event.table], event)
+    statements = [_flagged_if_late(each, plans) for each in events if isinstance(each, StatementEvent)]
+    if not statements:
+        return list(rows)
+
+    applied = dict(
+        sorted((each for plan in plans.values() for each in plan.state.statements), key=lambda x: x[1])
+    )
+    applied_to = max(plan.replayed_to or 0 for plan in plans.values())
+    steps = ordered_steps(statements, _outlines(rows, statements, plans), applied, applied_to)
+    _date_repeats(steps, rows, plans)
+    placed = [
+        each for name in plans for each in _place(name, [one for one in rows if one.table == name], steps)
+    ]
+    for step in steps:
+        if step.repeats == EARLIER_ROUND:
+            _check_late_repeat(step.event, applied[step.event.digest], plans)
+    result = _positioned(steps, placed)
+    if not any(step.is_contested for step in steps):
+        return [*statements, *rows]
+    _bar_replays(steps, events, plans, applied_to)
+    return result
+
+
+def _check_late_rows(plan: TablePlan, event: RowEvent) -> None:
+    """Rows must follow the statements of earlier rounds, and any key update that arrived before the row that it moved."""
+    state, mark = plan.state, event.mark
+    if plan.replayed_to is not None:
+        return
+    last = Mark(state.statement_lane, state.statements[-1][1], -1) if state.statements else None
+    is_before_move = 0 < mark.stamp <= state.early_move_stamp and len({*state.lanes, mark.lane}) > 1
+    if is_before_move or (last is not None and not stamps.precedes(last, mark)):
+        plan.disorder(Moment(mark.offset, mark.offset))
+
+
+def _flagged_if_late(event: StatementEvent, plans: Mapping[TableName, TablePlan]) -> StatementEvent:
+    """Flag a statement that may precede what an earlier round has applied."""
+
+    def is_late_for(plan: TablePlan) -> bool:
+        lanes = filter(None, (*plan.state.lanes, plan.state.statement_lane))
+        return not all(stamps.precedes(Mark(lane, plan.applied.stamp, -1), event.mark) for lane in lanes)
+
+    late = [plans[name] for name in event.names if name in plans and is_late_for(plans[name])]
+    creates = any(isinstance(each, CreateTable) and not each.may_exist for each in event.statements)
+    for plan in late:
+        if creates or any(each.kind in _OF_MISSING_STATEMENTS for each in plan.state.problems):
+            plan.disorder(Moment(event.mark.offset, event.mark.offset))
+    return replace(event, is_late=bool(late))
+
+
+def _check_late_repeat(event: StatementEvent, first_stamp: int, plans: Mapping[TableName, TablePlan]) -> None:
+    """An earlier round may have applied repeats of rows that precede the statement, if it got that far into the repeats."""
+    for plan in (plans[name] for name in event.names if name in plans):
+        newest = plan.applied.stamp
+        is_first_delivery = stamps.may_share_batch(first_stamp, newest) or stamps.follows_restart(
+            newest, event.mark.stamp
+        )
+        if newest > first_stamp > 0 and not is_first_delivery:
+            plan.disorder(Moment(event.mark.offset, event.mark.offset))
+
+
+def _outlines(
+    rows: Sequence[RowEvent], statements: Sequence[StatementEvent], plans: Mapping[TableName, TablePlan]
+) -> dict[TableName, Outline]:
+    """Return the tables before the statements. Rows that precede all of their table's statements are the newest evidence."""
+    tables = {name: Outline.of_table(plan.state) for name, plan in plans.items()}
+    for event in rows:
+        own = (each for each in statements if event.table in each.names)
+        is_current = plans[event.table].replayed_to is None and tables[event.table].exists is not False
+        if event.shape and is_current and all(_precedes(event, each) for each in own):
+            tables[event.table] = Outline.of_rows(event.shape)
+    return tables
+
+
+def _date_repeats(
+    steps: Sequence[Step], rows: Sequence[RowEvent], plans: Mapping[TableName, TablePlan]
+) -> None:
+    """Note the latest source time of the rows before each repeated statement. Later ones cannot be repeats of those."""
+    for step in steps:
+        if step.repeats is None:
+            continue
+        own = [plans[name] for name in step.event.names if name in plans]
+        times = [
+            each.state.statement_ms if step.repeats == EARLIER_ROUND else each.applied.time_ms for each in own
+        ]
+        if step.repeats != EARLIER_ROUND:
+            first = steps[step.repeats].event
+            earlier = (each for each in rows if each.table in first.names and _precedes(each, step.event))
+            times += [each.span.last_ms for each in earlier if _precedes(each, first) is not False]
+        step.latest_ms = max(step.event.span.first_ms, *times)
+
+
+def _precedes(rows: RowEvent, statement: StatementEvent) -> bool | None:
+    last = Mark(rows.lane, rows.span.last_stamp, rows.span.last_offset)
+    verdicts = {stamps.precedes(each, statement.mark) for each in (rows.mark, last)}
+    return verdicts.pop() if len(verdicts) == 1 else None
+
+
+def _place(name: TableName, rows: Sequence[RowEvent], steps: Sequence[Step]) -> list[_Rows]:
+    """Find the place of a table's rows, which are in the log's order. Flag the steps that stay unordered with some."""
+    own = [index for index, step in enumerate(steps) if name in step.event.names]
+    placed = [_Rows(event, _places(event, own, steps)) for event in rows]
+    for lane in {event.lane for event in rows}:
+        _keep_lane_order([each for each in placed if each.event.lane == lane])
+    for each in placed:
+        for step in (steps[index] for index in own if each.places[0] < index <= each.places[-1]):
+            step.is_doubtful |= not has_same_effect(step.event, name, each.event.shape)
+    return placed
+
+
+def _places(event: RowEvent, own: Sequence[int], steps: Sequence[Step]) -> list[int]:
+    is_before = {index: _precedes(event, steps[index].event) for index in own}
+    first = max((index for index in own if is_before[index] is False), default=_START)
+    end = min((index for index in own if is_before[index]), default=len(steps))
+    if end < first:  # the stamps contradict the queues
+        steps[first].is_doubtful = steps[first].is_contested = True
+    places = [first, *(index for index in own if first < index < end)]
+    if len(places) == 1:
+        return places
+    for index in places[1:]:
+        steps[index].is_contested = True
+    fitting = [place for place, later in pairwise(places) if _fits_before(event, steps[later])]
+    if steps[places[-1]].after.get(event.table, Outline()).admits(event.shape):
+        fitting.append(places[-1])
+    return fitting or places
+
+
+def _fits_before(event: RowEvent, step: Step) -> bool:
+    return (
+        step.before.get(event.table, Outline()).admits(event.shape)
+        and can_precede(step.event, event.table, event.shape)
+        and (step.latest_ms is None or event.span.first_ms <= step.latest_ms)
+    )
+
+
+def _keep_lane_order(lane: Sequence[_Rows]) -> None:
+    for earlier, later in pairwise(lane):
+        later.places = [each for each in later.places if each >= earlier.places[0]] or later.places
+    for later, earlier in pairwise(reversed(lane)):
+        earlier.places = [each for each in earlier.places if each <= later.places[-1]] or earlier.places
+
+
+def _superseded(steps: Sequence[Step]) -> set[tuple[TableName, int]]:
+    """Return the places between a statement and its repeat. All that is there precedes the first, or is sent again."""
+    return {
+        (name, place)
+        for index, step in enumerate(steps)
+        if step.repeats is not None
+        for name in step.event.names
+        for place in range(step.repeats, index)
+    }
+
+
+def _positioned(steps: Sequence[Step], placed: Collection[_Rows]) -> list[TableEvent]:
+    """Assign positions, and flag the steps for which they differ from the offsets."""
+    superseded, result = _superseded(steps), list[TableEvent]()
+    following: dict[int, list[RowEvent]] = {}
+    for each in placed:
+        if kept := [place for place in each.places if (each.event.table, place) not in superseded]:
+            following.setdefault(kept[0], []).append(each.event)
+    reached: dict[TableName, int] = {}
+
+    def add_rows(place: int, floor: int) -> None:
+        for event in following.get(place, ()):
+            first, last = max(event.span.first_offset, floor), max(event.span.last_offset, floor)
+            result.append(
+                replace(
+                    event, floor=floor, span=replace(event.span, first_position=first, last_position=last)
+                )
+            )
+            reached[event.table] = max(reached.get(event.table, 0), last)
+            if first > event.span.first_offset:
+                steps[place].is_contested = True
+
+    add_rows(_START, 0)
+    for index, step in enumerate(steps):
+        names, offset = step.event.names, step.event.span.first_offset
+        position = max(offset, *(reached.get(name, -1) + 1 for name in names))
+        step.is_contested |= position > offset
+        if step.repeats != EARLIER_ROUND and not any((name, index) in superseded for name in names):
+            result.append(_at(step, position))
+        reached |= dict.fromkeys(names, position)
+        add_rows(index, position + 1)
+    return result
+
+
+def _at(step: Step, position: int) -> StatementEvent:
+    event = step.event
+    remaining = (name for name in event.names if step.after.get(name, Outline()).exists is not False)
+    doubts = (
+        tuple(OpaqueChange(name, "", problems.UNORDERED) for name in remaining) if step.is_doubtful else ()
+    )
+    span = replace(event.span, first_position=position, last_position=position)
+    return replace(event, span=span, statements=(*event.statements, *doubts))
+
+
+def _bar_replays(
+    steps: Sequence[Step], events: Sequence[TableEvent], plans: Mapping[TableName, TablePlan], applied_to: int
+) -> None:
+    """Keep a replay on top of expired messages' rows from reading these events again, since it could not place them."""
+    for plan in plans.values():
+        plan.state.barrier_offset = max(
+            plan.state.barrier_offset, *(each.span.last_offset + 1 for each in events)
+        )
+    for step in steps:  # such a replay finds these only in tables that release 0.4.0 wrote
+        if step.is_contested and step.event.span.first_offset < applied_to:
+            for name in plans.keys() & {*step.event.names}:
+                plans[name].state.report(Problem(problems.UNORDERED, step.event.span.first_offset))

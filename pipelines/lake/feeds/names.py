@@ -1,0 +1,110 @@
+"""Resolve the tables that events name, and find those that have to be planned together."""
+
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import replace
+
+from commitlake.pipelines.lake.feeds.events import Event, RowEvent, StatementEvent, TableEvent
+from commitlake.pipelines.lake.feeds.mysql_ddl import (
+    UNQUALIFIED,
+    CreateTable,
+    DropTable,
+    OpaqueChange,
+    RenameTable,
+    Statement,
+    with_names,
+)
+from commitlake.pipelines.lake.targets.feed_state import TableName
+
+
+def resolved(events: Iterable[Event], known: Collection[TableName]) -> list[TableEvent]:
+    """Qualify the names in statements, spell them as the rows do, and expand DROP DATABASE. MySQL may ignore their case."""
+    relevant = [each for each in events if isinstance(each, RowEvent | StatementEvent)]
+    shown = {*known, *(each.table for each in relevant if isinstance(each, RowEvent))}
+    statements = (each for each in relevant if isinstance(each, StatementEvent))
+    certain = (_in_database(each, each.database) for each in statements if _shows_database(each))
+    everything = sorted(
+        {*shown, *(name for each in certain for one in each for name in one.names if len(name) > 1)}
+    )
+
+    def spelled(name: TableName) -> TableName:
+        lower = tuple(part.lower() for part in name)
+        return lower if name not in shown and lower in shown else name
+
+    def expanded(statement: Statement) -> Iterator[Statement]:
+        if len(statement.table) == 1:
+            yield from (DropTable(name) for name in everything if name[0] == statement.table[0])
+        else:
+            yield with_names(statement, spelled)
+
+    def resolve(event: StatementEvent) -> StatementEvent:
+        # A snapshot begins by dropping and creating every table, which did not happen at the source.
+        real = (
+            each
+            for each in _qualified(event, everything)
+            if not event.is_snapshot or isinstance(each, CreateTable)
+        )
+        return replace(event, statements=tuple(one for each in real for one in expanded(each)))
+
+    return [each if isinstance(each, RowEvent) else resolve(each) for each in relevant]
+
+
+def _shows_database(event: StatementEvent) -> bool:
+    """A message's database is that of one of its tables, so it is the session's only if no name in it has that database."""
+    databases = {name[0] for name in event.names}
+    return UNQUALIFIED not in databases or event.database not in {UNQUALIFIED, *databases}
+
+
+def _in_database(event: StatementEvent, database: str) -> list[Statement]:
+    return [
+        with_names(each, lambda name: (database, *name[1:]) if name[0] == UNQUALIFIED else name)
+        for each in event.statements
+    ]
+
+
+def _qualified(event: StatementEvent, known: Collection[TableName]) -> list[Statement]:
+    """If the message does not show the session's database, it is the one that has the tables. Report them if several do."""
+    if _shows_database(event):
+        return _in_database(event, event.database)
+    needed = {each.table[-1].lower() for each in event.statements if each.table[0] == UNQUALIFIED}
+    candidates = sorted({name[0] for name in known if name[-1].lower() in needed})
+    if event.database and len(candidates) <= 1:
+        return _in_database(event, candidates[0] if candidates else event.database)
+    clause = "a statement whose database the message does not show"
+    opaque = {
+        name: each if isinstance(each, OpaqueChange) else OpaqueChange(name, clause)
+        for database in candidates
+        for each in _in_database(event, database)
+        for name in each.names
+        if name in known or name in event.names
+    }
+    return list(opaque.values())
+
+
+def linked(events: Iterable[TableEvent], names: Iterable[TableName]) -> set[TableName]:
+    """Add the tables that exchange rows with the given ones by being renamed. They advance together."""
+    statements = (one for each in events if isinstance(each, StatementEvent) for one in each.statements)
+    pairs, found = [{each.table, each.to} for each in statements if isinstance(each, RenameTable)], set(names)
+    while more := {name for pair in pairs if pair & found for name in pair} - found:
+        found |= more
+    return found
+
+
+def connected(events: Iterable[TableEvent]) -> list[list[TableEvent]]:
+    """Group the events so that no table, nor a template that CREATE TABLE LIKE copies, is in two groups."""
+    named = [each for each in events if each.names]
+    parents: dict[TableName, TableName] = {}
+
+    def root(name: TableName) -> TableName:
+        while (parent := parents.get(name, name)) != name:
+            name = parent
+        return name
+
+    for event in named:
+        statements = event.statements if isinstance(event, StatementEvent) else ()
+        templates = (each.like for each in statements if isinstance(each, CreateTable) and each.like)
+        for name in (*event.names, *templates):
+            parents[root(name)] = root(event.names[0])
+    groups: dict[TableName, list[TableEvent]] = {}
+    for event in named:
+        groups.setdefault(root(event.names[0]), []).append(event)
+    return list(groups.values())

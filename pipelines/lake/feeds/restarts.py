@@ -1,0 +1,140 @@
+"""Notice when Debezium's positions start anew, as after a failover of the database, and keep them increasing.
+
+Each restart begins an era, whose number is added to the positions. A lower position alone proves nothing: connectors repeat
+messages, queues overtake each other, and a transaction's time is when its statement began.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from commitlake.pipelines.lake.feeds import problems
+from commitlake.pipelines.lake.feeds.events import RowEvent, StatementEvent, TableEvent
+from commitlake.pipelines.lake.feeds.evolution import Moment, TablePlan
+from commitlake.pipelines.lake.feeds.mysql_ddl import AlterTable
+from commitlake.pipelines.lake.feeds.source_table import ERA, NEVER, Restart
+from commitlake.pipelines.lake.targets.feed_state import TableName
+from commitlake.pipelines.storage.store.sql_text import text_literal
+
+# The digits of a MySQL position below this are the offset in the binlog file and the row.
+_FILE = 10**24
+# How long a statement and a change may have waited for each other's locks.
+_LOCK_MS = 60_000
+
+
+@dataclass
+class _Seen:
+    """The greatest positions and times so far, and the event with the greatest position if it is of this round."""
+
+    rows: int = NEVER
+    rows_ms: int = NEVER
+    cleared: int = NEVER
+    top: int = NEVER
+    top_ms: int = NEVER
+    server: str = ""
+    event: TableEvent | None = None
+
+    def add(self, event: TableEvent) -> None:
+        span = event.span
+        if isinstance(event, RowEvent):
+            self.rows, self.rows_ms = max(self.rows, span.last_position), max(self.rows_ms, span.last_ms)
+        elif not (event.is_snapshot or all(isinstance(each, AlterTable) for each in event.statements)):
+            self.cleared = max(self.cleared, span.last_position)
+        if span.last_position >= self.top:
+            self.top, self.server, self.event = span.last_position, _server(event) or self.server, event
+        self.top_ms = max(self.top_ms, span.last_ms)
+
+    def is_restart(self, event: TableEvent) -> bool:
+        span, setter = event.span, self.event
+        is_same_topic = setter is not None and setter.topic == event.topic
+        if span.first_position >= self.top or (
+            setter and is_same_topic and span.first_offset < setter.span.first_offset
+        ):
+            return False
+        if self.server and _server(event) not in ("", self.server) and span.first_ms >= self.top_ms:
+            return not (
+                setter and is_same_topic and span.first_offset < setter.span.last_offset
+            )  # two masters
+        is_much_later = span.first_ms > self.top_ms + _LOCK_MS
+        if isinstance(event, StatementEvent):
+            return is_much_later
+        return self._contradicts_rows(event) or (is_much_later and span.first_position < self.cleared)
+
+    def _contradicts_rows(self, event: RowEvent) -> bool:
+        span = event.span
+        if _server(event) and span.first_position // _FILE < self.rows // _FILE:
+            return span.last_ms >= self.rows_ms  # the first of them may be repeats
+        return span.first_position < self.rows and span.first_ms > self.rows_ms
+
+
+def with_eras(events: Sequence[TableEvent], plans: Mapping[TableName, TablePlan]) -> list[TableEvent]:
+    """Add eras to the events of tables that statements connect, and note the restarts in their plans."""
+    restarts = max((list(plan.state.restarts) for plan in plans.values()), key=len)
+    seen = _applied(plans)
+    for event in sorted(
+        filter(_is_evidence, events), key=lambda each: (each.span.last_ms, each.span.first_offset)
+    ):
+        span = event.span
+        if seen.is_restart(_in_era(event, restarts)):
+            until_ms = max(seen.top_ms, span.first_ms)
+            restarts.append(Restart(event.topic, span.first_offset, event.lane, span.first_ms, until_ms))
+            for plan in plans.values():
+                if plan.state.columns and not plan.state.key and isinstance(event, RowEvent):
+                    plan.doubt(problems.RESTART, Moment(span.first_position, span.first_offset))
+        seen.add(_in_era(event, restarts))
+    for plan in plans.values():
+        plan.state.restarts, plan.state.server = list(restarts), seen.server
+    return [_in_era(event, restarts) for event in events]
+
+
+def era_sql(restarts: Sequence[Restart]) -> str:
+    """Return the terms to add to the `place` of a parsed message."""
+    conditions = (
+        f"IF(topic = {text_literal(each.topic)}, offset >= {each.offset}, "
+        f"time_ms > {each.until_ms} OR lane = {text_literal(each.lane)} AND time_ms >= {each.since_ms})"
+        for each in restarts
+    )
+    return "".join(f" + IF({each}, {ERA}BD, 0)" for each in conditions)
+
+
+def _in_era(event: TableEvent, restarts: Sequence[Restart]) -> TableEvent:
+    def era(offset: int, time_ms: int) -> int:
+        return ERA * sum(
+            offset >= each.offset
+            if event.topic == each.topic
+            else time_ms > each.until_ms or (event.lane == each.lane and time_ms >= each.since_ms)
+            for each in restarts
+        )
+
+    span = event.span
+    first = span.first_position + era(span.first_offset, span.first_ms)
+    last = span.last_position + era(span.last_offset, span.last_ms)
+    return replace(event, span=replace(span, first_position=first, last_position=last))
+
+
+def _applied(plans: Mapping[TableName, TablePlan]) -> _Seen:
+    seen = _Seen()
+    for plan in plans.values():
+        state, mark = plan.state, plan.applied
+        if plan.replayed_to is not None:
+            continue  # it meets its messages again, and knows their restarts
+        if (top := max(mark.position, state.statement_at)) > seen.top:
+            seen.top, seen.server = top, state.server
+        seen.rows, seen.rows_ms = max(seen.rows, mark.position), max(seen.rows_ms, mark.time_ms)
+        seen.cleared, seen.top_ms = (
+            max(seen.cleared, state.cleared_at),
+            max(seen.top_ms, mark.time_ms, state.statement_ms),
+        )
+    return seen
+
+
+def _is_evidence(event: TableEvent) -> bool:
+    """The rows of an incremental snapshot have the clock's time, and a position that they only borrow."""
+    return event.has_positions and (
+        isinstance(event, StatementEvent) or event.is_snapshot or not event.is_read
+    )
+
+
+def _server(event: TableEvent) -> str:
+    """Return MySQL's server id. Snapshots have none."""
+    server = event.lane.partition(" ")[0]
+    return "" if server == "0" else server

@@ -1,0 +1,63 @@
+"""Keep apart the database servers that have tables of the same name.
+
+A message's source is Debezium's `source.name` or, for Canal, which names no server, its topic.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from fnmatch import fnmatchcase
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.lake.feeds.events import RowEvent, TableEvent
+from commitlake.pipelines.lake.feeds.evolution import TablePlan
+from commitlake.pipelines.lake.targets.feed_state import TableName
+
+# The name of the source whose databases have no prefix. Its messages may join any table.
+DEFAULT = "default"
+
+
+def expect_rules(rules: Sequence[str]) -> None:
+    if invalid := [each for each in rules if not re.fullmatch(r"[\w.%|-]+=.+", each)]:
+        raise BadInput(
+            f"--source has {invalid[0]!r}; expected NAME=PATTERN, such as 'west=cdc_west*'.",
+            code="INVALID_OPTION",
+        )
+
+
+def named(source: str, rules: Sequence[str]) -> tuple[str, str]:
+    """Return the identity of a source, which is empty if it may join any table, and the prefix of its databases.
+
+    >>> [named(each, ["w=west*", "default=old"]) for each in ("east", "west1", "old")]
+    [('east', ''), ('w', 'w_'), ('', '')]
+    """
+    for name, _, pattern in (each.partition("=") for each in reversed(rules)):
+        if fnmatchcase(source, pattern):
+            return ("", "") if name == DEFAULT else (name, f"{name}_")
+    return source, ""
+
+
+def of_owners(events: Sequence[TableEvent], plans: Mapping[TableName, TablePlan]) -> list[TableEvent]:
+    """Return Debezium's events that are from the source of their tables. The plan of a table notes a second one's rows.
+
+    A connector also sends the statements on tables that another one captures, so only rows make it a table's source.
+    """
+    in_order = sorted(events, key=lambda each: (not isinstance(each, RowEvent), each.span.first_offset))
+    settled = {name for name, plan in plans.items() if plan.state.source and plan.state.has_had_rows}
+    for event in (each for each in in_order if each.source):
+        for name in plans.keys() & {*event.names}:
+            plan, is_rows = plans[name], isinstance(event, RowEvent)
+            if plan.state.source not in ("", event.source) and is_rows:
+                if name in settled:
+                    plan.rival = plan.rival or event.source
+                    continue
+                plan.restart()  # a replay finds the statements of this source
+            if not plan.state.source:
+                plan.state.source = event.source
+            settled |= {name} if is_rows else set()
+
+    def is_own(event: TableEvent) -> bool:
+        return not event.source or all(
+            plans[name].state.source == event.source for name in event.names if name in plans
+        )
+
+    return list(filter(is_own, events))

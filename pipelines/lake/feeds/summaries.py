@@ -1,0 +1,82 @@
+"""Convert the groups of messages that a survey collects into events."""
+
+import hashlib
+import re
+from collections.abc import Mapping, Sequence
+from functools import cache, partial
+from typing import Any
+
+from commitlake.pipelines.lake.feeds import canal, debezium, formats, sources
+from commitlake.pipelines.lake.feeds.events import Event, RowEvent, Span, StatementEvent, UnreadableEvent
+from commitlake.pipelines.lake.feeds.formats import FeedFormat
+from commitlake.pipelines.lake.feeds.mysql_ddl import (
+    UNQUALIFIED,
+    OpaqueChange,
+    Statement,
+    TruncateTable,
+    parse_ddl,
+    with_names,
+)
+from commitlake.pipelines.lake.feeds.mysql_tokens import MysqlSyntaxError
+from commitlake.pipelines.lake.targets.definition import Definition
+from commitlake.pipelines.lake.targets.feed_state import TableName
+
+FORMATS: Mapping[str, FeedFormat] = {"canal": canal, "debezium": debezium}
+# The columns whose least and greatest values make a Span.
+BOUNDED = ("offset", "place", "time_ms", "stamp")
+
+
+def as_events(groups: Sequence[Mapping[str, Any]], definition: Definition) -> list[Event]:
+    """Convert the result of `summarize`."""
+    shape, events = cache(FORMATS[definition.changes].shape), list[Event]()
+    for group in groups:
+        span = Span(*(int(group[f"{name}_{column}"] or 0) for column in BOUNDED for name in ("min", "max")))
+        source, prefix = sources.named(group["origin"], definition.source)
+        topic, kind = group["topic"], group["kind"]
+        common = {"lane": group["lane"], "source": source, "has_positions": group["has_positions"]}
+        table = tuple(part for part in (group["database"], group["namespace"], group["table"]) if part)
+        if kind in formats.UNATTRIBUTED:
+            events.append(UnreadableEvent(topic, span, kind, group["messages"]))
+        elif kind == formats.STATEMENT:
+            statements = tuple(with_names(each, partial(_prefixed, prefix)) for each in _statements(group))
+            database = prefix + group["database"] if group["database"] else UNQUALIFIED
+            digest = _digest(group, span)
+            events.append(
+                StatementEvent(topic, span, statements, database, group["is_read"], digest=digest, **common)
+            )
+        elif kind == formats.TRUNCATE:
+            truncation = TruncateTable(_prefixed(prefix, table))
+            events.append(StatementEvent(topic, span, (truncation,), is_in_band=True, **common))
+        else:
+            shown = shape(group["shape_id"], group["source"], group["shape"], group["key"])
+            names = _prefixed(prefix, table), (group["origin"], table)
+            details = (group[name] for name in ("is_read", "has_placeholders", "digest"))
+            events.append(RowEvent(topic, span, *names, shown, kind == formats.SNAPSHOT, *details, **common))
+    return events
+
+
+def _prefixed(prefix: str, name: TableName) -> TableName:
+    return name if name[0] == UNQUALIFIED else (prefix + name[0], *name[1:])
+
+
+def _statements(group: Mapping[str, Any]) -> list[Statement]:
+    sql, database, table = group["statement"], group["database"], group["table"]
+    try:
+        statements = parse_ddl(sql)
+    except MysqlSyntaxError:
+        clause = "a statement that cannot be parsed"
+        if database:  # a statement on a table has both
+            return [OpaqueChange((database, each), clause) for each in (table or "").split(",") if each]
+        words = dict.fromkeys(quoted or bare for quoted, bare in re.findall(r"`([^`]+)`|([\w$]+)", sql))
+        return [OpaqueChange((UNQUALIFIED, word), clause) for word in words]
+    if database or group["source"] != "canal":
+        return statements
+    # Canal's own history of the table has missed it too, so later rows may have the wrong columns.
+    names = (name for each in statements for name in each.names if len(name) > 1)
+    return [OpaqueChange(name, "a statement that Canal could not parse") for name in names]
+
+
+def _digest(group: Mapping[str, Any], span: Span) -> str:
+    """A transaction id stays the same in a failover, and a position does not. Canal has neither."""
+    identity = (group["transaction"] or span.first_position) if group["has_positions"] else span.first_ms
+    return hashlib.sha256(f"{identity} {group['statement']}".encode()).hexdigest()[:16]
