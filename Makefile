@@ -25,7 +25,7 @@ export PYTHON
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup setup-dev demo airflow airflow-demo package wheel test test-quick test-slow test-all test-nightly \
-	test-shard test-changed test-install coverage minio prepare-slow soak bench docs site lint types audit clean
+	test-shard test-changed test-install coverage minio databases prepare-slow soak bench docs site lint types audit clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-14s %s\n", $$1, $$2}' Makefile
@@ -81,6 +81,9 @@ coverage: setup-dev ## Run the default tests with branch coverage; the report is
 minio: ## Install MinIO for the S3 tests
 	@scripts/minio.sh
 
+databases: setup-dev ## Install MySQL, PostgreSQL, Canal and Debezium for the live runs of change feeds
+	@scripts/databases.sh
+
 prepare-slow: setup-dev airflow package minio ## Install the servers and tools that the slow tests need
 	@scripts/setup_airflow.sh oldest
 	@scripts/browser.sh
@@ -92,7 +95,7 @@ prepare-slow: setup-dev airflow package minio ## Install the servers and tools t
 	@scripts/test_jars.sh cluster48 tests/brokers/remoting/cluster48/pom.xml
 	@scripts/test_jars.sh cluster5 tests/brokers/remoting/cluster5/pom.xml
 
-soak: setup ## Run the soak test; pass options in ARGS
+soak: setup-dev $(if $(filter calendar combined,$(ARGS)),,databases) ## Run the soak test; pass options in ARGS
 	$(VENV)/python -m tests.soak $(ARGS)
 
 bench: setup ## Run the benchmarks and chart the results (one to three hours)

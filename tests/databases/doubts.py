@@ -21,6 +21,23 @@ def unprovable_tables(recording, routing):
         for group in together.values():
             reasons |= _unordered_statements(group) | _unordered_keys(group)
         _follow_renames(reasons, messages)
+    else:
+        defaults = _defaults_that_may_be_null(recording.routings[routing])
+        _follow_renames(defaults, recording.routings[routing])
+        reasons = defaults | reasons
+    return reasons
+
+
+def _defaults_that_may_be_null(messages):
+    """Debezium can replace NULLs by defaults. Only a NULL in a column with a default shows that it does not."""
+    reasons = {}
+    for message in (each for each in messages if each.rows):
+        fields = {each["field"]: each for each in json.loads(message.body)["schema"]["fields"]}
+        for column in (each for each in fields["after"]["fields"] if each["optional"] and "default" in each):
+            if (value := message.rows[0][column["field"]]) is None:
+                return {}
+            if value == column["default"]:
+                reasons[message.table] = "no message shows that a value equal to the default was not NULL"
     return reasons
 
 
@@ -70,6 +87,7 @@ def _repeated_without_key(messages):
 
 def _follow_renames(reasons, messages):
     for each in messages:
-        if each.payload["type"] == "RENAME" and (doubted := sorted(_named_tables(each) & reasons.keys())):
+        is_rename = re.search(r"^RENAME |RENAME TO", each.statement or "")
+        if is_rename and (doubted := sorted(_named_tables(each) & reasons.keys())):
             for name in _named_tables(each):
                 reasons.setdefault(name, f"it shares a rename with {doubted[0]}")

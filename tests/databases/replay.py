@@ -3,6 +3,7 @@
 import zlib
 from collections import Counter
 from dataclasses import dataclass
+from unittest.mock import patch
 
 from deltalake import DeltaTable
 
@@ -59,6 +60,8 @@ class Outcome:
         return failed + self.errors
 
 
+# Skip each operation's commit to job_runs, which has its own tests.
+@patch("commitlake.api.run.record_run", lambda *_: None)
 def replay(spark, directory, recording, routing, seed, rounds=ROUNDS, rebuild=True):
     store, lake = Store(spark, str(directory / "store")), directory / "lake"
     feed = lake / recording.tool

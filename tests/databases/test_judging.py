@@ -43,6 +43,8 @@ def test_rounds_are_also_cut_at_statements():
         ("one-batch.canal", "single", set()),
         ("one-batch.canal", "by-key", {"shop.carts"}),
         ("swap.canal", "topics-by-key", set()),
+        ("mysql-snapshots.debezium", "topics", {"shop.orders"}),
+        ("postgres-1.debezium", "topics", set()),
         ("xa-rollback.canal", "single", {"shop.orders"}),
     ],
 )

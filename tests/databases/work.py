@@ -95,6 +95,8 @@ class Work(Traffic):
 
     def set_default(self):
         name = self.add(table := self.keyed(), "INT")
+        # Debezium reads PostgreSQL's defaults from the catalog, so a late reader would see this one from the start.
+        self.run.catch_up()
         self.alter(table, f"ALTER COLUMN {name} SET DEFAULT 7")
         self.insert(table, 2)
 

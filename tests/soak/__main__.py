@@ -1,4 +1,7 @@
-"""Run two long seeded tests: all features combined, then a calendar of unattended operation.
+"""Run three long seeded tests: live databases, all features combined, then a calendar of unattended operation.
+
+The databases run records the change feeds of real MySQL and PostgreSQL servers, and replays them under every routing
+(tests/databases). A recording that fails is saved in tests/data/databases, where the slow tests replay it.
 
 The combined run is the test in tests/combined with --steps random operations. It is always on a local disk, cannot be
 resumed, and stops at the first step after which the stores differ from the model.
@@ -23,8 +26,11 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
+from pyspark.sql import SparkSession
+
 from commitlake.jobs.launch.session import session
 from tests.combined.run import run_steps
+from tests.databases.soak import soak_databases
 from tests.model.deployment import Deployment
 from tests.model.generator import random_steps
 from tests.paths import PROJECT
@@ -61,12 +67,14 @@ def main() -> int:
         parser.error(
             "--cycles must be from 1 to --days, and --groups, --retention-days and --steps at least 1"
         )
-    if (directory / "options.jsonl").exists() or (directory / "combined").exists():
+    if any((directory / name).exists() for name in ("options.jsonl", "combined", "databases")):
         parser.error(f"{directory} holds an earlier run; use --resume or --check, or another directory")
     status = 0
-    if only != "calendar":
+    if only in (None, "databases"):
+        status |= _print(_databases(directory / "databases", options))
+    if only in (None, "combined"):
         status |= _print(_combined(directory / "combined", options, steps))
-    if only != "combined":
+    if only in (None, "calendar"):
         status |= _print(_calendar(Journal.create(directory, options)))
     return status
 
@@ -77,11 +85,23 @@ def _calendar(journal: Journal) -> dict[str, Any]:
     return build_report(journal)
 
 
+def _session(options: SoakOptions) -> SparkSession:
+    os.environ["COMMITLAKE_SPARK_CONF"] = str(PROJECT / "spark-conf" / "test.conf")
+    return session("commitlake soak", **options.conf)
+
+
+def _databases(directory: Path, options: SoakOptions) -> dict[str, Any]:
+    print(f"The recordings, logs and stores of the databases run are in {directory}", file=sys.stderr)
+    spark = _session(options)
+    report = soak_databases(spark, directory, options.seed)
+    spark.stop()
+    return report
+
+
 def _combined(directory: Path, options: SoakOptions, steps: int) -> dict[str, Any]:
     print(f"The stores of the combined run are in {directory}", file=sys.stderr)
     directory.mkdir(parents=True)
-    os.environ["COMMITLAKE_SPARK_CONF"] = str(PROJECT / "spark-conf" / "test.conf")
-    spark, model, done = session("commitlake soak", **options.conf), Deployment(), []
+    spark, model, done = _session(options), Deployment(), []
     for checked in run_steps(spark, directory, model, random_steps(model, options.seed, steps)):
         print(checked, file=sys.stderr)
         done.append(checked)
@@ -113,7 +133,7 @@ def _parser() -> argparse.ArgumentParser:
             f"--{name.replace('_', '-')}", type=int, help=f"{meaning} (default: {getattr(SoakOptions, name)})"
         )
     add("--steps", type=int, help=f"steps of the combined run (default: {COMBINED_STEPS})")
-    add("--only", choices=("calendar", "combined"), help="run one of the two tests")
+    add("--only", choices=("calendar", "combined", "databases"), help="run one of the three tests")
     add("--store", metavar="URI", help="location of a new store; its slave is created at URI-replica")
     add("--conf", metavar="NAME=VALUE", action="append", help="a Spark setting; repeatable")
     add("--directory", type=Path, help="new directory for inputs, logs and measurements")
