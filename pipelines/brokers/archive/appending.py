@@ -10,6 +10,7 @@ from typing import TypedDict
 
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.brokers.archive.checkpoints import rows_show_positions
 from commitlake.pipelines.brokers.archive.merging import MergedTopic, place_chunks
 from commitlake.pipelines.brokers.archive.staging import PulledRange, StagedRanges
 from commitlake.pipelines.brokers.archive.survey import QueueState
@@ -83,13 +84,25 @@ def plan_positions(
     return Plan(writes, {"positions": positions, "applied": applied})
 
 
+def plan_checkpoint(snapshot: Snapshot) -> Plan:
+    """Plan a checkpoint that earlier appends have deferred."""
+    return Plan(positions_writes(snapshot, read_archive_positions(snapshot), may_lose=True))
+
+
 def plan_append(
-    snapshot: Snapshot, staged: StagedRanges, merged: Sequence[MergedTopic], seen: Positions, now_ms: int
+    snapshot: Snapshot,
+    staged: StagedRanges,
+    merged: Sequence[MergedTopic],
+    seen: Positions,
+    now_ms: int,
+    targets: Mapping[RemoteQueue, int] | None = None,
 ) -> Plan[ArchiveStep]:
     """Plan appending the topics that were pulled from the positions `seen`.
 
     A topic is left out if one of its queues has moved, because the others alone would skip older messages. The result has
     the new `positions`, and the ranges that were `applied`.
+
+    With `targets`, the checkpoint is left for later if every queue reaches its offset there and the rows show that.
     """
     positions, settings = dict(read_archive_positions(snapshot)), snapshot.store.settings
     topics = [
@@ -107,7 +120,12 @@ def plan_append(
     for each in ranges:
         positions[each.queue] = _after(seen[each.queue], each, placement.last_offsets.get(each.queue))
     result: ArchiveStep = {"positions": positions, "applied": ranges}
-    checkpoint = positions_writes(snapshot, positions, may_lose=bool(placement.places))
+    can_defer = (
+        targets is not None
+        and all(queue in positions and positions[queue].next_offset >= end for queue, end in targets.items())
+        and rows_show_positions(ranges)
+    )
+    checkpoint = () if can_defer else positions_writes(snapshot, positions, may_lose=bool(placement.places))
     checkpoint = with_losses(snapshot, checkpoint, [(each.queue.topic, each.lost) for each in ranges], now_ms)
     if not placement.places:
         return Plan(checkpoint, result)

@@ -12,10 +12,12 @@ from operator import attrgetter
 
 from commitlake.pipelines.brokers.archive.appending import (
     plan_append,
+    plan_checkpoint,
     plan_positions,
     plan_topics,
     unwritable_topics,
 )
+from commitlake.pipelines.brokers.archive.checkpoints import checkpoint_schedule
 from commitlake.pipelines.brokers.archive.cutoffs import QueueProbe, by_topic, oldest_ranges, with_common_end
 from commitlake.pipelines.brokers.archive.merging import merge_topic
 from commitlake.pipelines.brokers.archive.staging import PullRules, staged_ranges
@@ -183,6 +185,8 @@ class _ArchiveRun:
         self._write_only: set[str] = set()
         # When a queue that stopped answering during the run is given up, on the monotonic clock.
         self._deadlines: dict[RemoteQueue, float] = {}
+        self._schedule = checkpoint_schedule(context.run_id)
+        self._is_checkpoint_due = self._schedule.take_turn()
 
     def run(self) -> ArchiveResult:
         while True:
@@ -195,6 +199,7 @@ class _ArchiveRun:
                 break
             if self._archived == before and self._failures:
                 time.sleep(RETRY_PAUSE_SECONDS)
+        self._catch_up_checkpoint()
         known = self._targets.keys() | self._failures.keys()
         lag = sum(self._positions[queue].lag for queue in known if queue in self._positions)
         result = ArchiveResult(
@@ -225,6 +230,15 @@ class _ArchiveRun:
         self._commit_group_offsets({queue: state.address for queue, state in states.items()})
         deadline = time.monotonic() + errors.PATIENCE_SECONDS
         self._deadlines = {queue: self._deadlines.get(queue, deadline) for queue in self._failures}
+
+    def _catch_up_checkpoint(self) -> None:
+        """Write a deferred checkpoint when it is due, even if no more messages arrive."""
+        if not self._is_checkpoint_due:
+            self._schedule.is_behind |= self._archived > 0
+            return
+        if self._schedule.is_behind and not self._archived:
+            self._context.commit(plan_checkpoint)
+        self._schedule.is_behind = False
 
     def _fail_unwritable_topics(self, survey: Survey) -> None:
         topics = {queue.topic for queue, state in survey.states.items() if state.address}
@@ -308,7 +322,10 @@ class _ArchiveRun:
         with staged_ranges(context.spark, ranges, rules) as staged:
             pulled = groupby(sorted(staged.ranges, key=attrgetter("queue")), attrgetter("queue.topic"))
             merged = [merge_topic(list(own), self._targets, shares[topic]) for topic, own in pulled]
-            result = context.commit(lambda at: plan_append(at, staged, merged, seen, context.now_ms)).result
+            targets = None if self._is_checkpoint_due else self._targets
+            result = context.commit(
+                lambda at: plan_append(at, staged, merged, seen, context.now_ms, targets)
+            ).result
         self._positions = result["positions"]
         self._failures |= {
             each.queue: each.failure for topic in merged for each in topic.ranges if each.failure is not None

@@ -6,12 +6,12 @@ from dataclasses import replace
 import pytest
 
 from commitlake import PartialFailureError, Store, StoreError
-from commitlake.pipelines.brokers.archive import appending, operation
+from commitlake.pipelines.brokers.archive import appending, checkpoints, operation
 from commitlake.pipelines.brokers.remoting import errors
 from commitlake.pipelines.monitoring.ui.request import SearchRequest
 from commitlake.pipelines.monitoring.ui.results import find_messages
 from commitlake.pipelines.storage.store.format_upgrade import current_format
-from commitlake.schemas import COMMITLOG
+from commitlake.schemas import ARCHIVE_POSITIONS, COMMITLOG
 from tests.brokers.remoting.fake_cluster import STORED_MS
 from tests.harness import START_MS, raw
 
@@ -191,6 +191,35 @@ def test_positions_survive_retention_and_failover(cluster, open_store, spark, tm
     backup = Store(spark, tmp_path / "backup")
     assert backup.archive(cluster.address, "T").archived == 0
     assert bodies(backup) == {"b0": ["replicated", "only on the old master"]}
+
+
+def test_repeating_run_defers_its_checkpoints(cluster, open_store, commitlake, monkeypatch):
+    store = open_store()
+    cluster.create("T", brokers="a")
+    saved = []
+
+    def rounds(_run, _every, _for, one_round):
+        def run_round(*added):
+            cluster.a.add("T", 0, *added)
+            one_round()
+            saved.append(store.snapshot().rows(ARCHIVE_POSITIONS)[0].next_offset)
+
+        monkeypatch.setattr(checkpoints, "CHECKPOINT_SECONDS", 10**9)
+        run_round("0")
+        run_round("1")
+        cluster.a.min_offsets["T", 0] = 3
+        run_round("lost", "3")
+        run_round("4")
+        monkeypatch.setattr(checkpoints, "CHECKPOINT_SECONDS", 0)
+        run_round()
+
+    monkeypatch.setattr("commitlake.jobs.launch.remote_options.repeat", rounds)
+    run = commitlake(
+        "archive", "--store", store.uri, "--namesrv", cluster.address, "--topic", "T", "--every", 1
+    )
+    assert (run.result["archived"], run.result["lost"]) == (4, 1), run.stderr
+    assert saved == [1, 1, 3, 3, 5]
+    assert bodies(store) == {"a0": ["0", "1", "3", "4"]}
 
 
 def test_bad_input_writes_nothing(cluster, store, commitlake):
