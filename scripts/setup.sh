@@ -164,7 +164,7 @@ install_jars() {
     local wanted
     wanted=$(find java -name '*.java' -exec cat {} + | digest - scripts/jars.sha256)
     is_done jar-inputs "$wanted" && jars_match_lock jars && return
-    say "fetching the Delta jars and building the S3 log store"
+    say "fetching the Delta jars and building the log stores"
     rm -rf .setup/jars && mkdir .setup/jars
     .venv/bin/commitlake install_jars >/dev/null
     .venv/bin/python -c 'from commitlake.pipelines.engine.runtime.delta_jars import delta_jars; print(*delta_jars(), sep="\n")' |

@@ -102,7 +102,7 @@ def _is_within(limit: int, job: str, store_uri: str, options: Mapping[str, Any])
 def _last_commit_time(log: Path) -> float:
     """Read the time of a Delta log's last commit from its content, because copying a store changes file times."""
     try:
-        last = max(path for path in log.iterdir() if path.suffix == ".json")
+        last = log / max(name for name in os.listdir(log) if name.endswith(".json"))
         with last.open(encoding="utf-8") as actions:
             found = next(action for line in actions if (action := json.loads(line).get("commitInfo")))
         return float(found["timestamp"]) / 1_000

@@ -11,6 +11,7 @@ from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.engine.spark_internals.delta_commits import commit_file
 from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
 from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
+from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.workflows.cycle.operation import run_cycle
 from commitlake.schemas import COMMITLOG, TOPICS
 from tests.conftest import write_jsonl
@@ -81,6 +82,23 @@ def test_listing_skips_commits_before_checkpoint(on_s3: StoreHarness, s3: FaultP
     s3.requests.clear()
     assert on_s3.store.snapshot().version(TOPICS) == 40
     assert len(s3.requests) == 1
+    # Log cleanup and VACUUM look for the oldest commit. S3A fetches one page ahead.
+    s3.requests.clear()
+    assert on_s3.store.delta(TOPICS).delta_log.history().getEarliestRecreatableCommit() == 0
+    assert len(s3.requests) <= 2
+    assert {commit_file(0), commit_file(40)} <= set(on_s3.store.delta(TOPICS).file_names())
+
+
+@pytest.mark.slow
+def test_vacuum_finds_files_in_partitions(on_s3: StoreHarness, s3: FaultProxy) -> None:
+    spark, path = on_s3.store.spark, on_s3.store.path(COMMITLOG)
+    orphan = f"{path}/{COMMITLOG.partition_by[0]}=0/orphan.parquet"
+    with s3.direct.open_output_stream(orphan.removeprefix("s3a://")) as out:
+        out.write(b"x")
+    session = cloned(spark)
+    session.conf.set("spark.databricks.delta.retentionDurationCheck.enabled", "false")
+    found = session.sql(f"VACUUM delta.`{path}` RETAIN 0 HOURS DRY RUN").collect()
+    assert orphan in [row.path for row in found]
 
 
 @pytest.mark.nightly

@@ -13,13 +13,22 @@ import pyspark
 import pytest
 
 from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.engine.runtime.log_listing import enable_incremental_listing
+from commitlake.pipelines.engine.spark_internals.delta_commits import commit_file
+from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
+from commitlake.pipelines.engine.spark_internals.delta_transaction import TableChange, changed_metadata
+from commitlake.pipelines.engine.spark_internals.files import hadoop_path, write_bytes
+from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.messaging.consume.offsets import OffsetAdvance, plan_commit
 from commitlake.pipelines.messaging.delay.operation import deliver
 from commitlake.pipelines.storage.dispatch.operation import dispatch
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_create_topic
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.storage.store.table_commit import commit_change
+from commitlake.schemas import CUTS
 from tests.conftest import PROJECT, JobRun, write_jsonl
+from tests.engine.runtime.test_log_listing import listing
 from tests.harness import START_MS, StoreHarness
 from tests.races import in_threads, synchronize_saves
 from tests.scenarios.processes import SMALL_APPENDS, end, start
@@ -77,6 +86,32 @@ def race(table: str, *work: Callable[[], Any]) -> list[Any]:
     with pytest.MonkeyPatch.context() as patch:
         synchronize_saves(patch, len(work), table)
         return in_threads(*work)
+
+
+def test_listing_from_a_version_equals_deltas(spark: pyspark.sql.SparkSession, hdfs: str) -> None:
+    enable_incremental_listing(spark)
+    make_active(spark)
+    log = f"{hdfs}/old table/_delta_log"
+    directory, files = hadoop_path(spark, log)
+    # More entries than a page of the name node. Directories need no data node, so they are quick to create.
+    for version in range(1_100):
+        files.mkdirs(spark._jvm.org.apache.hadoop.fs.Path(directory, commit_file(version)))
+    write_bytes(spark, f"{log}/{1_099:020d}.checkpoint.0000000001.0000000001.parquet", b"part")
+    statistics = files.getStorageStatistics()
+    for first in (0, 1_098, 2_000):
+        expected = listing(spark, "io.delta.storage.HDFSLogStore", log, first)
+        before = statistics.getLong("op_list_status")
+        assert listing(spark, "io.commitlake.storage.IncrementalHDFSLogStore", log, first) == expected
+        assert statistics.getLong("op_list_status") == before
+    with pytest.raises(Exception, match="FileNotFoundException"):
+        listing(spark, "io.commitlake.storage.IncrementalHDFSLogStore", f"{hdfs}/missing", 0)
+    table = TableLog(spark, f"{hdfs}/table")
+    commit_change(
+        table,
+        TableChange(base := table.update(), "create", metadata=changed_metadata(base, {}, CUTS.columns)),
+    )
+    assert table.update().version == 0
+    assert commit_file(0) in table.file_names()
 
 
 @pytest.mark.nightly

@@ -1,4 +1,4 @@
-"""Build or locate the jar of java/, which has the S3 LogStore and the JSON decoder.
+"""Build or locate the jar of java/, which has the LogStores and the JSON decoder.
 
 The wheel build imports this module, so it uses only the standard library.
 """
@@ -77,7 +77,7 @@ def _compile(javac: str, sources: list[Path]) -> bytes:
         compiler = subprocess.run([javac, *options, *sources], capture_output=True, text=True)
         if compiler.returncode:
             raise StoreError(
-                f"{javac} could not compile the S3 log store and the JSON decoder, which need JDK 17 or later: "
+                f"{javac} could not compile the log stores and the JSON decoder, which need JDK 17 or later: "
                 f"{with_period(compiler.stderr.strip())}",
                 code="LOG_STORE_BUILD_FAILED",
             )

@@ -10,6 +10,10 @@ def commit_file(version: int) -> str:
     return f"{version:020d}.json"
 
 
+def checkpoint_file(version: int) -> str:
+    return f"{version:020d}.checkpoint.parquet"
+
+
 @dataclass(frozen=True)
 class CommitInfo:
     """Summary of a commit: its version, user metadata (`token`), number of rows written and operation."""

@@ -4,6 +4,7 @@ Delta's Python package cannot pin a version together with its transaction versio
 """
 
 import os
+import re
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -17,6 +18,7 @@ from commitlake.pipelines.engine.spark_internals.delta_commits import (
     AddedRows,
     CommitInfo,
     DeltaCommit,
+    checkpoint_file,
     commit_file,
 )
 from commitlake.pipelines.engine.spark_internals.delta_log_stores import FILE_LOG_STORES, log_store_class
@@ -53,7 +55,7 @@ class TableLog:
         return self.java.org.apache.spark.sql.delta.DeltaLog.forTable(java_session(self.spark), self.path)
 
     def update(self) -> DeltaSnapshot:
-        """List `_delta_log` and return the latest snapshot. On a local disk that takes 85 ms per thousand commits."""
+        """List `_delta_log` from the last known checkpoint on, and return the latest snapshot."""
         # Opening a table lists its log. Given this time, Delta does not list it a second time.
         called_ms = self.java.scala.Some(time.time_ns() // 1_000_000)
         return self._kept(self.delta_log.update(False, called_ms, self.java.scala.Option.empty()))
@@ -67,7 +69,14 @@ class TableLog:
         if (kept := self._kept_if_newest()) is not None:
             return kept
         known = self._kept(self.delta_log.unsafeVolatileSnapshot())
-        return known if self._is_newest(known) else self.update()
+        return known if self._is_newest(known) and not self._has_new_checkpoint(known) else self.update()
+
+    def _has_new_checkpoint(self, known: DeltaSnapshot) -> bool:
+        """Return whether a version has a checkpoint that its snapshot does not use.
+
+        Delta adopts a checkpoint only from a listing. Without one, it replays every commit that this process has made.
+        """
+        return self._has_file(checkpoint_file(known.version)) and known.checkpoint()[0] < known.version
 
     def _kept_if_newest(self) -> DeltaSnapshot | None:
         kept = _latest_snapshots().get(self.path)
@@ -92,13 +101,13 @@ class TableLog:
             return self.local_log is not None and not os.path.exists(self.local_log)
         return (
             self.commits_are_files
-            and self._modified_ms(commit_file(known.version + 1)) is None
-            and self._modified_ms(commit_file(known.version)) == known.last_commit_written_ms
+            and self.modified_ms(commit_file(known.version + 1)) is None
+            and self.modified_ms(commit_file(known.version)) == known.last_commit_written_ms
         )
 
     def has_commit_of(self, snapshot: DeltaSnapshot) -> bool:
         """Return whether the commit file that created a snapshot still exists, and has not been written anew."""
-        modified_ms = self._modified_ms(commit_file(snapshot.version))
+        modified_ms = self.modified_ms(commit_file(snapshot.version))
         # An object store may list times in milliseconds, but report a single object's in seconds.
         return modified_ms is not None and modified_ms // 1000 == snapshot.last_commit_written_ms // 1000
 
@@ -133,7 +142,7 @@ class TableLog:
         # Unlike exists(), this does not also look for a directory, which costs a second request on S3.
         return bool(self._log_directory[1].isFile(self._file(name)))
 
-    def _modified_ms(self, name: str) -> int | None:
+    def modified_ms(self, name: str) -> int | None:
         """Return a log file's modification time in epoch milliseconds, or None if it does not exist."""
         if self.local_log is not None:
             with suppress(FileNotFoundError, NotADirectoryError):
@@ -169,12 +178,20 @@ class TableLog:
 
     def first_commit_ms(self) -> int:
         """Return the commit time of the oldest readable version in epoch milliseconds."""
+        if self.update().table_property("delta.enableInCommitTimestamps") is None:
+            version = self.delta_log.history().getEarliestRecreatableCommit()
+            if (modified_ms := self.modified_ms(commit_file(version))) is not None:
+                return modified_ms  # a search by time would list every commit
         return int(self._commit_at(0).timestamp())
 
     def _commit_at(self, timestamp_ms: int) -> Any:
         none, timestamp = self.java.scala.Option.empty(), self.java.java.sql.Timestamp(timestamp_ms)
+        history = self.delta_log.history()
+        if self.local_log is not None:
+            # Delta would search each thousand commits in a task, and each would read the whole directory.
+            history = self.java.org.apache.spark.sql.delta.DeltaHistoryManager(self.delta_log, 10**9)
         # The flags are canReturnLastCommit, mustBeRecreatable and canReturnEarliestCommit.
-        return self.delta_log.history().getActiveCommitAtTime(timestamp, none, True, True, True)
+        return history.getActiveCommitAtTime(timestamp, none, True, True, True)
 
     def commits_since(self, version: int) -> Iterator[CommitInfo]:
         """Yield every commit after `version`, oldest first."""
@@ -227,6 +244,18 @@ class TableLog:
             )
         finally:
             opened.close()
+
+    def file_names(self) -> list[str]:
+        """List the `_delta_log` files of all versions, in no order. A busy table has too many for a JVM call each."""
+        if self.local_log is not None:
+            return [name for name in os.listdir(self.local_log) if name.startswith("0")]
+        listed = self.delta_log.store().listFrom(
+            self._file(f"{0:020d}."), self.delta_log.newDeltaHadoopConf()
+        )
+        batches, names = listed.grouped(1_000), []
+        while batches.hasNext():
+            names += re.findall(r"/_delta_log/(0[^/;]+); isDirectory=", batches.next().mkString("\n"))
+        return names
 
     def log_files(self, snapshot: DeltaSnapshot, since: int) -> list[tuple[str, int]]:
         """List the `_delta_log` files of a snapshot as (name, size in bytes): checkpoint, later commits and `.crc` file.

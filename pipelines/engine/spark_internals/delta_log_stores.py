@@ -7,7 +7,14 @@ from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.spark_internals.jvm import java_session, jvm
 
-CONDITIONAL_LOG_STORE = "io.commitlake.storage.S3ConditionalLogStore"
+LOG_STORE_PACKAGE = "io.commitlake.storage"
+CONDITIONAL_LOG_STORE = f"{LOG_STORE_PACKAGE}.S3ConditionalLogStore"
+# For each of Delta's LogStores, the subclass that changes only how it lists.
+INCREMENTAL_LOG_STORES = {
+    f"io.delta.storage.{name}LogStore": f"{LOG_STORE_PACKAGE}.Incremental{name}LogStore"
+    for name in ("HDFS", "Local")
+}
+_DEFAULT_LOG_STORE = "io.delta.storage.HDFSLogStore"
 BUILT_IN_LOG_STORES = frozenset(
     f"{package}.{name}LogStore"
     for package in ("io.delta.storage", "org.apache.spark.sql.delta.storage")
@@ -15,7 +22,7 @@ BUILT_IN_LOG_STORES = frozenset(
 )
 # LogStores that commit by creating a file. Others, such as S3DynamoDBLogStore, record the commit elsewhere first, and the
 # file may appear later.
-FILE_LOG_STORES = BUILT_IN_LOG_STORES | {CONDITIONAL_LOG_STORE}
+FILE_LOG_STORES = BUILT_IN_LOG_STORES | {CONDITIONAL_LOG_STORE, *INCREMENTAL_LOG_STORES.values()}
 
 
 class SessionLogStore:
@@ -61,6 +68,30 @@ def select_conditional_log_store(spark: SparkSession, scheme: str) -> None:
         for key in configured or keys[:1]:
             conf.set(key, CONDITIONAL_LOG_STORE)
         java.org.apache.spark.sql.delta.DeltaLog.clearCache()  # open tables keep their LogStore
+
+
+def select_incremental_log_stores(spark: SparkSession) -> None:
+    """Replace Delta's LogStores for file: and hdfs: with INCREMENTAL_LOG_STORES. Any other configured one is kept.
+
+    Open tables keep their LogStore too. Reopening them would give two threads separate locks for one local table.
+    """
+    java = jvm(spark)
+    conf = java.org.apache.spark.SparkEnv.get().conf()
+    # Delta rejects a setting for one scheme together with one for all.
+    if conf.contains("spark.delta.logStore.class") or conf.contains("delta.logStore.class"):
+        return
+    for scheme in ("file", "hdfs"):
+        # Without the `spark.` prefix, a setting stays on the driver, so that executors do not depend on the jar.
+        key = f"delta.logStore.{scheme}.impl"
+        configured = [each for each in (f"spark.{key}", key) if conf.contains(each)]
+        current = conf.get(configured[0]) if configured else _DEFAULT_LOG_STORE
+        if (name := INCREMENTAL_LOG_STORES.get(current)) is not None:
+            # Fails now, instead of for every table, if Delta's classes are out of the jar's reach.
+            java.java.lang.Class.forName(
+                name, True, java.java.lang.Thread.currentThread().getContextClassLoader()
+            )
+            for each in configured or [key]:
+                conf.set(each, name)
 
 
 def log_store_class(log_store: Any, path: Any) -> str:

@@ -2,20 +2,14 @@
 
 import logging
 import re
-import tempfile
 import threading
-from pathlib import Path
 from urllib.parse import urlsplit
 
-from pyspark import SparkFiles
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.engine.runtime.log_store_jar import copy_package, log_store_jar
+from commitlake.pipelines.engine.runtime.log_listing import load_log_stores
 from commitlake.pipelines.engine.runtime.maven import Artifact, fetch_jars
-from commitlake.pipelines.engine.spark_internals.delta_log_stores import (
-    CONDITIONAL_LOG_STORE,
-    select_conditional_log_store,
-)
+from commitlake.pipelines.engine.spark_internals.delta_log_stores import select_conditional_log_store
 from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
 from commitlake.pipelines.engine.spark_internals.hadoop_s3 import (
     AWS_ENVIRONMENT,
@@ -91,19 +85,15 @@ def enable_s3(spark: SparkSession, uri: str) -> None:
         if not hadoop.setting("fs.s3a.endpoint") and (endpoint := endpoint_from_environment()):
             hadoop.configure({"fs.s3a.endpoint": endpoint, "fs.s3a.path.style.access": "true"})
         _use_aws_environment(HadoopRuntime(spark), urlsplit(uri).netloc)
-        if not hadoop.has_class(CONDITIONAL_LOG_STORE):
-            try:
-                jar = log_store_jar()
-            except StoreError as failure:
-                log.warning("warning: the conditional S3 LogStore is unavailable: %s", failure)
-                jar = None
-            if jar is None:
-                return  # reads still work, and commit_safety.py reports the problem on the first write
-            # Leave out the JSON decoder. A child class loader may already have loaded part of it, and a package that is
-            # split between two loaders fails with IllegalAccessError.
-            directory = Path(tempfile.mkdtemp(dir=SparkFiles.getRootDirectory()))
-            hadoop.add_jars([copy_package(jar, CONDITIONAL_LOG_STORE.rpartition(".")[0], directory)])
-        select_conditional_log_store(spark, scheme)
+        try:
+            is_loaded = load_log_stores(hadoop)
+        except StoreError as failure:
+            log.warning("warning: the conditional S3 LogStore is unavailable: %s", failure)
+            is_loaded = False
+        if (
+            is_loaded
+        ):  # otherwise reads still work, and commit_safety.py reports the problem on the first write
+            select_conditional_log_store(spark, scheme)
 
 
 def _use_aws_environment(hadoop: HadoopRuntime, bucket: str) -> None:

@@ -7,6 +7,7 @@ from functools import cached_property
 
 from pyspark.sql import DataFrame, SparkSession
 
+from commitlake.pipelines.engine.runtime.log_listing import enable_incremental_listing
 from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.engine.spark_internals.delta_files import TableFiles
@@ -253,6 +254,8 @@ def absolute(spark: SparkSession, uri: str) -> str:
             f"{uri!r} has bytes that are not UTF-8; expected the URI or path of a store.", code="INVALID_PATH"
         ) from None
     local = local_path(uri)
+    if not is_connect(spark):
+        enable_incremental_listing(spark)
     if local is None:
         if not is_connect(spark):
             enable_s3(spark, uri)

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from commitlake.pipelines.engine.runtime.log_listing import enable_incremental_listing
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.engine.spark_internals.delta_log_stores import FILE_LOG_STORES, log_store_class
 from commitlake.pipelines.storage.store.commit import commit
@@ -15,18 +16,19 @@ from commitlake.schemas import CUTS
 @pytest.mark.parametrize(
     ("path", "log_store"),
     [
-        ("file:/s/cuts/_delta_log", "LocalLogStore"),
-        ("hdfs://host/s/cuts/_delta_log", "HDFSLogStore"),
-        ("s3n://bucket/s/cuts/_delta_log", "S3SingleDriverLogStore"),
-        ("abfss://c@account.dfs.core.windows.net/s", "AzureLogStore"),
-        ("gs://bucket/s", "GCSLogStore"),
+        ("file:/s/cuts/_delta_log", "commitlake.storage.IncrementalLocalLogStore"),
+        ("hdfs://host/s/cuts/_delta_log", "commitlake.storage.IncrementalHDFSLogStore"),
+        ("s3n://bucket/s/cuts/_delta_log", "delta.storage.S3SingleDriverLogStore"),
+        ("abfss://c@account.dfs.core.windows.net/s", "delta.storage.AzureLogStore"),
+        ("gs://bucket/s", "delta.storage.GCSLogStore"),
     ],
 )
 def test_default_log_stores_are_checked_by_file(spark, tmp_path: Path, path: str, log_store: str) -> None:
+    enable_incremental_listing(spark)
     spark.range(1).write.format("delta").save(str(tmp_path / "t"))
     delegating = TableLog(spark, str(tmp_path / "t")).delta_log.store()
     name = log_store_class(delegating, spark._jvm.org.apache.hadoop.fs.Path(path))
-    assert name == f"io.delta.storage.{log_store}"
+    assert name == f"io.{log_store}"
     assert name in FILE_LOG_STORES
 
 

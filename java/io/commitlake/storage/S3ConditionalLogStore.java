@@ -12,9 +12,7 @@ import java.io.OutputStream;
 import java.nio.file.FileAlreadyExistsException;
 import java.util.Arrays;
 import java.util.Collections;
-import java.util.Comparator;
 import java.util.Iterator;
-import java.util.List;
 import java.util.Map;
 import java.util.WeakHashMap;
 import java.util.concurrent.ThreadLocalRandom;
@@ -23,6 +21,7 @@ import org.apache.hadoop.fs.FSDataOutputStreamBuilder;
 import org.apache.hadoop.fs.FileStatus;
 import org.apache.hadoop.fs.FileSystem;
 import org.apache.hadoop.fs.Path;
+import org.apache.hadoop.fs.RemoteIterator;
 
 /**
  * A Delta LogStore for S3 that commits with {@code If-None-Match: *}, so that of several concurrent
@@ -102,7 +101,8 @@ public class S3ConditionalLogStore extends S3SingleDriverLogStore {
   /** Lists with S3's start-after parameter, so that the cost is independent of the log's length. */
   @Override
   public Iterator<FileStatus> listFrom(Path path, Configuration conf) throws IOException {
-    if (listsFromKey) {
+    // A listing by key has no subdirectories, which VACUUM needs.
+    if (listsFromKey && LogListing.startsAtVersion(path)) {
       try {
         FileSystem fs = path.getFileSystem(conf);
         return listFromKey(fs, fs.makeQualified(path));
@@ -116,15 +116,21 @@ public class S3ConditionalLogStore extends S3SingleDriverLogStore {
 
   private static Iterator<FileStatus> listFromKey(FileSystem fs, Path first) throws IOException {
     Path directory = first.getParent();
-    List<FileStatus> listed = S3Listing.from(fs, first);
-    if (listed.isEmpty() && !fs.exists(directory)) {
+    RemoteIterator<?> listed = S3Listing.from(fs, first);
+    if (!listed.hasNext() && !fs.exists(directory)) {
       throw new FileNotFoundException(directory.toString());
     }
-    return listed.stream()
-        .filter(file -> directory.equals(file.getPath().getParent()))
-        .filter(file -> file.getPath().getName().compareTo(first.getName()) >= 0)
-        .sorted(Comparator.comparing(file -> file.getPath().getName()))
-        .iterator();
+    return LogListing.lazily(
+        () -> {
+          while (listed.hasNext()) {
+            FileStatus file = (FileStatus) listed.next();
+            if (directory.equals(file.getPath().getParent())
+                && file.getPath().getName().compareTo(first.getName()) >= 0) {
+              return file;
+            }
+          }
+          return null;
+        });
   }
 
   /**

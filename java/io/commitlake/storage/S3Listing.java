@@ -3,10 +3,7 @@ package io.commitlake.storage;
 import java.io.IOException;
 import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
-import java.util.ArrayList;
 import java.util.Arrays;
-import java.util.List;
-import org.apache.hadoop.fs.FileStatus;
 import org.apache.hadoop.fs.FileSystem;
 import org.apache.hadoop.fs.FilterFileSystem;
 import org.apache.hadoop.fs.Path;
@@ -27,12 +24,12 @@ final class S3Listing {
   private S3Listing() {}
 
   /**
-   * Returns the files in the directory of {@code first} whose keys are not less than its key. A few
-   * earlier files and those of subdirectories may be included.
+   * Returns the files in the directory of {@code first} whose keys are not less than its key, in
+   * key order. A few earlier files and those of subdirectories may be included.
    *
    * @throws UnsupportedOperationException if the file system is not a compatible S3A
    */
-  static List<FileStatus> from(FileSystem fs, Path first) throws IOException {
+  static RemoteIterator<?> from(FileSystem fs, Path first) throws IOException {
     if (fs instanceof FilterFileSystem wrapper) {
       return from(wrapper.getRawFileSystem(), first);
     }
@@ -48,12 +45,7 @@ final class S3Listing {
             .maxKeys(
                 s3a.getConf().getInt(Constants.MAX_PAGING_KEYS, Constants.DEFAULT_MAX_PAGING_KEYS))
             .build();
-    RemoteIterator<?> pages = list(s3a, first.getParent(), S3ListRequest.v2(request));
-    List<FileStatus> files = new ArrayList<>();
-    while (pages.hasNext()) {
-      files.add((FileStatus) pages.next());
-    }
-    return files;
+    return list(s3a, first.getParent(), S3ListRequest.v2(request));
   }
 
   private static RemoteIterator<?> list(S3AFileSystem s3a, Path directory, S3ListRequest request)

@@ -50,8 +50,24 @@ def test_table_log_has_commit_of(sample):
 
 
 def test_table_log_first_commit_ms(sample):
-    """Uses DeltaHistoryManager.getActiveCommitAtTime."""
+    """Uses DeltaHistoryManager.getEarliestRecreatableCommit."""
     assert sample.log.first_commit_ms() == sample.snapshot.last_commit_written_ms
+
+
+def test_table_log_modified_ms(sample):
+    assert sample.log.modified_ms(delta_commits.commit_file(0)) == sample.snapshot.last_commit_written_ms
+    assert sample.log.modified_ms(delta_commits.commit_file(1)) is None
+
+
+def test_table_log_file_names(sample):
+    assert delta_commits.commit_file(0) in sample.log.file_names()
+
+
+def test_delta_commits_checkpoint_file(sample):
+    """Uses Delta's name for a checkpoint in one file."""
+    names = sample.log.java.org.apache.spark.sql.delta.util.FileNames
+    path = names.checkpointFileSingular(sample.log.delta_log.logPath(), 12)
+    assert delta_commits.checkpoint_file(12) == path.getName()
 
 
 def test_table_log_commits_since(sample):
