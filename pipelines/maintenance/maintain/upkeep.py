@@ -1,11 +1,16 @@
 """Compact, checkpoint and vacuum a Delta table without changing its rows."""
 
+import os
+import time
+from contextlib import suppress
+
 from pyspark.sql import Row, SparkSession
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.conflicts import is_conflict
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
+from commitlake.pipelines.maintenance.maintain.old_checkpoints import thin_checkpoints
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import StoreTables
@@ -59,8 +64,11 @@ def _optimize(store: StoreTables, table: Table, session: SparkSession) -> Row | 
 
 
 def checkpoint(store: StoreTables, table: Table) -> bool:
-    """Write a Delta checkpoint if enough commits have accumulated, and return whether one was written."""
-    return under_lock(store.spark, store.uri, lambda: _checkpoint(store, table))
+    """Write a Delta checkpoint if enough commits have accumulated, and thin out old ones. Return whether it wrote one."""
+    is_written = under_lock(store.spark, store.uri, lambda: _checkpoint(store, table))
+    log = store.delta(table)
+    thin_checkpoints(log, log.newest(), time.time_ns() // 1_000_000)
+    return is_written
 
 
 def _checkpoint(store: StoreTables, table: Table) -> bool:
@@ -85,14 +93,24 @@ def vacuum(store: StoreTables, table: Table, dry_run: bool, now_ms: int) -> int:
         leftovers = store.spark.sql(f"{statement} DRY RUN").collect()
         return sum(_length(store, row[0]) for row in leftovers)
     store.expect_writable()
-    before = _data_length(store, path)
+    before = _data_length(store, table)
     under_lock(store.spark, store.uri, lambda: store.spark.sql(statement))
-    return max(0, before - _data_length(store, path))
+    return max(0, before - _data_length(store, table))
 
 
-def _data_length(store: StoreTables, path: str) -> int:
+def _data_length(store: StoreTables, table: Table) -> int:
     """Return a table's size in bytes, excluding the Delta log, to which VACUUM itself adds commits."""
-    return _length(store, path) - _length(store, f"{path}/_delta_log")
+    log = store.delta(table)
+    if log.local_log is None:
+        return _length(store, log.path) - _length(store, f"{log.path}/_delta_log")
+    # Hadoop would fetch the status of each of the log's files, twice.
+    total = 0
+    for parent, directories, names in os.walk(os.path.dirname(log.local_log)):
+        directories[:] = [name for name in directories if name != "_delta_log"]
+        for name in (name for name in names if not (name.startswith(".") and name.endswith(".crc"))):
+            with suppress(FileNotFoundError):
+                total += os.path.getsize(f"{parent}/{name}")
+    return total
 
 
 def _length(store: StoreTables, path: str) -> int:
