@@ -58,6 +58,7 @@ SIZES: Mapping[str, str] = {
     "replicate": "--messages 2000000 --rounds 3",
     "live_cluster": "--messages 1000000 --rounds 3",
     "sync_delay": "--messages 120",
+    "old_store": "--days 7,30",
 }
 
 

@@ -31,6 +31,7 @@ SMALL = {
     "export_store": "--megabytes 1 --segment-megabytes 1 --rounds 1 --warm-ups 0",
     "live_cluster": "--messages 2000 --rounds 1 --warm-ups 0",
     "sync_delay": "--messages 3 --warm-ups 0 --idle-topics 1",
+    "old_store": "--days 0.15 --rounds 1 --warm-ups 0",
     "lookups": "--messages 2000 --rounds 1",
     "search": "--messages 2000 --rounds 1",
     "topic_queries": "--messages 2000 --rounds 1",
