@@ -1,5 +1,6 @@
 """Find the rows of a target that a new version of the body schema makes wrong."""
 
+import re
 from collections.abc import Iterator
 from functools import reduce
 
@@ -11,10 +12,10 @@ from commitlake.pipelines.lake.targets.columns import only_adds_fields
 from commitlake.pipelines.lake.targets.position import Position, schema_hashes
 from commitlake.pipelines.lake.targets.remainders import topic_remainders
 from commitlake.pipelines.lake.targets.rows import stored_messages
-from commitlake.pipelines.storage.body_schemas.decoding import decode_sql
+from commitlake.pipelines.storage.body_schemas.decoding import decode_payload_sql
 from commitlake.pipelines.storage.body_schemas.jars import enable_decoding
 from commitlake.pipelines.storage.body_schemas.names import MESSAGE
-from commitlake.pipelines.storage.body_schemas.versions import read_histories
+from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory, read_histories
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.sql_text import quoted_name
 
@@ -33,18 +34,61 @@ def first_reinterpreted(snapshot: Snapshot, topic: str, position: Position, log_
     history = read_histories(snapshot)[topic]
     earlier = history[: len(hashes) - hashes[::-1].index(position.body_schema)]
     old, new = earlier[-1], history[-1]
-    # An inferred version records the first message with a new field, which saves decoding the topic again.
     added_from = [each.inferred_from for each in history[len(earlier) :] if each.inferred_from is not None]
     is_inferred = len(earlier) + len(added_from) == len(history)
-    if is_inferred and old.options == new.options and only_adds_fields(old.fields, new.fields):
-        start = max(min(added_from), log_start)
-        return start if start < position.offset else None
-    messages = stored_messages(snapshot, topic, log_start, position.offset)
+    if not (is_inferred and old.options == new.options and only_adds_fields(old.fields, new.fields)):
+        return _first_different(snapshot, earlier, history, range(log_start, position.offset))
+    # An inferred version records the first message with a value for a new field, which saves decoding the topic again.
+    # Earlier ones can only have values that show no type, such as `[]`.
+    start = max(min(added_from), log_start)
+    offsets, pattern = range(log_start, min(start, position.offset)), untyped_pattern(old.fields, new.fields)
+    untyped = _first_different(snapshot, earlier, history, offsets, pattern) if offsets else None
+    return untyped if untyped is not None else start if start < position.offset else None
+
+
+def untyped_pattern(old: t.StructType, new: t.StructType) -> str:
+    """Return a regular expression that finds at least the bodies with an object or array in a field that `new` adds."""
+    names = sorted(set(_added_names(old, new)))
+    # Other names can be escaped, unquoted or in another character set.
+    is_literal = all(
+        re.fullmatch(r"(?!true$|false$|null$|NaN$|Infinity$)[A-Za-z_]\w*", name, re.ASCII) for name in names
+    )
+    key = f'"(?:{"|".join(names)})"' if is_literal else ""
+    return rf'{key}\s*:\s*[\[{{]|"[$]ref"'
+
+
+def _added_names(old: t.DataType, new: t.DataType) -> Iterator[str]:
+    if isinstance(old, t.StructType) and isinstance(new, t.StructType):
+        known = {field.name: field.dataType for field in old}
+        for field in new:
+            yield from (
+                _added_names(known[field.name], field.dataType) if field.name in known else [field.name]
+            )
+    elif isinstance(old, t.ArrayType) and isinstance(new, t.ArrayType):
+        yield from _added_names(old.elementType, new.elementType)
+    elif isinstance(old, t.MapType) and isinstance(new, t.MapType):
+        yield from _added_names(old.valueType, new.valueType)
+
+
+def _first_different(
+    snapshot: Snapshot,
+    earlier: SchemaHistory,
+    history: SchemaHistory,
+    offsets: range,
+    pattern: str | None = None,
+) -> int | None:
+    """Return the first of `offsets` whose message the two histories decode differently, among those with `pattern`."""
+    messages = stored_messages(snapshot, history[-1].topic, offsets.start, offsets.stop)
+    if pattern is not None:
+        messages = messages.where(F.decode("payload", "ISO-8859-1").rlike(pattern))
+    remainders = topic_remainders(snapshot, history, offsets.start, offsets.stop)
+    if pattern is not None and remainders is None and messages.isEmpty():
+        return None  # saves planning the decoders
     enable_decoding(messages.sparkSession, history[-1])
     decoded = messages.select(
         "physical_offset",
-        F.expr(decode_sql(earlier, "payload")).alias("old"),
-        F.expr(decode_sql(history, "payload")).alias("new"),
+        F.expr(decode_payload_sql(messages.sparkSession, earlier)).alias("old"),
+        F.expr(decode_payload_sql(messages.sparkSession, history)).alias("new"),
     )
     # As in the target, the old values are widened and the added fields are NULL.
     latest = t.StructType().add("fields", history[-1].fields.toNullable())
@@ -54,7 +98,7 @@ def first_reinterpreted(snapshot: Snapshot, topic: str, position: Position, log_
     # Maps cannot be compared, but their JSON can. The fields of a body that does not fit are NULL.
     differs = F.to_json("old") != F.to_json("new")
     changed = comparable.where(differs).select("physical_offset")
-    if (remainders := topic_remainders(snapshot, history, log_start, position.offset)) is not None:
+    if remainders is not None:
         changed = changed.union(remainders.select(F.col(MESSAGE)["physical_offset"]))
     first: int | None = changed.agg(F.min("physical_offset")).collect()[0][0]
     return first

@@ -52,7 +52,7 @@ def decode_sql(history: SchemaHistory, body: str, stored_ms: str = "store_timest
     return with_times_checked(bind("bytes", body, decoded), latest.fields)
 
 
-def _decode_payload_sql(
+def decode_payload_sql(
     spark: SparkSession, history: SchemaHistory, stored_ms: str = "store_timestamp"
 ) -> str:
     """Like `decode_sql` for the column `payload`, but faster, and valid only in this session."""
@@ -106,7 +106,7 @@ def typed_rows(
     nested = [name for name in messages.columns if name != "payload"]
     return (
         messages.where(F.col("topic") == latest.topic)
-        .withColumn("decoded", F.expr(_decode_payload_sql(spark, history)) if decoded is None else decoded)
+        .withColumn("decoded", F.expr(decode_payload_sql(spark, history)) if decoded is None else decoded)
         .selectExpr(*_select_list(history, nested, "payload", _UNREADABLE, keep))
     )
 
@@ -137,7 +137,7 @@ def with_body_error(rows: DataFrame, histories: Mapping[str, SchemaHistory], now
         enable_decoding(spark, history[-1])
     branches = " ".join(
         f"WHEN {text_literal(topic)} "
-        f"THEN IF(payload IS NULL, '{_UNREADABLE}', {_decode_payload_sql(spark, history, str(now_ms))}.error)"
+        f"THEN IF(payload IS NULL, '{_UNREADABLE}', {decode_payload_sql(spark, history, str(now_ms))}.error)"
         for topic, history in histories.items()
     )
     return rows.withColumn(BODY_ERROR, F.expr(f"CASE topic {branches} END"))

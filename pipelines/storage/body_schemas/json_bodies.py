@@ -15,6 +15,11 @@ from commitlake.pipelines.storage.body_schemas.conversion import (
     scalar_types,
     shortened,
 )
+from commitlake.pipelines.storage.body_schemas.json_references import (
+    hides_reference_sql,
+    reference_error_sql,
+    resolved_sql,
+)
 from commitlake.pipelines.storage.body_schemas.json_schema import from_json_schema
 from commitlake.pipelines.storage.body_schemas.json_text import (
     MARK,
@@ -87,14 +92,14 @@ def decode_json_sql(version: SchemaVersion, body: str, header_error: str) -> str
         text = f"IF({has_emoji}, {separated_sql('text')}, text)"
         values = f"IF({has_emoji}, from_json({unescaped_sql('parsed')}, {schema}, {_OPTIONS}), parsed)"
     # Parsing the body as an array's element reveals text after the object, which `from_json` would ignore.
-    document = f'concat(\'{{"bodies":[\', {marked_sql(text, options)}, \'],"last":""}}\')'
+    document = """concat('{"bodies":[', marked, '],"last":""}')"""
     is_one_object = (
         "parsed.last IS NOT NULL AND size(parsed.bodies) = 1 AND get(parsed.bodies, 0) IS NOT NULL"
     )
     is_unparsed = f"parsed.corrupt IS NOT NULL OR NOT ({is_one_object})"
     unparsed = (
         f"coalesce({header_error}, IF(text IS NULL, {charset_error_sql(body, options.charset)}, NULL), "
-        f"{_shape_error_sql(fields, marked_sql('text', options))}, {syntax_error_sql('text', options)})"
+        f"{_shape_error_sql(fields, 'marked')}, {syntax_error_sql('text', options)})"
     )
     # Spark replaces half of a surrogate pair with a question mark.
     surrogate = lone_surrogate_sql("text")
@@ -103,14 +108,19 @@ def decode_json_sql(version: SchemaVersion, body: str, header_error: str) -> str
     )
     converted = convert_sql("r", fields, fields, partial(convert_value, options), shown_sql)
     errors = {
-        is_unparsed: unparsed,
+        f"{is_unparsed} OR {hides_reference_sql(version, 'marked')}": (
+            f"concat_ws('; ', IF({is_unparsed}, {unparsed}, NULL), {reference_error_sql('marked')})"
+        ),
         f"contains(text, '{MARK}')": f"'the body contains {MARK}, which the decoder reserves'",
         lost_surrogate: f"concat('a string has half of a surrogate pair, which is not a character: ', {surrogate})",
     }
     branches = " ".join(f"WHEN {test} THEN {failure(error)}" for test, error in errors.items())
     outcome = f"CASE {branches} ELSE {bind('r', f'get({values}.bodies, 0)', converted)} END"
     parsed = f"from_json({document}, {schema}, {_OPTIONS})"
-    return bind("text", text_sql(body, options.charset), bind("parsed", parsed, outcome))
+    marked = resolved_sql(version, marked_sql(text, options), "text")
+    return bind(
+        "text", text_sql(body, options.charset), bind("marked", marked, bind("parsed", parsed, outcome))
+    )
 
 
 def _ddl(data_type: t.DataType) -> str:

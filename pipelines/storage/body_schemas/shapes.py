@@ -9,6 +9,7 @@ from decimal import Decimal
 from typing import Any
 
 from commitlake.pipelines.storage.body_schemas.framing import headers_of
+from commitlake.pipelines.storage.body_schemas.json_references import KEY, is_reference, resolve_references
 from commitlake.pipelines.storage.body_schemas.json_values import LOCAL_TIME, QUOTED_NUMBER, ZONED_TIME
 from commitlake.pipelines.storage.body_schemas.options import BodyFormat, EpochUnit
 from commitlake.pipelines.storage.rocketmq.fastjson import quote_number_keys
@@ -35,7 +36,7 @@ class Shape:
     Attributes:
         kinds: Number of values of each JSON type other than null.
         traits: Number of values with each trait: `local time`, `zoned time`, an epoch unit, `beyond bigint` or
-            `beyond double`.
+            `beyond double`. A `reference` is one of fastjson's that could not be resolved, and has no kind.
         integer_digits: Most digits before a decimal point.
         scale: Most digits after one.
         fields: The objects' fields, in the order of the bodies.
@@ -57,7 +58,9 @@ class Shape:
         """Record a parsed value, whose fractions are Decimals."""
         if value is None:
             return
-        if isinstance(value, dict) and depth < MAX_DEPTH:
+        if isinstance(value, dict) and KEY in value and is_reference(value):
+            self.traits["reference"] += 1
+        elif isinstance(value, dict) and depth < MAX_DEPTH:
             self.kinds["object"] += 1
             for shape, child in zip(self._shapes_of(value), value.values(), strict=True):
                 shape.add(child, depth + 1)
@@ -178,7 +181,10 @@ def summarize(
     for body in bodies:
         needs: dict[str, Any] = {}
         try:
-            document = _parse(_decode(_without_header(bytes(body or b""), needs), charset, needs), needs)
+            text = _decode(_without_header(bytes(body or b""), needs), charset, needs)
+            document = _parse(text, needs)
+            if KEY in text and isinstance(document, dict):
+                resolve_references(document)
         except (ValueError, ArithmeticError, RecursionError):
             continue
         if isinstance(document, dict):

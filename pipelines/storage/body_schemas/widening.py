@@ -12,6 +12,7 @@ from typing import Any
 
 from pyspark.sql import types as t
 
+from commitlake.pipelines.storage.body_schemas.json_references import KEY
 from commitlake.pipelines.storage.body_schemas.parsing import is_usable_name
 from commitlake.pipelines.storage.body_schemas.proposal import (
     RARE_SHARE,
@@ -90,6 +91,10 @@ class _Widener:
             found = found.unquoted()
         kinds = set(found.kinds)
         if not kinds:
+            if known is None and found.traits["reference"]:
+                self.left_out.append(
+                    f"{path}, which has only fastjson's {KEY} to an enclosing or unknown object"
+                )
             return known
         if kinds == {"object"} and isinstance(known, t.StructType | t.MapType | None):
             return self._object_type(known, found, recent, path)

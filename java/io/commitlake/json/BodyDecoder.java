@@ -33,6 +33,7 @@ final class BodyDecoder {
     private static final JsonFactory STRICT = factory(false);
     private static final JsonFactory WITH_UNQUOTED_KEYS = factory(true);
     private static final Pattern UNQUOTED_KEY = Pattern.compile("-?(?:0|[1-9][0-9]*)|true|false|null");
+    private static final Pattern REFERENCE = Pattern.compile("[$@]|[.][.]$");
 
     private final String reserved;
     private final BodyText bodyText;
@@ -146,8 +147,10 @@ final class BodyDecoder {
             Declined.unless(json.hasToken(JsonToken.START_OBJECT));
             Object[] values = new Object[readers.length];
             while (json.nextToken() != JsonToken.END_OBJECT) {
-                Integer position = positions.get(json.currentName());
+                String key = json.currentName();
+                Integer position = positions.get(key);
                 json.nextToken();
+                declineReference(key, json);
                 if (position == null) {
                     skip(json);
                 } else {
@@ -180,10 +183,16 @@ final class BodyDecoder {
                 String key = json.currentName();
                 Declined.unless(!values.containsKey(key));
                 json.nextToken();
+                declineReference(key, json);
                 values.put(key, value(json, element));
             }
             return values;
         };
+    }
+
+    /** Leaves fastjson's references to the SQL of body_schemas/json_references.py. The current token is the value. */
+    private static void declineReference(String key, JsonParser json) throws IOException {
+        Declined.unless(!"$ref".equals(key) || !REFERENCE.matcher(json.getText()).lookingAt());
     }
 
     private static Object value(JsonParser json, Reader reader) throws IOException {
@@ -213,6 +222,9 @@ final class BodyDecoder {
                 if (json.nextToken().isNumeric()) {
                     copy.writeNumber(json.getText());
                 } else {
+                    if (json.hasToken(JsonToken.VALUE_STRING)) {
+                        declineReference(json.currentName(), json);
+                    }
                     copy.copyCurrentEvent(json);
                 }
             }
