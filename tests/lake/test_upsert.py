@@ -101,7 +101,7 @@ def test_older_change_never_wins(harness):
     orders.put(*versioned("1 paid 2"), now=later)
     orders.materialize("--rebuild", "--delete-where", "status IN ('gone', 'shipped')")
     assert orders.state("id", "status") == {3: "back", 4: "tied"}
-    shutil.rmtree(f"{orders.to}/_deleted_keys")
+    shutil.rmtree(f"{orders.to}/_delta_log/.deleted_keys")
     orders.put(*versioned("7 new 1"), now=later)
     assert orders.error() == "TARGET_MODIFIED"
 

@@ -6,11 +6,9 @@ reconstructed from two consecutive checksum files.
 """
 
 import json
-import os
 import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -19,22 +17,19 @@ from urllib.parse import quote, unquote
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.delta_checkpoints import HINT, LogFiles, checkpoints_among
 from commitlake.pipelines.engine.spark_internals.delta_commits import commit_file
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import EXTERNAL_OR_GLOB, AddAction
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.engine.spark_internals.delta_log_stores import SessionLogStore
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path, move_path
-from commitlake.pipelines.engine.spark_internals.jvm import is_java, jvm
 from commitlake.pipelines.uris import literal_path
 
 _COMMIT = re.compile(r"(\d{20})\.json")
 _CHECKSUM = re.compile(r"(\d{20})\.crc")
-_CHECKPOINT = re.compile(r"(\d{20})\.checkpoint\..*parquet")
-_HINT = "_last_checkpoint"
 # Maximum number of damaged files to report per Delta log.
 _DAMAGE_LISTED = 20
-_PARQUET_ENDS_WITH = b"PAR1"
 
 
 @dataclass(frozen=True)
@@ -86,33 +81,17 @@ class DataFile:
         return self.stats.get("maxValues", {}).get(column)
 
 
-class TableFiles:
+class TableFiles(LogFiles):
     """The files in the directory of one table."""
-
-    def __init__(self, spark: SparkSession, path: str) -> None:
-        self._spark = spark
-        self.path = path
-
-    @cached_property
-    def log(self) -> dict[str, int]:
-        """Size in bytes of each file in `_delta_log`. Empty if the directory does not exist."""
-        return dict(
-            self._lengths("_delta_log") if self._local_log is None else _local_lengths(self._local_log)
-        )
-
-    @cached_property
-    def _local_log(self) -> str | None:
-        """On a local disk Python reads the log, because each file takes several JVM calls."""
-        return TableLog(self._spark, self.path).local_log
 
     @cached_property
     def commits(self) -> list[int]:
         return self._versions(_COMMIT)
 
-    @cached_property
+    @property
     def checkpoint(self) -> int:
         """The version of the latest intact checkpoint, or -1 if there is none."""
-        return max((version for version, is_whole in self._checkpoints() if is_whole), default=-1)
+        return -1 if self.latest_checkpoint is None else self.latest_checkpoint.version
 
     @property
     def newest(self) -> int:
@@ -122,13 +101,12 @@ class TableFiles:
     def log_damage(self) -> list[LogDamage]:
         """Check the Delta log files needed to read the latest version."""
         found = [
-            LogDamage(name, "is truncated", None)
-            for name in self.log
-            if (match := _CHECKPOINT.fullmatch(name))
-            and int(match[1]) > self.checkpoint
-            and not self._is_whole_parquet(name)
+            LogDamage(name, wrong)
+            for checkpoint in checkpoints_among(self.log)
+            if checkpoint.version > self.checkpoint
+            for name, wrong in self.defects(checkpoint)
         ]
-        hint = self._hint()
+        hint = self.hinted_version()
         if hint > self.checkpoint and not found:
             found.append(LogDamage(f"{hint:020d}.checkpoint.parquet", "is missing"))
         present = set(self.commits)
@@ -145,9 +123,9 @@ class TableFiles:
 
     def commit_from_checksums(self, version: int) -> list[dict[str, Any]] | None:
         """Reconstruct a lost commit by comparing checksum files. Return None if either lacks the file list."""
-        after = self._checksum(version)
-        before = self._checksum(version - 1) if version else {"allFiles": []}
-        if after is None or before is None or "allFiles" not in after or "allFiles" not in before:
+        after = self.checksum(version)
+        before = self.checksum(version - 1) if version else {"allFiles": []}
+        if "allFiles" not in after or "allFiles" not in before:
             return None
         actions = self._metadata_actions(version, before, after)
         had = {each["path"]: each for each in before["allFiles"]}
@@ -177,8 +155,8 @@ class TableFiles:
         Returns None unless their count and size match the checksum files, because a failed writer may have left orphans.
         `statistics` names the columns to compute statistics for.
         """
-        after, before = self._checksum(version), self._checksum(version - 1)
-        if after is None or before is None:
+        after, before = self.checksum(version), self.checksum(version - 1)
+        if not (after and before):
             return None
         named = self._named_files(apart_from=version)
         unnamed = {name: size for name, size in self._data_files() if name not in named}
@@ -233,15 +211,16 @@ class TableFiles:
             if version != apart_from
             for action in self._actions(version) or ()
         ]
-        checkpoints = [
-            literal_path(f"{self.path}/_delta_log/{name}")
-            for name in self.log
-            if (match := _CHECKPOINT.fullmatch(name)) and int(match[1]) == self.checkpoint
-        ]
-        if checkpoints:  # collects only paths
-            rows = self._spark.read.parquet(*checkpoints).select(
-                "add.path", F.col("remove.path").alias("removed")
+        latest = self.latest_checkpoint
+        names = [] if latest is None else [*latest.sizes, *self.sidecars(latest)]
+        for kind in ("parquet", "json"):  # collects only paths
+            files = [literal_path(f"{self.path}/_delta_log/{name}") for name in names if name.endswith(kind)]
+            if not files:
+                continue
+            actions = self._spark.read.load(
+                files, kind, "add struct<path: string>, remove struct<path: string>"
             )
+            rows = actions.select("add.path", F.col("remove.path").alias("removed"))
             paths += [path for row in rows.collect() for path in row]
         return {unquote(path) for path in paths if path is not None}
 
@@ -272,8 +251,8 @@ class TableFiles:
 
         Moving a checkpoint also moves `_last_checkpoint`, which may point to it.
         """
-        if _CHECKPOINT.fullmatch(name):
-            self.set_aside(_HINT, directory)
+        if checkpoints_among({name: 0}):
+            self.set_aside(HINT, directory)
         source = f"{self.path}/_delta_log/{name}"
         path, files = hadoop_path(self._spark, source)
         if files.exists(path):
@@ -334,69 +313,8 @@ class TableFiles:
             return None
         return _actions_in(self._read(commit_file(version)).decode(errors="replace")) or None
 
-    def _checksum(self, version: int) -> dict[str, Any] | None:
-        name = f"{version:020d}.crc"
-        if name not in self.log:
-            return None
-        try:
-            found = json.loads(self._read(name))
-        except ValueError:
-            return None
-        return found if isinstance(found, dict) else None
-
-    def _hint(self) -> int:
-        """Return the version in `_last_checkpoint`, or -1 if that file is missing or unreadable."""
-        if _HINT not in self.log:
-            return -1
-        try:
-            return int(json.loads(self._read(_HINT))["version"])
-        except (ValueError, KeyError, TypeError):
-            return -1
-
-    def _checkpoints(self) -> Iterator[tuple[int, bool]]:
-        for name in self.log:
-            match = _CHECKPOINT.fullmatch(name)
-            if match:
-                yield int(match[1]), self._is_whole_parquet(name)
-
-    def _is_whole_parquet(self, name: str) -> bool:
-        return self._read(name, last=len(_PARQUET_ENDS_WITH)) == _PARQUET_ENDS_WITH
-
     def _versions(self, names: re.Pattern[str]) -> list[int]:
         return sorted(int(match[1]) for name in self.log if (match := names.fullmatch(name)))
-
-    def _lengths(self, folder: str) -> Iterator[tuple[str, int]]:
-        directory, files = hadoop_path(self._spark, f"{self.path}/{folder}" if folder else self.path)
-        if not files.exists(directory):
-            return
-        for status in files.listStatus(directory):
-            if not status.isDirectory():
-                yield str(status.getPath().getName()), int(status.getLen())
-
-    def _read(self, name: str, last: int | None = None) -> bytes:
-        """Read a Delta log file, or its `last` bytes. Bypasses Hadoop's checksum, which rejects truncated files."""
-        if self._local_log is not None:
-            with open(f"{self._local_log}/{name}", "rb") as file:
-                file.seek(0 if last is None else max(0, self.log[name] - last))
-                return file.read()
-        path, files = hadoop_path(self._spark, f"{self.path}/_delta_log/{name}")
-        if is_java(files, "org.apache.hadoop.fs.LocalFileSystem"):
-            files = files.getRaw()
-        stream = files.open(path)
-        try:
-            if last is not None:
-                stream.seek(max(0, self.log[name] - last))
-            return bytes(jvm(self._spark).org.apache.commons.io.IOUtils.toByteArray(stream))
-        finally:
-            stream.close()
-
-
-def _local_lengths(directory: str) -> Iterator[tuple[str, int]]:
-    with suppress(FileNotFoundError, NotADirectoryError), os.scandir(directory) as entries:
-        for entry in entries:
-            with suppress(FileNotFoundError):  # a concurrent commit's temporary file
-                if entry.is_file():
-                    yield entry.name, entry.stat().st_size
 
 
 def _actions_in(text: str) -> list[dict[str, Any]]:

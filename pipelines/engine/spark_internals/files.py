@@ -97,6 +97,23 @@ def read_bytes(spark: SparkSession, path: str, size_bytes: int | None = None) ->
         raise OSError(f"{path} cannot be read") from failure
 
 
+def starts_with(spark: SparkSession, path: str, prefix: bytes) -> bool:
+    """Return whether a file exists and starts with some bytes."""
+    target, files = hadoop_path(spark, path)
+    if is_java(files, "org.apache.hadoop.fs.LocalFileSystem"):
+        files = files.getRaw()  # Hadoop's checksum rejects a half-written file
+    try:
+        stream = files.open(target)
+        try:
+            return bytes(stream.readNBytes(len(prefix))) == prefix
+        finally:
+            stream.close()
+    except Py4JJavaError as failure:
+        if is_not_found(failure):
+            return False
+        raise
+
+
 def write_bytes(spark: SparkSession, path: str, content: bytes) -> None:
     """Write a small file from the driver, creating its directory. It overwrites an existing file, not always atomically."""
     target, files = hadoop_path(spark, path)

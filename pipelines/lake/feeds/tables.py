@@ -164,7 +164,13 @@ def _define(change: TargetChange, state: SourceTable, definition: Definition, ow
     own = replace(definition, topic=",".join(state.topics), upsert_key=keys, tables=(), source=())
     properties = {TABLE_PROPERTY: table_json.to_json(state)}
     make_directory(table.uri)
-    if (own, properties[TABLE_PROPERTY]) != (table.definition, table.version.table_property(TABLE_PROPERTY)):
+    is_new = (own, properties[TABLE_PROPERTY]) != (
+        table.definition,
+        table.version.table_property(TABLE_PROPERTY),
+    )
+    if (
+        is_new or schema.simpleString() != table.version.schema.simpleString()
+    ):  # another tool may have changed it
         change.define(own, owner, schema, properties)
     return schema
 

@@ -5,11 +5,11 @@ hold its position. Rows and position are therefore committed atomically, and bot
 Every commit also increments one transaction version, so any two changes based on the same state conflict.
 """
 
+import json
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from functools import cached_property
-from itertools import takewhile
 from typing import TypeVar
 
 from pyspark.sql import DataFrame, SparkSession
@@ -18,6 +18,7 @@ from pyspark.sql.types import StructType
 
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
+from commitlake.pipelines.engine.spark_internals.delta_schemas import physical_schema, with_mapping_of
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.engine.spark_internals.delta_transaction import (
     DataFiles,
@@ -25,8 +26,17 @@ from commitlake.pipelines.engine.spark_internals.delta_transaction import (
     changed_metadata,
 )
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
+from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION
 from commitlake.pipelines.lake.targets.definition import Definition
+from commitlake.pipelines.lake.targets.foreign_changes import APP_PREFIX as APP_PREFIX
+from commitlake.pipelines.lake.targets.foreign_changes import (
+    SEQUENCE,
+    changes_since_refresh,
+    first_lost_version,
+    has_hidden_rows,
+    record_lost_commit,
+)
 from commitlake.pipelines.lake.targets.position import Position
 from commitlake.pipelines.lake.targets.rows import named_columns, target_session
 from commitlake.pipelines.storage.store.commit_safety import expect_safe_commits
@@ -42,9 +52,6 @@ from commitlake.pipelines.uris import literal_path
 T = TypeVar("T")
 
 DEFINITION_PROPERTY, OWNER_PROPERTY = "commitlake.definition", "commitlake.store"
-# Delta application ids. Each field of Position has one, such as `commitlake.offset`.
-APP_PREFIX = "commitlake."
-SEQUENCE = f"{APP_PREFIX}sequence"
 _ERASURE_PREFIX, _UNSEARCHED = f"{APP_PREFIX}erasures.", f"{APP_PREFIX}unsearched_ms"
 # Set in a feed's table once an erasure has deleted rows, which later messages may still change.
 HAS_ERASED_ROWS = f"{APP_PREFIX}has_erased_rows"
@@ -139,17 +146,8 @@ class Target:
         return self.version.read(self.spark)
 
     def foreign_changes(self) -> list[str]:
-        """Name the operations by which other tools have changed rows since the last refresh. Deleting rows is allowed."""
-        since_refresh = takewhile(
-            lambda commit: commit.transaction_version(f"{APP_PREFIX}offset") is None,
-            self.version.commits_after(-1),
-        )
-        operations = [
-            commit.info.operation or "a commit"
-            for commit in since_refresh
-            if commit.changes_rows and commit.transaction_version(SEQUENCE) is None
-        ]
-        return [name for name in operations if name != "DELETE"]
+        """Name the changes since the last refresh that need a rebuild, newest first. Other tools may delete rows."""
+        return changes_since_refresh(self.log, self.version)
 
 
 class TargetChange:
@@ -164,7 +162,7 @@ class TargetChange:
     def __init__(self, spark: SparkSession, uri: str) -> None:
         self.spark = spark
         make_active(spark)
-        self.target = Target(spark, uri)
+        self.target = _open_for_change(spark, uri)
         self.versions: dict[str, int] = {}
         self._files = DataFiles(spark, self.target.version)
         self._added: list[AddAction] = []
@@ -198,6 +196,7 @@ class TargetChange:
 
     def add(self, rows: DataFrame) -> list[AddAction]:
         """Write rows to new data files, and return those."""
+        self._expect_readable_rows()
         make_active(self.spark)
         files = self._files.write(rows)
         self._added += files
@@ -206,7 +205,11 @@ class TargetChange:
     def read_added(self, files: Sequence[AddAction], columns: StructType) -> DataFrame:
         """Read some columns, other than partition columns, of files that `add` has returned."""
         paths = [literal_path(f"{self.target.uri}/{file.name}") for file in files]
-        return self.spark.read.schema(columns).parquet(*paths)
+        if not self.target.version.has_column_mapping:
+            return self.spark.read.schema(columns).parquet(*paths)
+        metadata = self._files.metadata or self.target.version.metadata
+        stored = with_mapping_of(StructType.fromJson(json.loads(metadata["schemaString"])), columns)
+        return self.spark.read.schema(physical_schema(stored)).parquet(*paths).toDF(*columns.names)
 
     def remove(self, files: Sequence[AddAction]) -> None:
         self._removed += files
@@ -233,6 +236,7 @@ class TargetChange:
         Raises:
             CommitConflictError: If another writer committed first. The written files have then been deleted.
         """
+        self._expect_readable_rows()
         target = self.target
         if target.version.exists:
             expect_no_retention(target.uri, target.version)
@@ -249,6 +253,35 @@ class TargetChange:
             target.version, "refresh", self._added, removed, versions, self._files.metadata, now_ms
         )
         under_lock(self.spark, target.uri, lambda: commit_change(target.log, change))
+
+    def _expect_readable_rows(self) -> None:
+        if has_hidden_rows(self.target.version):
+            raise StoreError(
+                f"Earlier rows of {self.target.uri} read as NULL, because release 0.4 changed its schema after another "
+                "tool had enabled column mapping. Move the directory away, where its old versions still have those rows "
+                "but are not erased. Then run `materialize` with its options and --rebuild, which starts a new table.",
+                code="TARGET_MODIFIED",
+            )
+
+
+def _open_for_change(spark: SparkSession, uri: str) -> Target:
+    """Open a target's latest version. The loss of a commit is recorded first, because the next commit would hide it."""
+
+    def lost_version(target: Target) -> int | None:
+        is_foreign = target.version.exists and target.definition is None
+        return None if is_foreign else first_lost_version(target.log, target.version)
+
+    def record_loss() -> None:
+        current = Target(spark, uri)
+        if (lost := lost_version(current)) is not None:
+            expect_safe_commits(spark, uri, FORMAT_VERSION)
+            record_lost_commit(current.log, current.version, lost)
+
+    target = Target(spark, uri)
+    if lost_version(target) is None:
+        return target
+    under_lock(spark, uri, record_loss)
+    return Target(spark, uri)
 
 
 def change_target(spark: SparkSession, uri: str, apply: Callable[[TargetChange], T]) -> T:

@@ -1,6 +1,6 @@
 """The tombstones of a target with `order_by`, which keep an older change from reviving a deleted key.
 
-They are Parquet files in a hidden directory of the target, which Delta readers and VACUUM ignore. A refresh that changes
+They are Parquet files in a hidden directory of the Delta log, which readers and every VACUUM ignore. A refresh that changes
 them writes a new set, and commits its number with the rows. A key is stored as a hash, so that it can outlive an erasure.
 """
 
@@ -20,7 +20,12 @@ from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.rows import named_columns
 from commitlake.pipelines.lake.targets.target import APP_PREFIX, Target, TargetChange
 from commitlake.pipelines.storage.rocketmq.redaction import ERASED_MARK, ROCKETMQ_BITS
-from commitlake.pipelines.storage.store.old_files import DELETED_KEYS_DIRECTORY, delete_files, list_files
+from commitlake.pipelines.storage.store.old_files import (
+    DELETED_KEYS_DIRECTORY,
+    OLD_DELETED_KEYS_DIRECTORY,
+    delete_files,
+    list_files,
+)
 from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.sql_text import quoted_name
@@ -33,6 +38,7 @@ NO_SET = 0
 KEY_HASH = "_commitlake_key_hash"
 # A slow refresh may read a set for this long after it was replaced.
 IN_USE_NS = 3_600 * 10**9
+_DIRECTORIES = (DELETED_KEYS_DIRECTORY, OLD_DELETED_KEYS_DIRECTORY)
 
 
 def with_key_hash(rows: DataFrame, keys: Sequence[str]) -> DataFrame:
@@ -75,16 +81,56 @@ def read_tombstones(target: Target, definition: Definition, is_rebuild: bool = F
         or {"--upsert-key", "--order-by"} & {*definition.changed_options(stored)}
     ):
         return None
-    directory = f"{target.uri}/{DELETED_KEYS_DIRECTORY}/{number}"
-    if any(file.name.endswith(".parquet") for file in list_files(target.spark, directory)):
-        return target.spark.read.options(**STRICT_READ).parquet(literal_path(directory))
+    for directory in _DIRECTORIES:
+        if _has_set(target, directory):
+            return target.spark.read.options(**STRICT_READ).parquet(
+                literal_path(f"{target.uri}/{directory}/{number}")
+            )
     if is_rebuild:
         return None
     raise StoreError(
-        f"The deleted keys of {target.uri} are missing from {directory}. Restore that directory, or run with --rebuild, "
-        "which forgets the deletions of expired messages.",
+        f"The deleted keys of {target.uri} are missing from {DELETED_KEYS_DIRECTORY}/{number}. Restore that directory, "
+        "or run with --rebuild, which forgets the deletions of expired messages.",
         code="TARGET_MODIFIED",
     )
+
+
+def _has_set(target: Target, directory: str) -> bool:
+    """Return whether one of `_DIRECTORIES` has the current set."""
+    path = f"{target.uri}/{directory}/{target.version.transaction_version(CURRENT_SET)}"
+    return any(file.name.endswith(".parquet") for file in list_files(target.spark, path))
+
+
+def secure_tombstones(change: TargetChange) -> None:
+    """Commit a copy of a set that release 0.4 wrote, which Trino's VACUUM would delete."""
+    definition = change.target.definition
+    if definition is not None and has_exposed_tombstones(change.target):
+        stored = read_tombstones(change.target, definition)
+        assert stored is not None
+        _write_set(change, stored)
+        change.commit()
+
+
+def has_exposed_tombstones(target: Target) -> bool:
+    """Return whether the current set is outside the Delta log."""
+    has_any = target.version.transaction_version(CURRENT_SET) > NO_SET
+    return has_any and _has_set(target, OLD_DELETED_KEYS_DIRECTORY)
+
+
+def _write_set(change: TargetChange, tombstones: DataFrame) -> None:
+    """Write a new set for the change to commit, and delete the unused ones."""
+    target = change.target
+    current, now_ns = target.version.transaction_version(CURRENT_SET), time.time_ns()
+    number = max(now_ns, current + 1)
+    tombstones.write.parquet(f"{target.uri}/{DELETED_KEYS_DIRECTORY}/{number}")
+    change.versions[CURRENT_SET] = number
+    stored = {
+        int(name): f"{directory}/{name}"
+        for directory in _DIRECTORIES
+        for file in list_files(target.spark, f"{target.uri}/{directory}")
+        if (name := file.name.partition("/")[0]).isdigit()
+    }
+    delete_files(target.spark, target.uri, (stored[each] for each in unused_sets(stored, current, now_ns)))
 
 
 def erased_offsets(snapshot: Snapshot, end: int) -> DataFrame | None:
@@ -142,14 +188,7 @@ class DeletedKeys:
             .groupBy(KEY_HASH)
             .agg(F.max_by(F.struct(*ranking), order).alias("newest"))
         )
-        target = self._change.target
-        current, now_ns = target.version.transaction_version(CURRENT_SET), time.time_ns()
-        number, directory = max(now_ns, current + 1), f"{target.uri}/{DELETED_KEYS_DIRECTORY}"
-        newest.select(KEY_HASH, "newest.*").write.parquet(f"{directory}/{number}")
-        self._change.versions[CURRENT_SET] = number
-        names = {file.name.partition("/")[0] for file in list_files(target.spark, directory)}
-        unused = unused_sets({int(name) for name in names if name.isdigit()}, current, now_ns)
-        delete_files(target.spark, directory, map(str, unused))
+        _write_set(self._change, newest.select(KEY_HASH, "newest.*"))
 
     def _including(self, deletions: DataFrame) -> DataFrame:
         new = as_tombstones(deletions, self._definition)

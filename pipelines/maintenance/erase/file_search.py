@@ -1,19 +1,20 @@
 """Find out which of a table's data files hold certain rows."""
 
-import json
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 from pyspark.errors import AnalysisException
-from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
-from pyspark.sql.types import StructType
+from pyspark.sql.types import StructField
 
 from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
+from commitlake.pipelines.engine.spark_internals.delta_schemas import physical_name, physical_schema
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import STRICT_READ, DeltaSnapshot
 from commitlake.pipelines.storage.store.direct_reads import MAX_DIRECT_FILES, SMALL_BYTES
 from commitlake.pipelines.storage.store.old_files import StoredFile
+from commitlake.pipelines.storage.store.sql_text import quoted_name
 from commitlake.pipelines.uris import literal_path
 
 FILE_NAME = "commitlake_file_name"
@@ -52,13 +53,19 @@ def _scan(
     spark: SparkSession, version: DeltaSnapshot, sizes: Mapping[str, int], options: Mapping[str, str]
 ) -> DataFrame:
     """Read files as plain Parquet, which saves replaying the Delta log. Small ones get one task, and so no shuffle."""
-    columns = StructType.fromJson(json.loads(version.metadata["schemaString"]))
+    columns = physical_schema(version.schema) if version.has_column_mapping else version.schema
     reader = spark.read.schema(columns).options(basePath=version.path, **options)
     rows = _with_file_names(reader.parquet(*(literal_path(f"{version.path}/{name}") for name in sizes)))
+    if version.has_column_mapping:
+        rows = rows.select(*map(_with_logical_names, version.schema), FILE_NAME)
     if len(sizes) <= MAX_DIRECT_FILES and sum(sizes.values()) <= SMALL_BYTES:
         return rows.coalesce(1)
     tune_for_large_data(spark)
     return rows
+
+
+def _with_logical_names(field: StructField) -> Column:
+    return F.col(quoted_name(physical_name(field))).cast(field.dataType).alias(field.name)
 
 
 def _with_file_names(rows: DataFrame) -> DataFrame:

@@ -10,13 +10,14 @@ from typing import Any
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.delta_checkpoints import SIDECARS
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.engine.spark_internals.jvm import Py4JJavaError
 from commitlake.pipelines.errors import CommitConflictError
 from commitlake.pipelines.lake.targets.columns import DATE, OFFSET, VERSION
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.maintenance.erase.purge import TOMBSTONE_RETENTION
-from commitlake.pipelines.storage.store.old_files import truncate_history
+from commitlake.pipelines.storage.store.old_files import list_files, truncate_history
 from commitlake.pipelines.storage.store.retries import retry_conflicts
 from commitlake.pipelines.storage.store.table_commit import set_properties
 from commitlake.pipelines.uris import literal_path
@@ -31,7 +32,9 @@ _SAVED_RETENTION = "commitlake.deletedFileRetentionDuration"
 
 def names_deleted_values(target: Target) -> bool:
     """Return whether the Delta log has a value that may belong to none of the target's current rows."""
-    spark, log = target.spark, literal_path(f"{target.uri}/_delta_log")
+    spark, directory = target.spark, f"{target.uri}/_delta_log"
+    sidecars = [f"{directory}/{SIDECARS}"] * any(list_files(spark, f"{directory}/{SIDECARS}"))
+    log = [literal_path(each) for each in (directory, *sidecars)]
     commits, checkpoints = (
         spark.read.schema(schema).load(log, format=kind, pathGlobFilter=f"*.{kind}", ignoreMissingFiles=True)
         for kind, schema in (("json", f"{_FILE_ACTIONS}, {_COMMIT_INFO}"), ("parquet", _FILE_ACTIONS))

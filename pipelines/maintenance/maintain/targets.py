@@ -4,8 +4,11 @@ from pyspark.sql.types import StructType
 
 from commitlake.pipelines.lake.status import target_statuses
 from commitlake.pipelines.lake.targets.feed_state import open_registered, table_uris
+from commitlake.pipelines.lake.targets.foreign_changes import LOST_COMMIT
+from commitlake.pipelines.lake.targets.resumption import rebuild_command
 from commitlake.pipelines.lake.targets.rows import target_session
-from commitlake.pipelines.lake.targets.target import Target
+from commitlake.pipelines.lake.targets.target import Target, change_target
+from commitlake.pipelines.lake.topics.deleted_keys import has_exposed_tombstones, secure_tombstones
 from commitlake.pipelines.maintenance.maintain.upkeep import checkpoint, compact_table, vacuum
 from commitlake.pipelines.storage.store.commit_safety import expect_safe_commits
 from commitlake.pipelines.storage.store.context import JobContext
@@ -35,13 +38,20 @@ def maintain_targets(context: JobContext, dry_run: bool, *, only_compact: bool =
             continue
         registered = open_registered(context.spark, status.uri)
         for uri in dict.fromkeys([*table_uris(registered), registered.uri]):
-            if not Target(context.spark, uri).belongs_to(context.store.uri):
+            target = Target(context.spark, uri)
+            if not target.belongs_to(context.store.uri):
                 continue  # a feed lists a table before it creates it
+            if target.log.has_lost_commit(target.version.version):
+                remedy = rebuild_command(context.store.uri, status.uri)
+                context.warn(f"{uri} was not maintained: {LOST_COMMIT}. Run {remedy}")
+                continue
             directory = TargetDirectory(target_session(context.spark), uri)
             compacted += compact_table(directory, _TARGET, dry_run)
             if only_compact:
                 continue
             freed += vacuum(directory, _TARGET, dry_run, context.now_ms)
             if not dry_run:
+                if has_exposed_tombstones(target):
+                    change_target(context.spark, uri, secure_tombstones)
                 checkpoint(directory, _TARGET)
     return compacted, freed

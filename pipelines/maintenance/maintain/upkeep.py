@@ -8,6 +8,7 @@ from pyspark.sql import Row, SparkSession
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.conflicts import is_conflict
+from commitlake.pipelines.engine.spark_internals.delta_checkpoints import LogFiles, checkpoints_among
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.maintenance.maintain.old_checkpoints import thin_checkpoints
@@ -72,12 +73,18 @@ def checkpoint(store: StoreTables, table: Table) -> bool:
 
 
 def _checkpoint(store: StoreTables, table: Table) -> bool:
+    """Write a checkpoint if one is due. In any case, `_last_checkpoint` then names the latest one."""
     newest = store.delta(table).update()
-    if newest.version - max(newest.checkpoint()[0], 0) < MIN_COMMITS_PER_CHECKPOINT:
-        return False
-    store.expect_writable()
-    newest.write_checkpoint()
-    return True
+    is_due = newest.version - max(newest.checkpoint()[0], 0) >= MIN_COMMITS_PER_CHECKPOINT
+    if is_due:
+        store.expect_writable()
+        newest.write_checkpoint()
+        newest = store.delta(table).update()
+    log, (version, files) = LogFiles(store.spark, store.path(table)), newest.checkpoint()
+    if log.hinted_version() < version:
+        store.expect_writable()
+        log.advance_hint(next(filter(log.is_intact, checkpoints_among(dict(files))), None))
+    return is_due
 
 
 def vacuum(store: StoreTables, table: Table, dry_run: bool, now_ms: int) -> int:

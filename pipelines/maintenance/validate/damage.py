@@ -208,6 +208,7 @@ def _repair_log(context: JobContext, store: StoreTables, damaged: DamagedTable) 
                 )
                 continue
             files.set_aside(each.name, aside)
+            files.advance_hint(files.latest_checkpoint)
             context.info(f"{name}: quarantined {each.name}; the table is read from the earlier commits")
             context.wrote = True
             continue

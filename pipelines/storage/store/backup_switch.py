@@ -11,6 +11,7 @@ from typing import Any
 
 from pyspark.sql import SparkSession
 
+from commitlake.pipelines.engine.spark_internals.delta_checkpoints import LogFiles, checkpoints_among
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.engine.spark_internals.files import (
     copy_file,
@@ -105,7 +106,19 @@ def _complete(spark: SparkSession, uri: str, switch: BackupSwitch) -> None:
     # Newest first: the settings are unreadable until they are complete.
     for name in sorted(settings, reverse=True):
         _move_into_place(spark, uri, name, switch.staged[name])
+    _advance_hints(spark, uri, switch)
     delete_files(spark, uri, [_SWITCH_FILE, STAGING_DIRECTORY])
+
+
+def _advance_hints(spark: SparkSession, uri: str, switch: BackupSwitch) -> None:
+    """Name each new checkpoint in `_last_checkpoint`, without which Trino cannot open a log that starts with one."""
+    logs: dict[str, dict[str, int]] = {}
+    for path, size in switch.staged.items():
+        table, _, name = path.partition("/_delta_log/")
+        logs.setdefault(table, {})[name] = size
+    for table, sizes in logs.items():
+        log = LogFiles(spark, f"{uri}/{table}")
+        log.advance_hint(next(filter(log.is_intact, checkpoints_among(sizes)), None))
 
 
 def _staged(uri: str, name: str) -> str:

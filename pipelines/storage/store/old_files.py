@@ -6,8 +6,14 @@ from dataclasses import dataclass
 
 from pyspark.sql import SparkSession
 
+from commitlake.pipelines.engine.spark_internals.delta_checkpoints import (
+    PARQUET_MAGIC,
+    SIDECARS,
+    LogFiles,
+    checkpoints_among,
+)
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
-from commitlake.pipelines.engine.spark_internals.files import hadoop_path
+from commitlake.pipelines.engine.spark_internals.files import hadoop_path, starts_with
 from commitlake.pipelines.errors import StoreError
 
 # A commit that redacts rows also sets the Delta transaction version of this application id.
@@ -15,12 +21,14 @@ REDACTION_APP_ID = "redaction"
 # Changing this table property makes every transaction in progress conflict, so that its files can be deleted.
 FENCE_PROPERTY = "commitlake.fence"
 
-# Holds the tombstones of a materialized table, which its Delta log does not list as files.
-DELETED_KEYS_DIRECTORY = "_deleted_keys"
 _DELTA_LOG = "_delta_log"
+# Holds the tombstones of a materialized table, which its Delta log does not list as files. Trino's VACUUM deletes such files
+# anywhere else. The name sorts before the commits, so that listing those on S3 skips it.
+DELETED_KEYS_DIRECTORY = f"{_DELTA_LOG}/.deleted_keys"
+# Where release 0.4 wrote them.
+OLD_DELETED_KEYS_DIRECTORY = "_deleted_keys"
 # Commits, checksums, checkpoints and their temporary files start with their version.
 _VERSIONED = re.compile(r"\.*(\d{20})\..*")
-_CHECKPOINT_HINT = "_last_checkpoint"
 
 
 @dataclass(frozen=True)
@@ -54,8 +62,17 @@ def list_files(
 
 def data_files(spark: SparkSession, table_path: str) -> list[StoredFile]:
     """List the Parquet files in a table's directory, whether or not any version refers to them."""
-    files = (file for file in list_files(spark, table_path) if file.name.endswith(".parquet"))
-    return [file for file in files if not file.name.startswith(f"{DELETED_KEYS_DIRECTORY}/")]
+
+    def is_data(file: StoredFile) -> bool:
+        if file.name.startswith(f"{OLD_DELETED_KEYS_DIRECTORY}/"):
+            return False
+        if file.name.endswith(".parquet"):
+            return True
+        # A data file can have any name. Trino's have no suffix.
+        is_other = file.base_name.startswith((".", "_", "deletion_vector_"))
+        return not is_other and starts_with(spark, f"{table_path}/{file.name}", PARQUET_MAGIC)
+
+    return list(filter(is_data, list_files(spark, table_path)))
 
 
 def delete_files(spark: SparkSession, directory: str, names: Iterable[str]) -> None:
@@ -73,7 +90,7 @@ def delete_files(spark: SparkSession, directory: str, names: Iterable[str]) -> N
 def history_before(spark: SparkSession, table_path: str, version: int) -> list[str]:
     """List the files in `_delta_log` that describe versions before `version`."""
     names = (file.name for file in list_files(spark, f"{table_path}/{_DELTA_LOG}"))
-    return sorted(name for name in names if (match := _VERSIONED.fullmatch(name)) and int(match[1]) < version)
+    return sorted(name for name in names if _is_before(name, version))
 
 
 def redacted_version(table: TableLog) -> int:
@@ -92,15 +109,34 @@ def truncate_history(spark: SparkSession, table_path: str, version: int) -> None
     earlier = history_before(spark, table_path, version)
     if not earlier:
         return
-    table, log = TableLog(spark, table_path), f"{table_path}/{_DELTA_LOG}"
-    names = [file.name for file in list_files(spark, log)]
-    checkpoints = [int(name[:20]) for name in names if name[:20].isdigit() and ".checkpoint." in name]
-    if version not in checkpoints:
+    table, files = TableLog(spark, table_path), LogFiles(spark, table_path)
+    later = [
+        each.version
+        for each in checkpoints_among(files.log)
+        if each.version >= version and files.is_intact(each)
+    ]
+    if version not in later:
         oldest = table.at_version(version)
         if oldest is not None:
             oldest.write_checkpoint()
-        elif max(checkpoints, default=-1) < version:
+        elif not later:
             table.update().write_checkpoint()
-    # The hint may name a checkpoint that is about to be deleted. Without it, Delta lists the log.
-    delete_files(spark, log, [_CHECKPOINT_HINT, *earlier])
+        files = LogFiles(spark, table_path)
+    files.advance_hint(files.latest_checkpoint)
+    delete_files(spark, f"{table_path}/{_DELTA_LOG}", [*_sidecars_before(spark, files, version), *earlier])
     table.update()
+
+
+def _sidecars_before(spark: SparkSession, files: LogFiles, version: int) -> list[str]:
+    """List the sidecar files, with the statistics of V2 checkpoints, that only versions before `version` need."""
+    stored = list(list_files(spark, f"{files.path}/{_DELTA_LOG}/{SIDECARS}", prefix=f"{SIDECARS}/"))
+    # Delta's own have their version in their name, also if their checkpoint was never completed.
+    earlier = {file.name for file in stored if _is_before(file.base_name, version)}
+    needed: set[str] = set()
+    for checkpoint in filter(files.is_intact, checkpoints_among(files.log) if stored else ()):
+        (earlier if checkpoint.version < version else needed).update(files.sidecars(checkpoint))
+    return sorted(earlier - needed)
+
+
+def _is_before(name: str, version: int) -> bool:
+    return (match := _VERSIONED.fullmatch(name)) is not None and int(match[1]) < version

@@ -12,6 +12,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.runtime.query_size import SMALL_ROWS, has_one_partition, tune_for_large_data
 from commitlake.pipelines.engine.spark_internals.arrow import table_of
+from commitlake.pipelines.engine.spark_internals.delta_checkpoints import LogFiles, checkpoints_among
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction, row_count
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
@@ -216,7 +217,12 @@ class Snapshot:
 
         These are the files needed to read this snapshot's version, plus the commit files from version `since` onward.
         """
-        return self.store.delta(table).log_files(self._pin(table), since)
+        listed = self.store.delta(table).log_files(self._pin(table), since)
+        log = LogFiles(self.store.spark, self.store.path(table))
+        return [
+            *listed,
+            *(file for each in checkpoints_among(dict(listed)) for file in log.sidecars(each).items()),
+        ]
 
     def file_count(self, table: Table) -> int:
         return self._pin(table).file_count

@@ -17,6 +17,7 @@ pytestmark = pytest.mark.quick
 MODULES = [module.name for module in pkgutil.iter_modules(spark_internals.__path__)]
 # Modules and functions with test files of their own.
 TESTED_SEPARATELY = {
+    "delta_checkpoints",
     "delta_file_lists",
     "delta_log_stores",
     "delta_schemas",

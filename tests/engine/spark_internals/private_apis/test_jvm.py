@@ -43,6 +43,17 @@ def test_files_read_bytes(spark, sample):
     assert files.read_bytes(spark, f"{sample.path}-bytes") == bytes(range(256))
 
 
+def test_files_starts_with(spark, tmp_path):
+    """Uses FileSystem.open and LocalFileSystem.getRaw."""
+    (tmp_path / "file").write_bytes(b"PAR1...")
+    asked = (("file", b"PAR1"), ("file", b"PAR1...."), ("none", b"PAR1"))
+    assert [files.starts_with(spark, f"{tmp_path}/{name}", start) for name, start in asked] == [
+        True,
+        False,
+        False,
+    ]
+
+
 def test_files_write_bytes(spark, tmp_path):
     """Uses FileSystem.create."""
     files.write_bytes(spark, f"{tmp_path}/new/file", b"\x00\xff")
