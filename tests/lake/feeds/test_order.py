@@ -1,0 +1,175 @@
+"""Names, sources, repeats and failovers in plans, without Spark."""
+
+import pytest
+
+from commitlake.pipelines.lake.feeds import problems, table_json
+from commitlake.pipelines.lake.feeds.evolution import TablePlan
+from commitlake.pipelines.lake.feeds.names import resolved
+from commitlake.pipelines.lake.feeds.planning import plan_round
+from commitlake.pipelines.lake.feeds.recognition import unsupported_format
+from tests.lake.feeds.messages import canal_ddl, canal_rows, person
+from tests.lake.feeds.summaries import events_from, group_of
+
+pytestmark = pytest.mark.quick
+
+FIELDS = [{"field": "id", "type": "int32"}]
+
+
+def planned(*rounds, changes="canal"):
+    """Plan rounds of (number, body, queue or key). Return the plans after the last; the numbers are the offsets in kB."""
+    tables, plans = {}, {}
+    for messages in rounds:
+        groups = [
+            group_of(1000 * number, body, queue=more)
+            if changes == "canal"
+            else group_of(1000 * number, body, more)
+            for number, body, more in messages
+        ]
+        events = resolved(events_from(groups, changes), tables)
+        plans = plan_round(
+            events, {name: tables.get(name, TablePlan()) for each in events for name in each.names}, changes
+        )
+        for name, plan in plans.items():
+            state = table_json.from_json(table_json.to_json(plan.state), "lake")
+            tables[name] = TablePlan(state, name, applied=plan.watermark, watermark=plan.watermark)
+    return {".".join(name): plan for name, plan in plans.items()}
+
+
+def outcome(plan):
+    """Return the numbers of the messages that a plan applies, in order, and its problems."""
+    rows = sorted(plan.rows, key=lambda each: (each.span.first_position, each.span.first_offset))
+    return [each.span.first_offset // 1000 for each in rows], [each.kind for each in plan.state.problems]
+
+
+def batch(number, body, ms=None):
+    return body | {"id": number, "ts": 1_000_000 + (100 * number if ms is None else ms)}
+
+
+def row(table="t", database="shop"):
+    return person("INSERT", (1, "a"), table=table, database=database)
+
+
+WIDER = canal_rows("INSERT", [{"id": "1", "name": "a", "c": "5"}], id="int", name="varchar(20)", c="int")
+SWAP, CYCLE = canal_ddl("RENAME TABLE t TO old, u TO t"), canal_ddl("RENAME TABLE t TO x, u TO t, x TO u")
+BOTH = [(1, batch(1, row()), 0), (2, batch(2, row("u")), 0)]
+
+
+@pytest.mark.parametrize(
+    ("messages", "expected"),
+    [
+        ([(1, batch(2, row()), 1), (2, batch(1, canal_ddl("TRUNCATE t")), 0)], ([1], [])),
+        ([(1, batch(2, canal_ddl("TRUNCATE t")), 0), (2, batch(1, row()), 1)], ([], [])),
+        ([(1, batch(1, row()), 1), (2, batch(1, canal_ddl("TRUNCATE t")), 0)], ([], [problems.UNORDERED])),
+        ([(1, batch(1, row(), 101), 1), (2, batch(1, canal_ddl("TRUNCATE t")), 0)], ([1], [])),
+        ([(1, batch(2, row()), 0), (2, batch(1, canal_ddl("TRUNCATE t")), 0)], ([], [])),
+        (
+            [(1, batch(1, row()), 1), (2, batch(2, WIDER), 2),
+             (3, batch(2, canal_ddl("ALTER TABLE t ADD c int DEFAULT 1")), 0),
+             (4, batch(2, row()), 1)],
+            ([1, 4, 2], []),
+        ),
+    ],
+    ids=["late statement", "late rows", "one batch", "later in the batch", "the queue outranks the clock", "by columns"],
+)  # fmt: skip
+def test_rows_and_statements_in_different_queues(messages, expected):
+    assert outcome(planned(messages)["shop.t"]) == expected
+
+
+@pytest.mark.parametrize(
+    ("first", "second"), [(row(), canal_ddl("TRUNCATE t")), (canal_ddl("TRUNCATE t"), row())]
+)
+def test_what_precedes_an_earlier_round_needs_a_replay(first, second):
+    assert planned([(1, batch(2, first), 1)], [(2, batch(1, second), 0)])["shop.t"].is_disordered
+    assert not planned([(1, batch(2, first), 1)], [(2, batch(3, second), 0)])["shop.t"].is_disordered
+
+
+@pytest.mark.parametrize(
+    ("statement", "again", "expected"),
+    [
+        (SWAP, batch(4, SWAP), ([2], [])),
+        (CYCLE, batch(1, CYCLE, 900), ([2], [])),
+        (CYCLE, batch(3, CYCLE), ([1], [])),
+        (CYCLE, batch(4, CYCLE), ([1], [problems.UNORDERED])),
+    ],
+    ids=["impossible twice", "after a restart", "twice in a batch", "resent or run twice"],
+)
+def test_repeated_swaps(statement, again, expected):
+    assert outcome(planned([*BOTH, (3, batch(3, statement), 0), (4, again, 0)])["shop.t"]) == expected
+
+
+def test_restart_repeats_a_swap_of_an_earlier_round():
+    first = [*BOTH, (3, batch(3, SWAP), 0), (4, batch(4, row()), 0)]
+    plan = planned(first, [(5, batch(1, SWAP, 900), 0), (6, batch(1, row(), 900), 0)])["shop.t"]
+    assert (plan.base, outcome(plan), plan.is_disordered) == (("shop", "t"), ([6], []), False)
+
+
+@pytest.mark.parametrize(("others", "kinds"), [([], []), ([row(database="eu")], [problems.OPAQUE])])
+def test_rename_is_resolved_in_the_only_database_that_has_the_table(others, kinds):
+    rename = canal_ddl("RENAME TABLE t TO backup.t1") | {"database": "backup"}
+    plans = planned([(n, body, 0) for n, body in enumerate([row(), *others, rename], 1)])
+    assert (outcome(plans["shop.t"])[1], plans["shop.t"].state.is_dropped) == (kinds, not others)
+    assert "backup.t" not in plans
+
+
+@pytest.mark.parametrize(
+    ("sql", "kinds"),
+    [
+        ("ALTER TABLE t ALTER name SET VISIBLE", []),
+        ("ALTER TABLE t DROP name, DROP CHECK c", [problems.OPAQUE]),
+    ],
+)
+def test_statement_that_canal_could_not_parse(sql, kinds):
+    unparsed = canal_ddl(sql, "") | {"database": "", "type": "QUERY"}
+    assert outcome(planned([(1, row(), 0), (2, unparsed, 0)])["shop.t"]) == ([1], kinds)
+
+
+def mysql(number, file, pos, second, ddl=None, server=1, name="cdc"):
+    source = {
+        "name": name, "db": "shop", "table": "t", "snapshot": "false", "server_id": server, "row": 0,
+        "file": f"bin.{file:06}", "pos": pos, "ts_ms": 1000 * second,
+    }  # fmt: skip
+    payload = {"source": source} | ({"ddl": ddl} if ddl else {"op": "c"})
+    body = {"schema": {"fields": [{"field": "after", "fields": FIELDS}]}, "payload": payload}
+    return number, body, None if ddl else '{"id": 1}'
+
+
+@pytest.mark.parametrize(
+    ("later", "restarts"),
+    [
+        ([mysql(4, 3, 50, 20), mysql(5, 3, 60, 20, server=2)], 1),
+        ([mysql(4, 7, 50, 21, server=2)], 1),
+        ([mysql(4, 1, 50, 500)], 1),
+        ([mysql(4, 7, 200, 15), mysql(5, 7, 300, 20)], 0),
+    ],
+    ids=["starts with a repeat", "same file number", "reset", "connector restart"],
+)
+def test_failover_keeps_every_change(later, restarts):
+    first = [
+        mysql(1, 7, 100, 10, "CREATE TABLE t (id int PRIMARY KEY)"),
+        mysql(2, 7, 200, 15),
+        mysql(3, 7, 300, 20),
+    ]
+    for rounds in ([first, later], [first + later]):
+        plan = planned(*rounds, changes="debezium")["shop.t"]
+        assert (len(plan.state.restarts), plan.state.problems) == (restarts, [])
+        assert {each[0] for each in later} <= {*outcome(plan)[0]}
+        assert outcome(plan)[0][-1] == later[-1][0]
+
+
+def test_long_alter_across_a_new_binlog_file_is_no_failover():
+    messages = [mysql(1, 1, 10, 5), mysql(2, 2, 10, 10, "ALTER TABLE t MODIFY id int"), mysql(3, 1, 20, 900)]
+    assert planned(messages, changes="debezium")["shop.t"].state.restarts == []
+
+
+def test_only_rows_make_a_connector_the_source_of_a_table():
+    own = [mysql(1, 1, 10, 5), mysql(2, 9, 10, 6, "DROP TABLE t", name="other")]
+    plan = planned(own, changes="debezium")["shop.t"]
+    assert (outcome(plan), plan.rival) == (([1], []), None)
+    assert planned(own, [mysql(3, 9, 20, 7, name="other")], changes="debezium")["shop.t"].rival == "other"
+
+
+@pytest.mark.parametrize(
+    "body", [b"", b"\x18\x07", b'{"op": "c", "source": "web"}', b'{"table": "t", "data": {}}']
+)
+def test_other_bodies_get_no_advice(body):
+    assert unsupported_format(body) is None
