@@ -17,11 +17,12 @@ def unprovable_tables(recording, routing):
         reasons |= _repeated_without_key(messages)
         together = defaultdict(list)
         for each in messages:
-            together[each.batch, each.payload["es"]].append(each)
+            together[each.batch].append(each)
         for group in together.values():
             reasons |= _unordered_statements(group) | _unordered_keys(group)
         _follow_renames(reasons, messages)
     else:
+        reasons |= _swapped_with_empty_copy(recording.routings[routing])
         defaults = _defaults_that_may_be_null(recording.routings[routing])
         _follow_renames(defaults, recording.routings[routing])
         reasons = defaults | reasons
@@ -48,15 +49,13 @@ def _named_tables(message):
 
 
 def _unordered_statements(group):
-    """Canal's messages of one batch and second are ordered only within a queue."""
+    """A batch is ordered only within a queue. `es` is when a statement began to wait for its locks."""
     reasons = {}
     for statement in (each for each in group if each.payload["type"] in REPLACES_ROWS):
         named = _named_tables(statement)
         for other in group:
             if other.table in named and (other.topic, other.queue) != (statement.topic, statement.queue):
-                reasons[other.table] = (
-                    f"`{statement.statement}` shares its batch and second with another queue"
-                )
+                reasons[other.table] = f"`{statement.statement}` shares its batch with another queue"
     return reasons
 
 
@@ -69,7 +68,7 @@ def _unordered_keys(group):
         for row, old in zip(message.rows, olds, strict=True):
             for image in (row, row | old):
                 queues[message.table, *(image[name] for name in names)].add(message.queue)
-    reason = "changes of one key share a batch and second, but not a queue"
+    reason = "changes of one key share a batch, but not a queue"
     return {table: reason for (table, *key), used in queues.items() if key and len(used) > 1}
 
 
@@ -82,6 +81,20 @@ def _repeated_without_key(messages):
                 reasons[each.table] = (
                     "without a key, a repeated message looks like a second, identical change"
                 )
+    return reasons
+
+
+def _swapped_with_empty_copy(messages):
+    """Debezium sends the statements on a table that it does not capture, so a copy without rows may have had some."""
+    filled, reasons = set(), {}
+    for each in messages:
+        if found := re.fullmatch(r"RENAME TABLE (\S+) TO (\S+)", (each.statement or "").replace("`", "")):
+            old, new = (name if "." in name else f"shop.{name}" for name in found.groups())
+            if old not in filled and new in filled:
+                reasons[new] = "it was swapped with a copy that had no rows, or was not captured"
+            filled |= {new} if old in filled else set()
+        elif each.rows:
+            filled.add(each.table)
     return reasons
 
 

@@ -14,6 +14,7 @@ from commitlake.pipelines.lake.feeds.events import RowEvent, StatementEvent, Tab
 from commitlake.pipelines.lake.feeds.evolution import Moment, TablePlan
 from commitlake.pipelines.lake.feeds.mysql_ddl import CreateTable, OpaqueChange
 from commitlake.pipelines.lake.feeds.outlines import Outline, can_precede, has_same_effect
+from commitlake.pipelines.lake.feeds.source_table import SourceTable
 from commitlake.pipelines.lake.feeds.stamps import Mark
 from commitlake.pipelines.lake.feeds.statement_order import EARLIER_ROUND, Step, ordered_steps
 from commitlake.pipelines.lake.targets.feed_state import Problem, TableName
@@ -46,8 +47,8 @@ def in_binlog_order(events: Sequence[TableEvent], plans: Mapping[TableName, Tabl
     applied = dict(
         sorted((each for plan in plans.values() for each in plan.state.statements), key=lambda x: x[1])
     )
-    applied_to = max(plan.replayed_to or 0 for plan in plans.values())
-    steps = ordered_steps(statements, _outlines(rows, statements, plans), applied, applied_to)
+    replayed = {each.mark.offset for each in statements if _is_replayed(each, plans)}
+    steps = ordered_steps(statements, _outlines(rows, statements, plans), applied, replayed)
     _date_repeats(steps, rows, plans)
     placed = [
         each for name in plans for each in _place(name, [one for one in rows if one.table == name], steps)
@@ -58,8 +59,13 @@ def in_binlog_order(events: Sequence[TableEvent], plans: Mapping[TableName, Tabl
     result = _positioned(steps, placed)
     if not any(step.is_contested for step in steps):
         return [*statements, *rows]
-    _bar_replays(steps, events, plans, applied_to)
+    _bar_replays(steps, events, plans, replayed)
     return result
+
+
+def _is_replayed(event: StatementEvent, plans: Mapping[TableName, TablePlan]) -> bool:
+    """Return whether the stored rows on top of which a replay runs already reflect a statement."""
+    return any(event.mark.offset < (plans[name].replayed_to or 0) for name in event.names if name in plans)
 
 
 def _check_late_rows(plan: TablePlan, event: RowEvent) -> None:
@@ -69,8 +75,18 @@ def _check_late_rows(plan: TablePlan, event: RowEvent) -> None:
         return
     last = Mark(state.statement_lane, state.statements[-1][1], -1) if state.statements else None
     is_before_move = 0 < mark.stamp <= state.early_move_stamp and len({*state.lanes, mark.lane}) > 1
-    if is_before_move or (last is not None and not stamps.precedes(last, mark)):
+    is_after = last is None or stamps.precedes(last, mark)
+    if is_after is None and _shows_last_statement(state, event):
+        is_after, state.barrier_offset = True, max(state.barrier_offset, event.span.last_offset + 1)
+    if is_before_move or not is_after:
         plan.disorder(Moment(mark.offset, mark.offset))
+
+
+def _shows_last_statement(state: SourceTable, event: RowEvent) -> bool:
+    """Return whether rows have a column that the last statement introduced, which is the only one of their batch."""
+    of_batch = [each for _, each in state.statements if stamps.may_share_batch(each, event.mark.stamp)]
+    has_new_column = any(each.since == state.statement_at for each in state.columns)
+    return len(of_batch) == 1 and has_new_column and Outline.of_table(state).admits(event.shape)
 
 
 def _flagged_if_late(event: StatementEvent, plans: Mapping[TableName, TablePlan]) -> StatementEvent:
@@ -80,6 +96,8 @@ def _flagged_if_late(event: StatementEvent, plans: Mapping[TableName, TablePlan]
         lanes = filter(None, (*plan.state.lanes, plan.state.statement_lane))
         return not all(stamps.precedes(Mark(lane, plan.applied.stamp, -1), event.mark) for lane in lanes)
 
+    if _is_replayed(event, plans):
+        return event
     late = [plans[name] for name in event.names if name in plans and is_late_for(plans[name])]
     creates = any(isinstance(each, CreateTable) and not each.may_exist for each in event.statements)
     for plan in late:
@@ -235,7 +253,10 @@ def _at(step: Step, position: int) -> StatementEvent:
 
 
 def _bar_replays(
-    steps: Sequence[Step], events: Sequence[TableEvent], plans: Mapping[TableName, TablePlan], applied_to: int
+    steps: Sequence[Step],
+    events: Sequence[TableEvent],
+    plans: Mapping[TableName, TablePlan],
+    replayed: Collection[int],
 ) -> None:
     """Keep a replay on top of expired messages' rows from reading these events again, since it could not place them."""
     for plan in plans.values():
@@ -243,6 +264,6 @@ def _bar_replays(
             plan.state.barrier_offset, *(each.span.last_offset + 1 for each in events)
         )
     for step in steps:  # such a replay finds these only in tables that release 0.4.0 wrote
-        if step.is_contested and step.event.span.first_offset < applied_to:
+        if step.is_contested and step.event.mark.offset in replayed:
             for name in plans.keys() & {*step.event.names}:
                 plans[name].state.report(Problem(problems.UNORDERED, step.event.span.first_offset))

@@ -145,7 +145,7 @@ def _position(plan: TablePlan) -> str:
 
 def _selection(plan: TablePlan, shapes: Sequence[Shape]) -> str:
     """Match the plan's messages. A table that was renamed has some under each name."""
-    ranges = list(_reordered(plan))
+    ranges = [f"{each} AND offset >= {plan.start}" for each in _reordered(plan)]
     for _, run in () if ranges else groupby(plan.rows, lambda event: event.table):
         events = list(run)
         spans = [event.span for event in events]

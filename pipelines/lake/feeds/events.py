@@ -1,6 +1,7 @@
 """What a range of a feed contains, summarized so that the driver can plan without seeing a row."""
 
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Literal
 
 from commitlake.pipelines.lake.feeds.column_types import ColumnType
@@ -124,7 +125,7 @@ class StatementEvent(_Messages):
     digest: str = ""
     is_late: bool = False
 
-    @property
+    @cached_property
     def names(self) -> tuple[TableName, ...]:
         """The tables that it changes."""
         return tuple(dict.fromkeys(name for each in self.statements for name in each.names))

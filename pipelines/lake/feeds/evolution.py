@@ -49,6 +49,7 @@ class TablePlan:
             their own messages have expired. Otherwise None.
         lost_from: The stored rows from this offset on are dropped, because the log lacks their messages.
         is_disordered: Whether messages arrived in an order that only a replay can resolve.
+        former: If a rename has taken its rows in this round, the plan before that.
         rival: A second source that has sent rows for it.
     """
 
@@ -62,6 +63,7 @@ class TablePlan:
     lost_from: int | None = None
     is_disordered: bool = False
     rival: str | None = None
+    former: "TablePlan | None" = None
 
     def restart(self) -> None:
         """Forget a table that never had rows, and have it derived again."""
@@ -234,6 +236,8 @@ class TablePlan:
         at = Moment(span.first_position, span.first_offset)
         if span.last_position <= state.cleared_at or (event.is_snapshot and at.position < state.snapshot_at):
             return
+        if self._repeats_dropped_rows(event):
+            return
         if at.position < state.renamed_at:
             self.disorder(at)
             return
@@ -252,6 +256,15 @@ class TablePlan:
         if not state.key:
             self._check_repeats(event, at, event.shape.source)
         self._accept(event)
+
+    def _repeats_dropped_rows(self, event: RowEvent) -> bool:
+        """After a failover, Canal goes back to rows of tables that have since been renamed or dropped."""
+        state = self.state
+        if event.has_positions or not (state.is_dropped and state.statements):
+            return False
+        return event.span.last_ms <= state.statement_ms and follows_restart(
+            state.statements[-1][1], event.mark.stamp
+        )
 
     def _check_order(self, event: RowEvent, at: Moment, source: Source) -> None:
         if source == "canal" and self.state.is_dropped:

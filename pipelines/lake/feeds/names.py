@@ -66,7 +66,8 @@ def _qualified(event: StatementEvent, known: Collection[TableName]) -> list[Stat
     if _shows_database(event):
         return _in_database(event, event.database)
     needed = {each.table[-1].lower() for each in event.statements if each.table[0] == UNQUALIFIED}
-    candidates = sorted({name[0] for name in known if name[-1].lower() in needed})
+    having = sorted({name[0] for name in known if name[-1].lower() in needed})
+    candidates = [each for each in having if not any(map(_renames_to_itself, _in_database(event, each)))]
     if event.database and len(candidates) <= 1:
         return _in_database(event, candidates[0] if candidates else event.database)
     clause = "a statement whose database the message does not show"
@@ -78,6 +79,10 @@ def _qualified(event: StatementEvent, known: Collection[TableName]) -> list[Stat
         if name in known or name in event.names
     }
     return list(opaque.values())
+
+
+def _renames_to_itself(statement: Statement) -> bool:
+    return isinstance(statement, RenameTable) and statement.table == statement.to
 
 
 def linked(events: Iterable[TableEvent], names: Iterable[TableName]) -> set[TableName]:

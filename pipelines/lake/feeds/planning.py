@@ -97,7 +97,9 @@ def _note_message(state: SourceTable, event: TableEvent) -> None:
 
 
 def _note_source(state: SourceTable, event: TableEvent) -> None:
-    """Report a table that Canal sends to a second topic. Debezium's events of a second source do not get here."""
+    """Report a table that Canal sends to a second topic. `of_owners` decides Debezium's sources."""
+    if event.has_positions:
+        return
     is_reported = any(each.kind == problems.MIXED for each in state.problems)
     if event.source and state.source not in ("", event.source) and not is_reported:
         state.report(Problem(problems.MIXED, event.span.first_offset, f"{state.source} and {event.source}"))
@@ -110,11 +112,11 @@ def _is_new(plan: TablePlan, event: StatementEvent, at: Moment) -> bool:
     if at.offset < plan.start or event.is_in_band:
         return at.offset >= plan.start
     is_known = any(digest == event.digest for digest, _ in state.statements)
+    is_replayed = at.offset < (plan.replayed_to or 0)
     if not event.has_positions:  # Canal's repeats have been removed, except in a replay on top of stored rows
-        return at.position > state.statement_at and not (is_known and at.offset < (plan.replayed_to or 0))
-    return not is_known and (
-        at.position > state.statement_at or (at.position == state.statement_at and bool(state.statements))
-    )
+        return at.position > state.statement_at and not (is_known and is_replayed)
+    is_sibling = at.position == state.statement_at and bool(state.statements) and not is_replayed
+    return not is_known and (at.position > state.statement_at or is_sibling)
 
 
 def _apply_statements(
@@ -131,7 +133,7 @@ def _apply_statements(
     for statement in event.statements:
         if isinstance(statement, RenameTable):
             if all(name in before or name not in plans for name in statement.names):
-                _rename(plans, statement, at, before)
+                _rename(plans, statement, at, event.has_positions)
         elif statement.table in before:
             _apply(plans, statement, event, at, template)
     for name in before:
@@ -192,27 +194,37 @@ def _rename(
     plans: dict[TableName, TablePlan],
     statement: RenameTable,
     at: Moment,
-    before: Mapping[TableName, TablePlan],
+    may_be_uncaptured: bool,
 ) -> None:
-    """Move a plan to its new name. `before` has the plans from before the statement."""
+    """Move a plan to its new name.
+
+    Args:
+        may_be_uncaptured: Whether the feed also has the statements on tables whose rows it lacks, as Debezium's has.
+    """
     old, new = plans.get(statement.table), plans.get(statement.to)
     if any(each is not None and each.is_late(at) for each in (old, new)):
         for plan in filter(None, (old, new)):
             plan.disorder(at)
         return
     if old is not None:
-        left = replace(deepcopy(old), is_disordered=False)
+        left = replace(deepcopy(old), is_disordered=False, former=deepcopy(old))
         left.drop(at)
         _note_rename(left.state, at)
         left.state.heir = statement.to
         plans[statement.table] = left
     if new is None:
         return
+    is_swap = new.state.renamed_at == at.position
     is_unknown = old is None or not (old.state.columns or old.state.has_start)
     # An online schema change swaps in a copy, which the feed may leave out. The former rows are then the best there is.
-    moving = deepcopy(before[statement.to]) if old is None or is_unknown else old
+    moving = deepcopy((is_swap and new.former) or new)
+    if old is not None and not is_unknown:
+        is_unknown = may_be_uncaptured and is_swap and new.state.has_had_rows and not old.state.has_had_rows
+        is_copy = statement.table[-1].startswith("_")  # as gh-ost and pt-online-schema-change name theirs
+        moving = moving if is_unknown and is_copy else old
     plans[statement.to] = moving = replace(moving, start=min(moving.start, new.start))
     moving.state.is_dropped, moving.state.heir = False, new.state.heir
+    moving.state.source = new.state.source if is_swap else moving.state.source
     _note_rename(moving.state, at)
     if is_unknown:
         moving.state.report(Problem(problems.RENAMED, at.offset, ".".join(statement.table)))

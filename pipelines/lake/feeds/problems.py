@@ -110,7 +110,7 @@ CAUSES = {
         "The message at byte {offset} changes a row that the table lacks, so the feed starts without a snapshot of it, "
         "or lost or repeated a message",
     ),
-    RENAMED: Cause(_MISSING, "At byte {offset} it took the rows of {subject}, which the feed does not have"),
+    RENAMED: Cause(_MISSING, "At byte {offset} it took the rows of {subject}, of which the feed has none"),
     OPAQUE: Cause(_MISSING, "The effect of {subject} at byte {offset} on its rows is not in the feed"),
     LOST_MESSAGES: Cause(
         _MISSING, "The log lacks messages from byte {offset} on, and its first ones have expired"

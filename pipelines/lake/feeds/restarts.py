@@ -43,17 +43,23 @@ class _Seen:
             self.top, self.server, self.event = span.last_position, _server(event) or self.server, event
         self.top_ms = max(self.top_ms, span.last_ms)
 
+    def is_interleaved(self, event: TableEvent) -> bool:
+        setter = self.event
+        return (
+            setter is not None
+            and setter.topic == event.topic
+            and event.span.first_offset < setter.span.last_offset
+        )
+
     def is_restart(self, event: TableEvent) -> bool:
         span, setter = event.span, self.event
-        is_same_topic = setter is not None and setter.topic == event.topic
-        if span.first_position >= self.top or (
-            setter and is_same_topic and span.first_offset < setter.span.first_offset
-        ):
+        if span.first_position >= self.top:
             return False
         if self.server and _server(event) not in ("", self.server) and span.first_ms >= self.top_ms:
-            return not (
-                setter and is_same_topic and span.first_offset < setter.span.last_offset
-            )  # two masters
+            is_later_file = span.first_ms > self.top_ms and span.first_position // _FILE != self.top // _FILE
+            return is_later_file or not self.is_interleaved(event)  # two masters take turns in one file
+        if setter and setter.topic == event.topic and span.first_offset < setter.span.first_offset:
+            return False
         is_much_later = span.first_ms > self.top_ms + _LOCK_MS
         if isinstance(event, StatementEvent):
             return is_much_later
@@ -76,7 +82,9 @@ def with_eras(events: Sequence[TableEvent], plans: Mapping[TableName, TablePlan]
         span = event.span
         if seen.is_restart(_in_era(event, restarts)):
             until_ms = max(seen.top_ms, span.first_ms)
-            restarts.append(Restart(event.topic, span.first_offset, event.lane, span.first_ms, until_ms))
+            # If a broker was down, the log has the eras mixed, and only the time and lane tell them apart.
+            topic = "" if seen.is_interleaved(event) else event.topic
+            restarts.append(Restart(topic, span.first_offset, event.lane, span.first_ms, until_ms))
             for plan in plans.values():
                 if plan.state.columns and not plan.state.key and isinstance(event, RowEvent):
                     plan.doubt(problems.RESTART, Moment(span.first_position, span.first_offset))

@@ -51,13 +51,14 @@ def of_owners(events: Sequence[TableEvent], plans: Mapping[TableName, TablePlan]
                     plan.rival = plan.rival or event.source
                     continue
                 plan.restart()  # a replay finds the statements of this source
-            if not plan.state.source:
+            if not plan.state.source and (is_rows or not plan.state.has_had_rows):
                 plan.state.source = event.source
             settled |= {name} if is_rows else set()
 
     def is_own(event: TableEvent) -> bool:
+        names = event.names if isinstance(event, RowEvent) else [each.table for each in event.statements]
         return not event.source or all(
-            plans[name].state.source == event.source for name in event.names if name in plans
+            plans[name].state.source in ("", event.source) for name in names if name in plans
         )
 
     return list(filter(is_own, events))

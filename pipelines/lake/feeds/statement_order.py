@@ -1,7 +1,7 @@
 """Put Canal's statements on some related tables in the binlog's order, and find those that Canal has repeated."""
 
 import heapq
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import count
 
@@ -39,24 +39,24 @@ class Step:
 
 
 def ordered_steps(
-    events: Sequence[StatementEvent], tables: Outlines, applied: Mapping[str, int], applied_to: int
+    events: Sequence[StatementEvent], tables: Outlines, applied: Mapping[str, int], replayed: Collection[int]
 ) -> list[Step]:
     """Order statements, starting from `tables`.
 
     Args:
         applied: By digest, the stamp of each recent statement that the tables have applied, oldest first.
-        applied_to: `tables` already reflects the statements below this offset.
+        replayed: The offsets of the statements that `tables` already reflects.
     """
     steps: list[Step] = []
     for batch in _batches(events):
         orders = _possible_orders(batch, tables) if len({each.lane for each in batch}) > 1 else [batch]
         for event in orders[0] if orders else batch:
             step = Step(event, tables, tables)
-            if event.span.first_offset >= applied_to:
+            if event.mark.offset not in replayed:
                 step = _next_step(steps, event, tables, applied)
             step.before = before(step.before, event)
             step.is_doubtful |= len(orders) != 1
-            step.is_contested = step.is_doubtful or step.repeats is not None
+            step.is_contested = step.is_doubtful or event.is_late or step.repeats is not None
             steps.append(step)
             tables = step.after
     return steps

@@ -37,6 +37,7 @@ from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.storage.store.holes import holes_of_log
 from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.sql_text import text_literal
 from commitlake.pipelines.storage.views.read import ViewReader
 from commitlake.schemas import COMMITLOG
 
@@ -49,6 +50,9 @@ _MAY_BE_COPY = f"purpose <=> 'redrive' OR {_RESENT} IS NOT NULL"
 # The broker's queue. Messages that were put have the order of their input, whichever queue they got.
 _QUEUE = f"""CASE WHEN {IS_ARCHIVED_SQL} THEN concat({upstream_sql("queue_id")}, ' ', {upstream_sql("broker_name")})
     WHEN startswith(append_id, '{IMPORT_PREFIX}') THEN string(queue_id) ELSE '' END"""
+# Values at which to divide messages, by the lowercase name of their table or else _ANY_TABLE.
+Bounds = dict[str, set[int]]
+_ANY_TABLE = ""
 
 
 @dataclass(frozen=True)
@@ -89,7 +93,7 @@ def _survey(
 ) -> Survey:
     events = as_events(groups, definition)
     offsets, positions = dividers(events)
-    contested = contested_stamps(events) if definition.changes == "canal" else set()
+    contested = contested_stamps(events) if definition.changes == "canal" else {}
     if offsets or positions or contested:
         events = as_events(summarize(parsed, {*starts, *offsets}, positions, contested), definition)
     for hole in holes_of_log(snapshot):
@@ -151,28 +155,26 @@ def parse(texts: DataFrame, changes: str) -> DataFrame:
 
 
 def summarize(
-    parsed: DataFrame, offsets: Collection[int], positions: Collection[int] = (), stamps: Collection[int] = ()
+    parsed: DataFrame, offsets: Collection[int], positions: Bounds | None = None, stamps: Bounds | None = None
 ) -> list[dict[str, Any]]:
     """Collect one row per statement, and per table and shape between the given offsets, positions and stamps.
 
-    Each message that may share a batch with one of the stamps gets its own row.
+    Each message that may share a batch with one of its table's stamps gets its own row.
     """
 
-    def interval(column: str, bounds: Collection[int], suffix: str) -> str:
-        passed = (
-            f"filter(array({', '.join(f'{each}{suffix}' for each in bounds)}), bound -> {column} >= bound)"
-        )
-        return f"size({passed})" if bounds else "0"
+    def interval(column: str, bounds: Bounds | None, suffix: str) -> str:
+        return f"size(filter({_own_bounds(bounds, suffix)}, bound -> {column} >= bound))" if bounds else "0"
 
-    listed = ", ".join(f"{each}L" for each in stamps)
     is_near = (
-        f"exists(array({listed}), other -> {may_share_batch_sql('stamp', 'other')})" if stamps else "false"
+        f"exists({_own_bounds(stamps, 'L')}, other -> {may_share_batch_sql('stamp', 'other')})"
+        if stamps
+        else "false"
     )
     single = f"""CASE WHEN kind IN ('{formats.STATEMENT}', '{formats.TRUNCATE}') OR {is_near} THEN offset
         WHEN kind = '{formats.SNAPSHOT}' THEN place END"""
     parts = (
         single,
-        interval("offset", sorted(offsets)[1:], "L"),
+        interval("offset", {_ANY_TABLE: {*sorted(offsets)[1:]}} if len(offsets) > 1 else None, "L"),
         interval("place", positions, "BD"),
         interval("stamp", stamps, "L"),
     )
@@ -189,13 +191,24 @@ def summarize(
     return [row.asDict() for row in groups.collect()]
 
 
-def dividers(events: Sequence[Event]) -> tuple[set[int], set[int]]:
+def _own_bounds(bounds: Bounds, suffix: str) -> str:
+    """Return SQL for the array of the bounds that apply to a message."""
+
+    def array(values: set[int]) -> str:
+        return f"array({', '.join(f'{each}{suffix}' for each in sorted(values))})"
+
+    common = bounds.get(_ANY_TABLE, {-1})
+    cases = " ".join(f"WHEN {text_literal(name)} THEN {array(own | common)}" for name, own in bounds.items())
+    return f"CASE lower(`table`) {cases} ELSE {array(common)} END"
+
+
+def dividers(events: Sequence[Event]) -> tuple[set[int], Bounds]:
     """Return the offsets and positions of the statements and snapshots that fall within a table's row events."""
     spans: dict[str, list[Span]] = {}
     for event in events:
         if isinstance(event, RowEvent) and not event.is_snapshot:
             spans.setdefault(event.table[-1].lower(), []).append(event.span)
-    offsets, positions = set(), set()
+    offsets, positions = set(), Bounds()
     for event in events:
         at, names = event.span, list[str]()
         if isinstance(event, StatementEvent):
@@ -209,23 +222,24 @@ def dividers(events: Sequence[Event]) -> tuple[set[int], set[int]]:
                 each.first_offset < at.first_offset < each.last_offset for each in spans.get(names[0], ())
             ):
                 offsets.add(at.first_offset)
-        around = (span for name in names for span in spans.get(name, ()))
-        if any(span.first_position < at.first_position <= span.last_position for span in around):
-            positions.add(at.first_position)
+        for name in names:
+            if any(
+                span.first_position < at.first_position <= span.last_position for span in spans.get(name, ())
+            ):
+                positions.setdefault(name, set()).add(at.first_position)
     return offsets, positions
 
 
-def contested_stamps(events: Sequence[Event]) -> set[int]:
+def contested_stamps(events: Sequence[Event]) -> Bounds:
     """Return the stamps of Canal's statements on tables that have rows in another lane."""
-    lanes: dict[str, set[str]] = {}
+    lanes, found = dict[str, set[str]](), Bounds()
     for event in events:
         if isinstance(event, RowEvent):
-            for name in (event.table[-1].lower(), ""):
+            for name in (event.table[-1].lower(), _ANY_TABLE):
                 lanes.setdefault(name, set()).add(event.lane)
-    return {
-        event.span.first_stamp
-        for event in events
-        if isinstance(event, StatementEvent) and event.span.first_stamp > 0
-        for name in event.names
-        if lanes.get(name[-1].lower() if len(name) > 1 else "", set()) - {event.lane}
-    }
+    for event in events:
+        if isinstance(event, StatementEvent) and event.mark.stamp > 0:
+            for name in (each[-1].lower() if len(each) > 1 else _ANY_TABLE for each in event.names):
+                if lanes.get(name, set()) - {event.lane}:
+                    found.setdefault(name, set()).add(event.mark.stamp)
+    return found

@@ -123,9 +123,9 @@ def test_statement_that_canal_could_not_parse(sql, kinds):
     assert outcome(planned([(1, row(), 0), (2, unparsed, 0)])["shop.t"]) == ([1], kinds)
 
 
-def mysql(number, file, pos, second, ddl=None, server=1, name="cdc"):
+def mysql(number, file, pos, second, ddl=None, server=1, name="cdc", table="t"):
     source = {
-        "name": name, "db": "shop", "table": "t", "snapshot": "false", "server_id": server, "row": 0,
+        "name": name, "db": "shop", "table": table, "snapshot": "false", "server_id": server, "row": 0,
         "file": f"bin.{file:06}", "pos": pos, "ts_ms": 1000 * second,
     }  # fmt: skip
     payload = {"source": source} | ({"ddl": ddl} if ddl else {"op": "c"})
@@ -173,3 +173,41 @@ def test_only_rows_make_a_connector_the_source_of_a_table():
 )
 def test_other_bodies_get_no_advice(body):
     assert unsupported_format(body) is None
+
+
+@pytest.mark.parametrize(("copy", "kept"), [("_t_gho", [1]), ("fresh", [])])
+def test_swap_with_a_copy_that_debezium_may_not_capture(copy, kept):
+    statements = (f"CREATE TABLE {copy} LIKE t", "RENAME TABLE t TO old", f"RENAME TABLE {copy} TO t")
+    messages = [mysql(n, 1, min(n, 3) * 10, 5, sql) for n, sql in enumerate((None, *statements), 1)]
+    assert outcome(planned(messages, changes="debezium")["shop.t"]) == (kept, [problems.RENAMED])
+
+
+def test_rename_follows_the_connector_of_the_old_name():
+    renames = [mysql(n, 1, 20, 6, "RENAME TABLE t TO u", name=name) for n, name in ((2, "other"), (3, "cdc"))]
+    plan = planned([mysql(1, 1, 10, 5)], renames, changes="debezium")["shop.u"]
+    assert (plan.base, plan.state.source) == (("shop", "t"), "cdc")
+
+
+def test_failover_while_a_broker_was_down():
+    messages = [mysql(1, 3, 10, 90, server=2), mysql(2, 40, 110, 2), mysql(3, 3, 20, 91, server=2)]
+    assert outcome(planned(messages, changes="debezium")["shop.t"]) == ([2, 1, 3], [])
+
+
+def test_failover_of_canal_does_not_revive_a_swapped_copy():
+    first = [*BOTH, (3, batch(3, SWAP), 0), (4, batch(4, canal_ddl("DROP TABLE old", "old")), 0)]
+    plan = planned(first, [(5, batch(1, row("u"), 900), 0)], [(6, batch(2, SWAP, 950), 0)])["shop.t"]
+    assert (plan.base, outcome(plan)) == (("shop", "t"), ([], []))
+
+
+def test_round_may_end_between_a_new_column_and_its_rows():
+    first = [(1, batch(1, row()), 1), (2, batch(2, canal_ddl("ALTER TABLE t ADD c int")), 0)]
+    assert [planned(first, [(3, batch(2, each), 1)])["shop.t"].is_disordered for each in (WIDER, row())] == [
+        False,
+        True,
+    ]
+
+
+def test_table_keeps_its_name_in_another_database():
+    rename = canal_ddl("ALTER TABLE t RENAME TO backup.t") | {"database": "backup"}
+    plans = planned([(1, row(), 0), (2, rename, 0), (3, row(database="backup"), 0)])
+    assert outcome(plans["backup.t"]) == ([1, 3], [])

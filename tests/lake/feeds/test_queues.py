@@ -4,8 +4,9 @@ from decimal import Decimal
 
 import pytest
 
+from commitlake.pipelines.lake.feeds import rounds
 from tests.lake.feeds.messages import Feed, canal_ddl, canal_rows, person
-from tests.lake.feeds.recordings import log_row
+from tests.lake.feeds.recordings import log_row, read_rows
 
 pytestmark = pytest.mark.slow
 
@@ -87,3 +88,31 @@ def test_doubts_are_reported(harness):
     result = feed.refresh(source="west=West", rebuild=True, tables="*.t")
     assert statuses(result) == {"shop.t": "ok", "west_shop.t": "ok"}
     assert (feed.rows(), feed.rows("west_shop/t")) == ([(1, "east")], [(2, "west")])
+
+
+def test_rebuild_on_top_of_expired_rows_changes_nothing(harness, monkeypatch):
+    def wider(*names):
+        values = {"id": "1", "name": "a"} | dict.fromkeys(names, "1")
+        return canal_rows(
+            "INSERT", [values], key=None, id="int", name="varchar(20)", **dict.fromkeys(names, "int")
+        )
+
+    feed, swap = Feed(harness()), canal_ddl("RENAME TABLE b TO old, c TO b", "old")
+    feed.append(sent(wider(), 1, 1))
+    start = feed.refresh().next_offset
+    monkeypatch.setattr(rounds.FeedLog, "complete_from", lambda log, topics: start)
+    feed.append(
+        *(sent(canal_ddl(f"CREATE TABLE {name} LIKE t", name), 2) for name in "bc"),
+        sent(person("INSERT", (7, "c"), table="c", key=None), 3),
+        sent(swap, 4),
+        sent(swap, 5),
+        sent(wider("x"), 6, 1),
+        sent(canal_ddl("ALTER TABLE t ADD x int"), 6),
+    )
+    feed.refresh()
+    feed.append(sent(wider("x") | {"es": 2000}, 7, 1))
+    feed.refresh()
+    feed.append(sent(canal_ddl("ALTER TABLE t ADD y int"), 8), sent(wider("x", "y"), 8, 1))
+    assert {*statuses(feed.refresh(rebuild=True)).values()} == {"ok", "dropped"}
+    rows = sorted(f"{each['x']} {each['y']}" for each in read_rows(f"{feed.to}/shop/t"))
+    assert (rows, feed.rows("shop/b")) == (["1 1", "1 None", "1 None", "None None"], [(7, "c")])
