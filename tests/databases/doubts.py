@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 
 # A row shows which columns it was written with, and cannot precede its table. So its order with a CREATE or an ALTER of
 # columns follows from the messages. Its order with these statements does not.
@@ -23,6 +23,7 @@ def unprovable_tables(recording, routing):
         _follow_renames(reasons, messages)
     else:
         reasons |= _swapped_with_empty_copy(recording.routings[routing])
+        reasons |= _repeated_at_one_position(recording.routings[routing])
         defaults = _defaults_that_may_be_null(recording.routings[routing])
         _follow_renames(defaults, recording.routings[routing])
         reasons = defaults | reasons
@@ -30,15 +31,18 @@ def unprovable_tables(recording, routing):
 
 
 def _defaults_that_may_be_null(messages):
-    """Debezium can replace NULLs by defaults. Only a NULL in a column with a default shows that it does not."""
-    reasons = {}
-    for message in (each for each in messages if each.rows):
+    """Debezium can replace NULLs by defaults. A NULL in a column with a default shows that it does not, from then on.
+
+    The setting can change at any restart, and topics overtake each other, so that holds only for the same table.
+    """
+    reasons, keeps_nulls = {}, set()
+    for message in (each for each in messages if each.rows and each.table not in keeps_nulls):
         fields = {each["field"]: each for each in json.loads(message.body)["schema"]["fields"]}
-        for column in (each for each in fields["after"]["fields"] if each["optional"] and "default" in each):
-            if (value := message.rows[0][column["field"]]) is None:
-                return {}
-            if value == column["default"]:
-                reasons[message.table] = "no message shows that a value equal to the default was not NULL"
+        defaulted = [each for each in fields["after"]["fields"] if each["optional"] and "default" in each]
+        if any(message.rows[0][each["field"]] is None for each in defaulted):
+            keeps_nulls.add(message.table)
+        elif any(message.rows[0][each["field"]] == each["default"] for each in defaulted):
+            reasons[message.table] = "no message shows that a value equal to the default was not NULL"
     return reasons
 
 
@@ -82,6 +86,16 @@ def _repeated_without_key(messages):
                     "without a key, a repeated message looks like a second, identical change"
                 )
     return reasons
+
+
+def _repeated_at_one_position(messages):
+    """PostgreSQL's COPY gives one position to several rows, which may be identical in a table without a key."""
+    keyless = (each for each in messages if each.rows and not each.key and each.payload["op"] != "r")
+    changes = Counter(
+        (each.table, each.payload["source"].get("sequence"), str(each.rows)) for each in keyless
+    )
+    reason = "without a key, a repeated message looks like another row of one COPY"
+    return {table: reason for (table, sequence, _), count in changes.items() if sequence and count > 1}
 
 
 def _swapped_with_empty_copy(messages):

@@ -44,7 +44,7 @@ def test_rounds_are_also_cut_at_statements():
         ("one-batch.canal", "by-key", {"shop.carts"}),
         ("swap.canal", "topics-by-key", set()),
         ("mysql-snapshots.debezium", "topics", {"shop.orders"}),
-        ("postgres-1.debezium", "topics", set()),
+        ("postgres-1.debezium", "topics", {"shop.public.visits"}),
         ("xa-rollback.canal", "single", {"shop.orders"}),
     ],
 )

@@ -109,7 +109,7 @@ def ordering_columns(plan: TablePlan) -> list[str]:
     """Name the further columns of the messages that ordering this table's changes, or telling repeats, needs."""
     sources = {event.shape.source for event in plan.rows if event.shape}
     if "mysql" in sources:
-        return ["row"] if plan.state.key else ["row", "stamp"]
+        return ["row", *["time_ms"] * bool(plan.state.restarts)] if plan.state.key else ["row", "stamp"]
     if "canal" not in sources or plan.watermark.stamp <= 0:
         return []
     return ["stamp", "digest"] if not plan.state.key else ["stamp", "lane"] * plan.state.has_several_queues

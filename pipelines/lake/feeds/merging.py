@@ -12,6 +12,7 @@ from commitlake.pipelines.lake.feeds import problems
 from commitlake.pipelines.lake.feeds.changes import fill_of, key_indexes, ordering_columns, position_literal
 from commitlake.pipelines.lake.feeds.column_types import converted
 from commitlake.pipelines.lake.feeds.evolution import TablePlan
+from commitlake.pipelines.lake.feeds.source_table import ERA
 from commitlake.pipelines.lake.feeds.stamps import batch_of, batch_sql
 from commitlake.pipelines.lake.targets.columns import OFFSET, ORIGINS
 from commitlake.pipelines.storage.store.sql_text import text_literal
@@ -148,6 +149,9 @@ def _by_key(rows: DataFrame, plan: TablePlan) -> DataFrame:
         f"min(phase) {running} = {_STORED} AS was_stored",
     )
     may_repeat = f"position <= {position_literal(plan.applied.position)} OR position <=> previous_position"
+    if "time_ms" in ordering_columns(plan):  # after a failover, repeats have new positions
+        for era, each in enumerate(plan.state.restarts, 1):
+            may_repeat += f" OR position >= {position_literal(era * ERA)} AND time_ms <= {each.until_ms}"
     if not any(event.has_positions for event in plan.rows):
         may_repeat = f"is_deletion AND {plan.state.has_start}"  # Canal repeats a batch after a failure
     is_unknown = f"expects_row AND lacks_row AND NOT is_skipped AND NOT ({may_repeat})"
