@@ -86,3 +86,21 @@ def test_unrelated_jobs_continue(spark: SparkSession) -> None:
                 spark, ValueError, lambda threads: threads.submit(slow(spark, 60).collect) and time.sleep(1)
             )
     assert len(counted.result()) == 6
+
+
+def test_nested_pool_is_cancelled_with_the_outer_one(spark: SparkSession) -> None:
+    has_begun, inner, outer = Event(), [], []
+
+    def nested() -> None:
+        with spark_thread_pool(spark) as threads:
+            inner.extend(threads.submit(slow(spark, 60).collect) for _ in range(2))
+            has_begun.set()
+
+    def begin(threads: ThreadPoolExecutor) -> None:
+        outer.append(threads.submit(nested))
+        has_begun.wait()
+
+    with pytest.raises(ValueError, match="in the block"):
+        failing(spark, ValueError, begin)
+    assert isinstance(outer[0].exception(), KeyboardInterrupt)
+    assert inner[1].cancelled()
