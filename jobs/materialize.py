@@ -13,6 +13,8 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.lake import operation
 from commitlake.pipelines.lake.feeds.operation import materialize_feed
 from commitlake.pipelines.lake.targets.locations import is_table_name
+from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
+from commitlake.pipelines.lake.topics.refresh import RefreshRequest
 from commitlake.pipelines.workflows import materialize as workflow
 
 
@@ -121,16 +123,17 @@ def materialize(
     if to is not None and is_table_name(to) and not unregister:
         # The same catalog as for `register`.
         run.session_settings |= {"spark.sql.catalogImplementation": "hive", WAREHOUSE: "spark-warehouse"}
-    is_first = True
+    is_first, spacing = True, None if every is None else RewriteSpacing(run, every)
 
     def step() -> operation.MaterializeResult:
         nonlocal is_first
         run.store.read_settings_again()
         if not is_first:  # one failing target must not stop the refreshes of the others
             if to is None:
-                return operation.refresh_registered(run, topic[0] if topic else None)
-            is_feed = operation.is_feed_location(run, to)
-            return materialize_feed(run, to) if is_feed else operation.materialize(run, to=to)
+                return operation.refresh_registered(run, topic[0] if topic else None, spacing)
+            if operation.is_feed_location(run, to):
+                return materialize_feed(run, to, spacing=spacing)
+            return operation.materialize_topic(run, to, RefreshRequest(spacing=spacing))
         is_first = False
         return workflow.materialize(
             run,

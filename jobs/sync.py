@@ -13,6 +13,9 @@ from commitlake.pipelines.brokers.remoting.access import Endpoint
 from commitlake.pipelines.monitoring.metrics.server import LOOPBACK, serve_metrics
 from commitlake.pipelines.workflows.sync.operation import SUMMED, SyncJob, SyncResult
 
+# The small jobs of other tables must not queue behind a large rewrite.
+REPEATING_SETTINGS = {"spark.scheduler.mode": "FAIR"}
+
 
 @job
 def sync(
@@ -47,8 +50,10 @@ def sync(
     expect_interval(every, lasting)
     expect_repeating(metrics_port, every)
     endpoint = Endpoint(namesrv, namespace, namespace_v2, tls, tls_ca, tls_server_name)
+    if every is not None:
+        run.session_settings |= REPEATING_SETTINGS
     rounds = SyncJob(run, endpoint, to, topic or (), time_zone=time_zone, group=group, take_over=take_over)
-    with serve_metrics(run, metrics_port, metrics_host, job="sync") as round_ended:
+    with serve_metrics(run, metrics_port, metrics_host, job="sync") as round_ended, rounds.repeating(every):
 
         def step() -> SyncResult:
             has_succeeded = False
@@ -59,7 +64,7 @@ def sync(
             finally:
                 round_ended(has_succeeded)
 
-        return remote.run_rounds(run, step, every, lasting, SUMMED)
+        return remote.run_rounds(run, step, every, lasting, SUMMED, rounds)
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import count
-from typing import Annotated, Any
+from typing import Annotated, Any, Protocol
 
 import typer
 
@@ -57,12 +57,21 @@ For = Annotated[
 ]
 
 
+class OverlappingRounds(Protocol):
+    """A job whose slow steps continue during later rounds. `SyncJob` documents the methods."""
+
+    def is_idle(self) -> bool: ...
+
+    def await_steps(self) -> bool: ...
+
+
 def run_rounds(
     run: Run,
     step: Callable[[], OperationResult],
     every: float | None,
     lasting: float | None,
     summed: Sequence[str],
+    overlapping: OverlappingRounds | None = None,
 ) -> dict[str, Any]:
     """Run `step` once or repeatedly. Return its last result, with the counts in `summed` totalled over all rounds.
 
@@ -101,7 +110,12 @@ def run_rounds(
             record_run(run, started_ms, line, number)
             recorded_ms = started_ms
 
-    one_round() if every is None else repeat(run, every, lasting, one_round)
+    if every is None:
+        one_round()
+    else:
+        repeat(run, every, lasting, one_round, lambda: overlapping is None or overlapping.is_idle())
+        if overlapping is not None and overlapping.await_steps():
+            one_round()
     if failure is None:
         return totals
     run.end_with(EXIT_FAILED, str(failure))

@@ -22,10 +22,19 @@ def expect_interval(every: float | None, lasting: float | None) -> None:
 T = TypeVar("T")
 
 
-def repeat(run: Run, every: float, lasting: float | None, step: Callable[[], T]) -> list[T]:
+def repeat(
+    run: Run,
+    every: float,
+    lasting: float | None,
+    step: Callable[[], T],
+    is_idle: Callable[[], bool] = lambda: True,
+) -> list[T]:
     """Call `step` immediately and then every `every` seconds, for at most `lasting` seconds. Return its results.
 
     SIGTERM stops the loop after the current step. Ctrl-C stops it cleanly between steps and interrupts a running step.
+
+    Args:
+        is_idle: Returns False while work of earlier steps continues on other threads, which Ctrl-C then interrupts.
     """
     began, results = time.monotonic(), list[T]()
     with _terminated() as ended:
@@ -41,7 +50,7 @@ def repeat(run: Run, every: float, lasting: float | None, step: Callable[[], T])
                     run.info("stopped by SIGTERM")
                     return results
             except BaseException as failure:
-                if not run.is_interruption(failure):
+                if not run.is_interruption(failure) or not is_idle():
                     raise
                 run.interruptions = 0  # nothing was interrupted
                 run.info("stopped by Ctrl-C")

@@ -27,6 +27,7 @@ from commitlake.pipelines.lake.targets.registry import (
 from commitlake.pipelines.lake.targets.result import MaterializeResult as MaterializeResult
 from commitlake.pipelines.lake.targets.resumption import decide, find_membership
 from commitlake.pipelines.lake.targets.rows import target_rows, topic_messages
+from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.targets.target import Target, TargetChange, change_target
 from commitlake.pipelines.lake.topics.refresh import (
     RefreshCounts,
@@ -130,7 +131,7 @@ def materialize(
         return _refresh_all(context, topic)
     if unregister:
         return _unregister(context, to)
-    return _materialize(context, to, RefreshRequest(topic, options, rebuild, take_over))
+    return materialize_topic(context, to, RefreshRequest(topic, options, rebuild, take_over))
 
 
 def _has_any(options: Iterable[object]) -> bool:
@@ -176,7 +177,9 @@ def is_feed_location(context: JobContext, to: str) -> bool:
     )
 
 
-def refresh_registered(context: JobContext, topic: str | None = None) -> MaterializeResult:
+def refresh_registered(
+    context: JobContext, topic: str | None = None, spacing: RewriteSpacing | None = None
+) -> MaterializeResult:
     """Refresh the store's targets, or those of one topic. A target that fails is reported and does not stop the others."""
     snapshot = context.store.snapshot()
     own, refreshed, errors = own_registrations(snapshot), [], []
@@ -195,9 +198,11 @@ def refresh_registered(context: JobContext, topic: str | None = None) -> Materia
             continue
         try:
             if open_feed(context.spark, registration.uri) is not None:
-                feeds.append(materialize_feed(context, registration.uri))
+                feeds.append(materialize_feed(context, registration.uri, spacing=spacing))
             else:
-                refreshed.append(_refresh(context, registration.uri, RefreshRequest(registration.topic)))
+                refreshed.append(
+                    _refresh(context, registration.uri, RefreshRequest(registration.topic, spacing=spacing))
+                )
         except Exception as failure:
             if context.is_interruption(failure):
                 raise
@@ -219,7 +224,8 @@ def _as_error(failure: Exception) -> StoreError:
     return error
 
 
-def _materialize(context: JobContext, to: str, request: RefreshRequest) -> MaterializeResult:
+def materialize_topic(context: JobContext, to: str, request: RefreshRequest) -> MaterializeResult:
+    """Create, register and refresh the target of one topic. `to` must not be the directory of a change feed."""
     store = context.store
     store.expect_writable()
     location = resolve(store.snapshot(), to)
@@ -247,7 +253,8 @@ def _materialize(context: JobContext, to: str, request: RefreshRequest) -> Mater
         change_target(context.spark, location.uri, _mark_unchecked)
     # Registered before it has rows, so that retention and erasure cannot overlook it.
     registration = Registration(location.uri, topic, location.table_name, store.uri)
-    context.commit(lambda snapshot: plan_register(snapshot, registration))
+    if all_registrations(store.snapshot()).get(location.uri) != registration:
+        context.commit(lambda snapshot: plan_register(snapshot, registration))
     counts = _refresh(context, location.uri, request)
     if to.lower() == location.table_name:
         add_to_catalog(context.spark, location)

@@ -1,5 +1,6 @@
 """Create a change feed, and bring its tables up to date."""
 
+import time
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -49,7 +50,8 @@ from commitlake.pipelines.lake.targets.resumption import (
     find_membership,
     rebuild_command,
 )
-from commitlake.pipelines.lake.targets.rows import target_session
+from commitlake.pipelines.lake.targets.rows import SMALL_RANGE_BYTES, target_session
+from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.targets.target import APP_PREFIX, Target, TargetChange, change_target
 from commitlake.pipelines.storage.log.redactions import last_redaction
 from commitlake.pipelines.storage.store.context import JobContext
@@ -60,8 +62,6 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.stray_spaces import warn_of_stray_space
 from commitlake.schemas import ERASURES
 
-# Up to this range of the log, a round is faster with the settings for small data.
-SMALL_ROUND_BYTES = 4 * 1024**2
 _STATE_SCHEMA = t.StructType([t.StructField(OFFSET, t.LongType())])
 
 
@@ -72,9 +72,16 @@ class _Progress:
     request: FeedRequest
     before: FeedState
     retries_failed: bool = True
+    spacing: RewriteSpacing | None = None
+    may_defer: bool = True
     written: Counter[TableName] = field(default_factory=Counter)
     deleted: Counter[TableName] = field(default_factory=Counter)
     failures: dict[TableName, Exception] = field(default_factory=dict)
+
+    def waiting(self, uri: str, state: FeedState) -> set[TableName]:
+        """Return the tables whose changes a new round defers."""
+        uris = self.spacing.waiting() if self.spacing is not None and self.may_defer else None
+        return {name for name in state.tables if table_uri(uri, name) in uris} if uris else set()
 
 
 def materialize_feed(
@@ -90,11 +97,13 @@ def materialize_feed(
     ignore_unreadable: int | None = None,
     source: str | Sequence[str] | None = None,
     retries_failed: bool = True,
+    spacing: RewriteSpacing | None = None,
 ) -> MaterializeResult:
     """Refresh the feed in a directory, after creating it or adding `topics` if needed. `materialize` documents the options.
 
     A table that cannot be updated is in the result's `errors`, and does not stop the others. Without
-    `retries_failed`, one whose last refresh failed stays stopped, which saves reading its backlog again.
+    `retries_failed`, one whose last refresh failed stays stopped, which saves reading its backlog again. With `spacing`, a
+    large table may be left to a later refresh, and the result's `next_offset` is then where that will resume.
     """
     store, spark = context.store, context.spark
     store.expect_writable()
@@ -110,7 +119,7 @@ def materialize_feed(
     _register(context, uri, definition)
     if ignore_unreadable is not None:
         change_target(spark, feed.uri, partial(_ignore_unreadable, context, ignore_unreadable))
-    progress = _Progress(request, FeedState.of(feed), retries_failed)
+    progress = _Progress(request, FeedState.of(feed), retries_failed, spacing)
     if progress.before.needs_repair:
         change_target(spark, feed.uri, partial(_advise_repair, context, rebuild))
     try:
@@ -120,7 +129,25 @@ def materialize_feed(
             pass
     finally:
         make_active(spark)
-    return _result(context, uri, progress, *done)
+    definition, state, offset = done
+    deferred = _deferred_tables(uri, definition, state, spacing)
+    return _result(context, uri, progress, definition, state, min([offset, *deferred]))
+
+
+def _deferred_tables(
+    uri: str, definition: Definition, state: FeedState, spacing: RewriteSpacing | None
+) -> list[int]:
+    """Return the offsets at which the deferred tables resume, and tell `spacing` which those are."""
+    if spacing is None:
+        return []
+    offsets = []
+    for name, entry in state.tables.items():
+        if entry.stop and entry.stop.kind == problems.DEFERRED and is_selected(name, definition.tables):
+            offsets.append(entry.stop.offset)
+            spacing.note_deferred(table_uri(uri, name))
+        else:
+            spacing.note_current(table_uri(uri, name))
+    return offsets
 
 
 def _ignore_unreadable(context: JobContext, offset: int, change: TargetChange) -> None:
@@ -233,6 +260,7 @@ def _step(context: JobContext, uri: str, progress: _Progress) -> tuple[Definitio
     definition = replace(progress.request, take_over=False).definition_for(feed, snapshot)
     # The run that began an unfinished round may have resumed such tables.
     log = FeedLog(snapshot, offsets, definition, progress.retries_failed or unfinished is not None)
+    log.waiting, started_at = () if unfinished else progress.waiting(uri, state), time.monotonic()
     if _reconfigure(context, change, log, state, progress.request):
         progress.request = replace(progress.request, rebuild=False)
         return None
@@ -244,11 +272,15 @@ def _step(context: JobContext, uri: str, progress: _Progress) -> tuple[Definitio
     this = unfinished or Round.after(
         feed, Position(end, fingerprint_before(snapshot, end), offsets.append_seq)
     )
-    if end - min(starts) <= SMALL_ROUND_BYTES:
+    if end - min(starts) <= SMALL_RANGE_BYTES:
         tune_for_small_data(spark)
     with surveyed(snapshot, spark, definition, starts, end) as survey:
         work = FeedRound(spark, uri, log, state, position, this, survey)
-        if work.plan():
+        has_tables = work.plan()
+        if work.needs_waiting:
+            progress.may_defer = False
+            return None
+        if has_tables:
             if unfinished is None:
                 change = _begin(change, definition, this, state)
             _expect_no_erasure(context, snapshot)
@@ -262,6 +294,9 @@ def _step(context: JobContext, uri: str, progress: _Progress) -> tuple[Definitio
     change.versions |= this.finished
     _commit_state(change, definition, state, this.end)
     context.wrote = True
+    if progress.spacing is not None:
+        for table in work.rewritten:
+            progress.spacing.note_refresh(table, started_at)
     return None if unfinished or state.awaits_replay else (definition, state, end)
 
 
@@ -345,7 +380,7 @@ def _result(
         text = problems.describe(found, changes, at)
         if found:
             table = replace(table, code=problems.CAUSES[found[0].kind].code, problem=text)
-        if entry.stop:
+        if entry.stop and problems.is_stopped(entry):
             remedy = problems.remedy_of(entry.stop, at)
             errors.append(StoreError(problems.summary([name], True, text), code=table.code, remedy=remedy))
             if (failure := progress.failures.get(name)) is not None:

@@ -39,6 +39,8 @@ VALUE, NULL_OR_DEFAULT, ZERO_DATE, SIGN, TOAST, CLOCK = "value", "null", "zero_d
 NO_SIZE = "size"
 # These stop a table.
 NO_ZONE, FAILED, MODIFIED, FOREIGN, RIVAL = "no_zone", "failed", "modified", "foreign", "rival"
+# This stops a table too, but is no problem: a repeating run has left its rewrite to a later round.
+DEFERRED = "deferred"
 
 Status = Literal["ok", "inexact", "stopped", "dropped"]
 
@@ -210,9 +212,13 @@ CAUSES = {
 }
 
 
+def is_stopped(entry: TableEntry) -> bool:
+    return entry.stop is not None and entry.stop.kind != DEFERRED
+
+
 def problems_of(feed: FeedState, entry: TableEntry, changes: str) -> list[Problem]:
     """Return a table's own problems, and those of the feed that concern it."""
-    found = [*([entry.stop] if entry.stop else []), *entry.problems]
+    found = [*([entry.stop] if entry.stop and is_stopped(entry) else []), *entry.problems]
     if entry.is_dropped:
         return found
     if changes == "debezium" and not (entry.has_start or feed.has_snapshot):
@@ -288,7 +294,7 @@ def table_problems(feed: FeedState, definition: Definition, at: FeedLocation) ->
     described = []
     for name, found in problems_by_table(feed, definition).items():
         entry, text = feed.tables[name], describe(found, definition.changes, at)
-        text = summary([name], bool(entry.stop), text)
+        text = summary([name], is_stopped(entry), text)
         described.append(TableProblems(".".join(name), status_of(entry, found), len(found), text))
     return tuple(described)
 
@@ -301,25 +307,25 @@ def new_problem_warnings(
     groups: dict[tuple[bool, str], list[TableName]] = {}
     for name, found in problems_by_table(after, definition).items():
         if not {*found} <= {*earlier.get(name, ())}:
-            key = (bool(after.tables[name].stop), describe(found, definition.changes, at))
+            key = (is_stopped(after.tables[name]), describe(found, definition.changes, at))
             groups.setdefault(key, []).append(name)
-    return (summary(names, is_stopped, text) for (is_stopped, text), names in groups.items())
+    return (summary(names, are_stopped, text) for (are_stopped, text), names in groups.items())
 
 
 def labels(names: Sequence[TableName]) -> str:
     return listed([".".join(name) for name in names])
 
 
-def summary(names: Sequence[TableName], is_stopped: bool, description: str) -> str:
+def summary(names: Sequence[TableName], are_stopped: bool, description: str) -> str:
     noun, verb, source = (
         ("Table", "is", "its source") if len(names) == 1 else ("Tables", "are", "their sources")
     )
-    verdict = f"{verb} not being updated" if is_stopped else f"may differ from {source}"
+    verdict = f"{verb} not being updated" if are_stopped else f"may differ from {source}"
     return f"{noun} {labels(names)} {verdict}. {description}"
 
 
 def status_of(entry: TableEntry, found: list[Problem]) -> Status:
-    return "stopped" if entry.stop else "inexact" if found else "dropped" if entry.is_dropped else "ok"
+    return "stopped" if is_stopped(entry) else "inexact" if found else "dropped" if entry.is_dropped else "ok"
 
 
 def describe(found: list[Problem], changes: str, at: FeedLocation) -> str:

@@ -16,7 +16,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
 from commitlake.pipelines.errors import CommitConflictError, StoreError, describe_failure
 from commitlake.pipelines.lake.feeds import problems, sources
-from commitlake.pipelines.lake.feeds.events import RowEvent, UnreadableEvent
+from commitlake.pipelines.lake.feeds.events import RowEvent, StatementEvent, UnreadableEvent
 from commitlake.pipelines.lake.feeds.evolution import TablePlan
 from commitlake.pipelines.lake.feeds.names import linked, resolved
 from commitlake.pipelines.lake.feeds.planning import plan_round, write_order
@@ -48,10 +48,9 @@ from commitlake.pipelines.storage.store.holes import holes_of_log
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets
 from commitlake.pipelines.storage.store.old_files import data_files
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.threads import spark_thread_pool
+from commitlake.pipelines.storage.store.threads import spark_thread_pool, table_threads
 from commitlake.schemas import ERASURES
 
-TABLE_THREADS = 4
 # Problems that a replay finds again if they still exist.
 _OF_MESSAGES = (
     problems.NO_TYPES,
@@ -65,12 +64,18 @@ _OF_MESSAGES = (
 
 @dataclass
 class FeedLog:
-    """One snapshot of the log, as a feed sees it. Without `retries_failed`, a table whose refresh failed stays stopped."""
+    """One snapshot of the log, as a feed sees it.
+
+    Attributes:
+        retries_failed: Without it, a table whose refresh failed stays stopped.
+        waiting: The tables whose next rewrite is not due. Their changes are deferred.
+    """
 
     snapshot: Snapshot
     offsets: LogOffsets
     definition: Definition
     retries_failed: bool = True
+    waiting: Collection[TableName] = ()
     _starts: dict[str, int] = field(default_factory=dict)
 
     def complete_from(self, topics: Collection[str]) -> int:
@@ -97,9 +102,11 @@ class FeedLog:
         return not self.snapshot.read(ERASURES).where(F.col("topic").isin(*self.definition.topics)).isEmpty()
 
 
-def can_resume(entry: TableEntry, log: FeedLog) -> bool:
+def can_resume(name: TableName, entry: TableEntry, log: FeedLog) -> bool:
     """Return whether the cause that stopped a table may be gone."""
     kind = entry.stop.kind if entry.stop else None
+    if kind == problems.DEFERRED:
+        return name not in log.waiting
     if kind == problems.FAILED:
         return log.retries_failed
     return kind == problems.NO_ZONE and bool(log.definition.time_zone)
@@ -107,9 +114,14 @@ def can_resume(entry: TableEntry, log: FeedLog) -> bool:
 
 def round_starts(state: FeedState, log: FeedLog, position: int) -> set[int]:
     """Return the offsets from which the tables need messages in the next round."""
-    resumed = {entry.stop.offset for entry in state.tables.values() if entry.stop and can_resume(entry, log)}
+    resumed = {
+        entry.stop.offset
+        for name, entry in state.tables.items()
+        if entry.stop and can_resume(name, entry, log)
+    }
     replays = state.must_replay or any(
-        entry.must_replay and (not entry.stop or can_resume(entry, log)) for entry in state.tables.values()
+        entry.must_replay and (not entry.stop or can_resume(name, entry, log))
+        for name, entry in state.tables.items()
     )
     return {max(log.offsets.min_offset, each) for each in (position, *resumed, *([0] if replays else []))}
 
@@ -144,6 +156,8 @@ class FeedRound:
         state: The feed's state, which the round updates.
         outcomes: The tables that this run has written.
         failures: The exceptions that stopped tables. Their texts may quote rows, so the feed does not store them.
+        needs_waiting: Whether a statement or a message out of order concerns a waiting table. Other tables may depend
+            on its outcome, so the round must be planned again, without deferring any.
     """
 
     def __init__(
@@ -165,12 +179,20 @@ class FeedRound:
         self._bases: dict[TableName, Target] = {}
         self._plans: dict[TableName, TablePlan] = {}
         self._replayed: set[TableName] = set()
+        statements = (each for each in self._events if isinstance(each, StatementEvent))
+        self.needs_waiting = any(
+            name in log.waiting
+            for each in statements
+            if each.span.last_offset >= position
+            for name in each.names
+        )
 
     def plan(self) -> bool:
         """Open the tables that the round concerns, list new ones in the state, and return whether there are any."""
         names = self._concerned()
         self._note_feed_events()
-        stops = self._open(names)
+        stops = self._deferrals(names)
+        stops |= self._open(names - stops.keys())
         before = {name: self._initial_plan(name) for name in self._changes.keys() - stops.keys()}
         self._plans = plan_round(self._events, before, self._log.definition.changes, self._template)
         for name, plan in list(self._plans.items()):
@@ -200,6 +222,14 @@ class FeedRound:
             name
             for name in changed | self._replayed | resumed
             if is_selected(name, self._log.definition.tables)
+        }
+
+    def _deferrals(self, names: set[TableName]) -> dict[TableName, Problem]:
+        """Stop the tables that must wait, unless they are stopped already or derived again."""
+        return {
+            name: Problem(problems.DEFERRED, 0)
+            for name in names.intersection(self._log.waiting) - self._replayed
+            if self.state.tables[name].stop is None
         }
 
     def _open(self, names: set[TableName]) -> dict[TableName, Problem]:
@@ -236,7 +266,7 @@ class FeedRound:
 
     def _is_due(self, name: TableName) -> bool:
         entry = self.state.tables.get(name, TableEntry())
-        return entry.stop is None or self.state.must_replay or can_resume(entry, self._log)
+        return entry.stop is None or self.state.must_replay or can_resume(name, entry, self._log)
 
     def _start_of(self, name: TableName) -> int:
         stop = self.state.tables.get(name, TableEntry()).stop
@@ -349,6 +379,7 @@ class FeedRound:
             or not is_selected(name, self._log.definition.tables)
         ):
             return
+        self.needs_waiting |= name in self._log.waiting
         if name not in self._changes and not self._open({name}):
             self._plans[name] = self._initial_plan(name)
         plan = self._plans.get(name)
@@ -378,9 +409,14 @@ class FeedRound:
                 return failure
 
         for names in write_order(self._plans):
-            with spark_thread_pool(self._spark, TABLE_THREADS) as pool:
+            with spark_thread_pool(self._spark, table_threads(self._spark)) as pool:
                 results = dict(zip(names, pool.map(write_one, names), strict=True))
             self._note_results(results, is_interruption)
+
+    @property
+    def rewritten(self) -> list[Target]:
+        """The tables that this run has written, as they were before."""
+        return [self._changes[name].target for name in self.outcomes]
 
     def _note_results(
         self,

@@ -45,7 +45,8 @@ def resolve(snapshot: Snapshot, to: str, *, use_catalog: bool = True) -> Locatio
     Raises:
         BadInput: If `to` is empty, or names a table in a database that does not exist.
     """
-    spark, known = snapshot.store.spark, all_registrations(snapshot).values()
+    spark, by_uri = snapshot.store.spark, all_registrations(snapshot)
+    known = by_uri.values()
     if not to.strip() or "`" in to:
         raise BadInput(
             f"--to is {to!r}; expected a path or URI without backticks, or DATABASE.TABLE.",
@@ -55,7 +56,7 @@ def resolve(snapshot: Snapshot, to: str, *, use_catalog: bool = True) -> Locatio
     if name is not None and not use_catalog:
         return Location(next((row.uri for row in known if row.table_name == name), to), name)
     uri = absolute(spark, to if name is None else _table_location(spark, name))
-    registered = next((row for row in known if is_same_directory(row.uri, uri)), None)
+    registered = by_uri.get(uri) or next((row for row in known if is_same_directory(row.uri, uri)), None)
     return (
         Location(uri, name) if registered is None else Location(registered.uri, name or registered.table_name)
     )

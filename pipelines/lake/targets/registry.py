@@ -37,14 +37,19 @@ class Registration:
 
 def all_registrations(snapshot: Snapshot) -> dict[str, Registration]:
     """Return the registry by target URI, including rows inherited from the store that this one is a copy of."""
-    rows = (Registration(**row.asDict()) for row in snapshot.rows(MATERIALIZED_TABLES))
-    return {row.uri: row for row in sorted(rows, key=lambda row: row.uri)}
+
+    def read() -> dict[str, Registration]:
+        rows = (Registration(**row.asDict()) for row in snapshot.rows(MATERIALIZED_TABLES))
+        return {row.uri: row for row in sorted(rows, key=lambda row: row.uri)}
+
+    return dict(snapshot.cached("registrations", (MATERIALIZED_TABLES,), read))
 
 
 def own_registrations(snapshot: Snapshot) -> list[Registration]:
     """Return the targets that were registered at the store's present location."""
     rows = all_registrations(snapshot).values()
-    return [row for row in rows if is_same_directory(row.store_uri, snapshot.store.uri)]
+    own = {uri for uri in {row.store_uri for row in rows} if is_same_directory(uri, snapshot.store.uri)}
+    return [row for row in rows if row.store_uri in own]
 
 
 def owned_targets(snapshot: Snapshot) -> list[Target]:

@@ -33,6 +33,8 @@ from commitlake.pipelines.storage.views.read import ViewReader
 from commitlake.pipelines.storage.views.read_only_sql import QuerySession, expect_query, sql_errors
 from commitlake.schemas import COMMITLOG
 
+# Up to this range of the log, a refresh is faster with the settings for small data.
+SMALL_RANGE_BYTES = 4 * 1024**2
 _SESSION_SETTINGS = {
     # Every run must evaluate the user's SQL alike, whichever job it is part of.
     "spark.sql.session.timeZone": "UTC",
@@ -82,26 +84,34 @@ def target_session(spark: SparkSession) -> SparkSession:
 
 def stored_messages(snapshot: Snapshot, topic: str, start: int, end: int) -> DataFrame:
     """Return a topic's messages at the physical offsets [start, end), with each uncompressed body as `payload`."""
+    return log_messages(snapshot, start, end).where(F.col("topic") == topic)
+
+
+def log_messages(snapshot: Snapshot, start: int, end: int) -> DataFrame:
+    """Like `stored_messages`, for all topics."""
     offset, segment = F.col("physical_offset"), F.col("segment")
     first_segment = start - start % snapshot.store.settings.segment_bytes
     # With the range, the driver chooses the files, which saves replaying the Delta log for a small refresh.
     log = snapshot.read_in_tasks(COMMITLOG, between("physical_offset", start, end - 1))
     messages = ViewReader(snapshot, {COMMITLOG.name: log}).with_payload("messages")
-    return messages.where(
-        (F.col("topic") == topic)
-        & (segment >= first_segment)
-        & (offset >= start)
-        & (offset < end)
-        & has_queue_entry()
-    )
+    return messages.where((segment >= first_segment) & (offset >= start) & (offset < end) & has_queue_entry())
 
 
-def topic_messages(snapshot: Snapshot, spark: SparkSession, topic: str, start: int, end: int) -> DataFrame:
+def topic_messages(
+    snapshot: Snapshot, spark: SparkSession, topic: str, start: int, end: int, stored: DataFrame | None = None
+) -> DataFrame:
     """Return the typed view of a topic's messages at the physical offsets [start, end), in the session `spark`.
 
     Without a body schema, the body's columns are `body_text` and `body`, both decompressed.
+
+    Args:
+        stored: The `stored_messages` of that range, if the caller has them.
     """
-    messages = stored_messages(snapshot, topic, start, end)
+    messages = (
+        stored_messages(snapshot, topic, start, end)
+        if stored is None
+        else moved(stored, snapshot.store.spark)
+    )
     history = read_histories(snapshot).get(topic)
     if history is not None:
         typed, remainders = typed_rows(messages, history), topic_remainders(snapshot, history, start, end)

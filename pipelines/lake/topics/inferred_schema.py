@@ -51,6 +51,7 @@ def widen_inferred_schema(
     start: int,
     end: int,
     target: Target | None,
+    examined: Sample | None = None,
 ) -> bool:
     """Make an inferred schema hold the messages at the physical offsets [start, end). Return whether it has changed.
 
@@ -59,6 +60,7 @@ def widen_inferred_schema(
 
     Args:
         target: A table with the columns of the typed view. The schema must also hold its rows of expired messages.
+        examined: The summary of these messages, if the caller has it.
     """
     known = read_histories(snapshot).get(topic, [None])[-1]
     if known is None or known.inferred_from is None or start >= end or is_slave(snapshot):
@@ -78,7 +80,7 @@ def widen_inferred_schema(
                 return {name: options[name] for name in options if name in (*known_options, "unquoted_keys")}
         return options
 
-    found = examine(start)
+    found = examined or examine(start)
     widened, options, recent = widen(known.fields, found.root), options_for(found), None
     if (widened.fields, options) != (known.fields, known_options):
         recent = summarize_rows(newest_bodies(snapshot, topic)[0], charset).root

@@ -5,6 +5,7 @@ affects earlier messages, or to rebuild, it first rewinds: it drops the rows tha
 expired messages are kept, because they cannot be derived again.
 """
 
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -13,6 +14,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
+from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data, tune_for_small_data
 from commitlake.pipelines.errors import BadInput, Command
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION
@@ -35,11 +37,13 @@ from commitlake.pipelines.lake.targets.resumption import (
     unapplied_truncation,
 )
 from commitlake.pipelines.lake.targets.rows import (
+    SMALL_RANGE_BYTES,
     body_field_names,
     earliest_version,
     target_rows,
     topic_messages,
 )
+from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.targets.target import Target, TargetChange, change_target, row_count
 from commitlake.pipelines.lake.topics.deleted_keys import DeletedKeys, erased_offsets
 from commitlake.pipelines.lake.topics.inferred_schema import widen_inferred_schema
@@ -51,6 +55,7 @@ from commitlake.pipelines.lake.topics.rewinding import (
     without_deletions,
 )
 from commitlake.pipelines.lake.topics.schema_changes import first_reinterpreted
+from commitlake.pipelines.lake.topics.shared_scan import SharedScan
 from commitlake.pipelines.lake.topics.upsert import (
     apply_changes,
     as_changes,
@@ -59,6 +64,7 @@ from commitlake.pipelines.lake.topics.upsert import (
 )
 from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR, MESSAGE
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.direct_reads import is_always_null
 from commitlake.pipelines.storage.store.epochs import read_epochs
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_log_offsets
 from commitlake.pipelines.storage.store.replicas import confirm_offset
@@ -70,12 +76,20 @@ Options = Mapping[str, str | Sequence[str] | None]
 
 @dataclass(frozen=True)
 class RefreshRequest:
-    """A request to refresh one target. `options` are the arguments of `Definition.with_options`."""
+    """A request to refresh one target.
+
+    Attributes:
+        options: The arguments of `Definition.with_options`.
+        scan: New messages that were read for several targets.
+        spacing: In a repeating run, it may leave an upsert target to a later refresh.
+    """
 
     topic: str | None = None
     options: Options = field(default_factory=dict)
     rebuild: bool = False
     take_over: bool = False
+    scan: SharedScan | None = None
+    spacing: RewriteSpacing | None = None
 
 
 @dataclass(frozen=True)
@@ -179,6 +193,18 @@ class _Plan:
     start: int
     end: int
 
+    @property
+    def is_small_append(self) -> bool:
+        """Whether it reads few messages, and none of the target's rows."""
+        is_append = self.decision.action == "continue" and not self.definition.upsert_key
+        return is_append and self.end - self.start <= SMALL_RANGE_BYTES
+
+    @property
+    def may_wait(self) -> bool:
+        """Whether it only applies new messages to an upsert target, whose rows are otherwise right."""
+        is_routine = self.decision.action == "continue" and self.decision.findings.is_own
+        return is_routine and bool(self.definition.upsert_key)
+
     def bounds(self, stored: StructType) -> dict[str, int]:
         """Return, by column, the value below which the stored rows stay."""
         bounds = {} if self.decision.rewinds_to is None else {OFFSET: self.decision.rewinds_to}
@@ -189,15 +215,25 @@ class _Plan:
 
 
 def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest) -> RefreshCounts:
-    target = change.target
+    target, spacing, started_at = change.target, request.spacing, time.monotonic()
     plan = _plan(context, target, request)
     if _is_up_to_date(plan, target):
+        if spacing is not None:
+            spacing.note_current(target.uri)
         return RefreshCounts(plan.end)
-    if _widen_schema(context, plan, target):
+    if spacing is not None and plan.may_wait and target.uri in spacing.waiting():
+        spacing.note_deferred(target.uri)
+        return RefreshCounts(plan.start)
+    snapshot, definition, found = plan.snapshot, plan.definition, plan.decision.findings
+    scan = request.scan
+    if scan is not None and not scan.covers(snapshot, definition.topic, plan.start, plan.end):
+        scan = None
+    if _widen_schema(context, plan, target, scan):
         return _refresh(context, change, request)
 
-    snapshot, definition, found = plan.snapshot, plan.definition, plan.decision.findings
-    messages = topic_messages(snapshot, change.spark, definition.topic, plan.start, plan.end)
+    (tune_for_small_data if plan.is_small_append else tune_for_large_data)(change.spark)
+    stored = None if scan is None else scan.messages(definition.topic)
+    messages = topic_messages(snapshot, change.spark, definition.topic, plan.start, plan.end, stored)
     rows, schema = target_rows(snapshot, messages, definition, target.rows.schema)
     kept = rewind(snapshot, change, definition, schema, plan.bounds(target.rows.schema), plan.is_rebuild)
     if not found.is_own or (definition, schema) != (target.definition, target.rows.schema):
@@ -209,6 +245,8 @@ def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest)
         body_errors, new_errors = (0, 0) if errors is None else _count_body_errors(errors, target, plan.start)
     change.commit(_end_position(plan))
     context.wrote = True
+    if spacing is not None and definition.upsert_key:
+        spacing.note_refresh(target, started_at)
 
     _report_columns(context, snapshot, target, definition, schema)
     _warn_of_lost_rows(context, plan, target)
@@ -256,12 +294,20 @@ def _is_up_to_date(plan: _Plan, target: Target) -> bool:
     )
 
 
-def _widen_schema(context: JobContext, plan: _Plan, target: Target) -> bool:
+def _widen_schema(context: JobContext, plan: _Plan, target: Target, scan: SharedScan | None) -> bool:
     """Fit an inferred schema to the planned messages, and return whether it has changed."""
     has_select = plan.definition.select or (target.definition and target.definition.select)
     topic, log_start = plan.definition.topic, plan.log.min_offset
+    examined = None if scan is None else scan.sample(plan.snapshot, topic)
     return widen_inferred_schema(
-        context, plan.snapshot, topic, log_start, plan.start, plan.end, None if has_select else target
+        context,
+        plan.snapshot,
+        topic,
+        log_start,
+        plan.start,
+        plan.end,
+        None if has_select else target,
+        examined,
     )
 
 
@@ -273,15 +319,17 @@ def _append(
     schema: StructType,
     kept: KeptRows,
 ) -> tuple[RefreshCounts, DataFrame | None]:
-    """Write the rows. Return the counts, and the offset and `body_error` of each message."""
+    """Write the rows. Return the counts, and the offset and `body_error` of each message unless none has one."""
     if kept.carried is not None:
         change.add(kept.carried)
     added = change.add(rows)
     counts = RefreshCounts(plan.end, row_count(added))
     if plan.definition.select:
         return counts, _body_errors(messages)
+    if is_always_null(change.spark, change.target.uri, added, BODY_ERROR):
+        return counts, None
     columns = StructType([schema[OFFSET], schema[BODY_ERROR]])
-    return counts, change.read_added(added, columns) if added else None  # cheaper than decoding again
+    return counts, change.read_added(added, columns)  # cheaper than decoding again
 
 
 def _upsert(

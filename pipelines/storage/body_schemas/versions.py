@@ -92,7 +92,7 @@ SchemaHistory = Sequence[SchemaVersion]
 
 def read_histories(snapshot: Snapshot) -> Mapping[str, SchemaHistory]:
     """Return the schema versions of every topic that has a body schema."""
-    return histories_of(snapshot.rows(BODY_SCHEMAS))
+    return snapshot.cached("histories", (BODY_SCHEMAS,), lambda: histories_of(snapshot.rows(BODY_SCHEMAS)))
 
 
 def histories_of(rows: Iterable[Row]) -> Mapping[str, SchemaHistory]:

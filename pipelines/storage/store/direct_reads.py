@@ -17,7 +17,7 @@ from commitlake.pipelines.engine.spark_internals.files import read_bytes
 from commitlake.pipelines.engine.spark_internals.jvm import per_application_by
 from commitlake.pipelines.storage.store.threads import map_files
 from commitlake.pipelines.storage.store.tiny_files import TinyFileReader
-from commitlake.pipelines.uris import literal_path
+from commitlake.pipelines.uris import literal_path, local_path
 from commitlake.schemas import COMMITLOG, DERIVED, Table
 
 # Most partitions and files for Spark to read directly. Each partition needs its own scan, and each file a status request.
@@ -26,6 +26,8 @@ MAX_DIRECT_PARTITIONS, MAX_DIRECT_FILES = 8, 32
 SMALL_BYTES = 4 * 1024**2
 # Most files for the driver to read itself. It keeps their rows, so a long-running job reads each file once.
 MAX_COLLECTED_FILES = 1_000
+# Most files and bytes that the driver downloads for their footers, which saves a query.
+MAX_FOOTERS, MAX_FOOTER_FILE_BYTES = 4, 1024**2
 
 # The name and value of each partition column.
 Partition = tuple[tuple[str, str | None], ...]
@@ -75,6 +77,24 @@ def _with_partition(table: Table, partition: Partition) -> list[Column]:
     values = dict(partition)
     leading = table.columns.fields[: len(values)]
     return [*(F.lit(values[each.name]).cast(each.dataType).alias(each.name) for each in leading), F.col("*")]
+
+
+def is_always_null(spark: SparkSession, path: str, files: Sequence[AddAction], column: str) -> bool:
+    """Return True if the Parquet footers of a few small files show that a top-level column has no values."""
+    if len(files) > MAX_FOOTERS or sum(file.size for file in files) > MAX_FOOTER_FILE_BYTES:
+        return False
+    for file in files:
+        uri = f"{path}/{file.name}"
+        try:
+            footer = pq.read_metadata(local_path(uri) or pa.BufferReader(read_bytes(spark, uri, file.size)))
+        except (pa.ArrowException, OSError):
+            return False
+        paths = [footer.schema.column(index).path for index in range(footer.num_columns)]
+        for group in map(footer.row_group, range(footer.num_row_groups)):
+            statistics = group.column(paths.index(column)).statistics if column in paths else None
+            if statistics is None or statistics.null_count != group.num_rows:
+                return False
+    return True
 
 
 def collect_files(

@@ -39,6 +39,8 @@ class Pause:
 class Backoff:
     """Runs named steps, and pauses one that fails, so that it does not slow down every round.
 
+    Steps with different names may run on different threads.
+
     Attributes:
         errors: The error of each step whose last attempt failed.
     """
@@ -48,10 +50,13 @@ class Backoff:
         self._pauses: dict[str, Pause] = {}
         self.errors: dict[str, StoreError] = {}
 
+    def is_paused(self, name: str) -> bool:
+        return name in self._pauses and not self._pauses[name].is_over
+
     def attempt(self, name: str, step: Callable[[], T]) -> T | None:
         """Return the step's result, or None if it fails or is paused."""
         last, started_at = self._pauses.get(name), time.monotonic()
-        if last is not None and not last.is_over:
+        if self.is_paused(name):
             return None
         try:
             result = step()

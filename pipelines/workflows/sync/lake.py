@@ -2,11 +2,14 @@
 
 Nothing here needs to survive a restart. A table names its topic, a feed its topics, and the store has the schemas, so each
 step can be repeated after a kill. The state in memory only saves opening the tables of idle topics.
+
+Each table and feed is refreshed on a thread of the pool. Such a step changes only the entries of its own topic or feed.
 """
 
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
 from fnmatch import fnmatchcase
 from functools import partial
 
@@ -16,13 +19,16 @@ from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import listed
 from commitlake.pipelines.lake.feeds.operation import materialize_feed
-from commitlake.pipelines.lake.operation import MaterializeResult, materialize
+from commitlake.pipelines.lake.feeds.recognition import recognize
+from commitlake.pipelines.lake.operation import MaterializeResult, materialize, materialize_topic
 from commitlake.pipelines.lake.targets.feed_state import open_feed, open_registered
 from commitlake.pipelines.lake.targets.locations import resolve
 from commitlake.pipelines.lake.targets.registry import Registration, own_registrations, plan_unregister
 from commitlake.pipelines.lake.targets.resumption import DIVERGED, SCHEMA_CHANGED
+from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.targets.target import Target
-from commitlake.pipelines.lake.topics.refresh import needs_only_new_messages
+from commitlake.pipelines.lake.topics.refresh import RefreshRequest, needs_only_new_messages
+from commitlake.pipelines.lake.topics.shared_scan import SharedScan
 from commitlake.pipelines.storage.body_schemas.versions import SchemaVersion, read_histories
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.lock import is_same_directory
@@ -34,6 +40,7 @@ from commitlake.pipelines.workflows.sync.backoff import Backoff, Pause
 from commitlake.pipelines.workflows.sync.decision import decide, describe
 from commitlake.pipelines.workflows.sync.directories import FEED_FORMATS, choose_directory, directory_names
 from commitlake.pipelines.workflows.sync.retirement import retire_table
+from commitlake.pipelines.workflows.sync.steps import Steps
 from commitlake.schemas import COMMITLOG, CUTS
 
 # Differs whenever a topic's table needs a refresh: its number of messages, its schema and the version of `cuts`.
@@ -46,16 +53,22 @@ class Lake:
     Attributes:
         decisions: What each topic has become, and where.
         feed_errors: By format, the errors of the feed's tables that are stopped.
+        spacing: Set it to space out the rewrites of large keyed tables.
     """
 
     def __init__(
-        self, context: JobContext, uri: str, backoff: Backoff, time_zone: str | None, take_over: bool
+        self, context: JobContext, uri: str, steps: Steps, time_zone: str | None, take_over: bool
     ) -> None:
-        self._context, self._uri, self._backoff = context, uri, backoff
+        self._context, self._uri, self._steps, self._backoff = context, uri, steps, steps.backoff
+        # A scan that fails is not reported, because each table then reads the log on its own.
+        self._scans = Backoff(context)
         self._time_zone, self._take_over = time_zone, take_over
+        self.spacing: RewriteSpacing | None = None
         self.decisions: dict[str, str] = {}
         self.feed_errors: dict[str, tuple[StoreError, ...]] = {}
+        # By topic, the location chosen for its table, and that table's last known position.
         self._tables: dict[str, str] = {}
+        self._offsets: dict[str, int] = {}
         self._feed_topics: dict[str, set[str]] = {}
         # The state that each topic's table, and each feed, has reached.
         self._done: dict[str, TopicState] = {}
@@ -65,8 +78,10 @@ class Lake:
         self._taken_over: set[str] = set()
         self._has_resumed = self._may_lack_erasures = False
 
-    def refresh(self, topics: Collection[str], *, even_idle: bool = False) -> list[MaterializeResult]:
-        """Create or refresh the tables of the topics that have changed. Failures are left in the backoff.
+    def refresh(self, topics: Collection[str], *, even_idle: bool = False) -> list[object]:
+        """Create or refresh the tables of the topics that have changed, and return what `Steps.collect` does.
+
+        Failures are left in the backoff. A table whose last refresh is still running is left to a later round.
 
         Args:
             even_idle: Also move the positions of the other tables, which retention waits for.
@@ -83,22 +98,78 @@ class Lake:
         for changes in FEED_FORMATS:
             if changes not in self._feed_topics:
                 self._backoff.attempt(f"the {changes} feed", partial(self._open_feed, changes))
-        results = [
-            self._backoff.attempt(
-                f"topic {topic}", partial(self._refresh_topic, topic, state, log.next_offset)
-            )
+        changed = {
+            topic: state
             for topic, state in states.items()
-            if self._done.get(topic) != state
-        ]
-        for changes in self._feed_topics:
-            own = {topic: state for topic, state in states.items() if self._feed_of(topic) == changes}
-            is_retry_due = changes in self._stopped and self._stopped[changes].is_over
-            if own and (is_retry_due or self._feeds_done.get(changes) != list(own.values())):
-                step = partial(self._refresh_feed, changes, own, log.next_offset)
-                results.append(self._backoff.attempt(f"the {changes} feed", step))
+            if self._done.get(topic) != state and self._steps.can_start(f"topic {topic}")
+        }
+        waiting = set() if self.spacing is None else self.spacing.waiting()
+        starts = {
+            topic: start
+            for topic in changed
+            if (start := self._offsets.get(topic)) and self._tables.get(topic) not in waiting
+        }
+        scan = (
+            self._scans.attempt("scan", partial(SharedScan, snapshot, starts, recognize)) if starts else None
+        )
+        try:
+            is_feed = self._decide(changed, scan)
+            self._start_feeds(states, log.next_offset)  # first, because they take longest
+            for topic in is_feed:
+                step = partial(
+                    self._refresh_topic, topic, states[topic], log.next_offset, is_feed[topic], scan
+                )
+                self._steps.start(f"topic {topic}", step)
+            results = self._steps.collect()
+        finally:
+            if scan is not None:
+                scan.release()
         if self._may_lack_erasures:
             self._backoff.attempt("erasures", self._apply_erasures)
-        return [result for result in results if result is not None]
+        return results
+
+    def _decide(self, changed: Mapping[str, TopicState], scan: SharedScan | None) -> dict[str, bool]:
+        """Return, for the topics that are ready for a refresh, whether each belongs to a feed.
+
+        All are decided before any feed is refreshed, because one that gains a topic later has to replay its messages.
+        """
+        is_feed: dict[str, bool] = {}
+        undecided: dict[str, str] = {}
+        for topic, (messages, schema, _) in changed.items():
+            name = f"the format of topic {topic}"
+            if schema is None and not messages:
+                self._done[topic] = changed[topic]
+                self._report(topic, "no messages yet")
+            elif schema is None and self._feed_of(topic) is not None:
+                is_feed[topic] = True
+            else:
+                if topic not in self._tables:
+                    self._backoff.attempt(name, partial(self._choose_table, topic))
+                if topic in self._tables:
+                    undecided[name] = topic
+
+        def decide_one(topic: str) -> str | None:
+            if scan is not None and scan.is_familiar(topic):
+                return None
+            return decide(self._context, topic, self._tables[topic])
+
+        formats = self._steps.run({name: partial(decide_one, topic) for name, topic in undecided.items()})
+        for name, changes in formats.items():
+            if changes is not None:
+                self._feed_topics.setdefault(changes, set()).add(undecided[name])
+            if name not in self._backoff.errors:
+                is_feed[undecided[name]] = changes is not None
+        return is_feed
+
+    def _start_feeds(self, states: Mapping[str, TopicState], log_end: int) -> None:
+        for changes in self._feed_topics:
+            name = f"the {changes} feed"
+            own = {topic: state for topic, state in states.items() if self._feed_of(topic) == changes}
+            if not own or not self._steps.can_start(name):
+                continue
+            is_retry_due = changes in self._stopped and self._stopped[changes].is_over
+            if is_retry_due or self._feeds_done.get(changes) != list(own.values()):
+                self._steps.start(name, partial(self._refresh_feed, changes, own, log_end))
 
     def report_left_out(self, topics: Collection[str]) -> None:
         """Name those of the topics that are no longer synced, but have tables in the lake."""
@@ -131,8 +202,12 @@ class Lake:
 
     def _apply_erasures(self) -> None:
         """This opens every table, so it runs once for all that a round has refreshed for the first time."""
-        expect_erasures_applied(self._context)
-        self._may_lack_erasures = False
+        self._may_lack_erasures = False  # first, because a running refresh may set it again
+        try:
+            expect_erasures_applied(self._context)
+        except Exception:
+            self._may_lack_erasures = True
+            raise
 
     def _resume(self, snapshot: Snapshot, log: LogOffsets, states: Mapping[str, TopicState]) -> None:
         """Find the tables that earlier runs left up to date, with one scan of the log."""
@@ -143,6 +218,7 @@ class Lake:
             target = Target(self._context.spark, self._location(topic, names))
             if target.uri in registered and needs_only_new_messages(snapshot, log, target):
                 candidates[topic] = target
+                self._tables[topic], self._offsets[topic] = target.uri, target.position.offset
                 self._may_lack_erasures |= target.erasure_mark.is_unchecked
 
         for topic in states if registered else ():
@@ -154,7 +230,7 @@ class Lake:
         newest = {row[0]: row[1] for row in later.groupBy("topic").agg(F.max("physical_offset")).collect()}
         for topic, target in candidates.items():
             if newest.get(topic, -1) < target.position.offset:
-                self._tables[topic], self._done[topic] = target.uri, states[topic]
+                self._done[topic] = states[topic]
                 self._report(topic, f"{describe(states[topic][1])}, in {target.uri}")
 
     def _open_feed(self, changes: str) -> None:
@@ -167,25 +243,18 @@ class Lake:
                 return changes
         return None
 
-    def _refresh_topic(self, topic: str, state: TopicState, log_end: int) -> MaterializeResult | None:
-        context, (messages, schema, _) = self._context, state
-        if schema is None and not messages:
+    def _refresh_topic(
+        self, topic: str, state: TopicState, log_end: int, is_feed: bool, scan: SharedScan | None
+    ) -> MaterializeResult | None:
+        context, uri = self._context, self._retire_table(topic) if is_feed else self._tables[topic]
+        if uri is None:
             self._done[topic] = state
-            self._report(topic, "no messages yet")
             return None
-        is_feed = schema is None and self._feed_of(topic) is not None
-        if not is_feed:
-            uri = self._tables.get(topic) or self._location(topic, self._names())
-            if (changes := decide(context, topic, uri)) is not None:
-                self._feed_topics.setdefault(changes, set()).add(topic)
-                is_feed = True
-        if is_feed:
-            if (kept := self._retire_table(topic)) is None:
-                self._done[topic] = state
-                return None
-            uri = kept
-        result = self._materialize(uri, partial(materialize, context, topic, to=uri))
-        self._tables[topic] = uri
+        request = RefreshRequest(topic, scan=scan, spacing=self.spacing)
+        result = self._materialize(
+            uri, lambda **options: materialize_topic(context, uri, replace(request, **options))
+        )
+        self._offsets[topic] = result.next_offset or 0
         if result.next_offset is not None and result.next_offset >= log_end:
             self._done[topic] = state
         if not is_feed:
@@ -196,7 +265,7 @@ class Lake:
     def _retire_table(self, topic: str) -> str | None:
         """Delete the table that a topic had before it became a feed. Return its location if it must stay instead."""
         context = self._context
-        self._tables.pop(topic, None)
+        self._offsets.pop(topic, None)
         registered = [each.uri for each in self._registrations([topic], feeds=())]
         if not registered and not self._take_over:
             return None
@@ -226,7 +295,7 @@ class Lake:
         pause, started_at = self._stopped.get(changes), time.monotonic()
         retries = pause is None or pause.is_over
         run = partial(materialize_feed, self._context, uri, list(states), changes=changes, time_zone=zone)
-        result = self._materialize(uri, partial(run, retries_failed=retries))
+        result = self._materialize(uri, partial(run, retries_failed=retries, spacing=self.spacing))
         self.feed_errors[changes] = result.errors
         if not result.errors:
             self._stopped.pop(changes, None)
@@ -246,8 +315,9 @@ class Lake:
                 raise
             self._context.info(f"rebuilding {uri}")
             result = run(take_over=take_over, rebuild=True)
-        self._may_lack_erasures |= uri not in self._taken_over
-        self._taken_over.add(uri)
+        if uri not in self._taken_over:
+            self._may_lack_erasures = True
+            self._taken_over.add(uri)
         return result
 
     def _registrations(
@@ -270,10 +340,17 @@ class Lake:
         statuses = files.listStatus(directory) if files.exists(directory) else ()
         return {str(status.getPath().getName()) for status in statuses}
 
+    def _choose_table(self, topic: str) -> None:
+        self._tables[topic] = self._location(topic, self._names())
+
     def _location(self, topic: str, names: Collection[str]) -> str:
-        name = choose_directory(
-            topic, names, lambda name: Target(self._context.spark, f"{self._uri}/{name}").topic
-        )
+        """Avoid the directories of other topics, including those that their refreshes have yet to create."""
+        chosen = {uri.rpartition("/")[2]: other for other, uri in list(self._tables.items())}
+
+        def topic_in(name: str) -> str | None:
+            return chosen.get(name) or Target(self._context.spark, f"{self._uri}/{name}").topic
+
+        name = choose_directory(topic, {*names, *chosen}, topic_in)
         return resolve(self._context.store.snapshot(), f"{self._uri}/{name}").uri
 
     def _report(self, topic: str, decision: str) -> None:

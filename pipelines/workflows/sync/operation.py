@@ -2,8 +2,10 @@
 
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 
 from commitlake.pipelines.brokers.archive.operation import (
     ArchiveResult,
@@ -17,6 +19,7 @@ from commitlake.pipelines.brokers.remoting.client import Client
 from commitlake.pipelines.brokers.remoting.errors import PartialFailureError, RemotingError
 from commitlake.pipelines.errors import BadInput, StoreError, capitalized
 from commitlake.pipelines.lake.operation import MaterializeResult
+from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
 from commitlake.pipelines.storage.body_schemas.options import BodyFormat, BodyOptions, given_options
 from commitlake.pipelines.storage.dispatch.operation import dispatch
@@ -29,6 +32,7 @@ from commitlake.pipelines.storage.store.store import StoreTables, absolute
 from commitlake.pipelines.workflows.sync.backoff import Backoff
 from commitlake.pipelines.workflows.sync.failures import round_failure
 from commitlake.pipelines.workflows.sync.lake import Lake
+from commitlake.pipelines.workflows.sync.steps import Steps
 from commitlake.pipelines.workflows.sync.upkeep import (
     compact,
     is_compaction_due,
@@ -40,6 +44,7 @@ from commitlake.pipelines.workflows.sync.upkeep import (
 SUMMED = ("archived", "lost", "written", "deleted", "body_errors")
 # Tables do not need a dispatch, so a repeating command saves its time in most rounds.
 DISPATCH_SECONDS = 30
+_MAINTENANCE = "maintenance"
 
 
 @dataclass(frozen=True)
@@ -58,6 +63,7 @@ class SyncResult(OperationResult):
         failed_steps: Tables that could not be refreshed, plus a failed erasure, dispatch or maintenance.
         maintain: The result of the maintenance, if it was due.
         decisions: By topic, what it has become and where.
+        deferred_seconds: With `--every`, how long changes have been waiting for the next rewrite of a large table.
     """
 
     topics: int
@@ -71,6 +77,7 @@ class SyncResult(OperationResult):
     failed_steps: int
     maintain: MaintainResult | None = field(default=None, metadata=OMIT_IF_NONE)
     decisions: Mapping[str, str] = field(default_factory=dict, metadata=PYTHON_ONLY, repr=False)
+    deferred_seconds: float | None = field(default=None, metadata=OMIT_IF_NONE)
 
 
 def sync(
@@ -127,15 +134,38 @@ class SyncJob:
         BodyOptions().updated(given_options(time_zone=time_zone), BodyFormat.json)  # checks the zone
         self._request = ArchiveRequest(resolve_access(namesrv), topics, group=group, isolates_topics=True)
         self._context, self._backoff = context, Backoff(context)
-        self._lake = Lake(context, _lake_uri(context, to), self._backoff, time_zone, take_over)
+        self._steps = Steps(context.spark, self._backoff)
+        self._lake = Lake(context, _lake_uri(context, to), self._steps, time_zone, take_over)
         self._last_archive: ArchiveResult | None = None
         self._dispatched = -math.inf
         self._has_caught_up = False
+        # The results of steps that no round has reported yet.
+        self._results: list[object] = []
         # Topics that were archived earlier, but are not among those requested.
         self._left_out: set[str] = set()
         if not StoreTables(context.spark, context.store_uri).exists():
             _expect_cluster(self._request)
         create_if_missing(context)
+
+    @contextmanager
+    def repeating(self, every: float | None) -> Iterator[None]:
+        """Within the block, unless `every` is None, slow steps continue during later rounds, and rewrites are spaced."""
+        self._steps.overlaps_rounds = every is not None
+        self._lake.spacing = None if every is None else RewriteSpacing(self._context, every)
+        with self._steps.running():
+            yield
+
+    def is_idle(self) -> bool:
+        """Return whether no step of an earlier round is running."""
+        return self._steps.is_idle
+
+    def await_steps(self) -> bool:
+        """Wait for the steps of earlier rounds. Return whether there were any, which one more round must report."""
+        self._steps.overlaps_rounds = False
+        if not self._steps.uncollected:
+            return False
+        self._results += self._steps.collect()
+        return True
 
     def run_round(self) -> SyncResult:
         """Run every step once. Raises the errors of `sync` after the steps that do not depend on the failed one."""
@@ -147,13 +177,20 @@ class SyncJob:
         if archived - topics != self._left_out:
             self._left_out = archived - topics
             self._lake.report_left_out(self._left_out)
-        refreshed = self._lake.refresh(topics)
-        maintained = self._maintain(topics, refreshed)
+        with self._steps.running():
+            self._refresh_and_maintain(topics)
         if archive is None:
             assert outage is not None
             raise outage
-        errors = [(f"{capitalized(name)}: {error}", error) for name, error in self._backoff.errors.items()]
-        errors += [(str(error), error) for own in self._lake.feed_errors.values() for error in own]
+        results, self._results, spacing = self._results, [], self._lake.spacing
+        refreshed = [each for each in results if isinstance(each, MaterializeResult)]
+        # These are copied, because running steps change them.
+        of_steps, of_feeds = (
+            sorted(self._backoff.errors.copy().items()),
+            sorted(self._lake.feed_errors.copy().items()),
+        )
+        errors = [(f"{capitalized(name)}: {error}", error) for name, error in of_steps]
+        errors += [(str(error), error) for _, own in of_feeds for error in own]
         result = SyncResult(
             topics=len(topics),
             archived=archive.archived,
@@ -164,13 +201,14 @@ class SyncJob:
             body_errors=sum(each.body_errors for each in refreshed),
             failed_queues=archive.failed_queues,
             failed_steps=len(errors),
-            maintain=maintained,
-            decisions=dict(self._lake.decisions),
+            maintain=next((each for each in results if isinstance(each, MaintainResult)), None),
+            decisions=dict(sorted(self._lake.decisions.copy().items())),
+            deferred_seconds=None if spacing is None else spacing.deferred_seconds or 0.0,
         )
         if outage is not None or errors:
             self._has_caught_up = False
             raise round_failure(outage, errors, result)
-        if not (self._has_caught_up or result.lag):
+        if not (self._has_caught_up or result.lag or {*self._steps.uncollected} - {_MAINTENANCE}):
             self._has_caught_up = True
             context.info("the tables have caught up with the cluster")
         return result
@@ -187,29 +225,34 @@ class SyncJob:
             return None if last is None else ArchiveResult(0, 0, last.lag, last.failed_queues), failure
         return self._last_archive, outage
 
-    def _maintain(self, topics: set[str], refreshed: list[MaterializeResult]) -> MaintainResult | None:
-        """Dispatch, maintain and compact, each if it is due. Adds to `refreshed`."""
-        context = self._context
-
-        def dispatch_now() -> None:
-            dispatch(context)
-            self._dispatched = time.monotonic()
-
-        def maintain_if_due() -> MaintainResult | None:
-            snapshot = context.store.snapshot()
-            if is_maintenance_due(snapshot, context.now_ms):
-                # Retention waits for all three.
-                refreshed.extend(self._lake.refresh(topics, even_idle=True))
-                self._lake.release_left_out(self._left_out)
-                dispatch_now()
-                return maintain_and_record(context)
-            if is_compaction_due(snapshot):
-                compact(context)
-            return None
-
+    def _refresh_and_maintain(self, topics: set[str]) -> None:
+        """Refresh the tables. Then dispatch, maintain and compact, each if it is due."""
+        context, steps = self._context, self._steps
+        self._results += steps.ended()
+        can_maintain = steps.can_start(_MAINTENANCE)
+        is_due = can_maintain and self._backoff.attempt(
+            "the maintenance schedule", lambda: is_maintenance_due(context.store.snapshot(), context.now_ms)
+        )
+        self._results += self._lake.refresh(topics, even_idle=bool(is_due))
         if time.monotonic() - self._dispatched >= DISPATCH_SECONDS:
-            self._backoff.attempt("dispatch", dispatch_now)
-        return self._backoff.attempt("maintenance", maintain_if_due)
+            self._backoff.attempt("dispatch", self._dispatch)
+        if can_maintain:
+            steps.start(_MAINTENANCE, partial(self._maintain, self._left_out) if is_due else self._compact)
+            self._results += steps.collect()
+
+    def _dispatch(self) -> None:
+        dispatch(self._context)
+        self._dispatched = time.monotonic()
+
+    def _maintain(self, left_out: set[str]) -> MaintainResult:
+        # Retention waits for these two, and for the idle tables that the round has refreshed.
+        self._lake.release_left_out(left_out)
+        self._dispatch()
+        return maintain_and_record(self._context)
+
+    def _compact(self) -> None:
+        if is_compaction_due(self._context.store.snapshot()):
+            compact(self._context)
 
 
 def _expect_cluster(request: ArchiveRequest) -> None:

@@ -49,7 +49,10 @@ def test_killed_rounds_apply_each_message_once(cluster, spark, store, tmp_path):
     while states.count(after) < 2 and len(states) < MAX_KILLS:
         kill_after_one_commit(sync)
         states.append(rows())
-    assert [state for state, _ in itertools.groupby(states)] == [before, (after[0], before[1]), after]
+    # The two are refreshed concurrently, so either may change first.
+    for index in range(2):
+        found = (state[index] for state in states)
+        assert [rows for rows, _ in itertools.groupby(found)] == [before[index], after[index]]
 
     last = sync()
     assert (last.archived, last.written, last.deleted) == (0, 0, 0)

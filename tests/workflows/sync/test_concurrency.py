@@ -1,0 +1,104 @@
+"""A round shares one scan among its topics, and refreshes their tables concurrently."""
+
+import json
+import os
+import signal
+import threading
+from contextlib import ExitStack
+
+import pytest
+
+from commitlake import Store
+from commitlake.jobs.launch.run import Run
+from commitlake.jobs.launch.ticks import repeat
+from commitlake.pipelines.lake.feeds import rounds
+from commitlake.pipelines.lake.topics import shared_scan
+from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
+from commitlake.pipelines.workflows.sync import operation, steps
+from commitlake.pipelines.workflows.sync.lake import Lake
+from commitlake.pipelines.workflows.sync.operation import SyncJob
+from tests.workflows.sync.lakes import canal, query
+from tests.workflows.sync.test_sync import failed_round, send, spark_jobs
+
+
+@pytest.fixture
+def job(cluster, store, tmp_path, monkeypatch):
+    monkeypatch.setattr(operation, "DISPATCH_SECONDS", 3600)
+    monkeypatch.setattr(operation, "is_maintenance_due", lambda *_: False)
+    with ExitStack() as stack:
+        yield SyncJob(Run("sync", store.uri, at_end=stack), cluster.address, str(tmp_path / "lake"))
+
+
+@pytest.mark.slow
+def test_topics_share_a_scan(cluster, spark, store, job, tmp_path, monkeypatch):
+    lake, start_feeds, jobs_before = tmp_path / "lake", Lake._start_feeds, []
+
+    def send_all(number, **more):
+        for topic in "ABC":
+            send(cluster, topic, json.dumps({"id": number}), *more.get(topic, ()))
+
+    def after_the_scan(act):
+        monkeypatch.setattr(Lake, "_start_feeds", lambda *arguments: (act(), start_feeds(*arguments)))
+
+    send_all(1)
+    job.run_round()
+    send_all(2)
+    after_the_scan(lambda: jobs_before.append(spark_jobs(spark)))
+    assert (job.run_round().written, spark_jobs(spark) - jobs_before[0]) == (3, 3)
+
+    # An erasure after the scan makes it stale.
+    send_all(3)
+    after_the_scan(lambda: Store(spark, store.uri).erase("id = 3", "ticket 1", topic="A"))
+    assert job.run_round().written == 2
+    monkeypatch.setattr(Lake, "_start_feeds", start_feeds)
+
+    send_all(4, A=['{"id": 5, "paid": true}'], B=["not JSON"])
+    result = job.run_round()
+    assert (result.written, result.body_errors) == (5, 1)
+    assert query(lake / "A") == [(1, None), (2, None), (4, None), (5, True)]
+    assert query(lake / "B") == [(1,), (2,), (3,), (4,), (None,)]
+
+    # Neither a failing scan nor a failing table stops the others.
+    monkeypatch.setattr(shared_scan, "_examine", lambda *_: 1 / 0)
+    (lake / "B").rename(tmp_path / "moved")
+    (lake / "B").mkdir()
+    (lake / "B" / "notes.txt").touch()
+    send_all(6)
+    failure = failed_round(job)
+    assert (failure.code, failure.result.failed_steps, failure.result.written) == ("TARGET_NOT_EMPTY", 1, 2)
+    assert query(lake / "C") == [(1,), (2,), (3,), (4,), (6,)]
+
+
+@pytest.mark.slow
+def test_slow_feed_and_maintenance_continue_during_later_rounds(cluster, job, tmp_path, monkeypatch):
+    lake, write_table, released, written = tmp_path / "lake", rounds.write_table, threading.Event(), []
+    maintained = MaintainResult(0, 0, 7, 0)
+    due = iter([True])
+    monkeypatch.setattr(steps, "PATIENCE_SECONDS", 0.2)
+    monkeypatch.setattr(rounds, "write_table", lambda *arguments: released.wait() and write_table(*arguments))
+    monkeypatch.setattr(operation, "is_maintenance_due", lambda *_: next(due, False))
+    monkeypatch.setattr(operation, "maintain_and_record", lambda _: released.wait() and maintained)
+    with job.repeating(1):
+        try:
+            for number in (1, 2):
+                send(cluster, "Orders", json.dumps({"id": number}))
+                send(cluster, "Binlog", canal("INSERT", {"id": str(number), "item": "tea"}))
+                while sum(written) < number:
+                    written.append(job.run_round().written)
+            assert (query(lake / "Orders"), job.is_idle()) == ([(1,), (2,)], False)
+        finally:
+            released.set()
+        assert job.await_steps()
+        last = job.run_round()
+        assert (last.written, last.maintain, job.await_steps()) == (2, maintained, False)
+    assert query(lake / "canal/shop/carts", "id, item", "id") == [(1, "tea"), (2, "tea")]
+
+
+def test_ctrl_c_between_rounds_interrupts_running_steps():
+    def press_soon():
+        threading.Timer(0.2, os.kill, (os.getpid(), signal.SIGINT)).start()
+
+    run = Run("sync", "unused", quiet=True)
+    assert repeat(run, 60, None, press_soon, is_idle=lambda: True) == [None]
+    with pytest.raises(KeyboardInterrupt):
+        repeat(run, 60, None, press_soon, is_idle=lambda: False)
