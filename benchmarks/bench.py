@@ -57,6 +57,8 @@ SIZES: Mapping[str, str] = {
     "erase": "--messages 2000000",
     "replicate": "--messages 2000000 --rounds 3",
     "live_cluster": "--messages 1000000 --rounds 3",
+    "sync_width": "--tables 50",
+    "sync_spacing": "--rows 5000000",
     "sync_delay": "--messages 120",
     "old_store": "--days 7,30",
 }

@@ -29,6 +29,8 @@ SMALL = {
     "dispatch": "--messages 2000 --rounds 1 --dispatches 2",
     "erase": "--messages 2000",
     "export_store": "--megabytes 1 --segment-megabytes 1 --rounds 1 --warm-ups 0",
+    "sync_width": "--tables 2 --rounds 1 --warm-ups 0",
+    "sync_spacing": "--rows 2000 --every 1 --rounds 3",
     "live_cluster": "--messages 2000 --rounds 1 --warm-ups 0",
     "sync_delay": "--messages 3 --warm-ups 0 --idle-topics 1",
     "old_store": "--days 0.15 --rounds 1 --warm-ups 0",
