@@ -23,10 +23,16 @@ def unprovable_tables(recording, routing):
         _follow_renames(reasons, messages)
     else:
         reasons |= _swapped_with_empty_copy(recording.routings[routing])
-        reasons |= _repeated_at_one_position(recording.routings[routing])
-        defaults = _defaults_that_may_be_null(recording.routings[routing])
-        _follow_renames(defaults, recording.routings[routing])
-        reasons = defaults | reasons
+    return reasons
+
+
+def doubtful_tables(recording, routing):
+    """Return, by table, why it may be reported although it must be equal."""
+    if recording.tool.startswith("canal"):
+        return {}
+    messages = recording.routings[routing]
+    reasons = _defaults_that_may_be_null(messages) | _repeated_at_one_position(messages)
+    _follow_renames(reasons, messages)
     return reasons
 
 

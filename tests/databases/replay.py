@@ -10,7 +10,7 @@ from deltalake import DeltaTable
 from commitlake import PartialFailureError, Store
 from tests.brokers.remoting.fake_cluster import fake_cluster
 from tests.databases.delivery import cut_into_rounds, stored_order
-from tests.databases.doubts import unprovable_tables
+from tests.databases.doubts import doubtful_tables, unprovable_tables
 from tests.lake.feeds.recordings import comparable
 
 ROUNDS = 5
@@ -22,7 +22,8 @@ class Verdict:
     """One table at the end of a replay.
 
     Attributes:
-        expected: `equal`, `equal or reported`, `empty or reported` for a table that the database lacks, or `anything`.
+        expected: `equal`, `equal with any status`, `equal or reported`,
+            `empty or reported` for a table that the database lacks, or `anything`.
         difference: How it differs from the database. Empty if it does not.
     """
 
@@ -37,6 +38,8 @@ class Verdict:
     def passed(self):
         if self.expected == "equal":
             return self.status == "ok" and not self.difference
+        if self.expected == "equal with any status":
+            return not self.difference
         return self.expected == "anything" or not self.difference or self.status in ("inexact", "stopped")
 
     def __str__(self):
@@ -104,12 +107,13 @@ def judge(recording, routing, feed, results):
     reported, unprovable = {each.table: each for each in results}, unprovable_tables(recording, routing)
     paths = {".".join(log.parent.relative_to(feed).parts): log.parent for log in feed.glob("*/**/_delta_log")}
     paths = {name: path for name, path in paths.items() if not name.startswith("_")}
-    verdicts = []
+    verdicts, doubtful = [], doubtful_tables(recording, routing)
     for name in sorted({*recording.tables, *paths, *reported}):
         source, result = recording.tables.get(name), reported.get(name)
-        expected = "equal or reported" if name in unprovable else "equal"
+        expected = "equal with any status" if name in doubtful else "equal"
+        expected = "equal or reported" if name in unprovable else expected
         expected = "anything" if name in recording.invisible else expected if source else "empty or reported"
-        reason = recording.invisible.get(name) or unprovable.get(name, "")
+        reason = recording.invisible.get(name) or (doubtful | unprovable).get(name, "")
         status, problem = (
             (result.status, result.problem and f"{result.code}: {result.problem}") if result else ("ok", "")
         )

@@ -6,7 +6,7 @@ from itertools import pairwise
 import pytest
 
 from tests.databases.delivery import cut_into_rounds, stored_order
-from tests.databases.doubts import unprovable_tables
+from tests.databases.doubts import doubtful_tables, unprovable_tables
 from tests.databases.recording import Recording, recorded_names
 from tests.databases.replay import Verdict, difference
 
@@ -49,7 +49,8 @@ def test_rounds_are_also_cut_at_statements():
     ],
 )
 def test_unprovable_tables(name, routing, tables):
-    assert set(unprovable_tables(Recording.load(name), routing)) == tables
+    recording = Recording.load(name)
+    assert {*unprovable_tables(recording, routing), *doubtful_tables(recording, routing)} == tables
 
 
 def test_every_routing_has_tables_that_must_be_equal():
@@ -85,6 +86,8 @@ def test_difference(rows, source, differs):
         ("equal", "ok", "", True),
         ("equal", "inexact", "", False),
         ("equal", "ok", "a row", False),
+        ("equal with any status", "inexact", "", True),
+        ("equal with any status", "inexact", "a row", False),
         ("equal or reported", "inexact", "a row", True),
         ("equal or reported", "ok", "a row", False),
         ("empty or reported", "dropped", "a row", False),
