@@ -89,6 +89,11 @@ def given(name: str, default: str = "") -> str:
     return f"{{{{ params.get('{name}') or {variable} }}}}"
 
 
+def is_true(template: str) -> str:
+    """Return a template for a flag that is passed if another template renders as `true`, in any case."""
+    return f"{{% set value %}}{template}{{% endset %}}{{{{ value | lower == 'true' }}}}"
+
+
 # Renders as a JSON list of the profiles that the Variable allows in addition to the bundled ones.
 PROFILES = (
     "{% set known = var.json.get('commitlake', {}) %}"

@@ -10,7 +10,7 @@ refreshed. If the error asks for a rebuild, trigger it with `to` set to that tab
 
 from airflow.sdk import DAG
 
-from commitlake_jobs import EVERY_DAG, SHARED_PARAMS, Job, text
+from commitlake_jobs import EVERY_DAG, SHARED_PARAMS, Job, is_true, text
 
 with DAG(
     dag_id="materialize",
@@ -21,8 +21,13 @@ with DAG(
         **SHARED_PARAMS,
         "topic": text("The topic. Default: all that have a target."),
         "to": text("Path, URI or DATABASE.TABLE of one target. Default: all registered targets."),
+        "deletion_vectors": text("With `to`, `true` marks replaced rows instead of rewriting their files."),
     },
     **EVERY_DAG,
 ):
     # These ignore the Variable, whose `topic` is meant for the consumer.
-    Job(job="materialize", options={"--topic": "{{ params.topic }}", "--to": "{{ params.to }}"})
+    Job(
+        job="materialize",
+        options={"--topic": "{{ params.topic }}", "--to": "{{ params.to }}"},
+        flags={"--deletion-vectors": is_true("{{ params.deletion_vectors }}")},
+    )

@@ -14,7 +14,7 @@ from datetime import timedelta
 
 from airflow.sdk import DAG
 
-from commitlake_jobs import EVERY_DAG, QUEUES_GREW, ROCKETMQ_PARAMS, SHARED_PARAMS, Job, given, text
+from commitlake_jobs import EVERY_DAG, QUEUES_GREW, ROCKETMQ_PARAMS, SHARED_PARAMS, Job, given, is_true, text
 
 with DAG(
     dag_id="sync",
@@ -27,6 +27,9 @@ with DAG(
         "lake": text("Path or URI of the directory for the tables. If empty, the task is skipped."),
         "sync_topics": text("Topics separated by commas. Default: all, including later ones."),
         "canal_time_zone": text("The zone of Canal's JVM, such as Asia/Shanghai."),
+        "deletion_vectors": text(
+            "`true` marks the replaced rows of change feeds instead of rewriting their files."
+        ),
     },
     **EVERY_DAG,
 ):
@@ -38,6 +41,7 @@ with DAG(
             "--topic": given("sync_topics"),
             "--time-zone": given("canal_time_zone"),
         },
+        flags={"--deletion-vectors": is_true(given("deletion_vectors"))},
         only_with=given("lake"),
         rocketmq_connection=given("rocketmq_connection"),
         outlets=[QUEUES_GREW],

@@ -102,6 +102,13 @@ def materialize(
             help="Give the databases of a feed's matching Debezium connectors or Canal topics the prefix NAME_. Repeatable.",
         ),
     ] = None,
+    deletion_vectors: Annotated[
+        bool | None,
+        typer.Option(
+            "--deletion-vectors/--no-deletion-vectors",
+            help="Mark replaced rows instead of rewriting their files. Not every reader supports it. Default: as before.",
+        ),
+    ] = None,
     every: Annotated[
         float | None,
         typer.Option(metavar="SECONDS", min=0.1, help="Keep running, and refresh at this interval."),
@@ -152,6 +159,7 @@ def materialize(
             unregister=unregister,
             ignore_unreadable=ignore_unreadable,
             source=source or None,
+            deletion_vectors=deletion_vectors,
         )
 
     if every is None:

@@ -35,6 +35,13 @@ def sync(
     take_over: Annotated[
         bool, typer.Option("--take-over", help="Continue the tables of another store, as after a failover.")
     ] = False,
+    deletion_vectors: Annotated[
+        bool | None,
+        typer.Option(
+            "--deletion-vectors/--no-deletion-vectors",
+            help="Mark a feed's replaced rows instead of rewriting files. Not every reader supports it. Default: as before.",
+        ),
+    ] = None,
     every: remote.Every = None,
     lasting: remote.For = None,
     metrics_port: MetricsPort = None,
@@ -52,7 +59,16 @@ def sync(
     endpoint = Endpoint(namesrv, namespace, namespace_v2, tls, tls_ca, tls_server_name)
     if every is not None:
         run.session_settings |= REPEATING_SETTINGS
-    rounds = SyncJob(run, endpoint, to, topic or (), time_zone=time_zone, group=group, take_over=take_over)
+    rounds = SyncJob(
+        run,
+        endpoint,
+        to,
+        topic or (),
+        time_zone=time_zone,
+        group=group,
+        take_over=take_over,
+        deletion_vectors=deletion_vectors,
+    )
     with serve_metrics(run, metrics_port, metrics_host, job="sync") as round_ended, rounds.repeating(every):
 
         def step() -> SyncResult:

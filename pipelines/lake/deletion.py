@@ -5,11 +5,16 @@ from collections.abc import Callable
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
 from commitlake.pipelines.engine.spark_internals.sessions import moved
 from commitlake.pipelines.lake.feeds.deletion import remaining_rows, with_heirs
 from commitlake.pipelines.lake.targets.columns import OFFSET, ORIGINS
+from commitlake.pipelines.lake.targets.definition import Definition
+from commitlake.pipelines.lake.targets.deletion_vectors import VECTORS_PROPERTY, marked_rows
+from commitlake.pipelines.lake.targets.layout import live_bytes
 from commitlake.pipelines.lake.targets.position import schema_hashes
 from commitlake.pipelines.lake.targets.remainders import remainder_messages, typed_remainders
+from commitlake.pipelines.lake.targets.rewriting import RowWriter
 from commitlake.pipelines.lake.targets.rows import target_rows
 from commitlake.pipelines.lake.targets.target import (
     HAS_ERASED_ROWS,
@@ -100,7 +105,9 @@ def _delete(
     current = change.read(files) if 0 < len(files) <= MAX_DIRECT_FILES else change.target.rows
     holding = set(files_named(files, flagged(with_file_names(current)).where(is_unwanted)))
     # No query sees the rows behind a deletion vector, so they may be anybody's.
-    touched = [file for file in files if file in holding or file.fields.get("deletionVector")]
+    touched = [file for file in files if file in holding or marked_rows(file)]
+    if change.target.version.table_property(VECTORS_PROPERTY) == "true" or any(map(marked_rows, files)):
+        change.mark_unsearched()  # the same goes for files that were replaced since the erasure began
     deleted = 0
     if touched:
         stored = change.read(touched)
@@ -109,12 +116,22 @@ def _delete(
         if remainders is not None:
             others = _remaining_rows(Snapshot(store), change, remainders, rows.where(is_unwanted))
             kept = kept if others is None else kept.unionByName(others)
-        deleted = stored.count() - row_count(change.add(kept))
+        deleted = stored.count() - row_count(_write(change, definition, kept, touched))
         change.remove(touched)
     if deleted and definition.changes:
         change.versions[HAS_ERASED_ROWS] = 1
     change.commit()
     return deleted
+
+
+def _write(
+    change: TargetChange, definition: Definition, rows: DataFrame, sources: list[AddAction]
+) -> list[AddAction]:
+    if not definition.is_keyed:
+        return change.add(rows)
+    writer = RowWriter(change, definition)
+    writer.add_stored(rows, live_bytes(sources))
+    return writer.write()
 
 
 def _remaining_rows(

@@ -29,6 +29,7 @@ from commitlake.pipelines.lake.targets.resumption import decide, find_membership
 from commitlake.pipelines.lake.targets.rows import target_rows, topic_messages
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.targets.target import Target, TargetChange, change_target
+from commitlake.pipelines.lake.targets.upkeep import set_deletion_vectors
 from commitlake.pipelines.lake.topics.refresh import (
     RefreshCounts,
     RefreshRequest,
@@ -59,6 +60,7 @@ def materialize(
     unregister: bool = False,
     ignore_unreadable: int | None = None,
     source: str | Sequence[str] | None = None,
+    deletion_vectors: bool | None = None,
 ) -> MaterializeResult:
     """Write a topic's new messages to a plain Delta table with typed columns, creating and registering it if needed.
 
@@ -89,6 +91,8 @@ def materialize(
         source: Rules such as `west=cdc_west*` for a feed from several servers. The databases of the Debezium connectors
             or Canal topics that match get the prefix `west_`. The name `default` declares them to be the feed's main
             server instead. Adding a rule needs `rebuild`.
+        deletion_vectors: Mark the replaced rows of an upsert target or feed instead of rewriting their files. Some Delta
+            readers then refuse the tables. Changing it needs no rebuild. Default: as before, or off for a new target.
 
     Raises:
         BadInput: If an option is invalid, or `to` holds other data or belongs to another store.
@@ -104,7 +108,8 @@ def materialize(
     }
     feed_options = (changes, time_zone, tables, ignore_unreadable, source)
     has_options, has_feed_options = _has_any(options.values()), _has_any(feed_options)
-    _expect_location(to, unregister, changes_target=rebuild or take_over or has_options or has_feed_options)
+    has_any = has_options or has_feed_options or deletion_vectors is not None
+    _expect_location(to, unregister, changes_target=rebuild or take_over or has_any)
     if to is not None and not unregister and (changes is not None or is_feed_location(context, to)):
         if has_options:
             raise BadInput(
@@ -123,6 +128,7 @@ def materialize(
             take_over=take_over,
             ignore_unreadable=ignore_unreadable,
             source=source,
+            deletion_vectors=deletion_vectors,
         )
         result.expect_no_failure()
         return result
@@ -131,7 +137,11 @@ def materialize(
         return _refresh_all(context, topic)
     if unregister:
         return _unregister(context, to)
-    return materialize_topic(context, to, RefreshRequest(topic, options, rebuild, take_over))
+    return materialize_topic(
+        context,
+        to,
+        RefreshRequest(topic, {**options, "deletion_vectors": deletion_vectors}, rebuild, take_over),
+    )
 
 
 def _has_any(options: Iterable[object]) -> bool:
@@ -247,7 +257,15 @@ def materialize_topic(context: JobContext, to: str, request: RefreshRequest) -> 
             "To create one, add --topic.",
             code="TARGET_NOT_FOUND",
         )
-    topic = requested_definition(target, store, request).topic
+    definition = requested_definition(target, store, request)
+    topic, stored = definition.topic, target.definition
+    if (
+        target.is_keyed
+        and target.belongs_to(store.uri)
+        and stored
+        and stored.deletion_vectors != definition.deletion_vectors
+    ):
+        set_deletion_vectors(context.spark, location.uri, definition.deletion_vectors)
     decision = decide(find_membership(store.snapshot(), target, location.uri), take_over=request.take_over)
     if decision.may_lack_erasures and decision.findings.is_own:  # a take-over is marked by its refresh
         change_target(context.spark, location.uri, _mark_unchecked)

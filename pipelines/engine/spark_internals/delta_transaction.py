@@ -46,6 +46,7 @@ class TableChange:
         versions: The transaction versions to set, by application id.
         metadata: The new `metaData` action, if it changes.
         removed_ms: The deletion timestamp of the `removed` files. Default: the time of the commit.
+        marked: Some of the `removed` files, which stay in the table with a new deletion vector.
     """
 
     base: DeltaSnapshot
@@ -55,6 +56,7 @@ class TableChange:
     versions: Mapping[str, int] = field(default_factory=dict)
     metadata: Mapping[str, Any] | None = None
     removed_ms: int | None = None
+    marked: Sequence[AddAction] = ()
 
 
 def changed_metadata(
@@ -136,7 +138,10 @@ def commit_after(spark: SparkSession, newest: DeltaSnapshot, change: TableChange
             _action(spark, "txn", {"appId": app_id, "version": version, "lastUpdated": now_ms})
             for app_id, version in change.versions.items()
         ),
-        *(_action(spark, "add", {**file.fields, "dataChange": changes_rows}) for file in change.added),
+        *(
+            _action(spark, "add", {**file.fields, "dataChange": changes_rows})
+            for file in (*change.added, *change.marked)
+        ),
         *(
             _action(spark, "add", file.fields).removeWithTimestamp(change.removed_ms or now_ms, changes_rows)
             for file in change.removed
@@ -214,7 +219,7 @@ def _operation(spark: SparkSession, transaction: Any, change: TableChange) -> An
             return write(mode, *[none] * _optional_write_parameters(java))
         case "refresh":  # as Delta's own streaming sink: mode, query id, epoch, user metadata
             modes, base = java.org.apache.spark.sql.streaming.OutputMode, change.base
-            is_whole = not base.exists or len(change.removed) == base.file_count
+            is_whole = not base.exists or len(change.removed) - len(change.marked) == base.file_count
             mode = modes.Complete() if is_whole else modes.Update() if change.removed else modes.Append()
             return getattr(delta, "DeltaOperations$StreamingUpdate")(
                 mode, "commitlake", base.version + 1, none

@@ -114,6 +114,17 @@ def starts_with(spark: SparkSession, path: str, prefix: bytes) -> bool:
         raise
 
 
+def read_range(spark: SparkSession, path: str, start: int, length: int) -> bytes:
+    """Read a small part of a file on the driver. The result is shorter if the file ends first."""
+    target, files = hadoop_path(spark, path)
+    stream = files.open(target)
+    try:
+        stream.seek(start)
+        return bytes(stream.readNBytes(length))
+    finally:
+        stream.close()
+
+
 def write_bytes(spark: SparkSession, path: str, content: bytes) -> None:
     """Write a small file from the driver, creating its directory. It overwrites an existing file, not always atomically."""
     target, files = hadoop_path(spark, path)

@@ -53,6 +53,7 @@ from commitlake.pipelines.lake.targets.resumption import (
 from commitlake.pipelines.lake.targets.rows import SMALL_RANGE_BYTES, target_session
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.targets.target import APP_PREFIX, Target, TargetChange, change_target
+from commitlake.pipelines.lake.targets.upkeep import after_refresh, set_deletion_vectors
 from commitlake.pipelines.storage.log.redactions import last_redaction
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
@@ -96,6 +97,7 @@ def materialize_feed(
     take_over: bool = False,
     ignore_unreadable: int | None = None,
     source: str | Sequence[str] | None = None,
+    deletion_vectors: bool | None = None,
     retries_failed: bool = True,
     spacing: RewriteSpacing | None = None,
 ) -> MaterializeResult:
@@ -117,6 +119,9 @@ def materialize_feed(
         _adopt(context, uri, request)
     # Registered before it has rows, so that retention and erasure cannot overlook it.
     _register(context, uri, definition)
+    if deletion_vectors is not None and deletion_vectors != definition.deletion_vectors:
+        for each in (*table_uris(feed), feed.uri):  # the feed comes last, so an interrupted run is repeated
+            set_deletion_vectors(spark, each, deletion_vectors)
     if ignore_unreadable is not None:
         change_target(spark, feed.uri, partial(_ignore_unreadable, context, ignore_unreadable))
     progress = _Progress(request, FeedState.of(feed), retries_failed, spacing)
@@ -295,8 +300,9 @@ def _step(context: JobContext, uri: str, progress: _Progress) -> tuple[Definitio
     _commit_state(change, definition, state, this.end)
     context.wrote = True
     if progress.spacing is not None:
-        for table in work.rewritten:
-            progress.spacing.note_refresh(table, started_at)
+        for written in work.committed:
+            progress.spacing.note_refresh(written.target, started_at)
+    after_refresh(context, work.committed)
     return None if unfinished or state.awaits_replay else (definition, state, end)
 
 

@@ -25,7 +25,6 @@ from commitlake.pipelines.lake.feeds.survey import Survey
 from commitlake.pipelines.lake.feeds.tables import (
     TableOutcome,
     before_round,
-    is_small,
     stored_plan,
     stored_state,
     write_table,
@@ -42,6 +41,7 @@ from commitlake.pipelines.lake.targets.feed_state import (
     table_uri,
 )
 from commitlake.pipelines.lake.targets.position import for_topic
+from commitlake.pipelines.lake.targets.rewriting import is_small
 from commitlake.pipelines.lake.targets.target import Target, TargetChange
 from commitlake.pipelines.storage.log.redactions import may_have_redactions
 from commitlake.pipelines.storage.store.holes import holes_of_log
@@ -414,9 +414,9 @@ class FeedRound:
             self._note_results(results, is_interruption)
 
     @property
-    def rewritten(self) -> list[Target]:
-        """The tables that this run has written, as they were before."""
-        return [self._changes[name].target for name in self.outcomes]
+    def committed(self) -> list[TargetChange]:
+        """The changes of the tables that this run has written."""
+        return [self._changes[name] for name in self.outcomes]
 
     def _note_results(
         self,

@@ -1,9 +1,8 @@
 """Read the state of one of a feed's Delta tables, and write a round's changes to it."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
-from functools import reduce
+from dataclasses import dataclass, field, replace
 
 from pyspark import StorageLevel
 from pyspark.sql import DataFrame
@@ -28,26 +27,27 @@ from commitlake.pipelines.lake.feeds.source_table import NEVER, SourceTable, Wat
 from commitlake.pipelines.lake.feeds.summaries import FORMATS
 from commitlake.pipelines.lake.targets.columns import OFFSET, ORIGINAL_NAME, ORIGINS
 from commitlake.pipelines.lake.targets.definition import Definition
-from commitlake.pipelines.lake.targets.feed_state import ROUND, Problem, Round, TableName
+from commitlake.pipelines.lake.targets.feed_state import BASE_VERSION, ROUND, Problem, Round, TableName
 from commitlake.pipelines.lake.targets.locations import make_directory
+from commitlake.pipelines.lake.targets.rewriting import (
+    MAX_BROADCAST_KEYS,
+    OutdatedRows,
+    RowWriter,
+    count_keys,
+    is_small,
+    marks_rows,
+    with_locations,
+)
 from commitlake.pipelines.lake.targets.target import (
     APP_PREFIX,
-    FILE,
     HAS_ERASED_ROWS,
     Target,
     TargetChange,
-    files_named,
-    with_file_names,
 )
-from commitlake.pipelines.lake.topics.upsert import MAX_BROADCAST_KEYS
 
 TABLE_PROPERTY = "commitlake.sourceTable"
-# The Delta version that the table's last round started from, plus one.
-_BASE_VERSION = f"{APP_PREFIX}base_version"
 # A position has up to 38 digits, so it takes two transaction versions.
 _WATERMARK = [f"{APP_PREFIX}watermark.{name}" for name in ("high", "low", "time_ms", "stamp", "digest")]
-# Up to this size, rewriting a table is faster than finding the files that change.
-SMALL_TABLE_BYTES = 1024**2
 
 
 @dataclass(frozen=True)
@@ -75,13 +75,9 @@ def stored_plan(name: TableName, table: Target, start: int) -> TablePlan:
 
 def before_round(table: Target) -> Target | None:
     """Return a table as it was before its last round. None if it did not exist, or its history has been deleted."""
-    number = table.version.transaction_version(_BASE_VERSION) - 1
+    number = table.version.transaction_version(BASE_VERSION) - 1
     version = table.log.at_version(number) if number >= 0 else None
     return None if version is None else Target(table.spark, table.uri, version)
-
-
-def is_small(table: Target) -> bool:
-    return table.version.is_empty or sum(file.size for file in table.version.all_files()) <= SMALL_TABLE_BYTES
 
 
 def changes_of(parsed: DataFrame, plan: TablePlan, definition: Definition) -> DataFrame | None:
@@ -112,14 +108,20 @@ def write_table(
     with _cache() as cache:
         changes = changes_of(parsed, plan, definition)
         old = _stored_rows(change, plan, base, changes, cache)
-        rows = old.concerned
+        rows = None
         if changes is not None:
             rows = _kept(cache, merged(changes, old.concerned, plan, has_one_partition(change.spark)))
             outcome = _note_findings(rows, plan, ignores_unknown_rows)
             rows = rows.where("is_kept").select(*value_columns(plan))
         schema = _define(change, plan.state, definition, owner)
-        if parts := [each for each in (rows, old.unchanged) if each is not None]:
-            change.add(reduce(DataFrame.unionByName, parts).toDF(*schema.names))
+        assert change.definition is not None
+        writer = RowWriter(change, change.definition)
+        if rows is not None:
+            writer.add_new(rows.toDF(*schema.names), outcome.written)
+        if base is not None and old.unchanged is not None:
+            writer.add_stored(old.unchanged.toDF(*schema.names), base.size_bytes)
+        writer.replace(old.outdated, lambda stored: old.others(stored).toDF(*schema.names), old.keeps_order)
+        writer.write()
         change.remove(old.files)
     _commit(change, plan, base, this_round)
     return outcome
@@ -127,11 +129,21 @@ def write_table(
 
 @dataclass(frozen=True)
 class _StoredRows:
-    """The files that a round replaces, their rows that a change may concern, and their other rows."""
+    """The stored rows that a round replaces: all of them, or those that it has found in some files.
+
+    Attributes:
+        files: The files to remove, if it replaces all rows.
+        concerned: The rows that a change may concern.
+        unchanged: The other rows, if it replaces all.
+        outdated: With `others` and `keeps_order`, the arguments of `RowWriter.replace`.
+    """
 
     files: list[AddAction]
     concerned: DataFrame | None = None
     unchanged: DataFrame | None = None
+    outdated: OutdatedRows = field(default_factory=OutdatedRows)
+    others: Callable[[DataFrame], DataFrame] = lambda rows: rows
+    keeps_order: bool = True
 
 
 def _stored_rows(
@@ -142,14 +154,15 @@ def _stored_rows(
     cache: list[DataFrame],
 ) -> _StoredRows:
     table = change.target
-    files = [] if table.version.is_empty else change.files()
+    files = change.files()
     keeps_files = base is table and plan.replayed_to is None and _has_same_columns(table, plan.state)
     if keeps_files and changes is None:
         return _StoredRows([])
     if base is None or base.version.is_empty:
         return _StoredRows(files)
     if changes is None or is_small(base):
-        return _StoredRows(files, as_current(change.read(files) if base is table else base.rows, plan))
+        rows = as_current(change.read(files) if base is table else base.rows, plan)
+        return _StoredRows(files, unchanged=rows) if changes is None else _StoredRows(files, rows)
     return _divide(change, plan, base, _kept(cache, changes), keeps_files)
 
 
@@ -182,7 +195,7 @@ def _commit(change: TargetChange, plan: TablePlan, base: Target | None, this_rou
     mark = plan.watermark
     marks = (*divmod(mark.position + 1, 2**63), mark.time_ms + 1, mark.stamp + 1, mark.digest + 1)
     change.versions |= dict(zip(_WATERMARK, marks, strict=True))
-    change.versions |= {ROUND: this_round.number, _BASE_VERSION: table.version.version + 1}
+    change.versions |= {ROUND: this_round.number, BASE_VERSION: table.version.version + 1}
     change.commit(this_round.end)
 
 
@@ -213,11 +226,11 @@ def _schema(state: SourceTable) -> t.StructType:
         [
             t.StructField(
                 name,
-                field.dataType,
+                each.dataType,
                 True,
                 {} if name == source else {ORIGINAL_NAME: source, "comment": f"The column {source!r}"},
             )
-            for field, name, source in zip(parsed, names, own, strict=False)
+            for each, name, source in zip(parsed, names, own, strict=False)
         ]
     )
 
@@ -238,20 +251,33 @@ def _divide(
     affected = changes if plan.state.key else changes.where("is_deletion")
     values = identity(plan)
     keys = affected.selectExpr(*(f"{each} AS key{n}" for n, each in enumerate(values)))
-    count = keys.count()
-    keys = F.broadcast(keys) if count <= MAX_BROADCAST_KEYS and plan.state.key else keys
+    count, may_match = count_keys(affected, values[0]) if plan.state.key else (keys.count(), F.lit(True))
+    is_few = count <= MAX_BROADCAST_KEYS
+    keys = F.broadcast(keys) if is_few and plan.state.key else keys
     matches = F.expr(" AND ".join(f"{each} <=> key{n}" for n, each in enumerate(values)))
-    files = [] if change.target.version.is_empty else change.files()
-    if keeps_files and (len(files) > 1 or not count):
-        named = with_file_names(as_current(change.read(files), plan))
-        files = files_named(files, named.join(keys, matches, "left_semi").select(FILE)) if count else []
-        if not files:
-            return _StoredRows([])
-    rows = as_current(change.read(files) if base is change.target else base.rows, plan)
-    unchanged = rows.join(keys, matches, "left_anti")
-    if plan.replayed_to is not None:
-        unchanged = unchanged.where(f"offset < {plan.start}")
-    return _StoredRows(files, rows.join(keys, matches, "left_semi"), unchanged)
+    table = change.target
+    files = change.files()
+
+    def others(stored: DataFrame) -> DataFrame:
+        return as_current(stored, plan).join(keys, matches, "left_anti")
+
+    def candidates(stored: DataFrame) -> DataFrame:
+        return as_current(stored, plan).where(may_match)
+
+    if not keeps_files:
+        stored = change.read(files) if base is table else base.rows
+        unchanged = others(stored)
+        if plan.replayed_to is not None:
+            unchanged = unchanged.where(f"offset < {plan.start}")
+        return _StoredRows(files, candidates(stored).join(keys, matches, "left_semi"), unchanged)
+    outdated = OutdatedRows(files if count else [])
+    if count and (len(files) > 1 or marks_rows(table)):
+        located = with_locations(table, candidates(change.read(files)))
+        outdated = OutdatedRows.of(table, files, located.join(keys, matches, "left_semi"))
+    if not outdated.files:
+        return _StoredRows([])
+    concerned = candidates(change.read(outdated.files)).join(keys, matches, "left_semi")
+    return _StoredRows([], concerned, outdated=outdated, others=others, keeps_order=is_few)
 
 
 def _note_findings(rows: DataFrame, plan: TablePlan, ignores_unknown_rows: bool) -> TableOutcome:

@@ -30,6 +30,12 @@ class Definition:
     time_zone: str = ""
     tables: tuple[str, ...] = ()
     source: tuple[str, ...] = ()
+    deletion_vectors: bool = False
+
+    @property
+    def is_keyed(self) -> bool:
+        """Whether a message can replace rows, as with an upsert key or in a change feed."""
+        return bool(self.upsert_key or self.changes)
 
     @property
     def topics(self) -> tuple[str, ...]:
@@ -57,6 +63,7 @@ class Definition:
             "time_zone": self.time_zone,
             "tables": self.tables,
             "source": self.source,
+            "deletion_vectors": self.deletion_vectors,
         }
         return json.dumps(stored | {name: value for name, value in later.items() if value})
 
@@ -76,6 +83,7 @@ class Definition:
             time_zone=stored.pop("time_zone", ""),
             tables=tuple(stored.pop("tables", ())),
             source=tuple(stored.pop("source", ())),
+            deletion_vectors=stored.pop("deletion_vectors", False),
         )
         if stored:
             raise written_by_newer_release(uri, f"the unknown option {next(iter(stored))!r}")
@@ -88,11 +96,12 @@ class Definition:
         delete_where: str | None = None,
         partition_by: str | Sequence[str] | None = None,
         order_by: str | Sequence[str] | None = None,
+        deletion_vectors: bool | None = None,
     ) -> "Definition":
         """Apply the options that are not None. Empty text clears an option.
 
         Raises:
-            BadInput: If the result has `delete_where` or `order_by` without a key, or names a column twice.
+            BadInput: If the result has an option that needs a key without one, or names a column twice.
         """
         changed = self
         if select is not None:
@@ -117,11 +126,20 @@ class Definition:
                 "a WHERE clause in --select.",
                 code="CONFLICTING_OPTIONS",
             )
-        return changed
+        if deletion_vectors and not changed.is_keyed:
+            raise BadInput(
+                "--deletion-vectors needs --upsert-key or --changes, because other tables replace no rows.",
+                code="CONFLICTING_OPTIONS",
+            )
+        is_wanted = self.deletion_vectors if deletion_vectors is None else deletion_vectors
+        return replace(changed, deletion_vectors=is_wanted and changed.is_keyed)
 
     def changed_options(self, other: "Definition") -> list[str]:
-        """Return the command-line options whose effect differs between two definitions."""
-        one, two = (replace(each, partition_by=each.partition_columns) for each in (self, other))
+        """Return the command-line options whose effect on the rows differs between two definitions."""
+        one, two = (
+            replace(each, partition_by=each.partition_columns, deletion_vectors=False)
+            for each in (self, other)
+        )
         return [
             f"--{field.name.replace('_', '-')}"
             for field in fields(self)

@@ -24,6 +24,8 @@ STATE_DIRECTORY = "_feed"
 FEED_PROPERTY = "commitlake.feed"
 # Delta application ids. In `_feed`, the round that was begun last and its end. In a table, the last round applied to it.
 ROUND, ROUND_END_PREFIX = f"{APP_PREFIX}round", f"{APP_PREFIX}round_end."
+# In a table, the Delta version that its last round started from, plus one.
+BASE_VERSION = f"{APP_PREFIX}base_version"
 _FINISHED_ROUND = f"{APP_PREFIX}finished_round"
 
 _ESCAPED = re.compile(r"[^\w$-]|^_(?=feed$|delta_log$)")

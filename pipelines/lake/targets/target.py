@@ -22,13 +22,15 @@ from commitlake.pipelines.engine.spark_internals.delta_schemas import physical_s
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.engine.spark_internals.delta_transaction import (
     DataFiles,
+    Operation,
     TableChange,
     changed_metadata,
 )
-from commitlake.pipelines.engine.spark_internals.sessions import make_active
+from commitlake.pipelines.engine.spark_internals.sessions import cloned, make_active, moved
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION
 from commitlake.pipelines.lake.targets.definition import Definition
+from commitlake.pipelines.lake.targets.deletion_vectors import VECTORS_PROPERTY, with_last_uses, write_vectors
 from commitlake.pipelines.lake.targets.foreign_changes import APP_PREFIX as APP_PREFIX
 from commitlake.pipelines.lake.targets.foreign_changes import (
     SEQUENCE,
@@ -38,6 +40,7 @@ from commitlake.pipelines.lake.targets.foreign_changes import (
     record_lost_commit,
 )
 from commitlake.pipelines.lake.targets.position import Position
+from commitlake.pipelines.lake.targets.replaced import Replaced, displaced_bytes
 from commitlake.pipelines.lake.targets.rows import named_columns, target_session
 from commitlake.pipelines.storage.store.commit_safety import expect_safe_commits
 from commitlake.pipelines.storage.store.format_version import FORMAT_VERSION
@@ -57,6 +60,10 @@ _ERASURE_PREFIX, _UNSEARCHED = f"{APP_PREFIX}erasures.", f"{APP_PREFIX}unsearche
 HAS_ERASED_ROWS = f"{APP_PREFIX}has_erased_rows"
 # The column that `with_file_names` adds.
 FILE = "_commitlake_file"
+# Spark then neither splits a data file nor combines several.
+_ONE_TASK_PER_FILE = dict.fromkeys(
+    ("spark.sql.files.maxPartitionBytes", "spark.sql.files.openCostInBytes"), "1g"
+)
 
 
 @dataclass(frozen=True)
@@ -101,6 +108,18 @@ class Target:
     def topics(self) -> tuple[str, ...]:
         """Its topic or, for a change feed and its tables, all of them."""
         return () if self.definition is None else self.definition.topics
+
+    @property
+    def is_keyed(self) -> bool:
+        return self.definition is not None and self.definition.is_keyed
+
+    @cached_property
+    def files(self) -> list[AddAction]:
+        return [] if self.version.is_empty else self.version.all_files()
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(file.size for file in self.files)
 
     @property
     def owner(self) -> str | None:
@@ -157,6 +176,7 @@ class TargetChange:
         spark: The session in which to build the rows.
         target: The version that the change is based on.
         versions: Further transaction versions to commit, by application id.
+        committed_ms: The system time of its commit.
     """
 
     def __init__(self, spark: SparkSession, uri: str) -> None:
@@ -167,16 +187,44 @@ class TargetChange:
         self._files = DataFiles(spark, self.target.version)
         self._added: list[AddAction] = []
         self._removed: list[AddAction] = []
+        self._marked: list[AddAction] = []
+        self._defined: Definition | None = None
         self._is_unsearched = False
+        self.committed_ms = 0
+
+    @property
+    def definition(self) -> Definition | None:
+        """The definition that the target has after the change."""
+        return self._defined or self.target.definition
+
+    @property
+    def removes_files(self) -> bool:
+        return bool(self._removed)
 
     def files(self) -> list[AddAction]:
         """List the data files that the target had when the change began."""
-        return self.target.version.all_files()
+        return self.target.files
+
+    def resulting_files(self) -> list[AddAction]:
+        """List the data files that the target has after the change."""
+        removed = {file.name for file in self._removed}
+        return [*(file for file in self.files() if file.name not in removed), *self._marked, *self._added]
 
     def read(self, files: Sequence[AddAction]) -> DataFrame:
         """Return the rows of some of `files()`."""
         make_active(self.spark)
         return self._files.read(self.spark, files)
+
+    def read_each(self, files: Sequence[AddAction]) -> DataFrame:
+        """Like `read`, with one partition per file."""
+        session = cloned(self.spark)
+        for name, value in _ONE_TASK_PER_FILE.items():
+            session.conf.set(name, value)
+        make_active(session)  # the scan keeps the settings of this session
+        try:
+            return moved(self._files.read(session, files), self.spark)
+        finally:
+            make_active(self.spark)
 
     def define(
         self, definition: Definition, owner: str, schema: StructType, more: Mapping[str, str] | None = None
@@ -191,14 +239,19 @@ class TargetChange:
             OWNER_PROPERTY: owner,
             **(more or {}),
         }
+        if definition.deletion_vectors:
+            properties |= {VECTORS_PROPERTY: "true", "delta.feature.deletionVectors": "supported"}
+        elif self.target.definition is not None and self.target.definition.deletion_vectors:
+            properties[VECTORS_PROPERTY] = "false"
+        self._defined = definition
         partitions = named_columns(schema, "--partition-by", definition.partition_columns)
         self._files.set_metadata(changed_metadata(self.target.version, properties, schema, partitions))
 
-    def add(self, rows: DataFrame) -> list[AddAction]:
+    def add(self, rows: DataFrame, tags: Mapping[str, str] | None = None) -> list[AddAction]:
         """Write rows to new data files, and return those."""
         self._expect_readable_rows()
         make_active(self.spark)
-        files = self._files.write(rows)
+        files = [file.updated(tags=tags) if tags else file for file in self._files.write(rows)]
         self._added += files
         return files
 
@@ -213,6 +266,11 @@ class TargetChange:
 
     def remove(self, files: Sequence[AddAction]) -> None:
         self._removed += files
+
+    def mark_rows(self, positions: Mapping[AddAction, Sequence[int]]) -> None:
+        """Delete rows of some of `files()` by their positions, with deletion vectors."""
+        self._marked += write_vectors(self.spark, self.target.uri, positions)
+        self._removed += positions
 
     def set_erasure_mark(self, mark: ErasureMark) -> None:
         self.versions |= {_ERASURE_PREFIX + name: value for name, value in asdict(mark).items() if value >= 0}
@@ -230,7 +288,7 @@ class TargetChange:
         """Make the completion of an erasure delete every file that this change or an earlier one has replaced."""
         self._is_unsearched = True
 
-    def commit(self, position: Position | None = None) -> None:
+    def commit(self, position: Position | None = None, operation: Operation = "refresh") -> None:
         """Commit the change, with a new position if one is given.
 
         Raises:
@@ -241,16 +299,22 @@ class TargetChange:
         if target.version.exists:
             expect_no_retention(target.uri, target.version)
         expect_safe_commits(self.spark, target.uri, FORMAT_VERSION)
-        now_ms = time.time_ns() // 1_000_000
+        now_ms = self.committed_ms = time.time_ns() // 1_000_000
         versions = self.versions | {SEQUENCE: target.version.transaction_version(SEQUENCE) + 1}
         if self._is_unsearched:
             versions[_UNSEARCHED] = now_ms
         if position is not None:
             versions |= {APP_PREFIX + name: value for name, value in asdict(position).items()}
         # Another engine's statistics may quote values that are erased later.
-        removed = [file.updated(stats=None) for file in self._removed]
+        removed = [file.updated(stats=None, tags=None) for file in self._removed]
+        if removed and self.definition is not None and self.definition.is_keyed:
+            size_bytes, number = displaced_bytes(removed, self._marked), target.version.version + 1
+            versions |= Replaced.of(target.version).adding(size_bytes, len(removed), number, now_ms)
+        if any(file.fields.get("deletionVector") for file in removed):
+            removed = with_last_uses(removed, self.resulting_files())
+        metadata = self._files.metadata
         change = TableChange(
-            target.version, "refresh", self._added, removed, versions, self._files.metadata, now_ms
+            target.version, operation, self._added, removed, versions, metadata, now_ms, self._marked
         )
         under_lock(self.spark, target.uri, lambda: commit_change(target.log, change))
 

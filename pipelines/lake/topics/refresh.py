@@ -45,6 +45,7 @@ from commitlake.pipelines.lake.targets.rows import (
 )
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.targets.target import Target, TargetChange, change_target, row_count
+from commitlake.pipelines.lake.targets.upkeep import after_refresh
 from commitlake.pipelines.lake.topics.deleted_keys import DeletedKeys, erased_offsets
 from commitlake.pipelines.lake.topics.inferred_schema import widen_inferred_schema
 from commitlake.pipelines.lake.topics.notices import renaming_notice, retyping_notice, unused_warning
@@ -71,7 +72,7 @@ from commitlake.pipelines.storage.store.replicas import confirm_offset
 from commitlake.pipelines.storage.store.snapshot import OpenStore, Snapshot
 from commitlake.pipelines.storage.views.read_only_sql import sql_errors
 
-Options = Mapping[str, str | Sequence[str] | None]
+Options = Mapping[str, str | Sequence[str] | bool | None]
 
 
 @dataclass(frozen=True)
@@ -247,6 +248,7 @@ def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest)
     context.wrote = True
     if spacing is not None and definition.upsert_key:
         spacing.note_refresh(target, started_at)
+    after_refresh(context, [change])
 
     _report_columns(context, snapshot, target, definition, schema)
     _warn_of_lost_rows(context, plan, target)

@@ -13,6 +13,7 @@ from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.targets.columns import only_adds_fields
 from commitlake.pipelines.lake.targets.definition import Definition
+from commitlake.pipelines.lake.targets.deletion_vectors import marked_rows
 from commitlake.pipelines.lake.targets.resumption import SCHEMA_CHANGED, rebuild_command
 from commitlake.pipelines.lake.targets.target import Target, TargetChange
 from commitlake.pipelines.lake.topics.retyping import retyped_rows
@@ -62,6 +63,9 @@ def rewind(
 
     files = change.files()
     surviving = [file for file in files if _is_below(file, "minValues", bounds, if_unknown=True)]
+    # Statistics also cover the rows that a deletion vector has marked.
+    if any(map(marked_rows, surviving)) and change.read(surviving).where(_all_below(bounds)).isEmpty():
+        surviving = []
     if surviving:
         _expect_expired_rows_fit(target, definition, problems)
     # A rebuild must read the rows of expired messages to apply `delete_where` to them.

@@ -1,4 +1,4 @@
-"""Keep the newest row per key, by rewriting the data files that hold changed keys.
+"""Keep the newest row per key, by replacing the stored rows of changed keys.
 
 The changes to a key are ordered by `message_version`, which for a retried or redriven message is the offset of its
 original. A deleted key leaves no row to compare such a message with, so the log since its original is read again instead.
@@ -16,10 +16,12 @@ from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
+from commitlake.pipelines.lake.targets import rewriting
 from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION
 from commitlake.pipelines.lake.targets.definition import Definition
+from commitlake.pipelines.lake.targets.rewriting import MAX_BROADCAST_KEYS, ROW, OutdatedRows, RowWriter
 from commitlake.pipelines.lake.targets.rows import named_columns
-from commitlake.pipelines.lake.targets.target import FILE, TargetChange, files_named, with_file_names
+from commitlake.pipelines.lake.targets.target import FILE, TargetChange
 from commitlake.pipelines.lake.topics.deleted_keys import (
     KEY_HASH,
     DeletedKeys,
@@ -32,8 +34,6 @@ from commitlake.pipelines.storage.views.read_only_sql import expect_predicate, m
 IS_DELETION, IS_SKIPPED = "_commitlake_is_deletion", "_commitlake_is_skipped"
 _SEQUENCE, _RANK, _STORED = "_commitlake_sequence", "_commitlake_rank", "_commitlake_stored"
 _DELETED, _DELETED_AT = "_commitlake_deleted", "_commitlake_deleted_at"
-# Most changed keys to broadcast, which avoids a shuffle of the target.
-MAX_BROADCAST_KEYS = 500_000
 
 
 @dataclass(frozen=True)
@@ -119,7 +119,7 @@ def apply_changes(
     """Add to `change` the files that result from applying the output of `as_changes`.
 
     Args:
-        files: Data files of the target. Those with a changed key are replaced.
+        files: Data files of the target. Their rows of changed keys are replaced.
         carried: Further rows of the target, whose files are already being removed.
         schema: The schema to write, which may have more fields than `files`.
     """
@@ -136,7 +136,7 @@ def apply_changes(
             cached.append(effective.persist(StorageLevel.DISK_ONLY))
         if order_by:
             deleted_keys.write(effective.where(IS_DELETION))
-        touched: list[AddAction] = []
+        outdated = OutdatedRows()
         if total > skipped and (files or carried is not None):
             changed_keys = _keys_of(effective, keys, is_small)
             stored = _stored_versions(change, files, carried, schema, order_by, changed_keys)
@@ -144,19 +144,22 @@ def apply_changes(
             effective = effective.join(F.broadcast(stored) if is_small else stored, list(keys), "left").where(
                 F.col(_STORED).isNull() | (_order(order_by) > F.col(_STORED))
             )
-            touched = files_named(files, effective)
+            outdated = OutdatedRows.of(change.target, files, effective)
             is_removal = F.col(IS_DELETION) & F.col(_STORED).isNotNull()
         else:
             is_removal = F.lit(False)
         written, deleted = effective.agg(F.count_if(~F.col(IS_DELETION)), F.count_if(is_removal)).collect()[0]
-        if written or touched or carried is not None:
-            rows = effective.where(~F.col(IS_DELETION)).select(*map(_column, columns))
-            for old in (change.read(touched).to(schema) if touched else None, carried):
-                if old is not None:
-                    unchanged = old.join(_keys_of(effective, keys, is_small), list(keys), "left_anti")
-                    rows = rows.unionByName(unchanged)
-            change.add(rows)
-            change.remove(touched)
+
+        def others(old: DataFrame) -> DataFrame:
+            return old.join(_keys_of(effective, keys, is_small), list(keys), "left_anti")
+
+        writer = RowWriter(change, definition)
+        if written:
+            writer.add_new(effective.where(~F.col(IS_DELETION)).select(*map(_column, columns)), written)
+        if carried is not None:
+            writer.add_stored(others(carried), change.target.size_bytes - sum(file.size for file in files))
+        writer.replace(outdated, lambda old: others(old.to(schema)), keeps_order=is_small)
+        writer.write()
         return UpsertCounts(written, deleted, skipped)
     finally:
         for frame in cached:
@@ -171,12 +174,18 @@ def _stored_versions(
     order_by: Sequence[str],
     changed_keys: DataFrame,
 ) -> DataFrame:
-    """Return the order and the data file of the target's row for each changed key."""
-    keys = changed_keys.columns
-    sources = [with_file_names(change.read(files).to(schema))] if files else []
+    """Return the order and the location of the target's row for each changed key."""
+    keys, sources = changed_keys.columns, []
+    if files:
+        rows = change.read(files).to(schema)
+        if not rewriting.is_small(change.target):
+            rows = rows.where(rewriting.count_keys(changed_keys, keys[0])[1])
+        sources.append(rewriting.with_locations(change.target, rows))
     if carried is not None:
-        sources.append(carried.withColumn(FILE, F.lit(None).cast("string")))
-    narrow = (rows.select(*map(_column, keys), _order(order_by).alias(_STORED), FILE) for rows in sources)
+        sources.append(carried.withColumns({FILE: F.lit(None).cast("string"), ROW: F.lit(None).cast("long")}))
+    narrow = (
+        rows.select(*map(_column, keys), _order(order_by).alias(_STORED), FILE, ROW) for rows in sources
+    )
     return reduce(DataFrame.unionByName, narrow).join(changed_keys, list(keys), "left_semi")
 
 

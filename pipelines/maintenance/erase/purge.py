@@ -70,7 +70,9 @@ class UnusedFiles:
         # Base names are unique and need no escaping, so a used file can never be mistaken for another.
         used = {file.base_name for file in state.all_files()}
         unused = [file for file in listed if file.base_name not in used]
-        removals = {each.base_name: each.fields for each in _removals(state, unused)}
+        # A file is also removed each time it gets a new deletion vector, so the last removal counts.
+        found = sorted(_removals(state, unused), key=lambda each: each.fields.get("deletionTimestamp") or 0)
+        removals = {each.base_name: each.fields for each in found}
         replaced = [
             file for file in unused if removals.get(file.base_name, {}).get("size") == file.size_bytes
         ]

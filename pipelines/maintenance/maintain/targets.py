@@ -3,11 +3,15 @@
 from pyspark.sql.types import StructType
 
 from commitlake.pipelines.lake.status import target_statuses
+from commitlake.pipelines.lake.targets.cleanup import delete_replaced_files, own_listed_hours
 from commitlake.pipelines.lake.targets.feed_state import open_registered, table_uris
 from commitlake.pipelines.lake.targets.foreign_changes import LOST_COMMIT
+from commitlake.pipelines.lake.targets.layout import Layout
+from commitlake.pipelines.lake.targets.replaced import DEFAULT_HOURS
 from commitlake.pipelines.lake.targets.resumption import rebuild_command
 from commitlake.pipelines.lake.targets.rows import target_session
 from commitlake.pipelines.lake.targets.target import Target, change_target
+from commitlake.pipelines.lake.targets.upkeep import compact
 from commitlake.pipelines.lake.topics.deleted_keys import has_exposed_tombstones, secure_tombstones
 from commitlake.pipelines.maintenance.maintain.upkeep import checkpoint, compact_table, vacuum
 from commitlake.pipelines.storage.store.commit_safety import expect_safe_commits
@@ -31,7 +35,10 @@ class TargetDirectory(StoreTables):
 
 def maintain_targets(context: JobContext, dry_run: bool, *, only_compact: bool = False) -> tuple[int, int]:
     """Return the number of files compacted and of bytes freed. A target that cannot be opened is skipped with a warning."""
-    compacted = freed = 0
+    compacted, freed = (
+        0,
+        0 if only_compact else delete_replaced_files(context, is_eager=True, dry_run=dry_run),
+    )
     for status in {each.uri: each for each in target_statuses(context.store.snapshot())}.values():
         if status.problem is not None:
             context.warn(f"the materialized table {status.uri} was not maintained: {status.problem}")
@@ -46,10 +53,14 @@ def maintain_targets(context: JobContext, dry_run: bool, *, only_compact: bool =
                 context.warn(f"{uri} was not maintained: {LOST_COMMIT}. Run {remedy}")
                 continue
             directory = TargetDirectory(target_session(context.spark), uri)
-            compacted += compact_table(directory, _TARGET, dry_run)
+            if not target.is_keyed:
+                compacted += compact_table(directory, _TARGET, dry_run)
+            elif not only_compact and not target.foreign_changes():  # refreshes merge its small files
+                compacted += compact(context.spark, uri, Layout.untidy, dry_run)
             if only_compact:
                 continue
-            freed += vacuum(directory, _TARGET, dry_run, context.now_ms)
+            hours = max(DEFAULT_HOURS, own_listed_hours(target) or 0)
+            freed += vacuum(directory, _TARGET, dry_run, context.now_ms, hours)
             if not dry_run:
                 if has_exposed_tombstones(target):
                     change_target(context.spark, uri, secure_tombstones)

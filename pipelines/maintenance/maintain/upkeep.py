@@ -87,15 +87,17 @@ def _checkpoint(store: StoreTables, table: Table) -> bool:
     return is_due
 
 
-def vacuum(store: StoreTables, table: Table, dry_run: bool, now_ms: int) -> int:
-    """Delete files that no version of the last seven days references, and return their size in bytes.
+def vacuum(
+    store: StoreTables, table: Table, dry_run: bool, now_ms: int, hours: int = VACUUM_RETENTION_HOURS
+) -> int:
+    """Delete files that no version of the last `hours` references, and return their size in bytes.
 
-    A dry run only measures them. Tables younger than seven days at `now_ms` are skipped.
+    A dry run only measures them. Tables younger than that at `now_ms` are skipped.
     """
     path = store.path(table)
-    if now_ms - store.delta(table).first_commit_ms() < VACUUM_RETENTION_HOURS * 3_600_000:
+    if now_ms - store.delta(table).first_commit_ms() < hours * 3_600_000:
         return 0
-    statement = f"VACUUM {delta_table(path)} RETAIN {VACUUM_RETENTION_HOURS} HOURS"
+    statement = f"VACUUM {delta_table(path)} RETAIN {hours} HOURS"
     if dry_run:
         leftovers = store.spark.sql(f"{statement} DRY RUN").collect()
         return sum(_length(store, row[0]) for row in leftovers)

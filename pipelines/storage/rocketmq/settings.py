@@ -112,6 +112,13 @@ SETTINGS: Mapping[str, Setting] = {
         "Whether `maintain` also expires a topic's messages once they are older than its topicReservedTime.",
         true_or_false,
     ),
+    # Not a RocketMQ setting either.
+    "replacedFileReservedTime": Setting(
+        168,
+        "Hours for which change feeds and upsert targets keep replaced files. Unless this is set explicitly, files that "
+        "take much space are deleted sooner, after at least one hour.",
+        whole_number(1, 720),
+    ),
     "deleteWhen": Setting(
         "04",
         "Hours of the day, in timeZone, during which `maintain` deletes expired segments, such as `04;16`.",

@@ -57,12 +57,18 @@ class Lake:
     """
 
     def __init__(
-        self, context: JobContext, uri: str, steps: Steps, time_zone: str | None, take_over: bool
+        self,
+        context: JobContext,
+        uri: str,
+        steps: Steps,
+        time_zone: str | None,
+        take_over: bool,
+        deletion_vectors: bool | None = None,
     ) -> None:
         self._context, self._uri, self._steps, self._backoff = context, uri, steps, steps.backoff
         # A scan that fails is not reported, because each table then reads the log on its own.
         self._scans = Backoff(context)
-        self._time_zone, self._take_over = time_zone, take_over
+        self._time_zone, self._take_over, self._deletion_vectors = time_zone, take_over, deletion_vectors
         self.spacing: RewriteSpacing | None = None
         self.decisions: dict[str, str] = {}
         self.feed_errors: dict[str, tuple[StoreError, ...]] = {}
@@ -295,7 +301,12 @@ class Lake:
         pause, started_at = self._stopped.get(changes), time.monotonic()
         retries = pause is None or pause.is_over
         run = partial(materialize_feed, self._context, uri, list(states), changes=changes, time_zone=zone)
-        result = self._materialize(uri, partial(run, retries_failed=retries, spacing=self.spacing))
+        result = self._materialize(
+            uri,
+            partial(
+                run, retries_failed=retries, spacing=self.spacing, deletion_vectors=self._deletion_vectors
+            ),
+        )
         self.feed_errors[changes] = result.errors
         if not result.errors:
             self._stopped.pop(changes, None)

@@ -89,6 +89,7 @@ def sync(
     time_zone: str | None = None,
     group: str | None = None,
     take_over: bool = False,
+    deletion_vectors: bool | None = None,
 ) -> SyncResult:
     """Keep a typed Delta table for every topic of a running RocketMQ cluster, and for every table of its change feeds.
 
@@ -104,6 +105,8 @@ def sync(
         group: Pull as this consumer group, and commit its offsets on the brokers.
         take_over: Continue tables that another store has written, for example after a failover. Those that have
             messages which this store lacks are rebuilt.
+        deletion_vectors: Mark the replaced rows of change feeds instead of rewriting their files. Some Delta readers then
+            refuse their tables. Default: as before, or off for a new feed.
 
     Raises:
         BadInput: If an option is invalid, the store is a slave, or it is new and the cluster has none of the topics.
@@ -111,7 +114,14 @@ def sync(
         StoreError: If no name server answers.
     """
     return SyncJob(
-        context, namesrv, to, topic, time_zone=time_zone, group=group, take_over=take_over
+        context,
+        namesrv,
+        to,
+        topic,
+        time_zone=time_zone,
+        group=group,
+        take_over=take_over,
+        deletion_vectors=deletion_vectors,
     ).run_round()
 
 
@@ -128,6 +138,7 @@ class SyncJob:
         time_zone: str | None = None,
         group: str | None = None,
         take_over: bool = False,
+        deletion_vectors: bool | None = None,
     ) -> None:
         topics = parse_topics(topic)
         expect_valid_names(topics, group)
@@ -135,7 +146,9 @@ class SyncJob:
         self._request = ArchiveRequest(resolve_access(namesrv), topics, group=group, isolates_topics=True)
         self._context, self._backoff = context, Backoff(context)
         self._steps = Steps(context.spark, self._backoff)
-        self._lake = Lake(context, _lake_uri(context, to), self._steps, time_zone, take_over)
+        self._lake = Lake(
+            context, _lake_uri(context, to), self._steps, time_zone, take_over, deletion_vectors
+        )
         self._last_archive: ArchiveResult | None = None
         self._dispatched = -math.inf
         self._has_caught_up = False

@@ -13,6 +13,7 @@ from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.lake.feeds import rounds, tables
 from commitlake.pipelines.lake.feeds.comparison import compare_feed
 from commitlake.pipelines.lake.status import target_statuses
+from commitlake.pipelines.lake.targets import rewriting
 from commitlake.pipelines.maintenance.maintain.targets import maintain_targets
 from commitlake.pipelines.maintenance.validate.targets import target_rows_match
 from tests.harness import START_MS
@@ -71,7 +72,7 @@ def test_interrupted_swap_is_applied_once(harness, monkeypatch):
 
 def test_names_problems_topics_and_rebuild(harness, monkeypatch):
     monkeypatch.setattr(
-        tables, "SMALL_TABLE_BYTES", 0
+        rewriting, "SMALL_TABLE_BYTES", 0
     )  # the files that change are searched, as in a large table
     feed, odd = Feed(harness()), "a`b'${x}.c"
     feed.append(person("INSERT", (9, "early")), topic="Other")
