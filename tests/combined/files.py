@@ -11,6 +11,8 @@ from urllib.parse import unquote, urlparse
 import pyarrow.parquet as pq
 from deltalake import DeltaTable
 
+from tests.lake.marking import scan
+
 SECRET = re.compile(rb"zq\d+x\d+qz")
 REASON = "request of day "
 
@@ -23,7 +25,10 @@ def read_table(table: Path) -> list[dict[str, Any]]:
     """Return the current rows of a Delta table, without partition columns. An absent table has none."""
     if not any(table.glob("_delta_log/*.json")):
         return []
-    paths = map(local_path, DeltaTable(table).file_uris())
+    opened = DeltaTable(table)
+    if "deletionVectors" in (opened.protocol().reader_features or ()):
+        return scan(table).to_pylist()
+    paths = map(local_path, opened.file_uris())
     return [row for path in paths for row in pq.ParquetFile(path).read().to_pylist()]
 
 

@@ -11,6 +11,7 @@ from pyspark.sql import SparkSession
 from tests.brokers.remoting.fake_cluster import fake_cluster
 from tests.combined import checks
 from tests.combined.system import System
+from tests.lake.marking import marking_small_tables
 from tests.model.deployment import Deployment
 from tests.model.generator import apply
 from tests.model.operations import Erase, Sync
@@ -33,15 +34,20 @@ class CheckedStep:
 
 
 def run_steps(
-    spark: SparkSession, directory: Path, model: Deployment, steps: Iterator[Operation]
+    spark: SparkSession,
+    directory: Path,
+    model: Deployment,
+    steps: Iterator[Operation],
+    deletion_vectors: bool = False,
 ) -> Iterator[CheckedStep]:
     """Yield each step once it is checked. After a violation, later comparisons mean little.
 
     Args:
         model: A new model, from which the generator `steps` chooses.
+        deletion_vectors: Give that option to the upsert target and the feeds.
     """
-    with fake_cluster() as cluster:
-        system = System(spark, directory, cluster, model)
+    with fake_cluster() as cluster, marking_small_tables(deletion_vectors):
+        system = System(spark, directory, cluster, model, deletion_vectors)
         for step in steps:
             started = time.monotonic()
             try:

@@ -72,10 +72,17 @@ class System:
     for what an operator would know: the names of the stores and the owners of the targets.
     """
 
-    def __init__(self, spark: SparkSession, directory: Path, cluster: FakeCluster, model: Deployment) -> None:
+    def __init__(
+        self,
+        spark: SparkSession,
+        directory: Path,
+        cluster: FakeCluster,
+        model: Deployment,
+        deletion_vectors: bool = False,
+    ) -> None:
         self.spark, self.directory, self.model, self.upstream = spark, directory, model, Upstream(cluster)
         self.calls, self.now_ms, self.report = directory / "calls", START_MS, Report([])
-        self._is_preparing = False
+        self._is_preparing, self._marking = False, {"deletion_vectors": True} if deletion_vectors else {}
         settings = {"mappedFileSizeCommitLog": SEGMENT_BYTES, "clockAheadMaxSec": 0, "timeZone": "UTC"}
         store = Store.create(spark, directory / model.master.name, settings=settings)
         self._stores = {model.master.name: store}
@@ -140,7 +147,7 @@ class System:
     def binlog(self, step: steps.Binlog) -> None:
         self.put(step, BINLOG)
         if FEED not in self.model.targets:
-            self._materialize(FEED, topic=BINLOG, changes="canal")
+            self._materialize(FEED, topic=BINLOG, changes="canal", **self._marking)
 
     def archive(self, step: steps.Archive) -> None:
         cluster = self.upstream.cluster
@@ -150,7 +157,9 @@ class System:
 
     def sync(self, step: steps.Sync) -> None:
         address, lake = self.upstream.cluster.address, self.directory / "lake"
-        result = self.master.sync(address, SYNCED, to=lake, take_over=step.take_over, now_ms=self.now_ms)
+        result = self.master.sync(
+            address, SYNCED, to=lake, take_over=step.take_over, **self._marking, now_ms=self.now_ms
+        )
         self.report.lost += result.lost
         # Its result does not list the tables, so operators rely on this metric.
         problems = (key for key in samples(self.master.metrics().text) if key[0] == "feed_table_problems")
@@ -187,7 +196,9 @@ class System:
         self._materialize(step.name, rebuild=step.rebuild)
 
     def upsert(self, step: Refresh) -> None:
-        self._materialize(step.name, rebuild=step.rebuild, upsert_key="id", delete_where="is_deletion")
+        self._materialize(
+            step.name, rebuild=step.rebuild, upsert_key="id", delete_where="is_deletion", **self._marking
+        )
 
     def feed(self, step: Refresh) -> None:
         self._materialize(FEED, rebuild=step.rebuild)

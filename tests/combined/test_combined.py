@@ -4,6 +4,7 @@ import pytest
 
 from tests.combined.run import run_steps
 from tests.combined.system import System
+from tests.lake.marking import has_written_vectors
 from tests.model.coverage import coverage, goals
 from tests.model.deployment import Deployment
 from tests.model.generator import scripted_steps
@@ -69,8 +70,21 @@ def test_system_has_every_operation():
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SHORT_RUNS)
 def test_stores_match_the_model(spark, tmp_path, name):
+    assert_match(spark, tmp_path, name)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["take_over_after_erasure_and_expiry", "repeated_expiry_and_erasure"])
+def test_stores_with_deletion_vectors_match_the_model(spark, tmp_path, name):
+    assert_match(spark, tmp_path, name, deletion_vectors=True)
+    assert has_written_vectors(tmp_path)
+
+
+def assert_match(spark, directory, name, deletion_vectors=False):
     model = Deployment()
-    for checked in run_steps(spark, tmp_path, model, scripted_steps(model, *SHORT_RUNS[name])):
+    for checked in run_steps(
+        spark, directory, model, scripted_steps(model, *SHORT_RUNS[name]), deletion_vectors
+    ):
         print(checked, flush=True)
         assert checked.violations == {}
         assert checked.was_killed == (checked.step.kill is not None)

@@ -5,13 +5,12 @@ from collections import Counter
 from dataclasses import dataclass
 from unittest.mock import patch
 
-from deltalake import DeltaTable
-
 from commitlake import PartialFailureError, Store
 from tests.brokers.remoting.fake_cluster import fake_cluster
 from tests.databases.delivery import cut_into_rounds, stored_order
 from tests.databases.doubts import doubtful_tables, unprovable_tables
 from tests.lake.feeds.recordings import comparable
+from tests.lake.marking import marking_small_tables, scan
 
 ROUNDS = 5
 TIME_ZONE = "Asia/Shanghai"
@@ -65,14 +64,20 @@ class Outcome:
 
 # Skip each operation's commit to job_runs, which has its own tests.
 @patch("commitlake.api.run.record_run", lambda *_: None)
-def replay(spark, directory, recording, routing, seed, rounds=ROUNDS, rebuild=True):
+def replay(spark, directory, recording, routing, seed, rounds=ROUNDS, rebuild=True, deletion_vectors=False):
     store, lake = Store(spark, str(directory / "store")), directory / "lake"
     feed = lake / recording.tool
-    with fake_cluster() as cluster:
+    with fake_cluster() as cluster, marking_small_tables(deletion_vectors):
         for messages in cut_into_rounds(stored_order(recording.routings[routing], seed), seed, rounds):
             for each in messages:
                 _store(cluster, each, 4 if routing.endswith(("by-key", "by-table")) else 1)
-            _despite_stopped_tables(store.sync, cluster.address, to=str(lake), time_zone=TIME_ZONE)
+            _despite_stopped_tables(
+                store.sync,
+                cluster.address,
+                to=str(lake),
+                time_zone=TIME_ZONE,
+                deletion_vectors=deletion_vectors,
+            )
     if not feed.exists():
         return Outcome(
             {}, [f"sync did not recognize the feed; it wrote {sorted(each.name for each in lake.iterdir())}"]
@@ -117,7 +122,7 @@ def judge(recording, routing, feed, results):
         status, problem = (
             (result.status, result.problem and f"{result.code}: {result.problem}") if result else ("ok", "")
         )
-        rows = DeltaTable(paths[name]).to_pyarrow_table().to_pylist() if name in paths else []
+        rows = scan(paths[name]).to_pylist() if name in paths else []
         verdicts.append(Verdict(name, expected, reason, status, problem or "", difference(rows, source)))
     return verdicts
 

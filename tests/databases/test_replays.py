@@ -6,6 +6,7 @@ import pytest
 
 from tests.databases.recording import Recording, recorded_names
 from tests.databases.replay import replay
+from tests.lake.marking import has_written_vectors
 
 pytestmark = pytest.mark.slow
 
@@ -25,6 +26,15 @@ def seeded_cases():
 def test_seed(spark, tmp_path, name, routing):
     violations = replay(spark, tmp_path, Recording.load(name), routing, SEEDED[name]).violations
     assert not violations, "\n".join(violations)
+
+
+def test_seed_with_deletion_vectors(spark, tmp_path):
+    recording = Recording.load("mysql-1.canal")
+    violations = replay(
+        spark, tmp_path, recording, "single", 1, PROBE_ROUNDS, rebuild=False, deletion_vectors=True
+    ).violations
+    assert not violations, "\n".join(violations)
+    assert has_written_vectors(tmp_path)
 
 
 @pytest.mark.nightly
