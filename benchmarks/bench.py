@@ -51,6 +51,7 @@ SIZES: Mapping[str, str] = {
     "topic_queries": "--messages 5000000",
     "materialize": "--messages 2000000",
     "change_feeds": "--changes 1000000",
+    "large_tables": "--rows 5000000",
     "decoding": "--messages 1000000",
     "import_store": "--megabytes 463 --rounds 3 --warm-ups 3",
     "export_store": "--megabytes 463 --rounds 3 --warm-ups 3",

@@ -40,6 +40,7 @@ SMALL = {
     "decoding": "--messages 1000 --rounds 1",
     "materialize": "--messages 2000 --new 100 --rounds 1",
     "change_feeds": "--changes 2000 --tables 4 --rounds 1",
+    "large_tables": "--rows 2000 --rounds 1",
     "import_store": "--megabytes 1 --segment-megabytes 1 --rounds 1 --warm-ups 0",
     "put_messages": "--messages 2000 --rounds 1 --warm-ups 1",
     "replicate": "--messages 2000 --rounds 1",
