@@ -1,12 +1,14 @@
 """Stores written by earlier releases keep working, and those of a newer format are rejected."""
 
 import json
+import re
 import shlex
 import sys
 import tarfile
 from pathlib import Path
 
 import pytest
+from deltalake import DeltaTable
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.errors import StoreError
@@ -98,6 +100,18 @@ def test_released_store_keeps_working(
     case = unpack_release(release)
     assert StoreTables(spark, "store").format_version == format_version
     assert_follow_up(commitlake, case)
+
+
+@pytest.mark.slow
+def test_released_feed_names_its_repair_once(commitlake: Commitlake, unpack_release) -> None:
+    unpack_release("8b6253d")
+    table, refresh = "lake/canal/shop/orders", ("materialize", "--store", "store", "--to", "lake/canal")
+    rows = query(table, "*", "ALL")
+    DeltaTable(table).delete()  # as a misapplied statement left it
+    (command,) = re.findall("`commitlake (.* --rebuild)`", commitlake(*refresh, "--take-over").stderr)
+    assert "--rebuild" not in commitlake(*refresh).stderr
+    assert commitlake(*shlex.split(command)).exit_status == 0
+    assert query(table, "*", "ALL") == rows != []
 
 
 @pytest.mark.slow
