@@ -43,6 +43,12 @@ def test_files_read_bytes(spark, sample):
     assert files.read_bytes(spark, f"{sample.path}-bytes") == bytes(range(256))
 
 
+def test_files_read_range(spark, tmp_path):
+    """Uses FSDataInputStream.seek."""
+    (tmp_path / "file").write_bytes(b"abcdef")
+    assert [files.read_range(spark, f"{tmp_path}/file", start, 3) for start in (1, 4)] == [b"bcd", b"ef"]
+
+
 def test_files_starts_with(spark, tmp_path):
     """Uses FileSystem.open and LocalFileSystem.getRaw."""
     (tmp_path / "file").write_bytes(b"PAR1...")
