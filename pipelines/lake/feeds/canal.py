@@ -31,10 +31,10 @@ _CHANGE = "h.es, h.type, get_json_object(text, '$.data'), get_json_object(text, 
 _KIND = f"""CASE
     WHEN text = '' THEN NULL
     WHEN h.corrupt IS NOT NULL THEN '{UNREADABLE}'
+    WHEN h.type = 'XAROLLBACK' OR h.type = 'QUERY' AND startswith(h.sql, 'XA ROLLBACK') THEN '{problems.ROLLBACK}'
     WHEN h.isDdl AND h.sql IS NOT NULL THEN IF(h.sql RLIKE {text_literal(_CHANGES_ROWS)}, '{problems.AS_SQL}', '{STATEMENT}')
     WHEN h.type IN ('INSERT', 'UPDATE', 'DELETE') AND h.sql != '' AND h.mysqlType IS NULL THEN '{problems.AS_SQL}'
     WHEN h.type IN ('INSERT', 'UPDATE', 'DELETE', 'INIT') AND h.database != '' AND h.table != '' THEN '{ROWS}'
-    WHEN h.type = 'XAROLLBACK' THEN '{problems.ROLLBACK}'
     WHEN h.type IN ('QUERY', 'GTID', 'XACOMMIT', 'MHEARTBEAT') AND NOT h.isDdl THEN NULL
     ELSE '{UNREADABLE}' END"""
 

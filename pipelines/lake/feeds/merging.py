@@ -13,7 +13,7 @@ from commitlake.pipelines.lake.feeds.changes import fill_of, key_indexes, orderi
 from commitlake.pipelines.lake.feeds.column_types import converted
 from commitlake.pipelines.lake.feeds.evolution import TablePlan
 from commitlake.pipelines.lake.feeds.source_table import ERA
-from commitlake.pipelines.lake.feeds.stamps import batch_of, batch_sql
+from commitlake.pipelines.lake.feeds.stamps import may_share_batch_sql
 from commitlake.pipelines.lake.targets.columns import OFFSET, ORIGINS
 from commitlake.pipelines.storage.store.sql_text import text_literal
 
@@ -220,9 +220,11 @@ def _without_repeats(rows: DataFrame, plan: TablePlan, equal: str) -> DataFrame:
 def _with_possible_repeats(rows: DataFrame, plan: TablePlan, equal: str) -> DataFrame:
     """Flag Canal's messages that make the same change in the same second as one of another batch."""
     window, applied = f"{equal} digest, offset)", plan.applied
-    is_twin = f"lag(digest) {window} = digest AND lag({batch_sql('stamp')}) {window} != {batch_sql('stamp')}"
+    is_twin = f"lag(digest) {window} = digest AND NOT {may_share_batch_sql('stamp', f'lag(stamp) {window}')}"
     if plan.base is not None and plan.replayed_to is None:
-        is_twin += f" OR digest = {applied.digest} AND {batch_sql('stamp')} != {batch_of(applied.stamp)}"
+        is_twin += (
+            f" OR digest = {applied.digest} AND NOT {may_share_batch_sql('stamp', f'{applied.stamp}L')}"
+        )
     rows = rows.selectExpr("*", f"{is_twin} AS is_twin")
     return rows.withColumn("findings", F.expr(_with_finding("is_twin", f"{problems.REPEAT}:")))
 

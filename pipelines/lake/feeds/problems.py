@@ -77,7 +77,7 @@ CAUSES = {
     ROLLBACK: Cause(
         _MISSING,
         "The XA ROLLBACK at byte {offset} undoes changes that Canal has sent, and does not say which",
-        "If that transaction changed no selected table, run {command}. Otherwise {reload}",
+        "If that transaction changed a table, {reload}. Then run {command}, which clears this for the other tables",
         _IGNORE,
     ),
     AS_SQL: Cause(
@@ -329,13 +329,13 @@ def status_of(entry: TableEntry, found: list[Problem]) -> Status:
 
 
 def describe(found: list[Problem], changes: str, at: FeedLocation) -> str:
-    """Return the causes, followed by their remedies."""
-    causes = [CAUSES[each.kind].text.format(offset=each.offset, subject=each.subject) for each in found]
-    remedies = dict.fromkeys(
-        CAUSES[each.kind].remedy.format(reload=_RELOAD[changes], command=remedy_of(each, at), **_words(each))
-        for each in found
-    )
-    return " ".join(f"{sentence}." for sentence in (*causes, *remedies))
+    """Return the causes. Those with the same remedy are followed by it."""
+    by_remedy: dict[str, list[str]] = {}
+    for each in found:
+        cause = CAUSES[each.kind]
+        remedy = cause.remedy.format(reload=_RELOAD[changes], command=remedy_of(each, at), **_words(each))
+        by_remedy.setdefault(remedy, []).append(cause.text.format(offset=each.offset, subject=each.subject))
+    return " ".join(f"{sentence}." for remedy, causes in by_remedy.items() for sentence in (*causes, remedy))
 
 
 def remedy_of(problem: Problem, at: FeedLocation) -> Command | None:

@@ -6,7 +6,7 @@ from fnmatch import fnmatchcase
 
 from commitlake.pipelines import times
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.lake.feeds.sources import expect_rules
+from commitlake.pipelines.lake.feeds.sources import combined, expect_rules
 from commitlake.pipelines.lake.feeds.summaries import FORMATS
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_state import FeedState
@@ -133,7 +133,7 @@ class FeedRequest:
             changes=self.changes or stored.changes,
             time_zone=self.time_zone or stored.time_zone,
             tables=stored.tables if self.tables is None else self.tables,
-            source=(*(each for each in stored.source if each not in self.source), *self.source),
+            source=combined(stored.source, self.source),
         )
 
 

@@ -24,15 +24,32 @@ def expect_rules(rules: Sequence[str]) -> None:
         )
 
 
+def combined(stored: Sequence[str], given: Sequence[str]) -> tuple[str, ...]:
+    """Add rules. One with a wildcard is replaced by a new rule of its name, so that it can be corrected.
+
+    >>> combined(["w=*", "w=a", "e=e*"], ["w=west*"])
+    ('w=a', 'e=e*', 'w=west*')
+    """
+    if {*given} <= {*stored}:
+        return tuple(stored)
+    names = {each.partition("=")[0] for each in given}
+    kept = (
+        each for each in stored if each not in given and not ("*" in each and each.partition("=")[0] in names)
+    )
+    return (*kept, *given)
+
+
 def named(source: str, rules: Sequence[str]) -> tuple[str, str]:
     """Return the identity of a source, which is empty if it may join any table, and the prefix of its databases.
 
-    >>> [named(each, ["w=west*", "default=old"]) for each in ("east", "west1", "old")]
-    [('east', ''), ('w', 'w_'), ('', '')]
+    Sources that match a wildcard stay distinct, so that a pattern which is too wide cannot mix them unnoticed.
+
+    >>> [named(each, ["w=west*", "w=w2", "default=old"]) for each in ("east", "west1", "w2", "old")]
+    [('east', ''), ('west1', 'w_'), ('', 'w_'), ('', '')]
     """
     for name, _, pattern in (each.partition("=") for each in reversed(rules)):
         if fnmatchcase(source, pattern):
-            return ("", "") if name == DEFAULT else (name, f"{name}_")
+            return ("", "") if name == DEFAULT else ("" if pattern == source else source, f"{name}_")
     return source, ""
 
 

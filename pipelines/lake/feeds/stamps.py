@@ -29,7 +29,7 @@ def batch_of(stamp: int) -> int:
     return stamp % _DIGITS
 
 
-def batch_sql(stamp: str) -> str:
+def _batch_sql(stamp: str) -> str:
     return f"{stamp} % {_DIGITS}"
 
 
@@ -43,8 +43,8 @@ def may_share_batch(one: int, other: int) -> bool:
 
 
 def may_share_batch_sql(one: str, other: str) -> str:
-    is_near = f"{batch_sql(one)} > 0 AND abs({one} - {other}) <= {_BATCH_MS * _DIGITS}"
-    return f"({one} = {other} OR {is_near} AND {batch_sql(one)} = {batch_sql(other)})"
+    is_near = f"{_batch_sql(one)} > 0 AND abs({one} - {other}) <= {_BATCH_MS * _DIGITS}"
+    return f"({one} = {other} OR {is_near} AND {_batch_sql(one)} = {_batch_sql(other)})"
 
 
 def follows_restart(earlier: int, later: int) -> bool:

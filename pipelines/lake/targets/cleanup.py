@@ -55,7 +55,7 @@ def delete_replaced_files(context: JobContext, *, is_eager: bool = False, dry_ru
         dry_run: Return only the bytes that VACUUM would not free anyway.
     """
     now_ms, settings = time.time_ns() // 1_000_000, context.store.settings
-    fixed_hours = settings[SETTING] if SETTING in settings.given else None
+    fixed_hours = settings["replacedFileReservedTime"] if SETTING in settings.given else None
     histories, table_bytes, freed = dict[Target, History](), 0, 0
     for table in _keyed_tables(context):
         with reported(context, table.uri):

@@ -9,7 +9,7 @@ from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
-from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.errors import BadInput, Command, StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.targets.columns import only_adds_fields
 from commitlake.pipelines.lake.targets.definition import Definition
@@ -122,10 +122,11 @@ def _expect_expired_rows_fit(target: Target, definition: Definition, problems: l
     if definition.upsert_key != stored.upsert_key:
         problems = ["--upsert-key changed", *problems]
     if problems and definition == stored:
+        forget = Command.of("topics", target.owner or "", "delete-body-schema", definition.topic)
         raise BadInput(
             f"{target.uri} has rows of messages that have expired from the log, and they do not fit the body schema of "
             f"topic {definition.topic}: {'; '.join(problems)}. Record a schema that keeps these columns and types. If "
-            "`sync` writes the table, `commitlake topics delete-body-schema` lets it infer such a schema for JSON. Or "
+            f"`sync` writes the table, {forget} lets it infer such a schema for JSON. Or "
             "move the directory away, where it is no longer updated or erased, and `sync` or `materialize --topic` "
             "starts a new table from the retained messages.",
             code="TARGET_HAS_EXPIRED_ROWS",

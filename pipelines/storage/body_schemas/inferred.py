@@ -49,7 +49,7 @@ def record_inferred(
             return Plan()
         if known is not None and incompatibilities(known, proposed):
             return plan_history(snapshot, restarted(known, proposed))
-        return plan_history(snapshot, with_version(histories, proposed))
+        return plan_history(snapshot, with_version(histories, proposed, snapshot.store.uri))
 
     return context.commit(plan).wrote
 

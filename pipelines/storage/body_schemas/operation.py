@@ -7,7 +7,7 @@ from typing import Any, TypedDict
 
 from pyspark.sql.types import StructType
 
-from commitlake.pipelines.errors import BadInput, as_sentence
+from commitlake.pipelines.errors import BadInput, Command, as_sentence
 from commitlake.pipelines.formatting import nearest
 from commitlake.pipelines.storage.body_schemas.avro_bodies import can_be_ambiguous
 from commitlake.pipelines.storage.body_schemas.compatibility import ambiguities, incompatibilities
@@ -144,7 +144,9 @@ def delete_body_schema(context: JobContext, topic: str) -> BodySchemaResult:
     return BodySchemaResult(int(committed.wrote))
 
 
-def next_version(histories: Mapping[str, SchemaHistory], proposed: SchemaVersion) -> SchemaVersion:
+def next_version(
+    histories: Mapping[str, SchemaHistory], proposed: SchemaVersion, store_uri: str = "STORE"
+) -> SchemaVersion:
     """Give a proposed schema its version number and view name, or return the latest version if it is the same.
 
     Raises:
@@ -162,8 +164,7 @@ def next_version(histories: Mapping[str, SchemaHistory], proposed: SchemaVersion
         raise BadInput(
             f"The schema is incompatible with version {latest.version} of topic {latest.topic}: {'; '.join(changes)}. "
             "A new version may only add optional fields and widen numbers, and must give existing messages the same "
-            "values. To start over, run "
-            "`commitlake topics delete-body-schema`.",
+            f"values. To start over, run {Command.of('topics', store_uri, 'delete-body-schema', latest.topic)}.",
             code="BODY_SCHEMA_INCOMPATIBLE",
         )
     from_ms = max(proposed.from_timestamp, latest.from_timestamp)
@@ -174,9 +175,11 @@ class RecordedSchema(TypedDict):
     history: SchemaHistory
 
 
-def with_version(histories: Mapping[str, SchemaHistory], proposed: SchemaVersion) -> SchemaHistory:
+def with_version(
+    histories: Mapping[str, SchemaHistory], proposed: SchemaVersion, store_uri: str
+) -> SchemaHistory:
     """Return the topic's versions, including the proposed one. Raises the same error as `next_version`."""
-    history, latest = histories.get(proposed.topic, ()), next_version(histories, proposed)
+    history, latest = histories.get(proposed.topic, ()), next_version(histories, proposed, store_uri)
     return history if latest in history else [*history, latest]
 
 
@@ -203,7 +206,7 @@ def _plan_version(snapshot: Snapshot, proposed: SchemaVersion) -> Plan[RecordedS
     latest = histories.get(proposed.topic, [None])[-1]
     if latest is not None and latest.inferred_from is not None:
         return plan_history(snapshot, restarted(latest, proposed))
-    return plan_history(snapshot, with_version(histories, proposed))
+    return plan_history(snapshot, with_version(histories, proposed, snapshot.store.uri))
 
 
 def _write(snapshot: Snapshot, histories: Mapping[str, SchemaHistory]) -> Write:

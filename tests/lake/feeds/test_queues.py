@@ -83,7 +83,8 @@ def test_doubts_are_reported(harness):
         "shop.twice": "ok",
     }
     assert feed.rows("shop/bytes", ["v"]) + feed.rows("shop/sized", ["v"]) == [(b"ab",), (Decimal("19.99"),)]
-    feed.append(sent(visits["later"], 6))
+    restarted = visits["later"] | {"id": 2, "ts": 1_790_000_300_000}  # its batch has the same id again
+    feed.append(sent(visits["later"], 2) | log_row("Feed", restarted))
     assert statuses(feed.refresh())["shop.later"] == "FEED_OUT_OF_ORDER"
     result = feed.refresh(source="west=West", rebuild=True, tables="*.t")
     assert statuses(result) == {"shop.t": "ok", "west_shop.t": "ok"}
