@@ -77,6 +77,12 @@ class FaultProxy(ThreadingHTTPServer):
             "fs.s3a.aws.credentials.provider": "org.apache.hadoop.fs.s3a.SimpleAWSCredentialsProvider",
         }
 
+    def write_profile(self, path: Path, base: Path) -> Path:
+        """Write a Spark profile that is `base` plus the server's endpoint, region and keys."""
+        settings = "".join(f"spark.hadoop.{name} {value}\n" for name, value in self.hadoop_settings.items())
+        path.write_text(base.read_text() + settings)
+        return path
+
     def new_bucket(self) -> str:
         name = f"test-{uuid.uuid4().hex[:12]}"
         self.direct.create_dir(name)

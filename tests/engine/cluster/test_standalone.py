@@ -16,8 +16,11 @@ import pyspark
 import pytest
 
 from commitlake.pipelines.storage.store.store import StoreTables
+from tests.brokers.remoting.fake_cluster import fake_cluster
 from tests.conftest import JobRun, write_jsonl
 from tests.paths import PROJECT
+from tests.workflows.sync.lakes import query
+from tests.workflows.sync.shop import ORDERS, Shop
 
 PROFILE = PROJECT / "dist" / "standalone.conf"
 WORKERS = 2
@@ -213,3 +216,26 @@ def test_import_on_two_workers(
     )
     assert imported.exit_status == 0, imported
     assert imported.result["messages"] == 958
+
+
+@pytest.mark.nightly
+def test_sync_on_two_workers(
+    cluster: Cluster, store: StoreTables, commitlake: Callable[..., JobRun], tmp_path: Path
+) -> None:
+    """The Spark cluster continues a topic's table and a feed, and creates the table of a new topic."""
+    lake, earlier = tmp_path / "lake", {app for folder in cluster.folders for app in folder.glob("app-*")}
+    with fake_cluster() as rocketmq:
+        shop = Shop(rocketmq)
+        arguments = ("--store", store.uri, "--namesrv", rocketmq.address, "--to", lake)
+        assert commitlake("sync", *arguments).exit_status == 0
+        shop.work()
+        rocketmq.create("Payments", queues=2)
+        for number, broker in enumerate((rocketmq.a, rocketmq.b) * 2):
+            broker.add("Payments", number // 2, json.dumps({"id": number, "amount": number + 0.5}))
+        synced = cluster.submit("sync", *arguments, "--deletion-vectors", "--every", 1, "--for", 1)
+    assert synced.exit_status == 0, synced.stderr
+    assert [synced.result[name] for name in ("archived", "written", "deleted")] == [12, 11, 1]
+    assert shop.differences(lake) == []
+    assert query(lake / "Payments", order="id") == [(number, number + 0.5) for number in range(4)]
+    assert len(list((lake / ORDERS).glob("deletion_vector_*"))) == 1
+    assert all({*folder.glob("app-*")} - earlier for folder in cluster.folders)
