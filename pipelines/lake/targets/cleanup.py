@@ -17,7 +17,6 @@ from commitlake.pipelines.engine.spark_internals.delta_transaction import (
     changed_metadata,
 )
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
-from commitlake.pipelines.engine.spark_internals.jvm import jvm
 from commitlake.pipelines.errors import CommitConflictError, describe_failure
 from commitlake.pipelines.lake.targets.deletion_vectors import ended_vector_files, vector_file
 from commitlake.pipelines.lake.targets.feed_state import BASE_VERSION, open_registered, table_uris
@@ -143,15 +142,12 @@ def _delete(table: Target, history: History) -> int:
         return 0
     # RESTORE brings removed files back.
     current = {name for file in table.log.newest().all_files() for name in (file.name, vector_file(file))}
-    files, path_of, freed = (
-        hadoop_path(table.spark, table.uri)[1],
-        jvm(table.spark).org.apache.hadoop.fs.Path,
-        0,
-    )
+    freed = 0
     for name, size in (each for replacement in history.released for each in replacement.sizes.items()):
         if name in current:
             continue
-        if files.delete(path_of(f"{table.uri}/{name}"), False):
+        path, files = hadoop_path(table.spark, f"{table.uri}/{name}")
+        if files.delete(path, False):
             freed += size
         else:
             delete_files(table.spark, table.uri, [name])  # raises unless it is gone
