@@ -195,6 +195,10 @@ class SyncJob:
         if archive is None:
             assert outage is not None
             raise outage
+        return self._report(topics, archive, outage)
+
+    def _report(self, topics: set[str], archive: ArchiveResult, outage: StoreError | None) -> SyncResult:
+        """Sum up the steps that have ended. Raises their failures, and the cluster's."""
         results, self._results, spacing = self._results, [], self._lake.spacing
         refreshed = [each for each in results if isinstance(each, MaterializeResult)]
         # These are copied, because running steps change them.
@@ -223,7 +227,7 @@ class SyncJob:
             raise round_failure(outage, errors, result)
         if not (self._has_caught_up or result.lag or {*self._steps.uncollected} - {_MAINTENANCE}):
             self._has_caught_up = True
-            context.info("the tables have caught up with the cluster")
+            self._context.info("the tables have caught up with the cluster")
         return result
 
     def _archive(self) -> tuple[ArchiveResult | None, StoreError | None]:
