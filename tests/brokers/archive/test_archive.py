@@ -198,7 +198,7 @@ def test_repeating_run_defers_its_checkpoints(cluster, open_store, commitlake, m
     cluster.create("T", brokers="a")
     saved = []
 
-    def rounds(_run, _every, _for, one_round):
+    def rounds(_run, _every, _for, one_round, _is_idle):
         def run_round(*added):
             cluster.a.add("T", 0, *added)
             one_round()
@@ -244,7 +244,7 @@ def test_outage_is_recorded_although_nothing_was_written(cluster, open_store, co
     cluster.advertised["broker-b"] = None
     assert commitlake(*arguments).exit_status == 1
 
-    def fail_twice_then_succeed_twice(_run, _every, _for, one_round):
+    def fail_twice_then_succeed_twice(_run, _every, _for, one_round, _is_idle):
         for number in range(4):
             if number == 2:
                 cluster.advertised.clear()

@@ -131,7 +131,7 @@ def test_replay_knows_its_copies_after_a_failover(cluster, harness, spark, tmp_p
 
 
 def test_misspelt_topic_is_reported_once(cluster, harness, monkeypatch):
-    monkeypatch.setattr(remote_options, "repeat", lambda _run, _every, _for, step: [step(), step()])
+    monkeypatch.setattr(remote_options, "repeat", lambda _run, _every, _for, step, _is_idle: [step(), step()])
     scenario = harness()
     scenario.append({"topic": "Orders", "body": b"first"})
     selection = ("publish", START_MS, "--namesrv", cluster.address, "--where", "topic = 'Order'")
