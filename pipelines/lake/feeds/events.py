@@ -59,7 +59,7 @@ class Span:
 
 @dataclass(frozen=True)
 class _Messages:
-    """What all events have.
+    """The fields that all events share.
 
     Attributes:
         lane: For Canal, the topic and queue. For Debezium, the server id, binlog file and day.

@@ -96,7 +96,7 @@ def _common_end(feed: Target, log: FeedLog) -> int:
 
 
 def mark_tables_of(spark: SparkSession, log: FeedLog, state: FeedState, topics: set[str], end: int) -> None:
-    """Have the tables derived again that new topics changed before the feed's position."""
+    """Mark for replay the tables that new topics changed before the feed's position."""
     if topics and log.offsets.min_offset < end:
         definition = log.definition
         with surveyed(

@@ -1,4 +1,4 @@
-"""What Canal's messages show about their order.
+"""Compare Canal's messages by queue, batch and send time.
 
 A queue keeps the binlog's order. Canal sends a batch only after the previous one is stored, and sets `ts` while it converts
 each topic's share of a batch. So `ts` orders batches, and the messages of one topic, but not the topics of one batch.

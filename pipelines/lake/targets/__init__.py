@@ -1,1 +1,1 @@
-"""What every table of the lake, or target, has: a definition, an owner, a position and a commit protocol."""
+"""The parts that all targets share: definition, owner, position and commit protocol."""

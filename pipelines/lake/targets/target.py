@@ -276,7 +276,7 @@ class TargetChange:
         self.versions |= {_ERASURE_PREFIX + name: value for name, value in asdict(mark).items() if value >= 0}
 
     def mark_unchecked(self, mark: ErasureMark | None = None) -> None:
-        """Have the store's erasures compared with the target's mark, or with that of the table whose rows it takes."""
+        """Flag the target's erasure mark, or that of the table whose rows it takes, for comparison with the store's."""
         self.set_erasure_mark(replace(mark or self.target.erasure_mark, unchecked=1))
 
     def mark_diverged(self) -> None:
