@@ -60,6 +60,7 @@ SIZES: Mapping[str, str] = {
     "live_cluster": "--messages 1000000 --rounds 3",
     "sync_width": "--tables 50",
     "sync_spacing": "--rows 5000000",
+    "sync_rate": "--every 10",
     "sync_delay": "--messages 120",
     "old_store": "--days 7,30",
 }

@@ -32,6 +32,7 @@ SMALL = {
     "sync_width": "--tables 2 --rounds 1 --warm-ups 0",
     "sync_spacing": "--rows 2000 --every 1 --rounds 3",
     "live_cluster": "--messages 2000 --rounds 1 --warm-ups 0",
+    "sync_rate": "--every 1 --first 400 --rounds 1 --warm-ups 0",
     "sync_delay": "--messages 3 --warm-ups 0 --idle-topics 1",
     "old_store": "--days 0.15 --rounds 1 --warm-ups 0",
     "lookups": "--messages 2000 --rounds 1",
@@ -49,7 +50,7 @@ SMALL = {
 }
 # Not started by `make bench`: they take half an hour or need MinIO.
 ALONE = {
-    "s3_requests": "",
+    "s3_requests": "--rounds 1",
     "growth": "--only rows --rounds 1 --warm-ups 0 --share 0.01",
     "past": "--segments 1,2 --rounds 1 --warm-ups 0",
 }
