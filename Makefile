@@ -95,7 +95,7 @@ prepare-slow: setup-dev airflow package minio ## Install the servers and tools t
 	@scripts/test_jars.sh cluster48 tests/brokers/remoting/cluster48/pom.xml
 	@scripts/test_jars.sh cluster5 tests/brokers/remoting/cluster5/pom.xml
 
-soak: setup-dev $(if $(filter calendar combined,$(ARGS)),,databases) ## Run the soak test; pass options in ARGS
+soak: setup-dev $(if $(filter calendar combined sync,$(ARGS)),,databases) ## Run the soak test; pass options in ARGS
 	$(VENV)/python -m tests.soak $(ARGS)
 
 bench: setup ## Run the benchmarks and chart the results (one to three hours)

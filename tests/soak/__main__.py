@@ -1,4 +1,4 @@
-"""Run three long seeded tests: live databases, all features combined, then a calendar of unattended operation.
+"""Run four long seeded tests: live databases, all features combined, a calendar of unattended operation, and sync.
 
 The databases run records the change feeds of real MySQL and PostgreSQL servers, and replays them under every routing
 (tests/databases). A recording that fails is saved in tests/data/databases, where the slow tests replay it.
@@ -15,6 +15,9 @@ once in the first third of the run; afterwards one returns per cycle. Jobs run o
 Random jobs crash and are retried. SIGKILLs fall in the first third, so that the last JVM lives long enough to reveal a
 leak. Aborts at a commit occur throughout. In a full run, CPU time per cycle, heap and file count may grow by at most 30%
 from the middle third to the last.
+
+The sync run keeps a JSON topic and a Canal feed in a lake, first for 30 simulated days with 3 days of retention and 8 kills,
+then for --rounds real rounds in one process. It is always on a local disk and cannot be resumed.
 """
 
 import argparse
@@ -23,6 +26,7 @@ import os
 import sys
 import tempfile
 from collections import Counter
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +41,7 @@ from tests.paths import PROJECT
 from tests.soak.journal import Journal
 from tests.soak.report import build_report
 from tests.soak.supervisor import simulate
+from tests.soak.sync_soak import SyncSoakOptions, soak_sync
 from tests.soak.workload import SoakOptions
 
 COMBINED_STEPS = 200
@@ -62,12 +67,16 @@ def main() -> int:
     only, steps = given.pop("only", None), given.pop("steps", COMBINED_STEPS)
     directory = Path(given.pop("directory", None) or tempfile.mkdtemp(prefix="commitlake-soak-")).absolute()
     given["conf"] = dict(setting.split("=", 1) for setting in given.get("conf", ()))
+    of_sync = {each.name: given[each.name] for each in fields(SyncSoakOptions) if each.name in given}
+    given.pop("rounds", None)
+    if only == "sync":
+        given |= {"days": 1, "cycles": 1}  # the calendar's, which does not run
     options = SoakOptions(**{"store": str(directory / "store")} | given)
     if not 1 <= options.cycles <= options.days or min(options.groups, options.retention_days, steps) < 1:
         parser.error(
             "--cycles must be from 1 to --days, and --groups, --retention-days and --steps at least 1"
         )
-    if any((directory / name).exists() for name in ("options.jsonl", "combined", "databases")):
+    if any((directory / name).exists() for name in ("options.jsonl", "combined", "databases", "sync")):
         parser.error(f"{directory} holds an earlier run; use --resume or --check, or another directory")
     status = 0
     if only in (None, "databases"):
@@ -76,6 +85,11 @@ def main() -> int:
         status |= _print(_combined(directory / "combined", options, steps))
     if only in (None, "calendar"):
         status |= _print(_calendar(Journal.create(directory, options)))
+    if only in (None, "sync"):
+        print(
+            f"The logs, measurements and stores of the sync run are in {directory / 'sync'}", file=sys.stderr
+        )
+        status |= _print(soak_sync(directory / "sync", SyncSoakOptions(**of_sync)))
     return status
 
 
@@ -133,7 +147,8 @@ def _parser() -> argparse.ArgumentParser:
             f"--{name.replace('_', '-')}", type=int, help=f"{meaning} (default: {getattr(SoakOptions, name)})"
         )
     add("--steps", type=int, help=f"steps of the combined run (default: {COMBINED_STEPS})")
-    add("--only", choices=("calendar", "combined", "databases"), help="run one of the three tests")
+    add("--rounds", type=int, help=f"real rounds of the sync run (default: {SyncSoakOptions.rounds})")
+    add("--only", choices=("calendar", "combined", "databases", "sync"), help="run one of the four tests")
     add("--store", metavar="URI", help="location of a new store; its slave is created at URI-replica")
     add("--conf", metavar="NAME=VALUE", action="append", help="a Spark setting; repeatable")
     add("--directory", type=Path, help="new directory for inputs, logs and measurements")

@@ -1,5 +1,6 @@
 """The soak's checker detects each kind of fault. A short soak runs in tests/s3/test_soak.py."""
 
+import json
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,7 @@ from tests.soak.checker import Evidence, Observation, violations
 from tests.soak.journal import Journal
 from tests.soak.report import MUST_LEVEL_OFF, build_report
 from tests.soak.schedule import plan_steps
+from tests.soak.sync_soak import MAX_GROWTH, growth, held_bytes
 from tests.soak.workload import DAY_MS, MAIN_GROUP, START_MS, TOPIC, PlannedMessage, SoakOptions
 
 DUE_MS = START_MS + 60_000
@@ -92,3 +94,22 @@ def test_full_run_must_level_off(tmp_path: Path, last_growing_cycle: int, expect
         result = {"heap_mb": size, "files": size, "log": "none", "calls": 0, "number": 0}
         journal.append("steps", **asdict(step), attempts=1, seconds=size, cpu_seconds=size, result=result)
     assert sum(found.startswith("growth") for found in build_report(journal)["violations"]) == expected
+
+
+@pytest.mark.parametrize("name", MAX_GROWTH)
+def test_sync_run_must_level_off(name: str) -> None:
+    def rounds(last_growing: int) -> list[dict[str, int]]:
+        return [{name: min(number, last_growing) + 1} if number % 2 else {} for number in range(90)]
+
+    assert growth(rounds(20), is_judged=True) == ({name: [16, 21, 21]}, [])
+    assert growth(rounds(90), is_judged=True)[1] == [f"growth: {name} does not level off"]
+    assert growth(rounds(90), is_judged=False)[1] == []
+
+
+def test_held_bytes_are_those_of_removed_files_on_disk(tmp_path: Path) -> None:
+    (tmp_path / "_delta_log").mkdir()
+    actions = [{"remove": {"path": "held", "size": 5}}, {"remove": {"path": "deleted", "size": 7}}]
+    (tmp_path / "_delta_log" / "1.json").write_text("\n".join(map(json.dumps, actions)))
+    for name in ("held", "current"):
+        (tmp_path / name).touch()
+    assert held_bytes(tmp_path) == (5, 12)

@@ -13,6 +13,8 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
+from pyspark.sql import SparkSession
+
 from commitlake.jobs.launch import cli
 from commitlake.jobs.launch.session import session
 from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
@@ -152,13 +154,7 @@ class Simulation:
         return {"files": files.getContentSummary(root).getFileCount()}
 
     def measure_heap(self, step: Step) -> Result:
-        """Measure the JVM's live heap. py4j and Spark release objects in the background after each collection."""
-        runtime = self.spark._jvm.java.lang.Runtime.getRuntime()
-        for collect in (gc.collect, runtime.gc):
-            collect()
-            time.sleep(1)
-        runtime.gc()
-        return {"heap_mb": (runtime.totalMemory() - runtime.freeMemory()) // 2**20}
+        return {"heap_mb": live_heap_mb(self.spark)}
 
     def _cpu_seconds(self) -> float:
         """Return the CPU time of this process and its JVM so far."""
@@ -180,6 +176,16 @@ class Simulation:
                     print(output.getvalue(), file=sys.stderr)
                     raise
         return json.loads(output.getvalue().splitlines()[-1])
+
+
+def live_heap_mb(spark: SparkSession) -> int:
+    """Measure the JVM's live heap. py4j and Spark release objects in the background after each collection."""
+    runtime = spark._jvm.java.lang.Runtime.getRuntime()
+    for collect in (gc.collect, runtime.gc):
+        collect()
+        time.sleep(1)
+    runtime.gc()
+    return (runtime.totalMemory() - runtime.freeMemory()) // 2**20
 
 
 def _end_with_supervisor() -> None:
