@@ -28,6 +28,12 @@ with DAG(
     # These ignore the Variable, whose `topic` is meant for the consumer.
     Job(
         job="materialize",
-        options={"--topic": "{{ params.topic }}", "--to": "{{ params.to }}"},
+        options={
+            "--topic": "{{ params.topic }}",
+            "--to": "{{ params.to }}",
+            # One round of a series, so that the rewrites of large tables are spaced out.
+            "--every": "{{ '' if params.to or params.topic else 300 }}",
+            "--for": "{{ '' if params.to or params.topic else 0 }}",
+        },
         flags={"--deletion-vectors": is_true("{{ params.deletion_vectors }}")},
     )

@@ -40,6 +40,9 @@ with DAG(
             "--to": given("lake"),
             "--topic": given("sync_topics"),
             "--time-zone": given("canal_time_zone"),
+            # One round of a series, so that the rewrites of large tables are spaced out.
+            "--every": "60",
+            "--for": "0",
         },
         flags={"--deletion-vectors": is_true(given("deletion_vectors"))},
         only_with=given("lake"),

@@ -130,7 +130,22 @@ def materialize(
     if to is not None and is_table_name(to) and not unregister:
         # The same catalog as for `register`.
         run.session_settings |= {"spark.sql.catalogImplementation": "hive", WAREHOUSE: "spark-warehouse"}
-    is_first, spacing = True, None if every is None else RewriteSpacing(run, every)
+    spacing = None if every is None else RewriteSpacing(run, every)
+    settings = (
+        topic or None,
+        to,
+        select,
+        upsert_key,
+        delete_where,
+        order_by,
+        partition_by,
+        changes,
+        time_zone,
+        tables,
+    )
+    more = (ignore_unreadable, source or None, deletion_vectors, rebuild or None, take_over or None)
+    # With nothing to check or change, even the first refresh is spaced, as a scheduler's runs with --for 0 need.
+    is_first = every is None or any(each is not None for each in (*settings, *more))
 
     def step() -> operation.MaterializeResult:
         nonlocal is_first

@@ -22,6 +22,7 @@ from commitlake.jobs.launch.put_options import (
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.ticks import expect_interval, repeat
 from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.inputs.stdin import is_stream
 from commitlake.pipelines.messaging.transaction.state_source import CHECK_TIMEOUT_SECONDS
@@ -87,6 +88,7 @@ def run_cycle(
         until_quiet=until_quiet,
         force_clock=force_clock,
         materialize=materialize,
+        spacing=None if every is None else RewriteSpacing(run, every),
     )
     if every is None:
         return _with_exit_status(run, cycle.run(run))

@@ -69,7 +69,10 @@ def sync(
         take_over=take_over,
         deletion_vectors=deletion_vectors,
     )
-    with serve_metrics(run, metrics_port, metrics_host, job="sync") as round_ended, rounds.repeating(every):
+    with (
+        serve_metrics(run, metrics_port, metrics_host, job="sync") as round_ended,
+        rounds.repeating(every, lasting),
+    ):
 
         def step() -> SyncResult:
             has_succeeded = False

@@ -1,6 +1,7 @@
 """A repeating run spaces out the rewrites of large keyed tables."""
 
 import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -100,3 +101,27 @@ def test_upsert_target_waits_until_its_interval_has_passed(harness, monkeypatch)
     monkeypatch.setattr(spacing, "monotonic", lambda: time.monotonic() + 3600)
     refresh_registered(orders.context, spacing=spaced)
     assert (orders.state("id", "status"), spaced.deferred_seconds) == ({1: "sent"}, None)
+
+
+@pytest.mark.slow
+def test_spacing_continues_in_the_next_process(harness, monkeypatch):
+    orders = Scenario(harness(), "id INT, status STRING")
+    seen = {}
+    monkeypatch.setattr(
+        spacing, "intervals", lambda found, _: seen.update(found) or dict.fromkeys(found, 3600)
+    )
+
+    def run_once(status):
+        orders.append({"id": 1, "status": status})
+        spaced = RewriteSpacing(orders.context, every=60)
+        refresh_registered(orders.context, spacing=spaced)
+        return orders.state("id", "status"), spaced.deferred_seconds is not None
+
+    orders.append({"id": 1, "status": "new"})
+    orders.materialize("--upsert-key", "id")
+    assert [run_once("paid"), run_once("sent")] == [({1: "paid"}, False), ({1: "paid"}, True)]
+    (rewrite,) = seen.values()
+    assert rewrite.replaced_bytes == pytest.approx(rewrite.table_bytes, rel=0.2)
+    later = time.time() + 3600
+    monkeypatch.setattr(spacing, "time", SimpleNamespace(time=lambda: later))
+    assert run_once("done") == ({1: "done"}, False)

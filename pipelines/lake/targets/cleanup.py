@@ -56,7 +56,7 @@ def delete_replaced_files(context: JobContext, *, is_eager: bool = False, dry_ru
     now_ms, settings = time.time_ns() // 1_000_000, context.store.settings
     fixed_hours = settings["replacedFileReservedTime"] if SETTING in settings.given else None
     histories, table_bytes, freed = dict[Target, History](), 0, 0
-    for table in _keyed_tables(context):
+    for table in keyed_tables(context):
         with reported(context, table.uri):
             table_bytes += table.size_bytes
             if (totals := Replaced.of(table.version)).held_files:
@@ -101,7 +101,8 @@ def reported(context: JobContext, uri: str) -> Iterator[None]:
         context.warn_once(f"the files of {uri} could not be cleaned up: {describe_failure(failure)}")
 
 
-def _keyed_tables(context: JobContext) -> list[Target]:
+def keyed_tables(context: JobContext) -> list[Target]:
+    """Open the store's upsert targets and feed tables. Warns of one that fails."""
     spark, tables = context.spark, []
     for registration in own_registrations(context.store.snapshot()):
         with reported(context, registration.uri):

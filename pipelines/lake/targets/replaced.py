@@ -24,8 +24,8 @@ _RESERVE_BYTES = 250 * 10**6
 # A cleanup goes this far below a limit, so that it is not due again at once.
 _SLACK = 0.95
 
-_BYTES, _FILES, _LAST_MS, _FIRST_VERSION = (
-    f"commitlake.replaced.{name}" for name in ("bytes", "files", "last_ms", "first_version")
+_BYTES, _FILES, _LAST_MS, _LAST_BYTES, _FIRST_VERSION = (
+    f"commitlake.replaced.{name}" for name in ("bytes", "files", "last_ms", "last_bytes", "first_version")
 )
 _DELETED_BYTES, _DELETED_FILES, _NEXT_VERSION = (
     f"commitlake.deleted.{name}" for name in ("bytes", "files", "next_version")
@@ -49,6 +49,7 @@ class Replaced:
         total_files: Their number. A file counts again with each new deletion vector.
         last_ms: The system time of the last such commit.
         next_version: No earlier commit has replaced files that are still held.
+        last_bytes: What the last such refresh replaced, including the compactions since.
     """
 
     total_bytes: int = 0
@@ -57,6 +58,7 @@ class Replaced:
     deleted_bytes: int = 0
     deleted_files: int = 0
     next_version: int = 0
+    last_bytes: int = 0
 
     @classmethod
     def of(cls, version: DeltaSnapshot) -> "Replaced":
@@ -64,7 +66,8 @@ class Replaced:
             return cls()
         names = (_BYTES, _FILES, _LAST_MS, _DELETED_BYTES, _DELETED_FILES, _FIRST_VERSION, _NEXT_VERSION)
         *totals, first, following = (max(0, version.transaction_version(name)) for name in names)
-        return cls(*totals, max(first, following))  # type: ignore[call-arg]
+        last_bytes = max(0, version.transaction_version(_LAST_BYTES))
+        return cls(*totals, max(first, following), last_bytes)  # type: ignore[call-arg]
 
     @property
     def held_bytes(self) -> int:
@@ -74,9 +77,12 @@ class Replaced:
     def held_files(self) -> int:
         return self.total_files - self.deleted_files
 
-    def adding(self, size_bytes: int, files: int, version: int, now_ms: int) -> dict[str, int]:
+    def adding(
+        self, size_bytes: int, files: int, version: int, now_ms: int, is_compaction: bool = False
+    ) -> dict[str, int]:
         """Return the transaction versions of a commit, at `version` or later, that replaces more files."""
         totals = {_BYTES: self.total_bytes + size_bytes, _FILES: self.total_files + files, _LAST_MS: now_ms}
+        totals[_LAST_BYTES] = size_bytes + (self.last_bytes if is_compaction else 0)
         return totals if self.held_files else totals | {_FIRST_VERSION: version}
 
 

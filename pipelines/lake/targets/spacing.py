@@ -1,17 +1,19 @@
 """Space out the rewrites of keyed tables in a repeating run, so that their replaced files fit on the disk.
 
 A replaced file is kept for at least an hour, so the clean-up alone cannot bound them: a table that is rewritten whole
-every ten seconds would keep 360 copies.
+every ten seconds would keep 360 copies. Each table records its last rewrite, so the spacing continues across processes.
 """
 
 import math
 import threading
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from time import monotonic
 
 from commitlake.pipelines.formatting import duration, size
-from commitlake.pipelines.lake.targets.replaced import MIN_KEPT_MS, allowed_bytes
+from commitlake.pipelines.lake.targets.cleanup import keyed_tables
+from commitlake.pipelines.lake.targets.replaced import MIN_KEPT_MS, Replaced, allowed_bytes
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.storage.store.context import JobContext
 
@@ -57,22 +59,39 @@ class RewriteSpacing:
         self._rewrites: dict[str, Rewrite] = {}
         # By table, when a refresh first left out its changes.
         self._deferred: dict[str, float] = {}
-        self._has_warned = False
+        self._has_warned = self._has_resumed = False
+        # The tables whose last rewrite was made by an earlier process.
+        self._inherited: set[str] = set()
 
     def waiting(self) -> set[str]:
         """Return the URIs of the tables whose next rewrite is not due."""
-        now = monotonic()
         with self._lock:
+            if not self._has_resumed:
+                self._resume()
+            now = monotonic()
             return {
                 uri
                 for uri, seconds in self._intervals().items()
                 if now < self._rewrites[uri].started_at + seconds
             }
 
+    def _resume(self) -> None:
+        for table in keyed_tables(self._context):
+            if (totals := Replaced.of(table.version)).last_bytes and table.uri not in self._rewrites:
+                age_seconds = max(0, time.time() - totals.last_ms / 1000)
+                self._rewrites[table.uri] = Rewrite(
+                    totals.last_bytes, table.size_bytes, monotonic() - age_seconds
+                )
+                self._inherited.add(table.uri)
+        self._has_resumed = True
+
     def note_deferred(self, uri: str) -> None:
         """Record that a refresh has left out the changes of a table that is `waiting`."""
         with self._lock:
-            self._deferred.setdefault(uri, monotonic())
+            # An earlier process may have deferred changes at any time since its rewrite.
+            self._deferred.setdefault(
+                uri, self._rewrites[uri].started_at if uri in self._inherited else monotonic()
+            )
             if self._has_warned or (seconds := self._intervals().get(uri)) is None:
                 return
             self._has_warned, replaced = True, self._rewrites[uri].replaced_bytes
@@ -85,21 +104,19 @@ class RewriteSpacing:
 
     def note_refresh(self, before: Target, started_at: float) -> None:
         """Record what a refresh of a keyed table has replaced since the version `before`."""
-        sizes = {file.name: file.size for file in before.log.newest().all_files()}
-        earlier = () if before.version.is_empty else before.version.all_files()
-        replaced, table_bytes = (
-            sum(file.size for file in earlier if file.name not in sizes),
-            sum(sizes.values()),
-        )
+        after = Target(before.spark, before.uri, before.log.newest())
+        replaced = Replaced.of(after.version).total_bytes - Replaced.of(before.version).total_bytes
         self.note_current(before.uri)
-        if replaced:
+        if replaced > 0:
+            rewrite = Rewrite(replaced, after.size_bytes, started_at)
             with self._lock:
-                self._rewrites[before.uri] = Rewrite(replaced, table_bytes, started_at)
+                self._rewrites[before.uri] = rewrite
 
     def note_current(self, uri: str) -> None:
         """Record that a table lacks no changes, as after another job has refreshed it."""
         with self._lock:
             self._deferred.pop(uri, None)
+            self._inherited.discard(uri)
 
     @property
     def deferred_seconds(self) -> float | None:

@@ -309,7 +309,9 @@ class TargetChange:
         removed = [file.updated(stats=None, tags=None) for file in self._removed]
         if removed and self.definition is not None and self.definition.is_keyed:
             size_bytes, number = displaced_bytes(removed, self._marked), target.version.version + 1
-            versions |= Replaced.of(target.version).adding(size_bytes, len(removed), number, now_ms)
+            versions |= Replaced.of(target.version).adding(
+                size_bytes, len(removed), number, now_ms, operation == "compact"
+            )
         if any(file.fields.get("deletionVector") for file in removed):
             removed = with_last_uses(removed, self.resulting_files())
         metadata = self._files.metadata

@@ -11,6 +11,7 @@ from pyspark.sql import DataFrame
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.operation import MaterializeResult, refresh_registered
+from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.messaging.delay.operation import DeliverResult, deliver
 from commitlake.pipelines.messaging.inputs.files import InputPaths
 from commitlake.pipelines.messaging.inputs.options import InputOptions
@@ -149,6 +150,7 @@ class Cycle:
     until_quiet: bool
     force_clock: bool
     materialize: bool
+    spacing: RewriteSpacing | None = None
 
     def run(self, context: JobContext) -> CycleResult:
         """Run the steps whose input is valid, and then raise the first input error, if any."""
@@ -219,7 +221,7 @@ class Cycle:
             ):
                 last_append = latest
                 result = result.followed_by(run_round(transaction_steps()))
-        refreshed = refresh_registered(context) if self.materialize else None
+        refreshed = refresh_registered(context, spacing=self.spacing) if self.materialize else None
         return replace(result, put_messages=put, materialize=refreshed), errors
 
     def _put(self, context: JobContext) -> PutResult | None:

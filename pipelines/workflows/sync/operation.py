@@ -161,9 +161,9 @@ class SyncJob:
         create_if_missing(context)
 
     @contextmanager
-    def repeating(self, every: float | None) -> Iterator[None]:
-        """Within the block, unless `every` is None, slow steps continue during later rounds, and rewrites are spaced."""
-        self._steps.overlaps_rounds = every is not None
+    def repeating(self, every: float | None, lasting: float | None = None) -> Iterator[None]:
+        """Within the block, unless `every` is None, rewrites are spaced, and slow steps continue during any later rounds."""
+        self._steps.overlaps_rounds = every is not None and (lasting is None or lasting > every)
         self._lake.spacing = None if every is None else RewriteSpacing(self._context, every)
         with self._steps.running():
             yield
