@@ -34,7 +34,10 @@ def test_ignoring_unreadable_messages_hides_no_others():
     state, table = FeedState(), TableEntry(["A", "B"])
 
     def reported():
-        return [(each.offset, each.subject) for each in problems_of(state, table, "canal")]
+        return [
+            (each.offset, each.subject)
+            for each in problems_of(state, table, Definition("A,B", changes="canal"))
+        ]
 
     for topic, last_offset, count in [("B", 0, 1), ("A", 100, 2), ("A", 200, 1), ("A", 200, 3)]:
         state.note_unreadable(topic, last_offset, count)

@@ -10,6 +10,7 @@ from commitlake.pipelines.lake.feeds.column_types import BINARY, UNBOUNDED_DECIM
 from commitlake.pipelines.lake.feeds.events import Shape, ShapeField
 from commitlake.pipelines.lake.feeds.formats import (
     IMAGE,
+    LOAD,
     ROWS,
     STATEMENT,
     UNREADABLE,
@@ -18,12 +19,16 @@ from commitlake.pipelines.lake.feeds.formats import (
 from commitlake.pipelines.lake.feeds.mysql_types import parse_type
 from commitlake.pipelines.lake.feeds.source_table import SourceColumn
 from commitlake.pipelines.lake.feeds.stamps import STAMP_SQL
+from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC
 from commitlake.pipelines.storage.store.sql_text import text_literal
 
 _HEADER = (
     "database string, table string, type string, isDdl boolean, sql string, es bigint, mysqlType string, "
     "id string, ts string, pkNames string, corrupt string"
 )
+# The `type` of the marker that ends a snapshot.
+LOAD_END = "INIT_END"
+_IS_LOAD_END = f"h.type = '{LOAD_END}' AND topic = '{LOADS_TOPIC}'"
 _CHANGES_ROWS = r"(?is)^\s*(/\*.*?\*/\s*)*+(insert|replace|update|delete|load|with|select|call)\b"
 _STAMP = STAMP_SQL.format(ts="try_cast(h.ts AS bigint)", id="try_cast(h.id AS bigint)")
 # A repeated message has another `id` and `ts`, and may spell its types differently.
@@ -31,6 +36,7 @@ _CHANGE = "h.es, h.type, get_json_object(text, '$.data'), get_json_object(text, 
 _KIND = f"""CASE
     WHEN text = '' THEN NULL
     WHEN h.corrupt IS NOT NULL THEN '{UNREADABLE}'
+    WHEN {_IS_LOAD_END} THEN '{LOAD}'
     WHEN h.type = 'XAROLLBACK' OR h.type = 'QUERY' AND startswith(h.sql, 'XA ROLLBACK') THEN '{problems.ROLLBACK}'
     WHEN h.isDdl AND h.sql IS NOT NULL THEN IF(h.sql RLIKE {text_literal(_CHANGES_ROWS)}, '{problems.AS_SQL}', '{STATEMENT}')
     WHEN h.type IN ('INSERT', 'UPDATE', 'DELETE') AND h.sql != '' AND h.mysqlType IS NULL THEN '{problems.AS_SQL}'
@@ -53,7 +59,7 @@ def parse(messages: DataFrame) -> DataFrame:
         "topic AS origin",
         "h.mysqlType AS shape",
         "h.pkNames AS key",
-        "IF(h.isDdl, h.sql, NULL) AS statement",
+        f"CASE WHEN h.isDdl THEN h.sql WHEN {_IS_LOAD_END} THEN text END AS statement",
         "offset AS place",
         "'' AS transaction",
         "coalesce(h.es, 0) AS time_ms",
@@ -117,7 +123,9 @@ def decode(text: str, shown: ShapeField, column: SourceColumn, shape: Shape, zon
         case "date" | "datetime":
             return DecodedValue(f"IF({is_zero}, NULL, try_cast({text} AS {kind.sql}))", kind.sql, is_zero)
         case "instant":
-            return _instant(f"IF({is_zero}, NULL, try_cast({text} AS timestamp))", zone, is_zero)
+            # A snapshot writes UTC with the suffix Z, so that no value falls into a repeated hour.
+            wall = f"IF({is_zero}, NULL, try_cast({text} AS timestamp))"
+            return _instant(wall, f"endswith({text}, 'Z')", zone, is_zero)
         case "time":
             padded = f"concat({text}, IF(contains({text}, '.'), '', '.'), '000000')"
             sql = f"nullif(regexp_extract({padded}, '^-?[0-9]{{2,3}}:[0-9]{{2}}:[0-9]{{2}}[.][0-9]{{6}}', 0), '')"
@@ -145,14 +153,17 @@ def decode(text: str, shown: ShapeField, column: SourceColumn, shape: Shape, zon
     return DecodedValue(sql, kind.sql)
 
 
-def _instant(wall: str, zone: str, is_zero: str) -> DecodedValue:
+def _instant(wall: str, is_utc: str, zone: str, is_zero: str) -> DecodedValue:
     name = text_literal(zone)
     instant = f"to_utc_timestamp({wall}, {name})"
+    value = f"IF({is_utc}, {wall}, {instant})"
     if zone == "UTC" or zone.startswith(("+", "-")):
-        return DecodedValue(instant, "timestamp", is_zero)
+        return DecodedValue(value, "timestamp", is_zero)
     # Spark chooses the first of two instants. Clocks go back by half an hour, or by one or two.
     repeats = (
         f"from_utc_timestamp({instant} + INTERVAL {each} MINUTES, {name}) = {wall}" for each in (30, 60, 120)
     )
     is_unclear = " OR ".join([f"from_utc_timestamp({instant}, {name}) != {wall}", *repeats])
-    return DecodedValue(instant, "timestamp", is_zero, doubts={problems.CLOCK: is_unclear})
+    return DecodedValue(
+        value, "timestamp", is_zero, doubts={problems.CLOCK: f"NOT {is_utc} AND ({is_unclear})"}
+    )

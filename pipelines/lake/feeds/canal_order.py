@@ -71,7 +71,7 @@ def _is_replayed(event: StatementEvent, plans: Mapping[TableName, TablePlan]) ->
 def _check_late_rows(plan: TablePlan, event: RowEvent) -> None:
     """Rows must follow the statements of earlier rounds, and any key update that arrived before the row that it moved."""
     state, mark = plan.state, event.mark
-    if plan.replayed_to is not None:
+    if plan.replayed_to is not None or event.span.last_offset < plan.checked_to:
         return
     last = Mark(state.statement_lane, state.statements[-1][1], -1) if state.statements else None
     is_before_move = 0 < mark.stamp <= state.early_move_stamp and len({*state.lanes, mark.lane}) > 1

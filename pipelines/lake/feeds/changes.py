@@ -110,9 +110,12 @@ def ordering_columns(plan: TablePlan) -> list[str]:
     sources = {event.shape.source for event in plan.rows if event.shape}
     if "mysql" in sources:
         return ["row", *["time_ms"] * bool(plan.state.restarts)] if plan.state.key else ["row", "stamp"]
+    times = [] if plan.overlap_ms is None else ["time_ms"]
     if "canal" not in sources or plan.watermark.stamp <= 0:
-        return []
-    return ["stamp", "digest"] if not plan.state.key else ["stamp", "lane"] * plan.state.has_several_queues
+        return times
+    return times + (
+        ["stamp", "digest"] if not plan.state.key else ["stamp", "lane"] * plan.state.has_several_queues
+    )
 
 
 def _sent_as(origin: str, name: TableName) -> str:
@@ -146,7 +149,7 @@ def _position(plan: TablePlan) -> str:
 def _selection(plan: TablePlan, shapes: Sequence[Shape]) -> str:
     """Match the plan's messages. A table that was renamed has some under each name."""
     ranges = [f"{each} AND offset >= {plan.start}" for each in _reordered(plan)]
-    for _, run in () if ranges else groupby(plan.rows, lambda event: event.table):
+    for _, run in groupby((each for each in plan.rows if each.floor is None), lambda event: event.table):
         events = list(run)
         spans = [event.span for event in events]
         first, last = min(each.first_position for each in spans), max(each.last_position for each in spans)

@@ -105,7 +105,7 @@ def _compare(
                 continue
             rows = chosen[name].rows
             found = rows.select(OFFSET, F.lit(0).alias("expected"), F.lit(1).alias("found"))
-            if (changes := changes_of(survey.parsed, plan, definition)) is not None:
+            if (changes := changes_of(survey.messages_for(plan.rows), plan, definition)) is not None:
                 kept = merged(changes, None if plan.base is None else as_current(rows, plan), plan).where(
                     "is_kept"
                 )

@@ -58,6 +58,22 @@ class Span:
 
 
 @dataclass(frozen=True)
+class Load:
+    """A complete snapshot of one of Canal's tables.
+
+    Attributes:
+        id: The `id` of its messages.
+        barrier: The log's end offset before the table was read.
+        ended_ms: The database's time after it was read.
+    """
+
+    id: int
+    barrier: int
+    ended_ms: int
+    rows: int
+
+
+@dataclass(frozen=True)
 class _Messages:
     """The fields that all events share.
 
@@ -90,6 +106,7 @@ class RowEvent(_Messages):
         has_placeholders: Whether a value may stand for an unchanged TOAST value.
         last_digest: For Canal's table without a key, a hash of the last message's change.
         floor: If Canal's messages were reordered, the lowest position that these have.
+        load: If they are a snapshot of Canal's table, what its end marker says.
     """
 
     table: TableName
@@ -100,6 +117,7 @@ class RowEvent(_Messages):
     has_placeholders: bool = False
     last_digest: int = 0
     floor: int | None = None
+    load: Load | None = None
 
     @property
     def names(self) -> tuple[TableName, ...]:

@@ -23,7 +23,10 @@ from commitlake.pipelines.lake.feeds.source_table import (
     Watermark,
 )
 from commitlake.pipelines.lake.feeds.stamps import follows_restart
-from commitlake.pipelines.lake.targets.feed_state import Problem, TableName
+from commitlake.pipelines.lake.targets.feed_state import Loaded, Problem, TableName
+
+# A load counts as a repeat of one that ended less than this before it.
+_REPEAT_MS = 2 * 86_400_000
 
 
 @dataclass(frozen=True)
@@ -50,6 +53,7 @@ class TablePlan:
         lost_from: The stored rows from this offset on are dropped, because the log lacks their messages.
         is_disordered: Whether messages arrived in an order that only a replay can resolve.
         former: If a rename has taken its rows in this round, the plan before that.
+        checked_to: If a load applies messages again, the offset up to which earlier rounds have checked their order.
         rival: A second source that has sent rows for it.
     """
 
@@ -62,6 +66,7 @@ class TablePlan:
     replayed_to: int | None = None
     lost_from: int | None = None
     is_disordered: bool = False
+    checked_to: int = 0
     rival: str | None = None
     former: "TablePlan | None" = None
 
@@ -93,7 +98,7 @@ class TablePlan:
         state.columns = [each for each in state.columns if not each.is_retired]
         state.problems, state.has_rows, state.has_start, state.start_offset = [], False, True, at.offset
         state.latent = [(position, each) for position, each in state.latent if position > at.position]
-        state.rows_from = NEVER
+        state.rows_from, state.loaded = NEVER, None
 
     def truncate(self, at: Moment) -> None:
         if at.position <= self.state.cleared_at or at.position < self.state.snapshot_at:
@@ -256,6 +261,37 @@ class TablePlan:
         if not state.key:
             self._check_repeats(event, at, event.shape.source)
         self._accept(event)
+
+    def load(self, event: RowEvent) -> None:
+        """Replace the table with a snapshot. Its history of statements stays, by which later messages are ordered."""
+        assert event.load is not None
+        assert event.shape is not None
+        state, load, end = self.state, event.load, event.span.last_offset
+        at, earlier = Moment(load.barrier, load.barrier), state.loaded
+        disorder = [
+            each for each in state.problems if each.kind == problems.DISORDER and each.offset >= at.offset
+        ]
+        self.clear(at)
+        state.problems, state.latent, state.columns, state.key = disorder, [], [], []
+        state.changed_at, state.first_offset = at.position, at.offset
+        self.observe(event.shape, at)
+        is_repeat = earlier is not None and load.ended_ms - earlier.ended_ms < _REPEAT_MS
+        state.loaded = Loaded(end, load.ended_ms, earlier.repeats + 1 if earlier and is_repeat else 0)
+        state.barrier_offset, state.is_loading = max(state.barrier_offset, end + 1), False
+        if load.rows:
+            state.has_rows = state.has_had_rows = True
+            self.rows.append(event)
+
+    @property
+    def overlap_ms(self) -> int | None:
+        """If some of `rows` may be older than the table's snapshot, the source time up to which they are."""
+        loaded = self.state.loaded
+        changes = (each for each in self.rows if each.load is None)
+        return (
+            loaded.ended_ms
+            if loaded and any(each.span.first_ms <= loaded.ended_ms for each in changes)
+            else None
+        )
 
     def _repeats_dropped_rows(self, event: RowEvent) -> bool:
         """After a failover, Canal goes back to rows of tables that have since been renamed or dropped."""

@@ -18,6 +18,8 @@ ROWS, SNAPSHOT, STATEMENT, TRUNCATE, UNREADABLE = (
     "truncate",
     problems.UNREADABLE,
 )
+# The end marker of a snapshot of Canal's table. Its `statement` is its body.
+LOAD = "load"
 # The kinds of messages that cannot be attributed to a table are those of their problems.
 UNATTRIBUTED = (UNREADABLE, problems.ROLLBACK, problems.AS_SQL)
 IMAGE = "map<string,string>"

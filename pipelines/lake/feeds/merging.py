@@ -154,6 +154,8 @@ def _by_key(rows: DataFrame, plan: TablePlan) -> DataFrame:
             may_repeat += f" OR position >= {position_literal(era * ERA)} AND time_ms <= {each.until_ms}"
     if not any(event.has_positions for event in plan.rows):
         may_repeat = f"is_deletion AND {plan.state.has_start}"  # Canal repeats a batch after a failure
+    if plan.overlap_ms is not None:  # the snapshot may have been read after the row's deletion
+        may_repeat += f" OR time_ms <= {plan.overlap_ms}"
     is_unknown = f"expects_row AND lacks_row AND NOT is_skipped AND NOT ({may_repeat})"
     is_stale = "false"
     if plan.replayed_to is not None:

@@ -45,7 +45,18 @@ def resolved(events: Iterable[Event], known: Collection[TableName]) -> list[Tabl
         )
         return replace(event, statements=tuple(one for each in real for one in expanded(each)))
 
-    return [each if isinstance(each, RowEvent) else resolve(each) for each in relevant]
+    return _without_void_loads([each if isinstance(each, RowEvent) else resolve(each) for each in relevant])
+
+
+def _without_void_loads(events: list[TableEvent]) -> list[TableEvent]:
+    """Leave out the loads during which a statement on their table arrived. Their rows may be from either side of it."""
+    statements = [each for each in events if isinstance(each, StatementEvent)]
+
+    def is_void(load: RowEvent) -> bool:
+        within = range(load.span.first_offset, load.span.last_offset)
+        return any(each.span.first_offset in within and load.table in each.names for each in statements)
+
+    return [each for each in events if not (isinstance(each, RowEvent) and each.load and is_void(each))]
 
 
 def _shows_database(event: StatementEvent) -> bool:

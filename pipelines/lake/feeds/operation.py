@@ -16,7 +16,8 @@ from commitlake.pipelines.lake.feeds import problems
 from commitlake.pipelines.lake.feeds.replays import (
     decide_for_feed,
     furthest_position,
-    mark_tables_of,
+    mark_new_tables,
+    note_left_out,
     plan_replay,
 )
 from commitlake.pipelines.lake.feeds.request import FeedRequest, feed_location
@@ -26,6 +27,7 @@ from commitlake.pipelines.lake.targets.columns import OFFSET
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_state import (
     FEED_PROPERTY,
+    LOADS_TOPIC,
     FeedState,
     Round,
     TableEntry,
@@ -54,6 +56,7 @@ from commitlake.pipelines.lake.targets.rows import SMALL_RANGE_BYTES, target_ses
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.targets.target import APP_PREFIX, Target, TargetChange, change_target
 from commitlake.pipelines.lake.targets.upkeep import after_refresh, set_deletion_vectors
+from commitlake.pipelines.storage.log.archive_positions import read_losses
 from commitlake.pipelines.storage.log.redactions import last_redaction
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
@@ -279,6 +282,8 @@ def _step(context: JobContext, uri: str, progress: _Progress) -> tuple[Definitio
     )
     if end - min(starts) <= SMALL_RANGE_BYTES:
         tune_for_small_data(spark)
+    for topic in definition.topics if unfinished is None or this.end.offset >= offsets.next_offset else ():
+        state.note_losses(topic, read_losses(snapshot, topic)[0], end - 1)
     with surveyed(snapshot, spark, definition, starts, end) as survey:
         work = FeedRound(spark, uri, log, state, position, this, survey)
         has_tables = work.plan()
@@ -346,9 +351,8 @@ def _reconfigure(
         log.definition = stored  # the round must end as it began
         return False
     else:
-        mark_tables_of(
-            change.spark, log, state, {*definition.topics} - {*stored.topics}, feed.position.offset
-        )
+        mark_new_tables(change.spark, log, state, stored, feed.position.offset)
+    note_left_out(state, definition, feed.position.offset)
     state.topic_patterns = patterns
     _register(context, uri, definition)
     _commit_state(change, definition, state, position)
@@ -374,7 +378,7 @@ def _result(
     at = problems.FeedLocation(context.store.uri, uri)
     for warning in problems.new_problem_warnings(progress.before, state, definition, at):
         context.warn(warning)
-    for warning in problems.unattributed_warnings(progress.before, state, changes, at):
+    for warning in problems.unattributed_warnings(progress.before, state, definition, at):
         context.warn(warning)
     affected = problems.problems_by_table(state, definition)
     for name, entry in sorted(state.tables.items()):
@@ -396,13 +400,15 @@ def _result(
     if solved := sorted(problems.problems_by_table(progress.before, definition).keys() - affected.keys()):
         context.info(f"no problems remain in {problems.labels(solved)}")
     new = sorted(name for name in progress.written if name not in progress.before.tables)
-    if changes == "canal" and (unseen := [name for name in new if not state.tables[name].has_start]):
+    unseen = [name for name in new if not state.tables[name].has_start]
+    if changes == "canal" and unseen and LOADS_TOPIC not in definition.topics:
         context.info(
-            f"Canal has no snapshots, so any rows that predate the feed are missing from {problems.labels(unseen)}"
+            f"any rows that predate the feed are missing from {problems.labels(unseen)}; `sync --snapshot` loads them"
         )
     written, deleted = progress.written.total(), progress.deleted.total()
     if progress.written:
-        context.info(f"{uri}: {plural(written, 'row')} written to {plural(len(progress.written), 'table')}")
+        counts = f"{plural(written, 'row')} written" + (f" and {deleted:,} deleted" if deleted else "")
+        context.info(f"{uri}: {counts} in {plural(len(progress.written), 'table')}")
     return MaterializeResult(
         1,
         written,

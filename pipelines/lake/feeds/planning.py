@@ -54,7 +54,10 @@ def plan_round(
             _apply_statements(result, event, Moment(position, offset, event.is_late), template)
             continue
         plan = result[event.table]
-        if rank < 3:
+        if event.load is not None:
+            _note_message(plan.state, event)
+            plan.load(event)
+        elif rank < 3:
             _note_message(plan.state, event)
             _note_source(plan.state, event)
             plan.add_rows(event)
@@ -67,11 +70,17 @@ def _positioned(
     events: Sequence[TableEvent], plans: Mapping[TableName, TablePlan], changes: str
 ) -> Iterator[TableEvent]:
     """Yield the events that the tables have yet to apply, with positions that follow the source's order."""
-    due: list[TableEvent] = [
-        each
-        for each in events
-        if any(name in plans and each.span.last_offset >= plans[name].start for name in each.names)
-    ]
+
+    def is_due(event: TableEvent) -> bool:
+        return any(name in plans and event.span.last_offset >= plans[name].start for name in event.names)
+
+    loads = [each for each in events if isinstance(each, RowEvent) and each.load and is_due(each)]
+    for load in loads:
+        plan = plans[load.table]
+        if load.span.first_offset < plan.start:  # the changes since its barrier apply again, on top of it
+            plan.checked_to, plan.start = max(plan.checked_to, plan.start), load.span.first_offset
+    yield from loads
+    due = [each for each in events if is_due(each) and not (isinstance(each, RowEvent) and each.load)]
     for group in connected(due if changes == "canal" else of_owners(due, plans)):
         own = {name: plans[name] for each in group for name in each.names if name in plans}
         yield from in_binlog_order(group, own) if changes == "canal" else with_eras(group, own)
@@ -138,6 +147,9 @@ def _apply_statements(
             _apply(plans, statement, event, at, template)
     for name in before:
         _note_statement(plans[name], event, history, max(event.span.first_ms, *times))
+        state = plans[name].state
+        if state.loaded and event.span.first_ms <= state.loaded.ended_ms:
+            state.report(Problem(problems.OVERLAP, at.offset))
 
 
 def _note_statement(

@@ -9,6 +9,7 @@ from commitlake.pipelines.formatting import listed, plural
 from commitlake.pipelines.lake.feeds.stamps import may_share_batch
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_state import (
+    LOADS_TOPIC,
     FeedState,
     Problem,
     TableEntry,
@@ -36,7 +37,7 @@ SKIPPED, UNSPLIT, UNORDERED, RESTART, MIXED = "skipped", "unsplit", "unordered",
 # These may concern any table of the feed.
 ROLLBACK, AS_SQL = "rollback", "sql"
 VALUE, NULL_OR_DEFAULT, ZERO_DATE, SIGN, TOAST, CLOCK = "value", "null", "zero_date", "sign", "toast", "clock"
-NO_SIZE = "size"
+NO_SIZE, NOT_LOADED, OVERLAP, UNARCHIVED = "size", "not_loaded", "overlap", "unarchived"
 # These stop a table.
 NO_ZONE, FAILED, MODIFIED, FOREIGN, RIVAL = "no_zone", "failed", "modified", "foreign", "rival"
 # This stops a table too, but is no problem: a repeating run has left its rewrite to a later round.
@@ -45,7 +46,7 @@ DEFERRED = "deferred"
 Status = Literal["ok", "inexact", "stopped", "dropped"]
 
 _RELOAD = {
-    "canal": "reload the table at the source, by copying it into a new table and renaming that",
+    "canal": "let `sync --snapshot jdbc:mysql://HOST/DATABASE` load the table",
     "debezium": "take a blocking snapshot of the table with Debezium",
 }
 
@@ -107,6 +108,16 @@ CAUSES = {
         "Declare the column's length, then {reload}",
     ),
     NO_SNAPSHOT: Cause(_MISSING, "The feed starts without a snapshot, so earlier rows are missing"),
+    NOT_LOADED: Cause(
+        _MISSING,
+        "It has not been loaded yet, so rows that predate the feed are missing",
+        "`sync --snapshot` loads the tables of its databases that have a primary key",
+    ),
+    OVERLAP: Cause(_SCHEMA, "The statement at byte {offset} may have run before its snapshot was read"),
+    UNARCHIVED: Cause(
+        _MISSING,
+        "The cluster deleted messages of topic {subject} before they were archived, up to byte {offset}",
+    ),
     UNKNOWN_ROW: Cause(
         _MISSING,
         "The message at byte {offset} changes a row that the table lacks, so the feed starts without a snapshot of it, "
@@ -216,16 +227,21 @@ def is_stopped(entry: TableEntry) -> bool:
     return entry.stop is not None and entry.stop.kind != DEFERRED
 
 
-def problems_of(feed: FeedState, entry: TableEntry, changes: str) -> list[Problem]:
+def problems_of(feed: FeedState, entry: TableEntry, definition: Definition) -> list[Problem]:
     """Return a table's own problems, and those of the feed that concern it."""
     found = [*([entry.stop] if entry.stop and is_stopped(entry) else []), *entry.problems]
     if entry.is_dropped:
         return found
-    if changes == "debezium" and not (entry.has_start or feed.has_snapshot):
+    if definition.changes == "debezium" and not (entry.has_start or feed.has_snapshot):
         found.append(Problem(NO_SNAPSHOT, 0))
-    for kind, offsets in ((UNREADABLE, feed.unreadable), (SKIPPED, feed.skipped)):
+    if LOADS_TOPIC in definition.topics and entry.is_written and not entry.has_start:
+        found.append(Problem(NOT_LOADED, 0))
+    # Until Canal mentions a table that was loaded, any of its topics may be the table's.
+    topics = definition.topics if entry.topics == [LOADS_TOPIC] else entry.topics
+    losses = {topic: offset for topic, (_, offset) in feed.losses.items()}
+    for kind, offsets in ((UNREADABLE, feed.unreadable), (SKIPPED, feed.skipped), (UNARCHIVED, losses)):
         for topic, offset in sorted(offsets.items()):
-            if topic in entry.topics and offset > entry.start_offset:
+            if topic in topics and offset > entry.start_offset:
                 earlier = feed.unreadable_counts.get(topic, 1) - 1 if kind == UNREADABLE else 0
                 subject = f"{topic}, like {plural(earlier, 'earlier one')}," if earlier else topic
                 found.append(Problem(kind, offset, subject))
@@ -243,12 +259,14 @@ def _may_concern(entry: TableEntry, kind: str, offset: int, stamp: int) -> bool:
     )
 
 
-def unattributed_warnings(before: FeedState, after: FeedState, changes: str, at: "FeedLocation") -> list[str]:
+def unattributed_warnings(
+    before: FeedState, after: FeedState, definition: Definition, at: "FeedLocation"
+) -> list[str]:
     """Describe the new problems of the feed that no table reports, for example because it has none yet."""
     shown = {
         (each.kind, each.offset)
         for entry in after.tables.values()
-        for each in problems_of(after, entry, changes)
+        for each in problems_of(after, entry, definition)
     }
     found = [
         Problem(UNREADABLE, offset, topic)
@@ -259,7 +277,9 @@ def unattributed_warnings(before: FeedState, after: FeedState, changes: str, at:
         for kind, last in after.doubts.items() - before.doubts.items()
         if kind != ROLLBACK
     ]
-    return [describe([each], changes, at) for each in found if (each.kind, each.offset) not in shown]
+    return [
+        describe([each], definition.changes, at) for each in found if (each.kind, each.offset) not in shown
+    ]
 
 
 @dataclass(frozen=True)
@@ -285,7 +305,7 @@ def problems_by_table(feed: FeedState, definition: Definition) -> dict[TableName
     return {
         name: found
         for name, entry in sorted(feed.tables.items())
-        if is_selected(name, definition.tables) and (found := problems_of(feed, entry, definition.changes))
+        if is_selected(name, definition.tables) and (found := problems_of(feed, entry, definition))
     }
 
 
@@ -306,7 +326,11 @@ def new_problem_warnings(
     earlier = problems_by_table(before, definition)
     groups: dict[tuple[bool, str], list[TableName]] = {}
     for name, found in problems_by_table(after, definition).items():
-        if not {*found} <= {*earlier.get(name, ())}:
+        # The load that is about to run will resolve these, or say why it cannot.
+        is_awaiting = Problem(NOT_LOADED, 0) in found and all(
+            each.kind in (NOT_LOADED, UNKNOWN_ROW) for each in found
+        )
+        if not is_awaiting and not {*found} <= {*earlier.get(name, ())}:
             key = (is_stopped(after.tables[name]), describe(found, definition.changes, at))
             groups.setdefault(key, []).append(name)
     return (summary(names, are_stopped, text) for (are_stopped, text), names in groups.items())

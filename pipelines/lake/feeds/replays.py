@@ -95,17 +95,34 @@ def _common_end(feed: Target, log: FeedLog) -> int:
     return last_continued(positions, partial(continues, log.snapshot, log.offsets))
 
 
-def mark_tables_of(spark: SparkSession, log: FeedLog, state: FeedState, topics: set[str], end: int) -> None:
-    """Mark for replay the tables that new topics changed before the feed's position."""
+def mark_new_tables(
+    spark: SparkSession, log: FeedLog, state: FeedState, stored: Definition, end: int
+) -> None:
+    """Mark for replay the tables that new topics changed before the feed's position, and those that are newly selected."""
+    definition = log.definition
+    new_topics = {*definition.topics} - {*stored.topics}
+    # If it only gains exclusions, no further table is selected.
+    is_narrower = {*stored.tables} <= {*definition.tables} and all(
+        each.startswith("!") for each in {*definition.tables} - {*stored.tables}
+    )
+    topics = new_topics if is_narrower else {*definition.topics}
+    marked = {name for name in state.tables if not is_selected(name, stored.tables)}
     if topics and log.offsets.min_offset < end:
-        definition = log.definition
-        with surveyed(
-            log.snapshot,
-            spark,
-            replace(definition, topic=",".join(sorted(topics))),
-            {log.offsets.min_offset},
-            end,
-        ) as survey:
+        own = replace(definition, topic=",".join(sorted(topics)))
+        with surveyed(log.snapshot, spark, own, {log.offsets.min_offset}, end) as survey:
             for event in resolved(survey.events, state.tables):
-                for name in (each for each in event.names if is_selected(each, definition.tables)):
-                    state.tables.setdefault(name, TableEntry()).must_replay = True
+                marked |= {
+                    name
+                    for name in event.names
+                    if event.topic in new_topics or not is_selected(name, stored.tables)
+                }
+    for name in (each for each in marked if is_selected(each, definition.tables)):
+        state.tables.setdefault(name, TableEntry()).must_replay = True
+
+
+def note_left_out(state: FeedState, definition: Definition, position: int) -> None:
+    """Release the tables that are not selected, so that neither rounds nor retention wait for them."""
+    for name, entry in state.tables.items():
+        if not is_selected(name, definition.tables) and entry.left_out_at is None:
+            entry.left_out_at = entry.stop.offset if entry.stop else position
+            entry.stop, entry.must_replay = None, False

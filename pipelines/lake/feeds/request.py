@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from fnmatch import fnmatchcase
 
 from commitlake.pipelines import times
 from commitlake.pipelines.errors import BadInput
@@ -13,6 +12,7 @@ from commitlake.pipelines.lake.targets.feed_state import FeedState
 from commitlake.pipelines.lake.targets.locations import is_table_name, resolve
 from commitlake.pipelines.lake.targets.resumption import expect_owner
 from commitlake.pipelines.lake.targets.target import Target
+from commitlake.pipelines.patterns import is_pattern, matches
 from commitlake.pipelines.reading.query.queues import expect_topic
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -25,9 +25,10 @@ def split_list(given: str | Sequence[str]) -> tuple[str, ...]:
 
 
 def matching_topics(snapshot: Snapshot, patterns: Sequence[str]) -> set[str]:
-    """Return the topics that have had messages and match one of the patterns."""
+    """Return the topics that have had messages and that the patterns select."""
     used = {topic for topic, _ in read_log_offsets(snapshot).next_queue_offsets}
-    return {topic for topic in used if any(fnmatchcase(topic, each) for each in patterns)}
+    wants_any = not all(each.startswith("!") for each in patterns)
+    return {topic for topic in used if wants_any and matches(topic, patterns)}
 
 
 def feed_location(snapshot: Snapshot, to: str) -> str:
@@ -82,7 +83,7 @@ class FeedRequest:
 
     @property
     def topic_patterns(self) -> list[str]:
-        return sorted(each for each in self.topics if "*" in each)
+        return sorted(each for each in self.topics if is_pattern(each))
 
     def new_definition(self, snapshot: Snapshot, uri: str) -> Definition:
         """Return the definition of a feed that does not exist yet."""
@@ -105,7 +106,7 @@ class FeedRequest:
         expect_owner(snapshot, feed, uri, self.take_over)
         state = FeedState.of(feed)
         definition = self._applied(stored, snapshot, state.topic_patterns)
-        free = {"--topic", *([] if stored.time_zone else ["--time-zone"])}
+        free = {"--topic", "--tables", *([] if stored.time_zone else ["--time-zone"])}
         changed = [each for each in definition.changed_options(stored) if each not in free]
         if changed and feed.position.has_started and not self.rebuild:
             raise BadInput(

@@ -342,6 +342,8 @@ class FeedRound:
         plan = replay_plan(stored_plan(name, table, 0), table, self._log, entry.lost_from)
         if entry.has_new_zone and any(each.type.family == "instant" for each in plan.state.columns):
             plan.state.report(Problem(problems.NEW_ZONE, 0))
+        if entry.left_out_at is not None and self._log.complete_from(entry.topics) > entry.left_out_at:
+            plan.state.report(Problem(problems.LOST_MESSAGES, entry.left_out_at))
         return plan
 
     def _template(self, name: TableName) -> SourceTable | None:
@@ -401,7 +403,7 @@ class FeedRound:
             if self.state.tables[name].lost_from is not None:
                 change.mark_diverged()
             try:
-                parsed = self._survey.parsed
+                parsed = self._survey.messages_for(plan.rows)
                 return write_table(
                     change, plan, base, parsed, log.definition, owner, self._this, ignores_unknown_rows
                 )
@@ -449,6 +451,7 @@ class FeedRound:
             list(state.problems),
             source=state.source,
             rows_from=state.rows_from,
+            loaded=state.loaded,
         )
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from commitlake.pipelines.lake.feeds.column_types import ColumnType
 from commitlake.pipelines.lake.feeds.events import Span
 from commitlake.pipelines.lake.targets.columns import OFFSET, ORIGINS
-from commitlake.pipelines.lake.targets.feed_state import Problem, TableName
+from commitlake.pipelines.lake.targets.feed_state import Loaded, Problem, TableName
 
 NEVER = -1
 # Added to the positions after each restart of the source's numbering. They have up to 36 digits.
@@ -95,6 +95,7 @@ class SourceTable:
         rows_from: The stamp, or else the offset, of Canal's first row since the table was last empty.
         lanes: The lanes in which Canal has sent its rows.
         early_move_stamp: Canal's changes up to this stamp may precede a key update that has been applied.
+        loaded: The snapshot that Canal's table began with, unless it has been emptied since.
         is_loading: Whether its last rows were read from the table, rather than from its log.
         nulls_from: The offset from which Debezium is known to send NULL instead of a column's default.
         latent: Problems that apply only if rows up to a position still arrive, each after that position.
@@ -127,6 +128,7 @@ class SourceTable:
     rows_from: int = NEVER
     lanes: list[str] = field(default_factory=list)
     early_move_stamp: int = NEVER
+    loaded: Loaded | None = None
     is_loading: bool = False
     nulls_from: int | None = None
     latent: list[tuple[int, Problem]] = field(default_factory=list)

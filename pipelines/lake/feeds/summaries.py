@@ -9,6 +9,7 @@ from typing import Any
 from commitlake.pipelines.lake.feeds import canal, debezium, formats, sources
 from commitlake.pipelines.lake.feeds.events import Event, RowEvent, Span, StatementEvent, UnreadableEvent
 from commitlake.pipelines.lake.feeds.formats import FeedFormat
+from commitlake.pipelines.lake.feeds.loads import load_event
 from commitlake.pipelines.lake.feeds.mysql_ddl import (
     UNQUALIFIED,
     OpaqueChange,
@@ -37,6 +38,9 @@ def as_events(groups: Sequence[Mapping[str, Any]], definition: Definition) -> li
         table = tuple(part for part in (group["database"], group["namespace"], group["table"]) if part)
         if kind in formats.UNATTRIBUTED:
             events.append(UnreadableEvent(topic, span, kind, group["messages"]))
+        elif kind == formats.LOAD:
+            loaded = load_event(group["statement"], span.last_offset)
+            events.append(loaded or UnreadableEvent(topic, span, formats.UNREADABLE))
         elif kind == formats.STATEMENT:
             statements = tuple(with_names(each, partial(_prefixed, prefix)) for each in _statements(group))
             database = prefix + group["database"] if group["database"] else UNQUALIFIED

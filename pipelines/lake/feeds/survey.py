@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import reduce
 from typing import Any
 
@@ -10,7 +10,7 @@ from pyspark import StorageLevel
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.runtime.query_size import has_one_partition
+from commitlake.pipelines.engine.runtime.query_size import has_one_partition, tune_for_large_data
 from commitlake.pipelines.engine.spark_internals.sessions import moved
 from commitlake.pipelines.lake.feeds import formats
 from commitlake.pipelines.lake.feeds.events import (
@@ -20,13 +20,16 @@ from commitlake.pipelines.lake.feeds.events import (
     StatementEvent,
     UnreadableEvent,
 )
+from commitlake.pipelines.lake.feeds.loads import ROWS_QUEUE, loaded_rows
 from commitlake.pipelines.lake.feeds.stamps import may_share_batch_sql
 from commitlake.pipelines.lake.feeds.summaries import BOUNDED, FORMATS, as_events
 from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION
 from commitlake.pipelines.lake.targets.definition import Definition
+from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC
 from commitlake.pipelines.lake.targets.originals import with_original_versions
+from commitlake.pipelines.lake.targets.position import for_topic
 from commitlake.pipelines.lake.targets.remainders import remainder_messages, valid_remainders
-from commitlake.pipelines.lake.targets.rows import VERSION_SQL
+from commitlake.pipelines.lake.targets.rows import SMALL_RANGE_BYTES, VERSION_SQL
 from commitlake.pipelines.storage.body_schemas.names import MESSAGE
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.log.redactions import IDENTITY
@@ -35,6 +38,7 @@ from commitlake.pipelines.storage.rocketmq.redaction import is_erased
 from commitlake.pipelines.storage.rocketmq.upstream import IS_ARCHIVED_SQL, upstream_sql
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.storage.store.holes import holes_of_log
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.sql_text import text_literal
@@ -50,6 +54,7 @@ _MAY_BE_COPY = f"purpose <=> 'redrive' OR {_RESENT} IS NOT NULL"
 # The broker's queue. Messages that were put have the order of their input, whichever queue they got.
 _QUEUE = f"""CASE WHEN {IS_ARCHIVED_SQL} THEN concat({upstream_sql("queue_id")}, ' ', {upstream_sql("broker_name")})
     WHEN startswith(append_id, '{IMPORT_PREFIX}') THEN string(queue_id) ELSE '' END"""
+_IS_LOADED_ROW = f"topic = '{LOADS_TOPIC}' AND queue_id = {ROWS_QUEUE}"
 # Values at which to divide messages, by the lowercase name of their table or else _ANY_TABLE.
 Bounds = dict[str, set[int]]
 _ANY_TABLE = ""
@@ -61,6 +66,15 @@ class Survey:
 
     parsed: DataFrame
     events: Sequence[Event]
+    snapshot: Snapshot
+
+    def messages_for(self, rows: Sequence[RowEvent]) -> DataFrame:
+        """Return parsed messages that include those of these events. The rows of a load are read only now."""
+        parsed = self.parsed
+        for event in (each for each in rows if each.load is not None):
+            stored = _messages(self.snapshot, _IS_LOADED_ROW, event.span.first_offset, event.span.last_offset)
+            parsed = parsed.unionByName(loaded_rows(moved(stored, parsed.sparkSession), event), True)
+        return parsed
 
 
 @contextmanager
@@ -71,8 +85,45 @@ def surveyed(
     starts: Collection[int],
     end: int,
 ) -> Iterator[Survey]:
-    """Survey the messages from the least of `starts` up to `end`. No event spans one of `starts`."""
-    messages, changes = _messages(snapshot, definition.topics, min(starts), end), definition.changes
+    """Survey the messages from the least of `starts` up to `end`. No event spans one of `starts`.
+
+    If a load ends in that range, its barrier is one more start. One whose later changes have expired is left out.
+    """
+    with _surveyed(snapshot, spark, definition, starts, end) as survey:
+        barriers = _barriers(survey, definition)
+        if barriers <= {*starts}:
+            yield _with_loads(survey, barriers)
+            return
+    if end - min(barriers) > SMALL_RANGE_BYTES:
+        tune_for_large_data(spark)
+    with _surveyed(snapshot, spark, definition, {*starts, *barriers}, end) as survey:
+        yield _with_loads(survey, barriers)
+
+
+def _barriers(survey: Survey, definition: Definition) -> set[int]:
+    loads = [each for each in survey.events if isinstance(each, RowEvent) and each.load is not None]
+    if not loads:
+        return set()
+    offsets = read_unverified_log_offsets(survey.snapshot)
+    retained = max(for_topic(survey.snapshot, offsets, topic).min_offset for topic in definition.topics)
+    return {each.span.first_offset for each in loads if each.span.first_offset >= retained}
+
+
+def _with_loads(survey: Survey, barriers: Collection[int]) -> Survey:
+    def is_kept(event: Event) -> bool:
+        return not isinstance(event, RowEvent) or event.load is None or event.load.barrier in barriers
+
+    return replace(survey, events=list(filter(is_kept, survey.events)))
+
+
+@contextmanager
+def _surveyed(
+    snapshot: Snapshot, spark: SparkSession, definition: Definition, starts: Collection[int], end: int
+) -> Iterator[Survey]:
+    is_listed = f"topic IN ({', '.join(map(text_literal, definition.topics))})"
+    if LOADS_TOPIC in definition.topics:
+        is_listed += f" AND NOT ({_IS_LOADED_ROW})"
+    messages, changes = _messages(snapshot, is_listed, min(starts), end), definition.changes
     with _cached(spark, changes, messages) as parsed:
         groups = summarize(parsed, starts)
         resent = sorted({each["topic"] for each in groups if each["may_be_copy"]})
@@ -102,13 +153,13 @@ def _survey(
                 UnreadableEvent(topic, Span(*[hole.from_offset] * 4), formats.UNREADABLE)
                 for topic in definition.topics
             ]
-    return Survey(parsed, events)
+    return Survey(parsed, events, snapshot)
 
 
-def _messages(snapshot: Snapshot, topics: Sequence[str], start: int, end: int) -> DataFrame:
+def _messages(snapshot: Snapshot, condition: str, start: int, end: int) -> DataFrame:
     """Return the view `messages` for a range, in which the remainders of erased messages take their places."""
-    within, is_listed = between("physical_offset", start, end - 1), F.col("topic").isin(*topics)
-    log = snapshot.read(COMMITLOG, within).where(is_listed & has_queue_entry())
+    within = between("physical_offset", start, end - 1)
+    log = snapshot.read(COMMITLOG, within).where(F.expr(condition) & has_queue_entry())
     messages = ViewReader(snapshot, {COMMITLOG.name: log}).with_payload("messages")
     if (remainders := valid_remainders(snapshot, within)) is None:
         return messages
@@ -170,7 +221,7 @@ def summarize(
         if stamps
         else "false"
     )
-    single = f"""CASE WHEN kind IN ('{formats.STATEMENT}', '{formats.TRUNCATE}') OR {is_near} THEN offset
+    single = f"""CASE WHEN kind IN ('{formats.STATEMENT}', '{formats.TRUNCATE}', '{formats.LOAD}') OR {is_near} THEN offset
         WHEN kind = '{formats.SNAPSHOT}' THEN place END"""
     parts = (
         single,
@@ -216,7 +267,7 @@ def dividers(events: Sequence[Event]) -> tuple[set[int], Bounds]:
             names = (
                 list(spans) if any(len(name) == 1 for name in named) else [name[-1].lower() for name in named]
             )
-        elif isinstance(event, RowEvent) and event.is_snapshot:
+        elif isinstance(event, RowEvent) and event.is_snapshot and event.load is None:
             names = [event.table[-1].lower()]
             if any(
                 each.first_offset < at.first_offset < each.last_offset for each in spans.get(names[0], ())
@@ -234,7 +285,7 @@ def contested_stamps(events: Sequence[Event]) -> Bounds:
     """Return the stamps of Canal's statements on tables that have rows in another lane."""
     lanes, found = dict[str, set[str]](), Bounds()
     for event in events:
-        if isinstance(event, RowEvent):
+        if isinstance(event, RowEvent) and event.load is None:
             for name in (event.table[-1].lower(), _ANY_TABLE):
                 lanes.setdefault(name, set()).add(event.lane)
     for event in events:

@@ -6,7 +6,7 @@ from typing import Any
 from commitlake.pipelines.lake.feeds.column_types import ColumnType
 from commitlake.pipelines.lake.feeds.source_table import NEVER, Restart, SourceColumn, SourceTable
 from commitlake.pipelines.lake.targets import stored_json
-from commitlake.pipelines.lake.targets.feed_state import Problem
+from commitlake.pipelines.lake.targets.feed_state import Loaded, Problem
 
 
 def to_json(table: SourceTable) -> str:
@@ -42,6 +42,7 @@ def to_json(table: SourceTable) -> str:
             "rows_from": table.rows_from,
             "lanes": table.lanes,
             "early_move_stamp": table.early_move_stamp,
+            "loaded": table.loaded and table.loaded.to_stored(),
             "is_loading": table.is_loading,
             "nulls_from": table.nulls_from,
         }
@@ -82,6 +83,7 @@ def from_json(text: str, uri: str) -> SourceTable:
         rows_from=stored["rows_from"],
         lanes=stored["lanes"],
         early_move_stamp=stored["early_move_stamp"],
+        loaded=Loaded.from_stored(stored.get("loaded")),
         is_loading=stored["is_loading"],
         nulls_from=stored["nulls_from"],
     )

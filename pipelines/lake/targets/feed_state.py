@@ -8,7 +8,6 @@ import hashlib
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
-from fnmatch import fnmatchcase
 from typing import Any
 
 from pyspark.sql import SparkSession
@@ -16,12 +15,16 @@ from pyspark.sql import SparkSession
 from commitlake.pipelines.lake.targets import stored_json
 from commitlake.pipelines.lake.targets.position import Position
 from commitlake.pipelines.lake.targets.target import APP_PREFIX, SEQUENCE, Target
+from commitlake.pipelines.patterns import matches
+from commitlake.pipelines.storage.rocketmq.names import SYSTEM_PREFIX
 
 # The database, the schema if the source has those, and the table.
 TableName = tuple[str, ...]
 
 STATE_DIRECTORY = "_feed"
 FEED_PROPERTY = "commitlake.feed"
+# The topic of the snapshots that `sync` reads from MySQL. No cluster's topic of this prefix is archived or published.
+LOADS_TOPIC = f"{SYSTEM_PREFIX}mysql_snapshots"
 # Delta application ids. In `_feed`, the round that was begun last and its end. In a table, the last round applied to it.
 ROUND, ROUND_END_PREFIX = f"{APP_PREFIX}round", f"{APP_PREFIX}round_end."
 # In a table, the Delta version that its last round started from, plus one.
@@ -54,6 +57,28 @@ class Problem:
         return cls(stored["kind"], stored["offset"], stored["subject"])
 
 
+@dataclass(frozen=True)
+class Loaded:
+    """The snapshot that a Canal table's rows go back to.
+
+    Attributes:
+        offset: That of its end marker.
+        ended_ms: The database's time at the end of its read.
+        repeats: How many snapshots preceded it, each shortly before the next.
+    """
+
+    offset: int
+    ended_ms: int
+    repeats: int = 0
+
+    def to_stored(self) -> list[int]:
+        return [self.offset, self.ended_ms, self.repeats]
+
+    @classmethod
+    def from_stored(cls, stored: Sequence[int] | None) -> "Loaded | None":
+        return None if stored is None else cls(*stored)
+
+
 @dataclass
 class TableEntry:
     """What a feed knows about one of its tables without opening it.
@@ -66,7 +91,8 @@ class TableEntry:
         must_replay: Whether the next round derives it again from the retained log.
         lost_from: Until then, the offset from which it may reflect messages that the log does not have.
         has_new_zone: Until then, whether its rows were read in another time zone than the feed's.
-        source: Like `rows_from`, a copy of the table's own attribute.
+        left_out_at: Until then, the offset from which it was not selected.
+        source: Like `rows_from` and `loaded`, a copy of the table's own attribute.
     """
 
     topics: list[str] = field(default_factory=list)
@@ -81,6 +107,8 @@ class TableEntry:
     has_new_zone: bool = False
     source: str = ""
     rows_from: int = -1
+    loaded: Loaded | None = None
+    left_out_at: int | None = None
 
     def to_stored(self) -> dict[str, Any]:
         return {
@@ -96,6 +124,8 @@ class TableEntry:
             "has_new_zone": self.has_new_zone,
             "source": self.source,
             "rows_from": self.rows_from,
+            "loaded": self.loaded and self.loaded.to_stored(),
+            "left_out_at": self.left_out_at,
         }
 
     @classmethod
@@ -113,6 +143,8 @@ class TableEntry:
             has_new_zone=stored["has_new_zone"],
             source=stored.get("source", ""),
             rows_from=stored.get("rows_from", 0),
+            loaded=Loaded.from_stored(stored.get("loaded")),
+            left_out_at=stored.get("left_out_at"),
         )
 
 
@@ -126,6 +158,7 @@ class FeedState:
         unreadable_counts: By topic, the number of those messages.
         ignored: By topic, the offset up to which the user has declared them harmless.
         skipped: By topic, the offset up to which messages have expired that the feed may not have applied.
+        losses: By topic, how many messages the cluster deleted before they were archived, and an offset above the last gap.
         doubts: By kind of problem, the offset and stamp of the last message that may concern any table of the feed.
         ignored_doubts: By kind, the offset up to which the user has declared those harmless.
         needs_repair: Whether release 0.4.0 derived the tables, and the user has not been told to rebuild them.
@@ -139,6 +172,7 @@ class FeedState:
     unreadable_counts: dict[str, int] = field(default_factory=dict)
     ignored: dict[str, int] = field(default_factory=dict)
     skipped: dict[str, int] = field(default_factory=dict)
+    losses: dict[str, tuple[int, int]] = field(default_factory=dict)
     doubts: dict[str, tuple[int, int]] = field(default_factory=dict)
     ignored_doubts: dict[str, int] = field(default_factory=dict)
     needs_repair: bool = False
@@ -160,6 +194,7 @@ class FeedState:
             unreadable_counts=stored["unreadable_counts"],
             ignored=stored["ignored"],
             skipped=stored["skipped"],
+            losses={topic: (count, offset) for topic, (count, offset) in stored.get("losses", {}).items()},
             doubts={kind: (offset, stamp) for kind, (offset, stamp) in stored.get("doubts", {}).items()},
             ignored_doubts=stored.get("ignored_doubts", {}),
             needs_repair=stored.get("needs_repair", True),
@@ -176,6 +211,7 @@ class FeedState:
                 "unreadable_counts": self.unreadable_counts,
                 "ignored": self.ignored,
                 "skipped": self.skipped,
+                "losses": self.losses,
                 "doubts": self.doubts,
                 "ignored_doubts": self.ignored_doubts,
                 "needs_repair": self.needs_repair,
@@ -194,6 +230,11 @@ class FeedState:
         if last_offset > max(self.unreadable.get(topic, -1), self.ignored.get(topic, -1)):
             earlier = self.unreadable_counts.get(topic, 1) if topic in self.unreadable else 0
             self.unreadable[topic], self.unreadable_counts[topic] = last_offset, earlier + count
+
+    def note_losses(self, topic: str, count: int, offset: int) -> None:
+        """Record the store's count of a topic's lost messages, if it has changed. They would have been below `offset`."""
+        if count and count != self.losses.get(topic, (0, 0))[0]:
+            self.losses[topic] = count, offset
 
     def note_doubt(self, kind: str, offset: int, stamp: int) -> None:
         """Record a message that may concern any table, unless it is known or ignored."""
@@ -261,9 +302,7 @@ def is_selected(name: TableName, patterns: Sequence[str]) -> bool:
     >>> [is_selected(("shop", name), ["shop.order*", "!*_old"]) for name in ("orders", "orders_old", "carts")]
     [True, False, False]
     """
-    text, wanted = ".".join(name), [each for each in patterns if not each.startswith("!")]
-    is_excluded = any(fnmatchcase(text, each[1:]) for each in patterns if each.startswith("!"))
-    return not is_excluded and (not wanted or any(fnmatchcase(text, each) for each in wanted))
+    return matches(".".join(name), patterns)
 
 
 def state_uri(feed_uri: str) -> str:

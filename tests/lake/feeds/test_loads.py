@@ -1,0 +1,122 @@
+"""A feed applies a snapshot of Canal's table at its barrier, and the later changes on top."""
+
+import json
+
+import pytest
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.lake.feeds.events import Load
+from commitlake.pipelines.lake.feeds.loads import MARKERS_QUEUE, ROWS_QUEUE, LoadedTable
+from commitlake.pipelines.lake.feeds.rounds import FeedLog
+from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
+from tests.lake.feeds.messages import Feed, canal_ddl, canal_rows, person
+from tests.lake.feeds.recordings import log_row
+from tests.lake.feeds.test_operations import differences
+
+pytestmark = pytest.mark.slow
+ENDED_MS, LATER = 5000, {"es": 6000}
+
+
+class Reading:
+    """A load that has noted its barrier."""
+
+    def __init__(self, feed, table="t", **columns):
+        self.feed, self.rows = feed, 0
+        self.table = LoadedTable("shop", table, columns or {"id": "int", "name": "varchar(20)"}, ("id",))
+        self.barrier = read_log_offsets(feed.harness.store.snapshot()).next_offset
+        self.id = 10**14 + self.barrier
+
+    def part(self, *rows):
+        self.rows += len(rows)
+        data = [dict(zip(self.table.columns, map(str, row), strict=True)) for row in rows]
+        body = json.dumps(self.table.envelope(self.id) | {"data": data}, separators=(",", ":"))
+        return log_row(LOADS_TOPIC, body) | {"queue_id": ROWS_QUEUE}
+
+    def end(self):
+        marker = self.table.marker(Load(self.id, self.barrier, ENDED_MS, self.rows))
+        return log_row(LOADS_TOPIC, marker) | {"queue_id": MARKERS_QUEUE}
+
+
+def refresh(feed, **options):
+    result = feed.refresh(["Feed", LOADS_TOPIC], **options)
+    return {each.table: each.code or each.status for each in result.tables}
+
+
+def update(key, name):
+    return person("UPDATE", (key, name), old=[{"name": "before"}])
+
+
+def test_changes_during_the_read_win(harness):
+    feed = Feed(harness())
+    feed.append(person("INSERT", (1, "gone before the read")))
+    killed = Reading(feed)
+    feed.append(killed.part((9, "of a killed load")))
+    reading = Reading(feed)
+    feed.append(update(2, "newer"), person("DELETE", (3, "c")), reading.part((2, "b"), (3, "c")))
+    assert refresh(feed) == {"shop.t": "FEED_ROWS_MISSING"}
+    assert feed.rows() == [(1, "gone before the read"), (2, "newer")]
+
+    feed.append(reading.part((4, "d")), update(4, "newest"), Reading(feed, "empty").end(), reading.end())
+    assert refresh(feed) == {"shop.t": "ok", "shop.empty": "ok"}
+    assert (feed.rows(), feed.rows("shop/empty")) == ([(2, "newer"), (4, "newest")], [])
+
+    # Canal is behind, and sends changes of a row that was deleted before the read.
+    feed.append(update(5, "e"), person("DELETE", (5, "e")))
+    assert refresh(feed) == {"shop.t": "ok"}
+    assert differences(feed) == [0, 0]
+    assert refresh(feed, rebuild=True) == {"shop.t": "ok", "shop.empty": "ok"}
+    assert feed.rows() == [(2, "newer"), (4, "newest")]
+
+    feed.append(update(6, "never inserted") | LATER, log_row("Feed", "hello"))
+    assert refresh(feed) == {"shop.t": "FEED_ROWS_MISSING", "shop.empty": "FEED_MESSAGE_UNREADABLE"}
+
+
+def test_statement_near_the_read_needs_another_load(harness):
+    feed, wider = Feed(harness()), {"id": "int", "name": "varchar(20)", "age": "int"}
+    feed.append(person("INSERT", (1, "a")))
+    during = Reading(feed)
+    feed.append(during.part((1, "a"), (2, "b")), canal_ddl("ALTER TABLE t ADD age int"), during.end())
+    assert (refresh(feed), feed.rows()) == ({"shop.t": "FEED_ROWS_MISSING"}, [(1, "a")])
+
+    # The names were exchanged before the read, but Canal says so only afterwards.
+    before = Reading(feed, **wider)
+    feed.append(before.part((1, "a", 30), (2, "b", 40)), before.end())
+    assert refresh(feed) == {"shop.t": "ok"}
+    feed.append(canal_ddl("ALTER TABLE t RENAME COLUMN id TO age, RENAME COLUMN age TO id"))
+    assert refresh(feed) == {"shop.t": "FEED_SCHEMA_CHANGED"}
+
+    again = Reading(feed, **wider)
+    changed = canal_rows(
+        "INSERT", [{"id": "3", "title": "c", "age": "5"}], id="int", title="varchar(20)", age="int"
+    )
+    feed.append(again.part((1, "a", 30)), again.end())
+    feed.append(canal_ddl("ALTER TABLE t RENAME COLUMN name TO title") | LATER, changed | LATER)
+    for options in ({}, {"rebuild": True}):
+        assert refresh(feed, **options) == {"shop.t": "ok"}
+        assert feed.rows(columns=("id", "title", "age")) == [(1, "a", 30), (3, "c", 5)]
+
+
+def test_rebuild_keeps_a_load_that_has_partly_expired(harness, monkeypatch):
+    feed = Feed(harness())
+    feed.append(person("INSERT", (1, "a")))
+    reading = Reading(feed)
+    feed.append(person("DELETE", (2, "b")), update(3, "newer"))
+    retained = read_log_offsets(feed.harness.store.snapshot()).next_offset
+    feed.append(reading.part((1, "a"), (2, "b"), (3, "c")), reading.end(), update(1, "later") | LATER)
+    refresh(feed)
+    monkeypatch.setattr(FeedLog, "complete_from", lambda *_: retained)
+    assert (refresh(feed, rebuild=True), feed.rows()) == ({"shop.t": "ok"}, [(1, "later"), (3, "newer")])
+
+
+def test_erasure_keeps_the_other_rows_of_a_load(harness):
+    feed = Feed(harness())
+    feed.append(person("INSERT", (1, "bob")))
+    reading = Reading(feed)
+    feed.append(reading.part((1, "bob"), (2, "ann"), (3, "cy")), reading.end())
+    refresh(feed)
+    with pytest.raises(BadInput, match=LOADS_TOPIC):
+        feed.store.erase("true", "ticket", topic="Feed")
+    feed.store.erase("contains(body_text, 'ann')", "ticket")
+    assert feed.rows() == [(1, "bob"), (3, "cy")]
+    assert (refresh(feed, rebuild=True), feed.rows()) == ({"shop.t": "ok"}, [(1, "bob"), (3, "cy")])
