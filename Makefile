@@ -25,7 +25,7 @@ export PYTHON
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup setup-dev demo airflow airflow-demo package wheel test test-quick test-slow test-all test-nightly \
-	test-shard test-changed test-install coverage minio databases prepare-slow soak bench docs site lint types audit clean
+	test-shard test-changed test-install test-trino coverage minio databases prepare-slow soak bench docs site lint types audit clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-14s %s\n", $$1, $$2}' Makefile
@@ -75,6 +75,10 @@ test-changed: prepare-slow ## Run the slow and nightly tests of the packages tha
 test-install: setup-dev ## Install and run the package on the oldest and newest supported engine
 	$(PYTEST) -n 2 --dist loadscope -m install --durations=10 tests/install
 
+test-trino: prepare-slow ## Check the installed wheel with real Trino, MySQL, Canal and RocketMQ; for releases
+	@scripts/trino.sh
+	$(PYTEST) tests/trino
+
 coverage: setup-dev ## Run the default tests with branch coverage; the report is in build/coverage
 	$(PYTEST_PARALLEL) -m "not slow and not nightly and not install" --cov --cov-report=term:skip-covered --cov-report=html
 
@@ -88,6 +92,7 @@ prepare-slow: setup-dev airflow package minio ## Install the servers and tools t
 	@scripts/setup_airflow.sh oldest
 	@scripts/browser.sh
 	@scripts/promtool.sh
+	@scripts/databases.sh canal
 	@scripts/test_jars.sh rocketmq tests/brokers/export_store/pom.xml
 	@scripts/test_jars.sh hdfs tests/scenarios/pom.xml
 	@scripts/test_jars.sh broker tests/brokers/import_store/pom.xml

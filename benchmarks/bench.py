@@ -63,6 +63,7 @@ SIZES: Mapping[str, str] = {
     "sync_rate": "--every 10",
     "sync_delay": "--messages 120",
     "old_store": "--days 7,30",
+    "snapshot": "--rows 1000000,5000000",
 }
 
 

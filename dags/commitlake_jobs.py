@@ -110,6 +110,7 @@ class Job(SparkSubmitOperator):
         flags: Options without a value. Each is passed if its value is, or renders as, True.
         only_with: A template. The task is skipped if it renders empty.
         rocketmq_connection: A template for the id of the connection that has a RocketMQ cluster's keys.
+        mysql_connection: The same for a MySQL account.
         outlets: LOG_GREW or QUEUES_GREW, which receive an event if the result shows new rows.
     """
 
@@ -121,6 +122,7 @@ class Job(SparkSubmitOperator):
         "more",
         "only_with",
         "rocketmq_connection",
+        "mysql_connection",
         "profiles",
         "_conn_id",
     )
@@ -135,6 +137,7 @@ class Job(SparkSubmitOperator):
         flags: dict[str, str | bool] | None = None,
         only_with: str = "always",
         rocketmq_connection: str = "",
+        mysql_connection: str = "",
         store: str = given("store"),
         profile: str = given("profile", "spark-conf/local.conf"),
         connection: str = given("connection", "spark_default"),
@@ -157,6 +160,7 @@ class Job(SparkSubmitOperator):
         self.more = more
         self.only_with = only_with
         self.rocketmq_connection = rocketmq_connection
+        self.mysql_connection = mysql_connection
         self.profiles = PROFILES
 
     def execute(self, context: Any) -> dict[str, Any]:
@@ -175,7 +179,8 @@ class Job(SparkSubmitOperator):
             self._prepare_submission(installation, [*self.arguments(), "--result-path", str(result_file)])
             try:
                 # On a Kubernetes connection, the provider passes env_vars only to a driver pod, which client mode lacks.
-                with environment({**(self.env_vars or {}), **rocketmq_keys(self.rocketmq_connection)}):
+                secrets = rocketmq_keys(self.rocketmq_connection) | mysql_account(self.mysql_connection)
+                with environment({**(self.env_vars or {}), **secrets}):
                     super().execute(context)
             except AirflowException as failure:
                 # A failed job also writes a result line, with its counts or error code.
@@ -248,6 +253,14 @@ def rocketmq_keys(connection_id: str) -> dict[str, str]:
         "ROCKETMQ_SECRET_KEY": connection.password or "",
         "ROCKETMQ_SECURITY_TOKEN": connection.extra_dejson.get("security_token", ""),
     }
+
+
+def mysql_account(connection_id: str) -> dict[str, str]:
+    """Like `rocketmq_keys`, for the account of `sync --snapshot`."""
+    if not connection_id:
+        return {}
+    connection = Connection.get(connection_id)
+    return {"MYSQL_USER": connection.login or "", "MYSQL_PASSWORD": connection.password or ""}
 
 
 # The only event keys that are passed to a job. Users can create events, so other keys must not become arguments.

@@ -25,7 +25,14 @@ with DAG(
     | ROCKETMQ_PARAMS
     | {
         "lake": text("Path or URI of the directory for the tables. If empty, the task is skipped."),
-        "sync_topics": text("Topics separated by commas. Default: all, including later ones."),
+        "sync_topics": text("Topics or patterns, separated by commas. Default: all, including later ones."),
+        "sync_tables": text("Patterns that select the tables of change feeds, such as shop.*,!*_old."),
+        "snapshot": text("jdbc:mysql://HOST/DATABASE, from which Canal's tables get their existing rows."),
+        "mysql_connection": text(
+            "Id of a connection whose login and password are the account for `snapshot`."
+        ),
+        "lake_database": text("The database of the catalog in which the tables are registered."),
+        "metastore": text("thrift://HOST:PORT of the Hive metastore. Default: from the Spark profile."),
         "canal_time_zone": text("The zone of Canal's JVM, such as Asia/Shanghai."),
         "deletion_vectors": text(
             "`true` marks the replaced rows of change feeds instead of rewriting their files."
@@ -39,6 +46,10 @@ with DAG(
             "--namesrv": given("namesrv"),
             "--to": given("lake"),
             "--topic": given("sync_topics"),
+            "--tables": given("sync_tables"),
+            "--snapshot": given("snapshot"),
+            "--database": given("lake_database"),
+            "--metastore": given("metastore"),
             "--time-zone": given("canal_time_zone"),
             # One round of a series, so that the rewrites of large tables are spaced out.
             "--every": "60",
@@ -47,6 +58,7 @@ with DAG(
         flags={"--deletion-vectors": is_true(given("deletion_vectors"))},
         only_with=given("lake"),
         rocketmq_connection=given("rocketmq_connection"),
+        mysql_connection=given("mysql_connection"),
         outlets=[QUEUES_GREW],
         # The next minute's run is the retry.
         retries=0,

@@ -18,7 +18,10 @@ def archive(
     run: Run,
     namesrv: remote.Namesrv,
     topic: Annotated[
-        list[str] | None, typer.Option(help="Topics to archive. Repeatable, or separated by commas.")
+        list[str] | None,
+        typer.Option(
+            help="Topics to archive, or patterns such as 'cdc*,!*_test'. Repeatable, or separated by commas."
+        ),
     ] = None,
     all_topics: Annotated[
         bool, typer.Option("--all-topics", help="Archive every topic except system and retry topics.")

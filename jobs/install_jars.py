@@ -17,6 +17,7 @@ from commitlake.pipelines.engine.runtime.session import environment
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.body_schemas.jars import format_artifacts
 from commitlake.pipelines.storage.store.s3 import s3_artifacts
+from commitlake.pipelines.workflows.snapshots.source import DRIVER_ARTIFACT
 
 
 @setup_command
@@ -33,6 +34,9 @@ def install_jars(
         bool,
         typer.Option("--body-formats", help="Include Spark's Avro and Protobuf modules, for typed topics."),
     ] = False,
+    mysql: Annotated[
+        bool, typer.Option("--mysql", help="Include the JDBC driver for `sync --snapshot`.")
+    ] = False,
     with_archive: Annotated[
         bool,
         typer.Option(
@@ -46,6 +50,8 @@ def install_jars(
     extra = s3_artifacts(installed_hadoop_version()) if s3 else []
     if body_formats:
         extra += format_artifacts(pyspark.__version__).values()
+    if mysql:
+        extra.append(DRIVER_ARTIFACT)
     jars = fill_jar_cache(directory, extra)
     result: dict[str, Any] = {"directory": str(directory), "jars": [jar.name for jar in jars]}
     if with_archive:

@@ -5,17 +5,19 @@ from typing import Annotated
 
 import typer
 
+from commitlake.jobs.launch.catalog_options import Metastore, expect_database, use_metastore
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.ticks import expect_interval, repeat
-from commitlake.pipelines.engine.runtime.profiles import WAREHOUSE
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.lake import operation
+from commitlake.pipelines.lake.catalog import LakeCatalog
 from commitlake.pipelines.lake.feeds.operation import materialize_feed
 from commitlake.pipelines.lake.targets.locations import is_table_name
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.topics.refresh import RefreshRequest
 from commitlake.pipelines.workflows import materialize as workflow
+from commitlake.pipelines.workflows.backoff import Backoff
 
 
 @job
@@ -26,7 +28,7 @@ def materialize(
         typer.Option(
             "--topic",
             metavar="TOPIC",
-            help="The topic. Required for a new target. A change feed takes several, or patterns with *.",
+            help="The topic. Required for a new target. A change feed takes several, or patterns with * and !.",
         ),
     ] = None,
     to: Annotated[
@@ -109,6 +111,13 @@ def materialize(
             help="Mark replaced rows instead of rewriting their files. Not every reader supports it. Default: as before.",
         ),
     ] = None,
+    database: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME", help="Register the tables of change feeds in this database of the catalog."
+        ),
+    ] = None,
+    metastore: Metastore = None,
     every: Annotated[
         float | None,
         typer.Option(metavar="SECONDS", min=0.1, help="Keep running, and refresh at this interval."),
@@ -128,8 +137,12 @@ def materialize(
     if unregister and every is not None:
         raise BadInput("--unregister takes only --to.", code="CONFLICTING_OPTIONS")
     if to is not None and is_table_name(to) and not unregister:
-        # The same catalog as for `register`.
-        run.session_settings |= {"spark.sql.catalogImplementation": "hive", WAREHOUSE: "spark-warehouse"}
+        use_metastore(run, metastore)
+    else:
+        expect_database(database, metastore)
+    if database is not None:
+        use_metastore(run, metastore)
+    catalog = None if database is None else LakeCatalog(run, database)
     spacing = None if every is None else RewriteSpacing(run, every)
     settings = (
         topic or None,
@@ -175,12 +188,27 @@ def materialize(
             ignore_unreadable=ignore_unreadable,
             source=source or None,
             deletion_vectors=deletion_vectors,
+            database=database if every is None else None,
         )
 
     if every is None:
         return step()
-    result = reduce(operation.MaterializeResult.followed_by, repeat(run, every, for_, step))
+    backoff = Backoff(run)
+
+    def step_and_register() -> operation.MaterializeResult:
+        result = step()
+        if catalog is not None:
+            backoff.attempt("catalog", lambda: operation.register_feeds(run, catalog, to))
+            for error in backoff.errors.values():
+                run.warn_once(str(error))
+        return result
+
+    if database is not None:
+        operation.expect_feed(run, to, changes)
+    result = reduce(operation.MaterializeResult.followed_by, repeat(run, every, for_, step_and_register))
     result.expect_no_failure()
+    for error in backoff.errors.values():
+        raise error
     return result
 
 

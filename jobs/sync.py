@@ -5,12 +5,14 @@ from typing import Annotated, Any
 import typer
 
 from commitlake.jobs.launch import remote_options as remote
+from commitlake.jobs.launch.catalog_options import Metastore, expect_database, use_metastore
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.metrics_options import MetricsHost, MetricsPort, expect_repeating
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.ticks import expect_interval
 from commitlake.pipelines.brokers.remoting.access import Endpoint
 from commitlake.pipelines.monitoring.metrics.server import LOOPBACK, serve_metrics
+from commitlake.pipelines.workflows.snapshots.operation import DEFAULT_CONNECTIONS
 from commitlake.pipelines.workflows.sync.operation import SUMMED, SyncJob, SyncResult
 
 # The small jobs of other tables must not queue behind a large rewrite.
@@ -26,8 +28,32 @@ def sync(
     ],
     topic: Annotated[
         list[str] | None,
-        typer.Option(help="Repeatable, or separated by commas. Default: all topics, including later ones."),
+        typer.Option(
+            help="Topics, or patterns such as 'cdc*,!*_test'. Repeatable. Default: all, including later ones."
+        ),
     ] = None,
+    tables: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="PATTERNS",
+            help="The tables of change feeds, such as 'shop.*,!*_old'. Repeatable. Default: as before, or all.",
+        ),
+    ] = None,
+    snapshot: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="jdbc:mysql://HOST/DATABASE",
+            help="Load the existing rows of Canal's tables, and reload those that may differ. The account is in MYSQL_USER "
+            "and MYSQL_PASSWORD. Repeatable.",
+        ),
+    ] = None,
+    snapshot_connections: Annotated[
+        int, typer.Option(metavar="N", help="Read this many key ranges of a table at once.")
+    ] = DEFAULT_CONNECTIONS,
+    database: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Register each table in this database of the catalog.")
+    ] = None,
+    metastore: Metastore = None,
     time_zone: Annotated[
         str | None,
         typer.Option(metavar="ZONE", help="The zone of Canal's JVM, in which it writes TIMESTAMP columns."),
@@ -56,6 +82,9 @@ def sync(
     """Keep a typed Delta table for every topic of a running RocketMQ cluster, and for every table of its change feeds."""
     expect_interval(every, lasting)
     expect_repeating(metrics_port, every)
+    expect_database(database, metastore)
+    if database is not None:
+        use_metastore(run, metastore)
     endpoint = Endpoint(namesrv, namespace, namespace_v2, tls, tls_ca, tls_server_name)
     if every is not None:
         run.session_settings |= REPEATING_SETTINGS
@@ -68,6 +97,10 @@ def sync(
         group=group,
         take_over=take_over,
         deletion_vectors=deletion_vectors,
+        tables=tables or None,
+        snapshot=snapshot or (),
+        snapshot_connections=snapshot_connections,
+        database=database,
     )
     with (
         serve_metrics(run, metrics_port, metrics_host, job="sync") as round_ended,
@@ -83,7 +116,9 @@ def sync(
             finally:
                 round_ended(has_succeeded)
 
-        return remote.run_rounds(run, step, every, lasting, SUMMED, rounds)
+        return remote.run_rounds(
+            run, step, every, lasting, (*SUMMED, "loaded_tables") if snapshot else SUMMED, rounds
+        )
 
 
 if __name__ == "__main__":

@@ -101,6 +101,15 @@ def describe_failure(failure: BaseException) -> str:
     return _JAVA_PACKAGE.sub("", first)
 
 
+def as_store_error(failure: Exception, code: str) -> StoreError:
+    """Return a StoreError as it is, and describe any other exception in one that has `code`."""
+    if isinstance(failure, StoreError):
+        return failure
+    error = StoreError(with_period(describe_failure(failure)), code=code)
+    error.__cause__ = failure
+    return error
+
+
 def describe_parse_failure(failure: BaseException) -> str:
     """Turn an exception from reading or parsing one of RocketMQ's files into a short phrase for an error message.
 

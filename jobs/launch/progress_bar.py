@@ -1,6 +1,7 @@
 """Terminal progress bar with throughput and Spark task counts."""
 
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
@@ -19,12 +20,16 @@ from rich.progress import (
 )
 from rich.text import Text
 
+# Bars that are drawn at once overwrite each other, so only the first is shown.
+_drawing = threading.Lock()
+
 
 @contextmanager
 def progress_bar(
     what: str, total: int | None, unit: str, tracker: Callable[[], StatusTracker], is_shown: bool
 ) -> Iterator[Callable[[int], None]]:
     """Show a bar for `total` units if stderr is a terminal. Yields a callback that takes newly completed units."""
+    is_drawn = is_shown and sys.stderr.isatty() and _drawing.acquire(blocking=False)
     bar = Progress(
         SpinnerColumn(),
         TextColumn("{task.description}", markup=False),
@@ -37,12 +42,16 @@ def progress_bar(
         TextColumn("left:"),
         TimeRemainingColumn(),
         console=Console(stderr=True),
-        disable=not is_shown or not sys.stderr.isatty(),
+        disable=not is_drawn,
         transient=True,
     )
-    with bar:
-        task = bar.add_task(what, total=total)
-        yield lambda done: bar.advance(task, done)
+    try:
+        with bar:
+            task = bar.add_task(what, total=total)
+            yield lambda done: bar.advance(task, done)
+    finally:
+        if is_drawn:
+            _drawing.release()
 
 
 class Speed(ProgressColumn):

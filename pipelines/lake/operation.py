@@ -3,8 +3,9 @@
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from commitlake.pipelines.errors import BadInput, StoreError, describe_failure, with_period
+from commitlake.pipelines.errors import BadInput, StoreError, as_store_error
 from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.lake.catalog import LakeCatalog, feed_sources
 from commitlake.pipelines.lake.feeds.operation import materialize_feed
 from commitlake.pipelines.lake.feeds.request import split_list
 from commitlake.pipelines.lake.targets.definition import Definition
@@ -61,6 +62,7 @@ def materialize(
     ignore_unreadable: int | None = None,
     source: str | Sequence[str] | None = None,
     deletion_vectors: bool | None = None,
+    database: str | None = None,
 ) -> MaterializeResult:
     """Write a topic's new messages to a plain Delta table with typed columns, creating and registering it if needed.
 
@@ -82,7 +84,7 @@ def materialize(
             `DATABASE/[SCHEMA/]TABLE` in `to`. The feed gives their columns and keys, so the options above do not apply.
         time_zone: The time zone of Canal's JVM, which its TIMESTAMP values need.
         tables: Patterns such as `shop.order*` that select a feed's tables. One that starts with `!` excludes.
-        rebuild: Derive the rows of all retained messages again. Required to change an option.
+        rebuild: Derive the rows of all retained messages again. Required to change an option other than `tables`.
         take_over: Make this store the owner of a target that another store has written, for example after a failover.
             The store's earlier erasures are then applied to it.
         unregister: Remove the target from the store's registry instead of refreshing it. Its files remain.
@@ -93,6 +95,8 @@ def materialize(
             server instead. Adding a rule needs `rebuild`.
         deletion_vectors: Mark the replaced rows of an upsert target or feed instead of rewriting their files. Some Delta
             readers then refuse the tables. Changing it needs no rebuild. Default: as before, or off for a new target.
+        database: Register the tables of the change feed, or without `to` of all feeds, in this database of the session's
+            catalog. It is not remembered, so give it to every run.
 
     Raises:
         BadInput: If an option is invalid, or `to` holds other data or belongs to another store.
@@ -110,6 +114,9 @@ def materialize(
     has_options, has_feed_options = _has_any(options.values()), _has_any(feed_options)
     has_any = has_options or has_feed_options or deletion_vectors is not None
     _expect_location(to, unregister, changes_target=rebuild or take_over or has_any)
+    catalog = None if database is None else LakeCatalog(context, database)
+    if catalog is not None:
+        expect_feed(context, to, changes)
     if to is not None and not unregister and (changes is not None or is_feed_location(context, to)):
         if has_options:
             raise BadInput(
@@ -130,11 +137,10 @@ def materialize(
             source=source,
             deletion_vectors=deletion_vectors,
         )
-        result.expect_no_failure()
-        return result
+        return _finished(context, result, catalog, to)
     topic = _single_topic(context, topic, has_feed_options)
     if to is None:
-        return _refresh_all(context, topic)
+        return _finished(context, _refresh_all(context, topic), catalog, to)
     if unregister:
         return _unregister(context, to)
     return materialize_topic(
@@ -175,8 +181,36 @@ def _refresh_all(context: JobContext, topic: str | None) -> MaterializeResult:
     result = refresh_registered(context, topic)
     if topic is not None and not result.targets and not result.errors:
         raise BadInput(f"Topic {topic!r} has no target yet; name one with --to.", code="MISSING_OPTION")
-    result.expect_no_failure()
     return result
+
+
+def _finished(
+    context: JobContext, result: MaterializeResult, catalog: LakeCatalog | None, to: str | None
+) -> MaterializeResult:
+    """Name the tables, even if one has failed."""
+    try:
+        if catalog is not None:
+            register_feeds(context, catalog, to)
+    finally:
+        result.expect_no_failure()
+    return result
+
+
+def expect_feed(context: JobContext, to: str | None, changes: str | None) -> None:
+    """Raise BadInput if --database comes with the target of a topic."""
+    if to is not None and changes is None and not is_feed_location(context, to):
+        raise BadInput(
+            "--database names the tables of change feeds. To name a topic's table, use --to DATABASE.TABLE.",
+            code="CONFLICTING_OPTIONS",
+        )
+
+
+def register_feeds(context: JobContext, catalog: LakeCatalog, to: str | None) -> None:
+    """Add the tables of one feed, or of all, to the catalog."""
+    snapshot = context.store.snapshot()
+    uris = [each.uri for each in own_registrations(snapshot)] if to is None else [resolve(snapshot, to).uri]
+    feeds = filter(None, (open_feed(context.spark, uri) for uri in uris))
+    catalog.register({uri: name for feed in feeds for uri, name in feed_sources(feed).items()})
 
 
 def is_feed_location(context: JobContext, to: str) -> bool:
@@ -216,7 +250,7 @@ def refresh_registered(
         except Exception as failure:
             if context.is_interruption(failure):
                 raise
-            error = failure if isinstance(failure, StoreError) else _as_error(failure)
+            error = as_store_error(failure, code="TARGET_REFRESH_FAILED")
             errors.append(error)
             context.warn(f"{registration.uri} was not refreshed: {error}")
     refreshed += [RefreshCounts(each.next_offset or 0, each.written, each.deleted) for each in feeds]
@@ -226,12 +260,6 @@ def refresh_registered(
         if feeds
         else result
     )
-
-
-def _as_error(failure: Exception) -> StoreError:
-    error = StoreError(with_period(describe_failure(failure)), code="TARGET_REFRESH_FAILED")
-    error.__cause__ = failure
-    return error
 
 
 def materialize_topic(context: JobContext, to: str, request: RefreshRequest) -> MaterializeResult:

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeVar
 
-from commitlake.pipelines.errors import StoreError, describe_failure, with_period
+from commitlake.pipelines.errors import StoreError, as_store_error
 from commitlake.pipelines.storage.store.context import JobContext
 
 T = TypeVar("T")
@@ -65,16 +65,11 @@ class Backoff:
                 raise
             # Raises if Spark itself has died, which no later round could recover from.
             self._context.spark.range(1).collect()
-            self._pauses[name], self.errors[name] = Pause.after_failure(last, started_at), _as_error(failure)
+            self._pauses[name], self.errors[name] = (
+                Pause.after_failure(last, started_at),
+                as_store_error(failure, code="SYNC_STEP_FAILED"),
+            )
             return None
         self._pauses.pop(name, None)
         self.errors.pop(name, None)
         return result
-
-
-def _as_error(failure: Exception) -> StoreError:
-    if isinstance(failure, StoreError):
-        return failure
-    error = StoreError(with_period(describe_failure(failure)), code="SYNC_STEP_FAILED")
-    error.__cause__ = failure
-    return error

@@ -68,11 +68,11 @@ class Database:
         for name, source, column, kind in self.run(self.COLUMNS):
             tables.setdefault((name, source), {})[column] = kind
         return {
-            name: {"columns": columns, "rows": self._rows(source, columns)}
+            name: {"columns": columns, "rows": self.rows(source, columns)}
             for (name, source), columns in tables.items()
         }
 
-    def _rows(self, table, columns):
+    def rows(self, table, columns):
         texts = ", ".join(self.as_text(name, kind) for name, kind in columns.items())
         is_time = [kind.startswith(("datetime", "timestamp")) for kind in columns.values()]
         return [

@@ -1,6 +1,7 @@
 """The archive operation: append the new messages of a running cluster's topics to the store."""
 
 import math
+import re
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -42,9 +43,11 @@ from commitlake.pipelines.errors import BadInput, as_sentence
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.maintenance.erase.incoming import record_archived
 from commitlake.pipelines.messaging.consume.options import conflict, expect_number, parse_names
+from commitlake.pipelines.patterns import is_pattern
 from commitlake.pipelines.storage.log.archive_positions import Positions, read_archive_positions
 from commitlake.pipelines.storage.metadata.permissions import expect_store_writable
 from commitlake.pipelines.storage.rocketmq.names import (
+    NAME_CHARS,
     SEND_FORBIDDEN,
     SYSTEM_PREFIX,
     group_name_violation,
@@ -102,7 +105,7 @@ def archive(
 
     Args:
         namesrv: HOST:PORT of the name servers or of a remoting proxy, or an `Endpoint` for TLS and namespaces.
-        topic: One or more topics, as a list or separated by commas.
+        topic: One or more topics or patterns such as `cdc*`, as a list or separated by commas. A leading `!` excludes.
         all_topics: Archive every topic, including dead-letter topics but not system and retry topics.
         from_: Where to start a topic that was never archived: "first", "last" or a store time. "resume" is like
             "first", but `recover` restarts each queue after the store time of its last archived message.
@@ -150,6 +153,13 @@ def parse_topics(topic: str | Sequence[str]) -> list[str]:
 def expect_valid_names(topics: Sequence[str], group: str | None) -> None:
     """Raise BadInput unless the topics can be archived, and the group can pull them."""
     for topic in topics:
+        if is_pattern(topic):
+            if not re.fullmatch(f"!?[*{NAME_CHARS}]+", topic):
+                raise BadInput(
+                    f"--topic has {topic!r}; expected a name, a pattern such as 'cdc*', or an exclusion such as '!test*'.",
+                    code="INVALID_TOPIC",
+                )
+            continue
         if violation := topic_name_violation(topic):
             raise BadInput(as_sentence(violation), code="INVALID_TOPIC")
         if topic in SEND_FORBIDDEN or topic.startswith(SYSTEM_PREFIX):

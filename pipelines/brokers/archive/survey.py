@@ -16,6 +16,7 @@ from commitlake.pipelines.brokers.remoting.errors import (
 from commitlake.pipelines.brokers.remoting.pulling import PullRange, identity_at, offset_at_time, queue_bounds
 from commitlake.pipelines.brokers.remoting.routes import BrokerRoute, RemoteQueue, Route
 from commitlake.pipelines.errors import BadInput, Command, capitalized
+from commitlake.pipelines.patterns import is_pattern, matches
 from commitlake.pipelines.storage.log.archive_positions import ArchivePosition, Positions
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
@@ -36,7 +37,7 @@ class ArchiveRequest:
     """The topics and options of an archive run.
 
     Attributes:
-        topics: Empty for all topics.
+        topics: Names and patterns. Empty for all topics.
         start: FIRST, LAST, RESUME, or a store time in epoch milliseconds.
         isolates_topics: A topic that the cluster lacks or the store rejects is a failure of its own, not of the run.
     """
@@ -47,6 +48,20 @@ class ArchiveRequest:
     group: str | None = None
     recover: bool = False
     isolates_topics: bool = False
+
+    @property
+    def named(self) -> list[str]:
+        """The topics that are requested by name, and so must exist."""
+        return [each for each in self.topics if not is_pattern(each) and matches(each, self.topics)]
+
+    @property
+    def lists_topics(self) -> bool:
+        """Whether it chooses among the cluster's topics, including later ones."""
+        wanted = [each for each in self.topics if not each.startswith("!")]
+        return not wanted or any("*" in each for each in wanted)
+
+    def wants(self, topic: str) -> bool:
+        return matches(topic, self.topics) and (topic in self.topics or is_user_topic(topic))
 
 
 @dataclass(frozen=True)
@@ -104,6 +119,12 @@ def survey_cluster(
     """
     survey = Survey()
     known_topics = {topic for topic, _, _ in positions}
+    # Whether an earlier run chose among the topics, so that those which it did not find have appeared since.
+    has_listed = (
+        any(request.wants(each) for each in known_topics - {*request.topics})
+        if request.topics
+        else ALL_TOPICS in positions
+    )
     routes = _routes(request, known_topics, survey)
     by_broker: dict[str, list[tuple[RemoteQueue, BrokerRoute]]] = defaultdict(list)
     for route in routes:
@@ -119,13 +140,14 @@ def survey_cluster(
                 seen = positions.get(queue)
                 if not broker.is_readable:
                     # Brokers before 4.9.2 create every dead-letter topic write-only.
-                    if seen is None and not request.topics and queue.topic.startswith(DEAD_LETTER_PREFIX):
+                    is_named = queue.topic in request.topics
+                    if seen is None and not is_named and queue.topic.startswith(DEAD_LETTER_PREFIX):
                         survey.write_only.add(queue.topic)
                     else:
                         survey.failures[queue] = _write_only(request.access, queue)
                     continue
                 # Starting a queue that was added later at its end would skip its first messages.
-                was_added = queue.topic in known_topics or (not request.topics and ALL_TOPICS in positions)
+                was_added = queue.topic in known_topics or (has_listed and queue.topic not in request.topics)
                 start = FIRST if request.start == LAST and seen is None and was_added else request.start
                 try:
                     if outage is None:
@@ -176,13 +198,10 @@ def _write_only(access: Access, queue: RemoteQueue) -> RemotingError:
 
 def _routes(request: ArchiveRequest, known_topics: Collection[str], survey: Survey) -> list[Route]:
     with Client(request.access) as client:
-        if request.topics:
-            found = [
-                _named_route(client, request, name, name in known_topics, survey) for name in request.topics
-            ]
-            return [route for route in found if route is not None]
-        routes = []
-        for topic in filter(is_user_topic, client.topics()):
+        found = [_named_route(client, request, name, name in known_topics, survey) for name in request.named]
+        routes = [route for route in found if route is not None]
+        listed = client.topics() if request.lists_topics else ()
+        for topic in (each for each in listed if each not in request.topics and request.wants(each)):
             try:
                 if (route := client.find_route(topic)) is not None and is_user_topic(topic, route):
                     routes.append(route)
@@ -219,11 +238,10 @@ def _find_missing(
     routed = {queue for queues in by_broker.values() for queue, _ in queues}
     for key, seen in positions.items():
         queue = RemoteQueue(*key)
-        is_wanted = queue.topic in request.topics if request.topics else is_user_topic(queue.topic)
         if isinstance(survey.failures.get(queue), UnreadableSlaveError) and (seen.retired or request.recover):
             del survey.failures[queue]
             routed.discard(queue)
-        if not is_wanted or seen.retired or queue in routed:
+        if not request.wants(queue.topic) or seen.retired or queue in routed:
             continue
         if queue.broker_name in by_broker or request.recover:
             warning = (

@@ -8,9 +8,10 @@ from collections.abc import Sequence
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.lake.feeds.formats import IMAGE
 from commitlake.pipelines.lake.feeds.request import matching_topics
-from commitlake.pipelines.lake.targets.feed_state import FeedState, open_feed
+from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC, FeedState, open_feed
 from commitlake.pipelines.lake.targets.registry import all_registrations, masters_targets
 from commitlake.pipelines.maintenance.erase.predicate import ROW_ID, Predicate
 from commitlake.pipelines.storage.log.redactions import IDENTITY
@@ -48,6 +49,18 @@ def canal_topics(stores: Sequence[Snapshot], candidates: DataFrame) -> set[str]:
         shared = candidates.where(parsed["mysqlType"].isNotNull() & (F.size(parsed["data"]) > 1))
         topics |= {row.topic for row in shared.select("topic").distinct().collect()}  # one row per topic
     return topics
+
+
+def expect_no_snapshots(snapshot: Snapshot, topic: str | None) -> None:
+    """Raise BadInput for the typed view of a feed's topic if the feed also has snapshots, which that view lacks."""
+    if topic is not None and any(
+        {topic, LOADS_TOPIC} <= {*each.topics} for each in all_registrations(snapshot).values()
+    ):
+        raise BadInput(
+            f"--topic {topic} would miss the rows that `sync --snapshot` has loaded into {LOADS_TOPIC}. Leave out --topic, "
+            """and select by content, as in --where "contains(body_text, 'ann@example.com')".""",
+            code="CONFLICTING_OPTIONS",
+        )
 
 
 def split_canal_messages(messages: DataFrame, predicate: Predicate) -> DataFrame:

@@ -11,6 +11,7 @@ from commitlake.pipelines.errors import BadInput, StoreError, describe_failure
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.maintenance.erase import journal
 from commitlake.pipelines.maintenance.erase.apply import ErasureProgress, advance_erasures, not_rejoined
+from commitlake.pipelines.maintenance.erase.feed_messages import expect_no_snapshots
 from commitlake.pipelines.maintenance.erase.journal import (
     COMPLETE,
     GRACE_MS,
@@ -126,6 +127,7 @@ def erase(
         snapshot.version(table)  # pinned first, so that they are never ahead of the log
     log_end = read_log_offsets(snapshot).next_offset
     predicate = Predicate.parse(snapshot, where, topic)
+    expect_no_snapshots(snapshot, topic)
     with context.progress("searching", None):
         selection = select(snapshot, predicate, _searchable_slaves(context, snapshot), expired_where or {})
     result = _summary(context, snapshot, predicate, selection)

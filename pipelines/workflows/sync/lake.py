@@ -8,9 +8,8 @@ Each table and feed is refreshed on a thread of the pool. Such a step changes on
 
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
-from fnmatch import fnmatchcase
 from functools import partial
 
 from pyspark.sql import functions as F
@@ -18,10 +17,11 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import listed
+from commitlake.pipelines.lake.catalog import Sources, feed_sources
 from commitlake.pipelines.lake.feeds.operation import materialize_feed
 from commitlake.pipelines.lake.feeds.recognition import recognize
 from commitlake.pipelines.lake.operation import MaterializeResult, materialize, materialize_topic
-from commitlake.pipelines.lake.targets.feed_state import open_feed, open_registered
+from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC, open_feed, open_registered
 from commitlake.pipelines.lake.targets.locations import resolve
 from commitlake.pipelines.lake.targets.registry import Registration, own_registrations, plan_unregister
 from commitlake.pipelines.lake.targets.resumption import DIVERGED, SCHEMA_CHANGED
@@ -30,13 +30,14 @@ from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.lake.topics.refresh import RefreshRequest, needs_only_new_messages
 from commitlake.pipelines.lake.topics.shared_scan import SharedScan
 from commitlake.pipelines.storage.body_schemas.versions import SchemaVersion, read_histories
+from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.lock import is_same_directory
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_log_offsets
 from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.workflows.backoff import Backoff, Pause
 from commitlake.pipelines.workflows.materialize import expect_erasures_applied
-from commitlake.pipelines.workflows.sync.backoff import Backoff, Pause
 from commitlake.pipelines.workflows.sync.decision import decide, describe
 from commitlake.pipelines.workflows.sync.directories import FEED_FORMATS, choose_directory, directory_names
 from commitlake.pipelines.workflows.sync.retirement import retire_table
@@ -53,6 +54,7 @@ class Lake:
     Attributes:
         decisions: What each topic has become, and where.
         feed_errors: By format, the errors of the feed's tables that are stopped.
+        retired: The locations of the tables that were deleted when their topics became feeds.
         spacing: Set it to space out the rewrites of large keyed tables.
     """
 
@@ -64,12 +66,15 @@ class Lake:
         time_zone: str | None,
         take_over: bool,
         deletion_vectors: bool | None = None,
+        tables: str | Sequence[str] | None = None,
     ) -> None:
         self._context, self._uri, self._steps, self._backoff = context, uri, steps, steps.backoff
         # A scan that fails is not reported, because each table then reads the log on its own.
         self._scans = Backoff(context)
         self._time_zone, self._take_over, self._deletion_vectors = time_zone, take_over, deletion_vectors
+        self._selection = tables
         self.spacing: RewriteSpacing | None = None
+        self.retired: set[str] = set()
         self.decisions: dict[str, str] = {}
         self.feed_errors: dict[str, tuple[StoreError, ...]] = {}
         # By topic, the location chosen for its table, and that table's last known position.
@@ -95,6 +100,7 @@ class Lake:
         snapshot = self._context.store.snapshot()
         log = read_log_offsets(snapshot)
         states = _states(snapshot, log, topics)
+        loads = _states(snapshot, log, {LOADS_TOPIC} & read_topics(snapshot).keys())
         if even_idle:
             self._done.clear()
             self._feeds_done.clear()
@@ -120,7 +126,7 @@ class Lake:
         )
         try:
             is_feed = self._decide(changed, scan)
-            self._start_feeds(states, log.next_offset)  # first, because they take longest
+            self._start_feeds(states, loads, log.next_offset)  # first: they take longest
             for topic in is_feed:
                 step = partial(
                     self._refresh_topic, topic, states[topic], log.next_offset, is_feed[topic], scan
@@ -167,15 +173,30 @@ class Lake:
                 is_feed[undecided[name]] = changes is not None
         return is_feed
 
-    def _start_feeds(self, states: Mapping[str, TopicState], log_end: int) -> None:
+    def _start_feeds(
+        self, states: Mapping[str, TopicState], loads: Mapping[str, TopicState], log_end: int
+    ) -> None:
         for changes in self._feed_topics:
             name = f"the {changes} feed"
             own = {topic: state for topic, state in states.items() if self._feed_of(topic) == changes}
             if not own or not self._steps.can_start(name):
                 continue
+            own |= loads if changes == "canal" else {}
             is_retry_due = changes in self._stopped and self._stopped[changes].is_over
             if is_retry_due or self._feeds_done.get(changes) != list(own.values()):
                 self._steps.start(name, partial(self._refresh_feed, changes, own, log_end))
+
+    def sources(self) -> Sources:
+        """Return the tables that exist, for the catalog. It may run while they are refreshed."""
+        found: dict[str, Sequence[str]] = {
+            uri: (topic,) for topic, uri in self._tables.copy().items() if topic in self._offsets
+        }
+        for changes in FEED_FORMATS:
+            if self._feed_topics.get(changes) and (
+                feed := open_feed(self._context.spark, f"{self._uri}/{changes}")
+            ):
+                found |= feed_sources(feed)
+        return found
 
     def report_left_out(self, topics: Collection[str]) -> None:
         """Name those of the topics that are no longer synced, but have tables in the lake."""
@@ -244,8 +265,8 @@ class Lake:
         self._feed_topics[changes] = set(feed.definition.topics if feed and feed.definition else ())
 
     def _feed_of(self, topic: str) -> str | None:
-        for changes, patterns in self._feed_topics.items():
-            if topic in patterns or any(fnmatchcase(topic, each) for each in patterns if "*" in each):
+        for changes, topics in self._feed_topics.items():
+            if topic in topics:
                 return changes
         return None
 
@@ -282,6 +303,7 @@ class Lake:
         if is_foreign and not self._take_over:
             return target.uri  # its refresh reports the owner
         if retire_table(context, topic, target):
+            self.retired.add(target.uri)
             return None
         context.warn_once(
             f"{topic} is a change feed, but {target.uri} is updated too, because it has options of its own or rows of "
@@ -295,12 +317,20 @@ class Lake:
         uri = f"{self._uri}/{changes}"
         histories = read_histories(self._context.store.snapshot())
         for topic in states:
-            if topic not in histories:
+            if topic not in histories and topic != LOADS_TOPIC:
                 self._report(topic, f"a {changes.title()} change feed, with its tables in {uri}")
         zone = self._time_zone if changes == "canal" else None
         pause, started_at = self._stopped.get(changes), time.monotonic()
         retries = pause is None or pause.is_over
-        run = partial(materialize_feed, self._context, uri, list(states), changes=changes, time_zone=zone)
+        run = partial(
+            materialize_feed,
+            self._context,
+            uri,
+            list(states),
+            changes=changes,
+            time_zone=zone,
+            tables=self._selection,
+        )
         result = self._materialize(
             uri,
             partial(

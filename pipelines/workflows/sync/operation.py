@@ -3,7 +3,7 @@
 import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -18,9 +18,12 @@ from commitlake.pipelines.brokers.remoting.access import Endpoint, resolve_acces
 from commitlake.pipelines.brokers.remoting.client import Client
 from commitlake.pipelines.brokers.remoting.errors import PartialFailureError, RemotingError
 from commitlake.pipelines.errors import BadInput, StoreError, capitalized
+from commitlake.pipelines.lake.catalog import LakeCatalog
+from commitlake.pipelines.lake.feeds.request import FeedRequest
 from commitlake.pipelines.lake.operation import MaterializeResult
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
+from commitlake.pipelines.patterns import matches
 from commitlake.pipelines.storage.body_schemas.options import BodyFormat, BodyOptions, given_options
 from commitlake.pipelines.storage.dispatch.operation import dispatch
 from commitlake.pipelines.storage.log.archive_positions import read_archive_positions
@@ -29,7 +32,13 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.lock import is_inside, is_same_directory
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, PYTHON_ONLY, OperationResult
 from commitlake.pipelines.storage.store.store import StoreTables, absolute
-from commitlake.pipelines.workflows.sync.backoff import Backoff
+from commitlake.pipelines.workflows.backoff import Backoff
+from commitlake.pipelines.workflows.snapshots.operation import (
+    DEFAULT_CONNECTIONS,
+    SnapshotResult,
+    Snapshots,
+    parse_sources,
+)
 from commitlake.pipelines.workflows.sync.failures import round_failure
 from commitlake.pipelines.workflows.sync.lake import Lake
 from commitlake.pipelines.workflows.sync.steps import Steps
@@ -44,7 +53,7 @@ from commitlake.pipelines.workflows.sync.upkeep import (
 SUMMED = ("archived", "lost", "written", "deleted", "body_errors")
 # Tables do not need a dispatch, so a repeating command saves its time in most rounds.
 DISPATCH_SECONDS = 30
-_MAINTENANCE = "maintenance"
+_MAINTENANCE, _SNAPSHOTS, _CATALOG = "maintenance", "the snapshots", "the catalog"
 
 
 @dataclass(frozen=True)
@@ -64,6 +73,7 @@ class SyncResult(OperationResult):
         maintain: The result of the maintenance, if it was due.
         decisions: By topic, what it has become and where.
         deferred_seconds: With `--every`, how long changes have been waiting for the next rewrite of a large table.
+        loaded_tables: With `snapshot`, the tables whose rows were read from the database.
     """
 
     topics: int
@@ -78,6 +88,7 @@ class SyncResult(OperationResult):
     maintain: MaintainResult | None = field(default=None, metadata=OMIT_IF_NONE)
     decisions: Mapping[str, str] = field(default_factory=dict, metadata=PYTHON_ONLY, repr=False)
     deferred_seconds: float | None = field(default=None, metadata=OMIT_IF_NONE)
+    loaded_tables: int | None = field(default=None, metadata=OMIT_IF_NONE)
 
 
 def sync(
@@ -90,6 +101,10 @@ def sync(
     group: str | None = None,
     take_over: bool = False,
     deletion_vectors: bool | None = None,
+    tables: str | Sequence[str] | None = None,
+    snapshot: str | Sequence[str] = (),
+    snapshot_connections: int = DEFAULT_CONNECTIONS,
+    database: str | None = None,
 ) -> SyncResult:
     """Keep a typed Delta table for every topic of a running RocketMQ cluster, and for every table of its change feeds.
 
@@ -99,7 +114,8 @@ def sync(
 
     Args:
         namesrv: HOST:PORT of the name servers or of a remoting proxy, or an `Endpoint` for TLS and namespaces.
-        topic: Topics, as a list or separated by commas. Default: all that `archive` includes with `all_topics`.
+        topic: Topics or patterns such as `cdc*`, as a list or separated by commas. A leading `!` excludes. Default: all
+            that `archive` includes with `all_topics`.
         to: The directory for the tables: a path or a URI.
         time_zone: The zone of Canal's JVM, in which it writes TIMESTAMP columns.
         group: Pull as this consumer group, and commit its offsets on the brokers.
@@ -107,6 +123,12 @@ def sync(
             messages which this store lacks are rebuilt.
         deletion_vectors: Mark the replaced rows of change feeds instead of rewriting their files. Some Delta readers then
             refuse their tables. Default: as before, or off for a new feed.
+        tables: Patterns such as `shop.order*` that select the tables of change feeds. A leading `!` excludes. Default: as
+            before, or all for a new feed.
+        snapshot: URLs such as `jdbc:mysql://HOST/DATABASE`, from which Canal's tables get their existing rows. A table is
+            loaded if it never was, or may differ from its source. The account is in MYSQL_USER and MYSQL_PASSWORD.
+        snapshot_connections: How many key ranges of a table are read at once. One more connection finds the ranges.
+        database: Register each table in this database of the session's catalog.
 
     Raises:
         BadInput: If an option is invalid, the store is a slave, or it is new and the cluster has none of the topics.
@@ -122,6 +144,10 @@ def sync(
         group=group,
         take_over=take_over,
         deletion_vectors=deletion_vectors,
+        tables=tables,
+        snapshot=snapshot,
+        snapshot_connections=snapshot_connections,
+        database=database,
     ).run_round()
 
 
@@ -139,15 +165,24 @@ class SyncJob:
         group: str | None = None,
         take_over: bool = False,
         deletion_vectors: bool | None = None,
+        tables: str | Sequence[str] | None = None,
+        snapshot: str | Sequence[str] = (),
+        snapshot_connections: int = DEFAULT_CONNECTIONS,
+        database: str | None = None,
     ) -> None:
         topics = parse_topics(topic)
         expect_valid_names(topics, group)
         BodyOptions().updated(given_options(time_zone=time_zone), BodyFormat.json)  # checks the zone
+        FeedRequest.parse((), None, None, tables, rebuild=False, take_over=False)  # checks the patterns
+        sources = parse_sources(snapshot, snapshot_connections)
+        self._catalog = None if database is None else LakeCatalog(context, database)
         self._request = ArchiveRequest(resolve_access(namesrv), topics, group=group, isolates_topics=True)
         self._context, self._backoff = context, Backoff(context)
         self._steps = Steps(context.spark, self._backoff)
-        self._lake = Lake(
-            context, _lake_uri(context, to), self._steps, time_zone, take_over, deletion_vectors
+        uri = _lake_uri(context, to)
+        self._lake = Lake(context, uri, self._steps, time_zone, take_over, deletion_vectors, tables)
+        self._snapshots = (
+            Snapshots(context, f"{uri}/canal", sources, snapshot_connections) if sources else None
         )
         self._last_archive: ArchiveResult | None = None
         self._dispatched = -math.inf
@@ -159,12 +194,16 @@ class SyncJob:
         if not StoreTables(context.spark, context.store_uri).exists():
             _expect_cluster(self._request)
         create_if_missing(context)
+        if self._snapshots is not None:
+            self._snapshots.prepare()
 
     @contextmanager
     def repeating(self, every: float | None, lasting: float | None = None) -> Iterator[None]:
         """Within the block, unless `every` is None, rewrites are spaced, and slow steps continue during any later rounds."""
         self._steps.overlaps_rounds = every is not None and (lasting is None or lasting > every)
         self._lake.spacing = None if every is None else RewriteSpacing(self._context, every)
+        if self._snapshots is not None:
+            self._snapshots.is_repeating = every is not None
         with self._steps.running():
             yield
 
@@ -186,7 +225,9 @@ class SyncJob:
         context.store.read_settings_again()
         archive, outage = self._archive()
         archived = {topic for topic, _, _ in read_archive_positions(context.store.snapshot()) if topic}
-        topics = archived & set(self._request.topics or archived)
+        topics = {topic for topic in archived if matches(topic, self._request.topics)}
+        if outage is None:
+            self._warn_of_unused_patterns(archived)
         if archived - topics != self._left_out:
             self._left_out = archived - topics
             self._lake.report_left_out(self._left_out)
@@ -197,17 +238,27 @@ class SyncJob:
             raise outage
         return self._report(topics, archive, outage)
 
+    def _warn_of_unused_patterns(self, archived: set[str]) -> None:
+        for pattern in self._request.topics:
+            if (
+                "*" in pattern
+                and not pattern.startswith("!")
+                and not any(matches(each, [pattern]) for each in archived)
+            ):
+                self._context.warn_once(f"no topic matches {pattern!r} yet")
+
     def _report(self, topics: set[str], archive: ArchiveResult, outage: StoreError | None) -> SyncResult:
         """Sum up the steps that have ended. Raises their failures, and the cluster's."""
         results, self._results, spacing = self._results, [], self._lake.spacing
         refreshed = [each for each in results if isinstance(each, MaterializeResult)]
         # These are copied, because running steps change them.
         of_steps, of_feeds = (
-            sorted(self._backoff.errors.copy().items()),
+            sorted((self._backoff.errors | (self._snapshots.errors if self._snapshots else {})).items()),
             sorted(self._lake.feed_errors.copy().items()),
         )
         errors = [(f"{capitalized(name)}: {error}", error) for name, error in of_steps]
         errors += [(str(error), error) for _, own in of_feeds for error in own]
+        loaded = sum(each.tables for each in results if isinstance(each, SnapshotResult))
         result = SyncResult(
             topics=len(topics),
             archived=archive.archived,
@@ -221,11 +272,15 @@ class SyncJob:
             maintain=next((each for each in results if isinstance(each, MaintainResult)), None),
             decisions=dict(sorted(self._lake.decisions.copy().items())),
             deferred_seconds=None if spacing is None else spacing.deferred_seconds or 0.0,
+            loaded_tables=None if self._snapshots is None else loaded,
         )
         if outage is not None or errors:
             self._has_caught_up = False
             raise round_failure(outage, errors, result)
-        if not (self._has_caught_up or result.lag or {*self._steps.uncollected} - {_MAINTENANCE}):
+        is_busy = {*self._steps.uncollected} - {_MAINTENANCE, _CATALOG} or (
+            self._steps.overlaps_rounds and loaded
+        )
+        if not (self._has_caught_up or result.lag or is_busy):
             self._has_caught_up = True
             self._context.info("the tables have caught up with the cluster")
         return result
@@ -234,7 +289,8 @@ class SyncJob:
         """Return the counts and the cluster's failure, if any. There are no counts if it has never answered."""
         outage = None
         try:
-            self._last_archive = run_archive(self._context, self._request)
+            with nullcontext() if self._snapshots is None else self._snapshots.appending:
+                self._last_archive = run_archive(self._context, self._request)
         except PartialFailureError as failure:
             self._last_archive, outage = failure.result, failure
         except RemotingError as failure:
@@ -251,11 +307,29 @@ class SyncJob:
             "the maintenance schedule", lambda: is_maintenance_due(context.store.snapshot(), context.now_ms)
         )
         self._results += self._lake.refresh(topics, even_idle=bool(is_due))
+        self._load_and_register(topics)
         if time.monotonic() - self._dispatched >= DISPATCH_SECONDS:
             self._backoff.attempt("dispatch", self._dispatch)
         if can_maintain:
             steps.start(_MAINTENANCE, partial(self._maintain, self._left_out) if is_due else self._compact)
             self._results += steps.collect()
+
+    def _load_and_register(self, topics: set[str]) -> None:
+        steps = self._steps
+        if self._snapshots is not None and steps.can_start(_SNAPSHOTS):
+            steps.start(_SNAPSHOTS, self._snapshots.run)
+            self._results += (ended := steps.collect())
+            if any(isinstance(each, SnapshotResult) for each in ended):
+                self._results += self._lake.refresh(topics)
+        if self._catalog is not None and steps.can_start(_CATALOG):
+            steps.start(_CATALOG, partial(self._register, self._catalog))
+            self._results += steps.collect()
+
+    def _register(self, catalog: LakeCatalog) -> None:
+        sources = self._lake.sources()
+        for uri in self._lake.retired.copy() - sources.keys():
+            catalog.unregister(uri)
+        catalog.register(sources)
 
     def _dispatch(self) -> None:
         dispatch(self._context)
@@ -276,10 +350,10 @@ def _expect_cluster(request: ArchiveRequest) -> None:
     """Raise unless a name server answers and has any of the named topics, so that a typo creates no store."""
     failures = []
     with Client(request.access) as client:
-        if not request.topics:
+        if request.lists_topics or not request.named:
             client.topics()
             return
-        for topic in request.topics:
+        for topic in request.named:
             try:
                 client.route(topic)
                 return

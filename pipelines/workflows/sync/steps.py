@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.storage.store.threads import SCHEDULER_POOL, spark_thread_pool, table_threads
-from commitlake.pipelines.workflows.sync.backoff import Backoff
+from commitlake.pipelines.workflows.backoff import Backoff
 
 T = TypeVar("T")
 

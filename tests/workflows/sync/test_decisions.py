@@ -7,7 +7,7 @@ from datetime import datetime
 from commitlake.pipelines.storage.body_schemas.proposal import has_only_data_keys
 from commitlake.pipelines.storage.body_schemas.shapes import summarize
 from commitlake.pipelines.storage.rocketmq.settings import Settings
-from commitlake.pipelines.workflows.sync.backoff import Pause
+from commitlake.pipelines.workflows.backoff import Pause
 from commitlake.pipelines.workflows.sync.decision import feed_format
 from commitlake.pipelines.workflows.sync.directories import choose_directory, directory_names
 from commitlake.pipelines.workflows.sync.upkeep import last_maintenance_hour

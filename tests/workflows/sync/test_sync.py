@@ -13,7 +13,8 @@ from commitlake.pipelines.lake.feeds import rounds
 from commitlake.pipelines.lake.status import backlogs, target_statuses
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.workflows.sync import backoff, upkeep
+from commitlake.pipelines.workflows import backoff
+from commitlake.pipelines.workflows.sync import upkeep
 from commitlake.pipelines.workflows.sync.directories import directory_names
 from commitlake.pipelines.workflows.sync.operation import SyncJob
 from commitlake.schemas import COMMITLOG, JOB_RUNS

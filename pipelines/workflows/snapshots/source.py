@@ -1,0 +1,111 @@
+"""The database that --snapshot names, and how to connect to it."""
+
+import os
+import re
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field, replace
+from urllib.parse import unquote
+
+from pyspark.sql import SparkSession
+
+from commitlake.pipelines.engine.runtime.maven import Artifact, fetch_jars
+from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
+from commitlake.pipelines.engine.spark_internals.jdbc import JdbcConnection
+from commitlake.pipelines.engine.spark_internals.jvm import Py4JJavaError, innermost_text
+from commitlake.pipelines.errors import BadInput, StoreError, with_period
+
+# MariaDB's driver also speaks to MySQL, and unlike MySQL's own it is under the LGPL.
+DRIVER_ARTIFACT = Artifact(
+    "org.mariadb.jdbc",
+    "mariadb-java-client",
+    "3.5.11",
+    "42604178b9e57ec08ee0035079961516f086e455d0141f0b22c6eff29fb2fff4",
+)
+DRIVER = "org.mariadb.jdbc.Driver"
+USER_VARIABLE, PASSWORD_VARIABLE = "MYSQL_USER", "MYSQL_PASSWORD"
+# The settings under which values are read as the binlog has them. A task that waits for Spark must not be cut off.
+SESSION = "SET time_zone = '+00:00', sql_mode = '', net_write_timeout = 3600, wait_timeout = 86400"
+# So that a server which disappears fails the load, instead of holding it for good.
+_SOCKET_TIMEOUT_MS = 600_000
+_URL = re.compile(
+    r"jdbc:(?:mysql|mariadb)://(?P<host>[\w.:,\[\]-]+)/(?P<database>[^/?]+)(?:\?(?P<options>.*))?"
+)
+
+
+@dataclass(frozen=True)
+class MysqlSource:
+    """A database and the account that reads it. `options` are the driver's, from the URL."""
+
+    host: str
+    database: str
+    options: dict[str, str]
+    password: str = field(repr=False)
+
+    @classmethod
+    def parse(cls, url: str) -> "MysqlSource":
+        """Check a URL, and take the account from the environment. The errors never quote the URL."""
+        address, _, query = url.partition("?")
+        if "@" in address or re.search("(?i)password|pwd", query):
+            raise BadInput(
+                "--snapshot has an account or a password in its URL, which other users of this machine can see. Set "
+                f"{USER_VARIABLE} and {PASSWORD_VARIABLE} instead.",
+                code="CREDENTIALS_IN_URI",
+            )
+        if (found := _URL.fullmatch(url)) is None:
+            raise BadInput(
+                "--snapshot is not a URL such as jdbc:mysql://HOST:3306/DATABASE.", code="INVALID_OPTION"
+            )
+        pairs = (each.partition("=") for each in (found["options"] or "").split("&") if each)
+        options = {name: unquote(value) for name, _, value in pairs}
+        if not options.setdefault("user", os.environ.get(USER_VARIABLE, "")):
+            raise BadInput(
+                f"--snapshot needs an account. Set {USER_VARIABLE} and {PASSWORD_VARIABLE}, for example to Canal's.",
+                code="MISSING_OPTION",
+            )
+        return cls(found["host"], unquote(found["database"]), options, os.environ.get(PASSWORD_VARIABLE, ""))
+
+    def __str__(self) -> str:
+        return f"{self.host}/{self.database}"
+
+    @property
+    def url(self) -> str:
+        """Spark chooses MySQL's quoting by this scheme."""
+        return f"jdbc:mysql://{self.host}/?permitMysqlScheme"
+
+    @property
+    def properties(self) -> dict[str, str]:
+        return {"socketTimeout": str(_SOCKET_TIMEOUT_MS), **self.options, "password": self.password}
+
+
+@contextmanager
+def connected(spark: SparkSession, source: MysqlSource) -> Iterator[tuple[JdbcConnection, MysqlSource]]:
+    """Yield a connection, and the source with the TLS mode that worked.
+
+    Like MySQL's own clients, it uses TLS if the server offers it, unless the URL sets a mode.
+
+    Raises:
+        StoreError: If the driver cannot be loaded, or the server refuses the connection.
+    """
+    runtime = HadoopRuntime(spark)
+    if not runtime.has_class(DRIVER):
+        runtime.add_jars(fetch_jars([DRIVER_ARTIFACT]))
+    has_mode = any(name.lower() in ("sslmode", "usessl") for name in source.options)
+    attempts = (
+        [source] if has_mode else [replace(source, options={**source.options, "sslMode": "trust"}), source]
+    )
+    for attempt in attempts:
+        try:
+            connection = JdbcConnection(spark, DRIVER, attempt.url, attempt.properties)
+            break
+        except Py4JJavaError as failure:
+            cause = innermost_text(failure)
+            if attempt is source or "ssl not enabled" not in cause:
+                raise StoreError(
+                    f"Cannot connect to MySQL at {source.host} as {source.options['user']}: {with_period(cause)} Check the "
+                    f"address, {USER_VARIABLE} and {PASSWORD_VARIABLE}.",
+                    code="DATABASE_UNREACHABLE",
+                ) from None
+    with closing(connection):
+        connection.rows(SESSION)
+        yield connection, attempt

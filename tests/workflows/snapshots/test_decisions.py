@@ -1,0 +1,135 @@
+"""Which tables are loaded, when a read may begin, and what --snapshot accepts."""
+
+import pytest
+
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.lake.feeds import problems
+from commitlake.pipelines.lake.feeds.column_types import TEXT
+from commitlake.pipelines.lake.feeds.loads import LoadedTable
+from commitlake.pipelines.lake.feeds.source_table import SourceColumn, SourceTable
+from commitlake.pipelines.lake.targets.definition import Definition
+from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC, FeedState, Loaded, Problem, TableEntry
+from commitlake.pipelines.workflows.snapshots import visibility
+from commitlake.pipelines.workflows.snapshots.choice import as_canal_sends_it, tables_to_load
+from commitlake.pipelines.workflows.snapshots.source import MysqlSource
+
+FEED = Definition(f"Binlog,{LOADS_TOPIC}", changes="canal", tables=("!*.left_out",))
+
+
+def complete(*found, **more):
+    return TableEntry(["Binlog"], True, has_start=True, start_offset=50, problems=list(found), **more)
+
+
+def test_incomplete_and_differing_tables_are_loaded():
+    loaded = Loaded(100, ended_ms=0, repeats=1)
+    entries = {
+        "created": complete(),
+        "loaded": complete(loaded=loaded),
+        "partial": TableEntry(["Binlog"], True),
+        "differs": complete(Problem(problems.NEW_DEFAULT, 200), loaded=loaded),
+        "unconvertible": complete(Problem(problems.VALUE, 70), loaded=loaded),
+        "two_servers": complete(Problem(problems.MIXED, 200)),
+        "stopped": TableEntry(["Binlog"], stop=Problem(problems.NO_ZONE, 0)),
+        "dropped": complete(is_dropped=True),
+    }
+    state = FeedState({("shop", name): entry for name, entry in entries.items()})
+    existing = [*state.tables, ("shop", "unmentioned"), ("shop", "left_out")]
+
+    def chosen(now_ms):
+        return [table for _, table in tables_to_load(state, FEED, existing, now_ms)]
+
+    assert chosen(None) == chosen(240_000) == ["differs", "partial", "unmentioned"]
+    assert chosen(239_999) == ["partial", "unmentioned"]
+    state.note_losses("Binlog", 3, 300)
+    assert {"created", "loaded"} < {*chosen(None)}
+
+
+def test_columns_that_canal_filters_out_are_not_read():
+    table = LoadedTable("shop", "users", dict.fromkeys(("id", "Name", "phone"), "text"), ("id",))
+
+    def read(*names, lanes=("Binlog 0",)):
+        columns = [SourceColumn(name.lstrip("-"), TEXT, is_retired=name.startswith("-")) for name in names]
+        return list(as_canal_sends_it(table, SourceTable(columns, lanes=list(lanes))).columns)
+
+    assert read("id", "name") == read("id", "name", "-phone") == ["id", "Name"]
+    assert read("id", "renamed") == read("name") == read("id", lanes=()) == list(table.columns)
+
+
+@pytest.mark.parametrize(
+    ("url", "code"),
+    [
+        ("jdbc:mysql://db/shop?user=a&password=s3cret", "CREDENTIALS_IN_URI"),
+        ("jdbc:mysql://a:s3cret@db/shop", "CREDENTIALS_IN_URI"),
+        ("jdbc:mysql://(host=db,password=s3cret)/shop", "INVALID_OPTION"),
+        ("jdbc:mysql://db:3306", "INVALID_OPTION"),
+        ("jdbc:postgresql://db/shop", "INVALID_OPTION"),
+        ("jdbc:mysql://db/shop", "MISSING_OPTION"),
+    ],
+)
+def test_bad_url_is_not_quoted(url, code, monkeypatch):
+    monkeypatch.delenv("MYSQL_USER", raising=False)
+    with pytest.raises(BadInput) as raised:
+        MysqlSource.parse(url)
+    assert (raised.value.code, "s3cret" in str(raised.value)) == (code, False)
+
+
+def test_password_is_not_shown(monkeypatch):
+    monkeypatch.setenv("MYSQL_PASSWORD", "s3cret")
+    source = MysqlSource.parse("jdbc:mysql://db:3306/shop?user=canal&sslMode=verify-full")
+    assert (
+        source.properties.items() >= {"user": "canal", "password": "s3cret", "sslMode": "verify-full"}.items()
+    )
+    assert "s3cret" not in f"{source} {source!r} {source.url}"
+
+
+class Server:
+    """Answers from functions of the seconds that have been slept."""
+
+    def __init__(self, monkeypatch, **state):
+        self.now, self.state = 0.0, state
+        monkeypatch.setattr(visibility, "time", self)
+
+    def monotonic(self):
+        return self.now
+
+    def sleep(self, seconds):
+        self.now += seconds
+
+    def __call__(self, sql):
+        state = {name: value(self.now) for name, value in self.state.items()}
+        if "semi_sync" in sql:
+            status = {"wait_sessions": state.get("waiting", 0), "yes_tx": state.get("acknowledged", 0)}
+            return [
+                {"variable_name": f"Rpl_semi_sync_source_{name}", "value": str(n)}
+                for name, n in status.items()
+            ]
+        if "REPLICA" in sql:
+            return [{"seconds_behind_source": state["lag"]}] if "lag" in state else []
+        if "XA" in sql:
+            return [{"data": name} for name in state.get("prepared", ())]
+        return [{"value": state.get("read_only", "0")}]
+
+
+@pytest.mark.parametrize(
+    ("state", "seconds"),
+    [
+        ({}, 0),
+        ({"waiting": lambda now: int(now < 10)}, 10),
+        ({"waiting": lambda _: 2, "acknowledged": int}, 3),
+        ({"lag": lambda _: "30"}, 31),
+        ({"lag": lambda _: None}, 0),
+        ({"prepared": lambda now: ["a"] if now < 5 else ["b"]}, 5),
+    ],
+)
+def test_read_waits_for_what_canal_has_seen(state, seconds, monkeypatch):
+    visibility.await_visibility(server := Server(monkeypatch, **state))
+    assert server.now - visibility.COMMIT_SECONDS == pytest.approx(seconds, abs=0.3)
+
+
+@pytest.mark.parametrize(
+    "state", [{"lag": lambda _: None, "read_only": lambda _: "1"}, {"waiting": lambda _: 1}]
+)
+def test_server_that_stays_behind_is_not_read(state, monkeypatch):
+    with pytest.raises(StoreError) as raised:
+        visibility.await_visibility(Server(monkeypatch, **state))
+    assert raised.value.code == "DATABASE_NOT_READY"
