@@ -3,6 +3,7 @@
 import json
 import time
 from contextlib import ExitStack, suppress
+from operator import itemgetter
 
 import pytest
 
@@ -101,11 +102,11 @@ def test_loaded_values_equal_those_of_canal(shop, cluster, spark, commitlake, tm
         "visits",
     ]
     assert shop.difference(lake, "lines_") == shop.difference(lake, "nothing") == ""
-    loaded, sent = (
-        scan(lake / "canal/shop" / name).drop(["message_offset"]).sort_by("id") for name in ("kinds", "twins")
-    )
+    loaded, sent = (scan(lake / "canal/shop" / name).drop(["message_offset"]) for name in ("kinds", "twins"))
     assert loaded.schema == sent.schema
-    for one, other in zip(loaded.to_pylist(), sent.to_pylist(), strict=True):
+    for one, other in zip(
+        *(sorted(each.to_pylist(), key=itemgetter("id")) for each in (loaded, sent)), strict=True
+    ):
         for row in (one, other):
             row["doc"] = row["doc"] and [json.loads(row["doc"])]  # Canal has other spaces
         assert one == other
@@ -187,6 +188,8 @@ loading.Loader._put = lambda *arguments: (put(*arguments), pathlib.Path({str(tmp
         store.sync(cluster.address, to=str(lake), snapshot=shop.url)
         store.materialize(to=str(lake / "canal"), **options)
         assert (problems(store, lake), shop.difference(lake, "orders")) == ({}, "")
+
+    assert not list(tmp_path.glob("store/_staging/*"))
 
     # A load says that it may bring back an erased person.
     store.erase("contains(body_text, 'buyer7@example.com')", "ticket 1")

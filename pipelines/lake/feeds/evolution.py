@@ -268,12 +268,17 @@ class TablePlan:
         assert event.shape is not None
         state, load, end = self.state, event.load, event.span.last_offset
         at, earlier = Moment(load.barrier, load.barrier), state.loaded
+        if (
+            max(state.cleared_at, state.renamed_at) >= at.position
+        ):  # a statement was placed after rows that follow it
+            return
         disorder = [
             each for each in state.problems if each.kind == problems.DISORDER and each.offset >= at.offset
         ]
         self.clear(at)
         state.problems, state.latent, state.columns, state.key = disorder, [], [], []
         state.changed_at, state.first_offset = at.position, at.offset
+        state.start_offset = at.offset - 1  # the message at the barrier follows it
         self.observe(event.shape, at)
         is_repeat = earlier is not None and load.ended_ms - earlier.ended_ms < _REPEAT_MS
         state.loaded = Loaded(end, load.ended_ms, earlier.repeats + 1 if earlier and is_repeat else 0)

@@ -18,6 +18,7 @@ from commitlake.pipelines.lake.feeds.replays import (
     furthest_position,
     mark_new_tables,
     note_left_out,
+    note_losses,
     plan_replay,
 )
 from commitlake.pipelines.lake.feeds.request import FeedRequest, feed_location
@@ -56,7 +57,6 @@ from commitlake.pipelines.lake.targets.rows import SMALL_RANGE_BYTES, target_ses
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.targets.target import APP_PREFIX, Target, TargetChange, change_target
 from commitlake.pipelines.lake.targets.upkeep import after_refresh, set_deletion_vectors
-from commitlake.pipelines.storage.log.archive_positions import read_losses
 from commitlake.pipelines.storage.log.redactions import last_redaction
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
@@ -282,8 +282,8 @@ def _step(context: JobContext, uri: str, progress: _Progress) -> tuple[Definitio
     )
     if end - min(starts) <= SMALL_RANGE_BYTES:
         tune_for_small_data(spark)
-    for topic in definition.topics if unfinished is None or this.end.offset >= offsets.next_offset else ():
-        state.note_losses(topic, read_losses(snapshot, topic)[0], end - 1)
+    if unfinished is None or end >= offsets.next_offset:
+        note_losses(snapshot, state, definition, end)
     with surveyed(snapshot, spark, definition, starts, end) as survey:
         work = FeedRound(spark, uri, log, state, position, this, survey)
         has_tables = work.plan()
@@ -345,6 +345,10 @@ def _reconfigure(
             f"the log was truncated at byte {decision.rewinds_to}, so the tables of {uri} are derived again"
         )
     if decision.action != "continue":
+        if definition.tables != stored.tables:
+            mark_new_tables(
+                change.spark, log, state, replace(stored, topic=definition.topic), feed.position.offset
+            )
         position = plan_replay(feed, log, state, decision, gaps)
         change.versions |= Round.after(feed, position).finished  # abandons an unfinished round
     elif Round.unfinished(feed) or (definition, patterns) == (stored, state.topic_patterns):

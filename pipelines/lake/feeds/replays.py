@@ -5,6 +5,7 @@ from functools import partial
 from itertools import takewhile
 
 from pyspark.sql import SparkSession
+from pyspark.sql import functions as F
 
 from commitlake.pipelines.lake.feeds import problems, sources
 from commitlake.pipelines.lake.feeds.names import resolved
@@ -15,6 +16,10 @@ from commitlake.pipelines.lake.targets.feed_state import FeedState, Round, Table
 from commitlake.pipelines.lake.targets.position import ABSENT, Position, continues, last_continued
 from commitlake.pipelines.lake.targets.resumption import Resumption, decide, expect_accepted, find_in_log
 from commitlake.pipelines.lake.targets.target import Target
+from commitlake.pipelines.storage.log.archive_positions import read_losses
+from commitlake.pipelines.storage.store.row_filter import between
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG
 
 
 def furthest_position(feed: Target) -> Position:
@@ -117,12 +122,28 @@ def mark_new_tables(
                     if event.topic in new_topics or not is_selected(name, stored.tables)
                 }
     for name in (each for each in marked if is_selected(each, definition.tables)):
-        state.tables.setdefault(name, TableEntry()).must_replay = True
+        new = TableEntry(left_out_at=None if is_selected(name, stored.tables) else 0)
+        state.tables.setdefault(name, new).must_replay = True
 
 
 def note_left_out(state: FeedState, definition: Definition, position: int) -> None:
     """Release the tables that are not selected, so that neither rounds nor retention wait for them."""
     for name, entry in state.tables.items():
-        if not is_selected(name, definition.tables) and entry.left_out_at is None:
-            entry.left_out_at = entry.stop.offset if entry.stop else position
+        if not is_selected(name, definition.tables):
+            if entry.left_out_at is None:
+                entry.left_out_at = entry.stop.offset if entry.stop else position
             entry.stop, entry.must_replay = None, False
+
+
+def note_losses(snapshot: Snapshot, state: FeedState, definition: Definition, end: int) -> None:
+    """Note the messages that the cluster deleted before they were archived, which the store only counts by topic."""
+    for topic in definition.topics:
+        (count, noticed_ms), known = read_losses(snapshot, topic), state.losses.get(topic)
+        if known is None and count:  # these may be much older than the round
+            later = snapshot.read(COMMITLOG, between("store_timestamp", noticed_ms))
+            state.losses[topic] = (
+                count,
+                min(end - 1, later.agg(F.min("physical_offset")).collect()[0][0] or end),
+            )
+        elif known is None or count not in (0, known[0]):
+            state.losses[topic] = count, end - 1 if count else -1

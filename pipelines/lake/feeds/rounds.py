@@ -86,7 +86,8 @@ class FeedLog:
         return max([self.offsets.min_offset, *lost, *(self._starts[topic] for topic in topics)])
 
     def has_all_of(self, state: SourceTable) -> bool:
-        return state.first_offset == NEVER or state.first_offset >= self.complete_from(state.topics)
+        topics = self.definition.topics if state.loaded else state.topics  # as a survey requires of a load
+        return state.first_offset == NEVER or state.first_offset >= self.complete_from(topics)
 
     def retained_from(self, topic: str, offset: int) -> int:
         """Return the first offset, from a given one on, from which retention has kept all of a topic's messages."""
@@ -156,8 +157,8 @@ class FeedRound:
         state: The feed's state, which the round updates.
         outcomes: The tables that this run has written.
         failures: The exceptions that stopped tables. Their texts may quote rows, so the feed does not store them.
-        needs_waiting: Whether a statement or a message out of order concerns a waiting table. Other tables may depend
-            on its outcome, so the round must be planned again, without deferring any.
+        needs_waiting: Whether a statement, a load or a message out of order concerns a waiting table. Other tables may
+            depend on its outcome, so the round must be planned again, without deferring any.
     """
 
     def __init__(
@@ -179,12 +180,9 @@ class FeedRound:
         self._bases: dict[TableName, Target] = {}
         self._plans: dict[TableName, TablePlan] = {}
         self._replayed: set[TableName] = set()
-        statements = (each for each in self._events if isinstance(each, StatementEvent))
+        urgent = (each for each in self._events if isinstance(each, StatementEvent) or each.load)
         self.needs_waiting = any(
-            name in log.waiting
-            for each in statements
-            if each.span.last_offset >= position
-            for name in each.names
+            name in log.waiting for each in urgent if each.span.last_offset >= position for name in each.names
         )
 
     def plan(self) -> bool:
@@ -338,11 +336,16 @@ class FeedRound:
             is_deleted = entry.is_written and not table.version.exists
             if is_deleted and self._log.complete_from(entry.topics) > max(0, entry.start_offset):
                 plan.state.report(Problem(problems.LOST_MESSAGES, 0))
-            return plan
+            return plan if table.version.exists else self._with_gap(plan, entry)
         plan = replay_plan(stored_plan(name, table, 0), table, self._log, entry.lost_from)
         if entry.has_new_zone and any(each.type.family == "instant" for each in plan.state.columns):
             plan.state.report(Problem(problems.NEW_ZONE, 0))
-        if entry.left_out_at is not None and self._log.complete_from(entry.topics) > entry.left_out_at:
+        return self._with_gap(plan, entry)
+
+    def _with_gap(self, plan: TablePlan, entry: TableEntry) -> TablePlan:
+        """Report a table whose messages may have expired while it was not selected."""
+        topics = entry.topics or self._log.definition.topics
+        if entry.left_out_at is not None and self._log.complete_from(topics) > entry.left_out_at:
             plan.state.report(Problem(problems.LOST_MESSAGES, entry.left_out_at))
         return plan
 

@@ -231,11 +231,6 @@ class FeedState:
             earlier = self.unreadable_counts.get(topic, 1) if topic in self.unreadable else 0
             self.unreadable[topic], self.unreadable_counts[topic] = last_offset, earlier + count
 
-    def note_losses(self, topic: str, count: int, offset: int) -> None:
-        """Record the store's count of a topic's lost messages, if it has changed. They would have been below `offset`."""
-        if count and count != self.losses.get(topic, (0, 0))[0]:
-            self.losses[topic] = count, offset
-
     def note_doubt(self, kind: str, offset: int, stamp: int) -> None:
         """Record a message that may concern any table, unless it is known or ignored."""
         last_offset, last_stamp = self.doubts.get(kind, (-1, 0))

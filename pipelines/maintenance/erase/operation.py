@@ -126,8 +126,8 @@ def erase(
     for table in (PROGRESS, ERASURES):
         snapshot.version(table)  # pinned first, so that they are never ahead of the log
     log_end = read_log_offsets(snapshot).next_offset
-    predicate = Predicate.parse(snapshot, where, topic)
     expect_no_snapshots(snapshot, topic)
+    predicate = Predicate.parse(snapshot, where, topic)
     with context.progress("searching", None):
         selection = select(snapshot, predicate, _searchable_slaves(context, snapshot), expired_where or {})
     result = _summary(context, snapshot, predicate, selection)

@@ -1,15 +1,25 @@
 """Decide which tables of a Canal feed need a snapshot, and with which columns. Nothing here uses Spark."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from commitlake.pipelines.lake.feeds import problems
 from commitlake.pipelines.lake.feeds.loads import LoadedTable
 from commitlake.pipelines.lake.feeds.source_table import SourceTable
 from commitlake.pipelines.lake.targets.definition import Definition
-from commitlake.pipelines.lake.targets.feed_state import FeedState, Loaded, TableName, is_selected
+from commitlake.pipelines.lake.targets.feed_state import (
+    LOADS_TOPIC,
+    FeedState,
+    Loaded,
+    Problem,
+    TableName,
+    is_selected,
+)
 
 _MINUTE_MS, _DAY_MS = 60_000, 86_400_000
+# Canal may be this far behind without a warning.
+_CANAL_DELAY_MS = 5 * _MINUTE_MS
+_GAPS = (problems.OPAQUE, problems.UNREADABLE, problems.UNARCHIVED, problems.SKIPPED, problems.LOST_MESSAGES)
 
 
 def tables_to_load(
@@ -28,7 +38,7 @@ def tables_to_load(
         found = problems.problems_of(feed, entry, definition)
         if (
             entry.is_dropped
-            or entry.stop
+            or problems.is_stopped(entry)
             or entry.must_replay
             or any(each.kind == problems.MIXED for each in found)
         ):
@@ -63,3 +73,26 @@ def as_canal_sends_it(table: LoadedTable, known: SourceTable | None) -> LoadedTa
     return replace(
         table, columns={name: kind for name, kind in table.columns.items() if name.lower() in sent}
     )
+
+
+def may_have_missed_a_statement(found: Collection[Problem], last_position: int) -> bool:
+    """Return whether a table may have columns that no message has shown, because none followed a gap in its messages."""
+    return any(each.kind in _GAPS and each.offset >= last_position for each in found)
+
+
+def uncaptured_tables(
+    feed: FeedState, definition: Definition, changed_ms: Mapping[TableName, int], listed_ms: int
+) -> list[TableName]:
+    """Return the tables that have changed since their snapshot, but of which Canal has sent nothing.
+
+    Args:
+        changed_ms: The last change of each table, as the database gave it at `listed_ms`.
+    """
+    return [
+        name
+        for name, entry in sorted(feed.tables.items())
+        if is_selected(name, definition.tables)
+        and entry.topics == [LOADS_TOPIC]
+        and entry.loaded is not None
+        and entry.loaded.ended_ms < min(changed_ms.get(name, 0), listed_ms - _CANAL_DELAY_MS)
+    ]

@@ -1,14 +1,17 @@
 """Load one table: read all of it, then put its rows and the end marker."""
 
+import hashlib
 import secrets
-from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack
+import uuid
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from itertools import islice
 
 from pyspark.sql import DataFrame, Observation
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.files import hadoop_path, length_of
 from commitlake.pipelines.engine.spark_internals.jdbc import JdbcConnection
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.errors import StoreError
@@ -19,7 +22,7 @@ from commitlake.pipelines.lake.targets.rows import target_session
 from commitlake.pipelines.messaging.inputs.files import InputListing
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.produce.put_input import PutOptions, put_input
-from commitlake.pipelines.messaging.produce.staging import temporarily_staged
+from commitlake.pipelines.messaging.produce.staging import stage, staged_files
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.role import expect_master
 from commitlake.pipelines.workflows.snapshots.messages import read_messages
@@ -29,6 +32,8 @@ from commitlake.pipelines.workflows.snapshots.tables import describe, estimate, 
 _PUT = PutOptions(InputOptions("parquet"))
 # More than a record's header and properties.
 _RECORD_BYTES = 1024
+# A file that is gone if a concurrent load of the table has deleted any of this one's.
+_CLAIM = "claim"
 
 
 @dataclass(frozen=True)
@@ -46,23 +51,24 @@ class Loader:
     connections: int
     appending: Callable[[], AbstractContextManager[object]]
 
-    def load(self, table: LoadedTable, barrier: int) -> tuple[int, int]:
+    def load(self, table: LoadedTable, described: LoadedTable, barrier: int) -> tuple[int, int]:
         """Return the number of rows, and the offset after the end marker.
 
         Nothing is put until all rows are read, so a table that keeps failing does not fill the log.
 
         Args:
+            described: The table with all its columns, as it was after the barrier.
             barrier: An offset of the log. Readers must already see every change before it.
 
         Raises:
             StoreError: If the table's columns changed during the read.
         """
         context, name = self.context, (table.database, table.table)
-        load_id, before = 10**14 + secrets.randbelow(10**14), describe(self.connection, name)
-        with ExitStack() as staged:
+        load_id = 10**14 + secrets.randbelow(10**14)
+        with self._staging(table, load_id) as staged:
             parts = self._read(table, load_id, staged)
             now = self.connection.rows("SELECT CEILING(UNIX_TIMESTAMP(NOW(3)) * 1000) AS ms")[0]["ms"]
-            if describe(self.connection, name) != before:
+            if describe(self.connection, name) != described:
                 raise StoreError(
                     "Its columns changed during the read. It is safe to retry.", code="FEED_SCHEMA_CHANGED"
                 )
@@ -77,9 +83,29 @@ class Loader:
                 F.lit(MARKERS_QUEUE).alias("queue_id"),
                 F.lit(table.marker(load)).alias("body"),
             )
+            if length_of(context.spark, f"{staged}/{_CLAIM}") is None:
+                raise StoreError(
+                    "Another run has begun to load it. It is safe to retry.", code="COMMIT_CONFLICT"
+                )
             return load.rows, self._put(self._stage(marker, staged), f"snapshot-{load_id}-end")
 
-    def _read(self, table: LoadedTable, load_id: int, staged: ExitStack) -> list[tuple[InputListing, int]]:
+    @contextmanager
+    def _staging(self, table: LoadedTable, load_id: int) -> Iterator[str]:
+        """Yield a directory for a load's messages, after deleting the copies of the table that killed loads have left."""
+        store, name = (
+            self.context.store,
+            hashlib.sha256(repr((table.database, table.table)).encode()).hexdigest(),
+        )
+        directory = f"{store.path_of('_staging')}/snapshot-{name[:32]}"
+        store.remove(directory)
+        claim, files = hadoop_path(self.context.spark, f"{directory}/{load_id}/{_CLAIM}")
+        files.create(claim).close()
+        try:
+            yield f"{directory}/{load_id}"
+        finally:
+            store.remove(directory if files.exists(claim) else f"{directory}/{load_id}")
+
+    def _read(self, table: LoadedTable, load_id: int, staged: str) -> list[tuple[InputListing, int]]:
         """Stage the messages, a few ranges at a time. Return each part's files and number of rows."""
         context, settings = self.context, self.context.store.settings
         limit_bytes = min(settings["maxMessageSize"], settings.segment_bytes - _RECORD_BYTES)
@@ -101,8 +127,9 @@ class Loader:
             make_active(context.spark)
         return parts
 
-    def _stage(self, messages: DataFrame, staged: ExitStack) -> InputListing:
-        return staged.enter_context(temporarily_staged(self.context, messages, _PUT.input))
+    def _stage(self, messages: DataFrame, staged: str) -> InputListing:
+        stage(messages, directory := f"{staged}/{uuid.uuid4().hex}", _PUT.input)
+        return staged_files(self.context, directory, _PUT.input)
 
     def _put(self, listing: InputListing, batch_id: str) -> int:
         with self.appending():

@@ -3,40 +3,52 @@
 import math
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
+from itertools import takewhile
 
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.formatting import listed, plural
 from commitlake.pipelines.lake.feeds import sources
 from commitlake.pipelines.lake.feeds.loads import MARKERS_QUEUE
-from commitlake.pipelines.lake.feeds.tables import stored_state
+from commitlake.pipelines.lake.feeds.problems import problems_of
+from commitlake.pipelines.lake.feeds.tables import stored_plan
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_state import (
     LOADS_TOPIC,
     FeedState,
     Loaded,
+    Problem,
     TableName,
     open_feed,
     table_uri,
 )
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.messaging.consume.options import expect_number
-from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_make_topics
+from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_make_topics, read_topics
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.workflows.backoff import Backoff
-from commitlake.pipelines.workflows.snapshots.choice import as_canal_sends_it, next_load_ms, tables_to_load
+from commitlake.pipelines.workflows.snapshots.choice import (
+    as_canal_sends_it,
+    may_have_missed_a_statement,
+    next_load_ms,
+    tables_to_load,
+    uncaptured_tables,
+)
 from commitlake.pipelines.workflows.snapshots.loading import Loader
 from commitlake.pipelines.workflows.snapshots.source import MysqlSource, connected
-from commitlake.pipelines.workflows.snapshots.tables import describe, garbled_label_column, table_names
+from commitlake.pipelines.workflows.snapshots.tables import describe, garbled_label_column, list_tables
 from commitlake.pipelines.workflows.snapshots.visibility import await_visibility
 from commitlake.schemas import ERASURES
 
 DEFAULT_CONNECTIONS = 4
 # Tables share a barrier for this long, which saves waiting for the database each time. The feed reads from there again.
 _BARRIER_SECONDS = 30.0
+# How often the tables are listed, and those that were refused are checked again.
+_RECHECK_SECONDS = 600.0
 
 
 @dataclass(frozen=True)
@@ -61,29 +73,47 @@ class Snapshots:
     """Loads tables for the Canal feed in the directory `uri`. `run` may be on another thread than the rounds.
 
     Attributes:
-        appending: The process holds it while it appends to the log.
         is_repeating: Whether a table waits before it is loaded again.
+        is_ending: Set it to start no further table.
     """
 
     def __init__(
         self, context: JobContext, uri: str, databases: Sequence[MysqlSource], connections: int
     ) -> None:
         self._context, self._uri, self._sources, self._connections = context, uri, databases, connections
-        self._backoff, self.appending, self.is_repeating = Backoff(context), threading.Lock(), False
-        # By database, its tables when this process first connected. Canal announces later ones.
-        self._listed: dict[str, set[TableName]] = {}
-        # The tables that cannot be loaded, each with the state of the feed's entry at that time.
-        self._refused: dict[TableName, object] = {}
+        self._backoff, self.is_repeating, self.is_ending = Backoff(context), False, False
+        self._turnstile, self._append_lock = threading.Lock(), threading.Lock()
+        # By database, the last change of each table, and when they were listed. Canal announces later tables.
+        self._listed: dict[str, tuple[dict[TableName, int], float]] = {}
+        # The tables that cannot be loaded, and when that was found.
+        self._refused: dict[TableName, float] = {}
         # Each table's last load, until the feed shows that the table needs no other.
         self._unapplied: dict[TableName, Loaded] = {}
         # The feed's state shows all loads once it has reached this offset.
         self._settled_at = 0
 
     def prepare(self) -> None:
-        """Create the topic, before the first round. From then on, a table that awaits its snapshot is not `ok`."""
-        queues = MARKERS_QUEUE + 1
-        self._context.commit(lambda at: plan_make_topics(at, [TopicConfig(LOADS_TOPIC, queues, queues)]))
+        """Create the topic, before the first round. From then on, a table that awaits its snapshot is not `ok`.
+
+        Raises:
+            StoreError: If this is the store's first use of snapshots, and a database cannot be read.
+        """
+        if LOADS_TOPIC not in read_topics(self._context.store.snapshot()):
+            for source in self._sources:
+                self._list(source)
+            queues = MARKERS_QUEUE + 1
+            self._context.commit(lambda at: plan_make_topics(at, [TopicConfig(LOADS_TOPIC, queues, queues)]))
         self._settled_at = self._log_end()
+
+    @contextmanager
+    def appending(self) -> Iterator[None]:
+        """Take turns at appending to the log. With a single lock, the thread that releases it would take it again."""
+        with self._turnstile:
+            self._append_lock.acquire()
+        try:
+            yield
+        finally:
+            self._append_lock.release()
 
     @property
     def errors(self) -> dict[str, StoreError]:
@@ -91,103 +121,119 @@ class Snapshots:
         return self._backoff.errors.copy()
 
     def run(self) -> SnapshotResult | None:
-        """Load the tables that need it, one after the other. If none does, it does not connect to the database again."""
-        context = self._context
-        for source in (each for each in self._sources if each.database not in self._listed):
+        """Load the tables that need it, one after the other. If none does, it connects only once in _RECHECK_SECONDS."""
+        for source in filter(self._needs_listing, self._sources):
             self._backoff.attempt(_name_of(source), partial(self._list, source))
-        feed = open_feed(context.spark, self._uri)
-        if feed is None or feed.definition is None:
-            context.warn_once(
-                "--snapshot waits for Canal's first message, because changes made before Canal starts would be missed. "
-                "If Canal is running, change any row"
-            )
-            return None
-        if any(not rule.startswith(f"{sources.DEFAULT}=") for rule in feed.definition.source):
-            context.warn_once(
-                f"no snapshot is loaded, because {self._uri} has tables of several servers (--source)"
-            )
-            return None
-        if feed.position.offset < self._settled_at or LOADS_TOPIC not in feed.topics:
+        if (feed := self._open_feed()) is None or feed.definition is None:
             return None
         state, loaded, needed = FeedState.of(feed), 0, set[str]()
         for source in self._sources:
             due = self._due(source, state, feed.definition)
             needed |= {*map(_name_of, due)}
-            if due or source.database not in self._listed:
+            if due or self._needs_listing(source):
                 needed.add(_name_of(source))
             if due := [name for name in due if not self._backoff.is_paused(_name_of(name))]:
-                loaded += (
-                    self._backoff.attempt(_name_of(source), partial(self._load_all, source, due, state)) or 0
-                )
+                load_all = partial(self._load_all, source, due, state, feed.definition)
+                loaded += self._backoff.attempt(_name_of(source), load_all) or 0
         for name in self._backoff.errors.keys() - needed:
             del self._backoff.errors[name]
         return SnapshotResult(loaded) if loaded else None
 
-    def _due(self, source: MysqlSource, state: FeedState, definition: Definition) -> list[TableName]:
-        if (names := self._listed.get(source.database)) is None:
-            return []
-        databases = {source.database, *(name[0] for name in names)}  # MySQL may spell it in another case
-        names = names | {name for name in state.tables if name[0] in databases}
-        now_ms = self._context.now_ms if self.is_repeating else None
-        due = tables_to_load(state, definition, names, now_ms)
-        for name in self._unapplied.keys() - due:
-            if name[0] in databases:
-                del self._unapplied[name]
-        for name in self._unapplied.keys() & due:
+    def _open_feed(self) -> Target | None:
+        """Return the feed if it can take loads, and has applied the earlier ones."""
+        feed = open_feed(self._context.spark, self._uri)
+        if feed is None or feed.definition is None:
             self._context.warn_once(
-                f"{'.'.join(name)} is loaded again, because a statement changed it during its snapshot"
+                "--snapshot waits for Canal's first message, because changes made before Canal starts would be missed. "
+                "If Canal is running, change any row"
             )
-        return [
-            name
-            for name in due
-            if self._refused.get(name, ()) != _progress_of(state, name)
-            and (
-                name not in self._unapplied or now_ms is None or now_ms >= next_load_ms(self._unapplied[name])
+            return None
+        if any(not rule.startswith(f"{sources.DEFAULT}=") for rule in feed.definition.source):
+            self._context.warn_once(
+                f"no snapshot is loaded, because {self._uri} has tables of several servers (--source)"
             )
-        ]
+            return None
+        is_ready = feed.position.offset >= self._settled_at and LOADS_TOPIC in feed.topics
+        return feed if is_ready and not self.is_ending else None
+
+    def _needs_listing(self, source: MysqlSource) -> bool:
+        return source.database not in self._listed or _is_old(self._listed[source.database][1])
 
     def _list(self, source: MysqlSource) -> None:
         with connected(self._context.spark, source) as (connection, _):
-            self._listed[source.database] = set(table_names(connection, source))
+            self._listed[source.database] = list_tables(connection, source), time.monotonic()
 
-    def _load_all(self, source: MysqlSource, names: Sequence[TableName], state: FeedState) -> int:
+    def _due(self, source: MysqlSource, state: FeedState, definition: Definition) -> list[TableName]:
+        if source.database not in self._listed:
+            return []
+        context, (changed_ms, listed_at) = self._context, self._listed[source.database]
+        listed_ms = context.now_ms - round(1000 * (time.monotonic() - listed_at))
+        for name in uncaptured_tables(state, definition, changed_ms, listed_ms):
+            context.warn_once(
+                f"{'.'.join(name)} has changed in MySQL since its snapshot, but Canal has sent nothing of it. Check "
+                "canal.instance.filter.regex and --topic, or leave the table out with --tables"
+            )
+        databases = {source.database, *(name[0] for name in changed_ms)}  # MySQL may spell it in another case
+        names = {*changed_ms, *(name for name in state.tables if name[0] in databases)}
+        now_ms = context.now_ms if self.is_repeating else None
+        due = tables_to_load(state, definition, names, now_ms)
+        for name in names.intersection(self._unapplied).difference(due):
+            del self._unapplied[name]
+        return [name for name in due if self._may_try(name, now_ms)]
+
+    def _may_try(self, name: TableName, now_ms: int | None) -> bool:
+        if name in self._refused and not _is_old(self._refused[name]):
+            return False
+        if (last := self._unapplied.get(name)) is None:
+            return True
+        self._context.warn_once(
+            f"{'.'.join(name)} needs another snapshot, because a statement changed it during the last"
+        )
+        return now_ms is None or now_ms >= next_load_ms(last)
+
+    def _load_all(
+        self, source: MysqlSource, names: Sequence[TableName], state: FeedState, definition: Definition
+    ) -> int:
         loaded, barrier, since = 0, 0, -math.inf
         with connected(self._context.spark, source) as (connection, secured):
-            loader = Loader(self._context, connection, secured, self._connections, lambda: self.appending)
-            for name in names:
+            loader = Loader(self._context, connection, secured, self._connections, self.appending)
+            for name in takewhile(lambda _: not self.is_ending, names):
                 if time.monotonic() - since > _BARRIER_SECONDS:
                     barrier = self._log_end()
                     await_visibility(connection.rows)
                     since = time.monotonic()
-                has_loaded = self._backoff.attempt(_name_of(name), partial(self._load, loader, name, barrier))
-                if has_loaded is False:
-                    self._refused[name] = _progress_of(state, name)
-                loaded += bool(has_loaded)
+                found = problems_of(state, state.tables[name], definition) if name in state.tables else []
+                loaded += bool(
+                    self._backoff.attempt(_name_of(name), partial(self._load, loader, name, barrier, found))
+                )
         return loaded
 
-    def _load(self, loader: Loader, name: TableName, barrier: int) -> bool:
+    def _load(self, loader: Loader, name: TableName, barrier: int, found: Sequence[Problem]) -> bool:
         """Return False if the table does not exist or is refused."""
         context, label = self._context, ".".join(name)
         if (whole := describe(loader.connection, name)) is None:
+            self._refused[name] = time.monotonic()
             return False
-        if not whole.key:
-            context.warn_once(
-                f"{label} is not loaded, because it has no primary key by which to match its rows with Canal's changes. "
-                "Add one, or leave the table out with --tables"
+        known = stored_plan(name, Target(context.spark, table_uri(self._uri, name)), 0)
+        table = as_canal_sends_it(whole, known.state)
+        left_out = listed([each for each in whole.columns if each not in table.columns])
+        refusal = None
+        if not table.key:
+            refusal = "it has no primary key to match its rows with Canal's changes. Add one, or leave it out with --tables"
+        elif left_out and may_have_missed_a_statement(found, known.applied.position):
+            refusal = (
+                f"only Canal's next row of it can show whether Canal filters out {left_out}. Change any row"
             )
+        elif (column := garbled_label_column(loader.connection, table)) is not None:
+            refusal = f"MySQL's description of {column} garbles one of its labels"
+        if refusal is not None:
+            context.warn_once(f"{label} is not loaded, because {refusal}")
+            self._refused[name] = time.monotonic()
             return False
-        table = as_canal_sends_it(whole, stored_state(Target(context.spark, table_uri(self._uri, name))))
-        if (column := garbled_label_column(loader.connection, table)) is not None:
-            context.warn_once(
-                f"{label} is not loaded, because MySQL's description of {column} garbles one of its labels"
-            )
-            return False
-        if left_out := [each for each in whole.columns if each not in table.columns]:
-            context.warn_once(
-                f"the snapshot of {label} leaves out {listed(left_out)}, as Canal's messages do"
-            )
+        if left_out:
+            context.warn_once(f"the snapshot of {label} leaves out {left_out}, as Canal's messages do")
         context.info(f"{label}: reading a snapshot")
-        rows, self._settled_at = loader.load(table, barrier)
+        rows, self._settled_at = loader.load(table, whole, barrier)
         earlier = self._unapplied.get(name)
         self._unapplied[name] = Loaded(
             self._settled_at, context.now_ms, 0 if earlier is None else earlier.repeats + 1
@@ -208,7 +254,5 @@ def _name_of(step: MysqlSource | TableName) -> str:
     return f"the snapshot of {step if isinstance(step, MysqlSource) else '.'.join(step)}"
 
 
-def _progress_of(state: FeedState, name: TableName) -> object:
-    """Return a value that changes when a refused table may have become loadable, as it does with a new key."""
-    entry = state.tables.get(name)
-    return entry and (entry.start_offset, tuple(entry.problems))
+def _is_old(checked_at: float) -> bool:
+    return time.monotonic() - checked_at > _RECHECK_SECONDS

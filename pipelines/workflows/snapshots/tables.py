@@ -23,8 +23,8 @@ def quoted(*names: str) -> str:
     return ".".join(f"`{name.replace('`', '``')}`" for name in names)
 
 
-def table_names(connection: JdbcConnection, source: MysqlSource) -> list[TableName]:
-    """List the database's tables. Raises StoreError if the account sees no such database."""
+def list_tables(connection: JdbcConnection, source: MysqlSource) -> dict[TableName, int]:
+    """Return each table's last change in epoch milliseconds, or 0. Raises StoreError if the account sees no database."""
     if not connection.rows(
         "SELECT 1 FROM information_schema.schemata WHERE schema_name = ?", source.database
     ):
@@ -33,12 +33,15 @@ def table_names(connection: JdbcConnection, source: MysqlSource) -> list[TableNa
             "name, or grant SELECT on it.",
             code="DATABASE_NOT_FOUND",
         )
+    connection.rows(
+        "/*!80003 SET information_schema_stats_expiry = 0 */"
+    )  # by default, they are up to a day old
     rows = connection.rows(
-        "SELECT table_schema AS s, table_name AS t FROM information_schema.tables "
+        "SELECT table_schema AS s, table_name AS t, UNIX_TIMESTAMP(update_time) AS u FROM information_schema.tables "
         "WHERE table_schema = ? AND table_type = 'BASE TABLE'",
         source.database,
     )
-    return sorted((str(row["s"]), str(row["t"])) for row in rows)
+    return {(str(row["s"]), str(row["t"])): int(row["u"] or 0) * 1000 for row in rows}
 
 
 def describe(connection: JdbcConnection, name: TableName) -> LoadedTable | None:

@@ -220,7 +220,7 @@ class Lake:
                 self._materialize(uri, partial(materialize, context, to=uri))
 
         for each in self._registrations(topics):
-            if all(topic in topics for topic in each.topics):
+            if all(topic in topics or topic == LOADS_TOPIC for topic in each.topics):
                 attempts.attempt(each.uri, partial(release, each.uri))
         for uri, error in attempts.errors.items():
             context.warn(

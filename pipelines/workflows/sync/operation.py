@@ -214,6 +214,8 @@ class SyncJob:
     def await_steps(self) -> bool:
         """Wait for the steps of earlier rounds. Return whether there were any, which one more round must report."""
         self._steps.overlaps_rounds = False
+        if self._snapshots is not None:
+            self._snapshots.is_ending = True
         if not self._steps.uncollected:
             return False
         self._results += self._steps.collect()
@@ -289,7 +291,7 @@ class SyncJob:
         """Return the counts and the cluster's failure, if any. There are no counts if it has never answered."""
         outage = None
         try:
-            with nullcontext() if self._snapshots is None else self._snapshots.appending:
+            with nullcontext() if self._snapshots is None else self._snapshots.appending():
                 self._last_archive = run_archive(self._context, self._request)
         except PartialFailureError as failure:
             self._last_archive, outage = failure.result, failure

@@ -120,3 +120,16 @@ def test_erasure_keeps_the_other_rows_of_a_load(harness):
     feed.store.erase("contains(body_text, 'ann')", "ticket")
     assert feed.rows() == [(1, "bob"), (3, "cy")]
     assert (refresh(feed, rebuild=True), feed.rows()) == ({"shop.t": "ok"}, [(1, "bob"), (3, "cy")])
+
+
+def test_table_that_is_selected_too_late_is_reported(harness, monkeypatch):
+    feed = Feed(harness())
+    feed.append(person("INSERT", (1, "a")), person("INSERT", (1, "a"), table="once"))
+    feed.refresh(tables="!*.never")
+    feed.refresh(tables="*.t")
+    feed.append(*(person("INSERT", (2, "b"), table=name) for name in ("once", "never")))
+    retained = feed.refresh().next_offset
+    feed.append(*(person("INSERT", (3, "c"), table=name) for name in ("once", "never")))
+    monkeypatch.setattr(FeedLog, "complete_from", lambda *_: retained)
+    found = {each.table: each.code for each in feed.refresh(tables="*").tables}
+    assert found == dict.fromkeys(("shop.once", "shop.never"), "FEED_ROWS_MISSING")

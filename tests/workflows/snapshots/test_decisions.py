@@ -6,11 +6,17 @@ from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.lake.feeds import problems
 from commitlake.pipelines.lake.feeds.column_types import TEXT
 from commitlake.pipelines.lake.feeds.loads import LoadedTable
+from commitlake.pipelines.lake.feeds.replays import note_left_out
 from commitlake.pipelines.lake.feeds.source_table import SourceColumn, SourceTable
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC, FeedState, Loaded, Problem, TableEntry
 from commitlake.pipelines.workflows.snapshots import visibility
-from commitlake.pipelines.workflows.snapshots.choice import as_canal_sends_it, tables_to_load
+from commitlake.pipelines.workflows.snapshots.choice import (
+    as_canal_sends_it,
+    may_have_missed_a_statement,
+    tables_to_load,
+    uncaptured_tables,
+)
 from commitlake.pipelines.workflows.snapshots.source import MysqlSource
 
 FEED = Definition(f"Binlog,{LOADS_TOPIC}", changes="canal", tables=("!*.left_out",))
@@ -29,6 +35,7 @@ def test_incomplete_and_differing_tables_are_loaded():
         "differs": complete(Problem(problems.NEW_DEFAULT, 200), loaded=loaded),
         "unconvertible": complete(Problem(problems.VALUE, 70), loaded=loaded),
         "two_servers": complete(Problem(problems.MIXED, 200)),
+        "deferred": TableEntry(["Binlog"], True, stop=Problem(problems.DEFERRED, 0)),
         "stopped": TableEntry(["Binlog"], stop=Problem(problems.NO_ZONE, 0)),
         "dropped": complete(is_dropped=True),
     }
@@ -38,9 +45,9 @@ def test_incomplete_and_differing_tables_are_loaded():
     def chosen(now_ms):
         return [table for _, table in tables_to_load(state, FEED, existing, now_ms)]
 
-    assert chosen(None) == chosen(240_000) == ["differs", "partial", "unmentioned"]
-    assert chosen(239_999) == ["partial", "unmentioned"]
-    state.note_losses("Binlog", 3, 300)
+    assert chosen(None) == chosen(240_000) == ["deferred", "differs", "partial", "unmentioned"]
+    assert chosen(239_999) == ["deferred", "partial", "unmentioned"]
+    state.losses["Binlog"] = 3, 300
     assert {"created", "loaded"} < {*chosen(None)}
 
 
@@ -133,3 +140,24 @@ def test_server_that_stays_behind_is_not_read(state, monkeypatch):
     with pytest.raises(StoreError) as raised:
         visibility.await_visibility(Server(monkeypatch, **state))
     assert raised.value.code == "DATABASE_NOT_READY"
+
+
+def test_table_that_canal_does_not_capture_is_noticed():
+    loaded = Loaded(100, ended_ms=1_000)
+    entries = {name: TableEntry([LOADS_TOPIC], loaded=loaded) for name in ("changed", "quiet", "left_out")}
+    entries["captured"] = TableEntry(["Binlog", LOADS_TOPIC], loaded=loaded)
+    state = FeedState({("shop", name): entry for name, entry in entries.items()})
+    changed_ms = dict.fromkeys(state.tables, 2_000) | {("shop", "quiet"): 0}
+    found = [uncaptured_tables(state, FEED, changed_ms, listed_ms) for listed_ms in (3_000, 3_600_000)]
+    assert found == [[], [("shop", "changed")]]
+
+
+def test_only_a_later_row_shows_the_columns_after_a_gap():
+    gap = [Problem(problems.UNARCHIVED, 200), Problem(problems.UNKNOWN_ROW, 400)]
+    assert [may_have_missed_a_statement(gap, position) for position in (100, 300)] == [True, False]
+
+
+def test_left_out_table_awaits_no_replay():
+    state = FeedState({("shop", "left_out"): TableEntry(must_replay=True, left_out_at=10)})
+    note_left_out(state, FEED, 500)
+    assert (state.awaits_replay, state.tables["shop", "left_out"].left_out_at) == (False, 10)
