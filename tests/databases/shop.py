@@ -40,7 +40,7 @@ KINDS = {
     "fixed": ("BINARY(4)", "x'ff00'", "x'01020304'"),
     "doc": ("JSON", """'{"to": ["杭州", 1.5]}'""", "'null'"),
     "place": ("POINT", "POINT(1, 2)", "POINT(0, 0)"),
-    "odd `name`": ("INT", "1", "2"),
+    "odd name": ("INT", "1", "2"),
 }
 
 
@@ -66,7 +66,7 @@ class LiveShop:
         )
 
     def add_kinds(self):
-        columns = ", ".join(f"`{name.replace('`', '``')}` {kind}" for name, (kind, *_) in KINDS.items())
+        columns = ", ".join(f"`{name}` {kind}" for name, (kind, *_) in KINDS.items())
         rows = [*zip(*(values for _, *values in KINDS.values()), strict=True), ["NULL"] * len(KINDS)]
         self.run.sql(
             f"CREATE TABLE kinds (id INT PRIMARY KEY, {columns})",

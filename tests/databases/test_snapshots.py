@@ -55,7 +55,7 @@ def test_loaded_values_equal_those_of_canal(shop, cluster, spark, commitlake, tm
         "CREATE TABLE lines_ (buyer VARCHAR(9), token VARBINARY(4), day DATE, PRIMARY KEY (buyer, token, day))",
         "INSERT INTO lines_ VALUES ('a', x'ff', '2026-01-01'), ('A', x'00', '2026-01-01'), ('a', x'ff', '2026-01-02'), "
         "('b''', '', '2026-01-01'), ('中', x'80', '2026-01-01'), ('B', '', '2026-01-01'), ('', '', '2026-01-01')",
-        "CREATE TABLE nothing (id INT PRIMARY KEY)",
+        "CREATE TABLE nothing (`i``d` INT PRIMARY KEY)",
         "CREATE TABLE unwanted (id INT PRIMARY KEY)",
         "CREATE TABLE visits (page INT)",
         "CREATE TABLE moods (id INT PRIMARY KEY, mood ENUM('🙂', 'sad'))",
@@ -101,7 +101,8 @@ def test_loaded_values_equal_those_of_canal(shop, cluster, spark, commitlake, tm
         "twins",
         "visits",
     ]
-    assert shop.difference(lake, "lines_") == shop.difference(lake, "nothing") == ""
+    assert shop.difference(lake, "lines_") == ""
+    assert scan(lake / "canal/shop/nothing").to_pydict() == {"i`d": [], "message_offset": []}
     loaded, sent = (scan(lake / "canal/shop" / name).drop(["message_offset"]) for name in ("kinds", "twins"))
     assert loaded.schema == sent.schema
     for one, other in zip(
