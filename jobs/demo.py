@@ -54,7 +54,8 @@ STORY: tuple[tuple[str, *tuple[str | TableQuery, ...]], ...] = (
     ),
     (
         "commitlake takes over. It asks the shop about order 1090, learns that it was charged, and commits the payment.\n"
-        "It also appends a new order, 1091, and notes that this ends the import. --now keeps the story's clock.",
+        "It also appends a new order, 1091, and notes that this ends the import. --now keeps the story's clock.\n"
+        "Delivery skips 92 delayed messages and retries, because the broker had delivered them before the import.",
         f"""run_cycle --store {{dir}}/store --input {{dir}}/messages.jsonl \\
     --checker shop=commitlake.sample.shop:check_payment --now {TAKEOVER}""",
         """sql --store {dir}/store "SELECT keys, purpose, store_time FROM messages
@@ -86,6 +87,7 @@ STORY: tuple[tuple[str, *tuple[str | TableQuery, ...]], ...] = (
         "Canal sends the changes to the shop's MySQL database: three products are added, a teapot is sold, and the\n"
         "kettle is removed. This change feed becomes a copy of the table, with its columns, types and key.",
         f"put_messages --store {{dir}}/store --input {{dir}}/binlog.jsonl --now {REPORTED}",
+        "dispatch --store {dir}/store",
         "materialize --store {dir}/store --topic Binlog --changes canal --to {dir}/mysql",
         TableQuery("mysql/shop/stock", "SELECT sku, in_stock FROM {table} ORDER BY sku"),
     ),

@@ -9,10 +9,13 @@ import tarfile
 
 import pytest
 
+from commitlake.jobs.demo import TAKEOVER
 from commitlake.jobs.launch.cli import COMMAND_GROUPS
 from commitlake.jobs.launch.examples import EXAMPLES
 from commitlake.pipelines.engine.runtime.resources import SAMPLE
 from commitlake.pipelines.engine.runtime.sample import prepare_demo_directory
+from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from tests.conftest import run_job
 from tests.paths import PROJECT
 from tests.transcripts import assert_printed
@@ -59,6 +62,23 @@ def test_demo_resolves_the_payment_and_ships_the_dead_letter(results, output):
 def test_demo_ends_with_the_table_of_a_change_feed(output):
     assert_printed("sku in_stock\nmug 40\nteapot 11", output)
     assert not any(line.startswith("kettle") for line in output)
+
+
+@pytest.mark.nightly
+def test_demo_leaves_nothing_undispatched(output, directory):
+    last = {line["job"]: line for line in (json.loads(line) for line in output if line.startswith("{"))}
+    assert last["dispatch"]["dispatched_to"] == last["put_messages"]["next_offset"]
+    assert "not dispatched yet" not in (directory / "demo/report.html").read_text(encoding="utf-8")
+
+
+@pytest.mark.nightly
+def test_demo_explains_the_skipped_messages(spark, results, output, directory):
+    log = spark.read.format("delta").load(str(directory / "demo/store/commitlog"))
+    imported = log.where(log.append_id.startswith(IMPORT_PREFIX))
+    scheduled = imported.where(log.topic.isin(SCHEDULE_TOPIC, TIMER_TOPIC))
+    due = scheduled.where(f"timestamp_millis(due_ms) <= '{TAKEOVER}'").count()
+    assert results["run_cycle"]["deliver"]["skipped"] == due == 92
+    assert any(line.startswith(f"# Delivery skips {due} ") for line in output)
 
 
 @pytest.mark.nightly
