@@ -14,6 +14,7 @@ from commitlake.pipelines.lake import operation
 from commitlake.pipelines.lake.catalog import LakeCatalog
 from commitlake.pipelines.lake.feeds.operation import materialize_feed
 from commitlake.pipelines.lake.targets.locations import is_table_name
+from commitlake.pipelines.lake.targets.result import FailureWarnings, closing_error
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.topics.refresh import RefreshRequest
 from commitlake.pipelines.workflows import materialize as workflow
@@ -193,10 +194,11 @@ def materialize(
 
     if every is None:
         return step()
-    backoff = Backoff(run)
+    backoff, failures = Backoff(run), FailureWarnings()
 
     def step_and_register() -> operation.MaterializeResult:
         result = step()
+        failures.warn_of_new(run, result)
         if catalog is not None:
             backoff.attempt("catalog", lambda: operation.register_feeds(run, catalog, to))
             for error in backoff.errors.values():
@@ -206,7 +208,8 @@ def materialize(
     if database is not None:
         operation.expect_feed(run, to, changes)
     result = reduce(operation.MaterializeResult.followed_by, repeat(run, every, for_, step_and_register))
-    result.expect_no_failure()
+    if result.errors:
+        raise closing_error(result)
     for error in backoff.errors.values():
         raise error
     return result

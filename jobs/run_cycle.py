@@ -22,6 +22,7 @@ from commitlake.jobs.launch.put_options import (
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.ticks import expect_interval, repeat
 from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.lake.targets.result import closing_error
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.inputs.stdin import is_stream
@@ -112,7 +113,7 @@ def run_cycle(
 def _with_exit_status(run: Run, result: operation.CycleResult) -> operation.CycleResult:
     """Fail if a materialized table could not be refreshed, but keep the counts of the other steps."""
     if result.materialize is not None and result.materialize.errors:
-        run.end_with(EXIT_FAILED, f"A materialized table was not refreshed: {result.materialize.errors[0]}")
+        run.end_with(EXIT_FAILED, str(closing_error(result.materialize)))
     return result
 
 

@@ -118,5 +118,7 @@ def run_rounds(
             one_round()
     if failure is None:
         return totals
-    run.end_with(EXIT_FAILED, str(failure))
+    run.end_with(
+        EXIT_FAILED, str(failure) if every is None else "The last round failed; see the warnings above."
+    )
     return totals | {"error_code": failure.code}

@@ -4,7 +4,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from commitlake.pipelines.errors import BadInput, StoreError, as_store_error
-from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.catalog import LakeCatalog, feed_sources
 from commitlake.pipelines.lake.feeds.operation import materialize_feed
 from commitlake.pipelines.lake.feeds.request import split_list
@@ -26,6 +25,7 @@ from commitlake.pipelines.lake.targets.registry import (
     plan_unregister,
 )
 from commitlake.pipelines.lake.targets.result import MaterializeResult as MaterializeResult
+from commitlake.pipelines.lake.targets.result import describe_rows
 from commitlake.pipelines.lake.targets.resumption import decide, find_membership
 from commitlake.pipelines.lake.targets.rows import target_rows, topic_messages
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
@@ -224,13 +224,13 @@ def is_feed_location(context: JobContext, to: str) -> bool:
 def refresh_registered(
     context: JobContext, topic: str | None = None, spacing: RewriteSpacing | None = None
 ) -> MaterializeResult:
-    """Refresh the store's targets, or those of one topic. A target that fails is reported and does not stop the others."""
+    """Refresh the store's targets, or those of one topic. One that fails is in the result, and does not stop the others."""
     snapshot = context.store.snapshot()
-    own, refreshed, errors = own_registrations(snapshot), [], []
+    own, refreshed, errors = own_registrations(snapshot), [], {}
     feeds: list[MaterializeResult] = []
     for inherited in all_registrations(snapshot).values():
         if inherited not in own:
-            context.warn(
+            context.warn_once(
                 f"skipped {inherited.uri}, which the store at {inherited.store_uri} registered. Run "
                 f"{take_over_command(context.store.uri, inherited.uri)}, or the same with --unregister instead"
             )
@@ -250,16 +250,11 @@ def refresh_registered(
         except Exception as failure:
             if context.is_interruption(failure):
                 raise
-            error = as_store_error(failure, code="TARGET_REFRESH_FAILED")
-            errors.append(error)
-            context.warn(f"{registration.uri} was not refreshed: {error}")
+            errors[registration.uri] = as_store_error(failure, code="TARGET_REFRESH_FAILED")
     refreshed += [RefreshCounts(each.next_offset or 0, each.written, each.deleted) for each in feeds]
-    result = _result(refreshed, [*errors, *(error for each in feeds for error in each.errors)])
-    return (
-        replace(result, tables=tuple(table for each in feeds for table in each.tables or ()))
-        if feeds
-        else result
-    )
+    result = _result(refreshed, [*errors.values(), *(error for each in feeds for error in each.errors)])
+    tables = tuple(table for each in feeds for table in each.tables or ())
+    return replace(result, tables=tables if feeds else None, target_errors=errors)
 
 
 def materialize_topic(context: JobContext, to: str, request: RefreshRequest) -> MaterializeResult:
@@ -331,8 +326,8 @@ def _create(context: JobContext, change: TargetChange, definition: Definition) -
 
 def _refresh(context: JobContext, uri: str, request: RefreshRequest) -> RefreshCounts:
     counts = refresh(context, uri, request)
-    if counts.written:
-        context.info(f"{uri}: {plural(counts.written, 'row')} written")
+    if counts.written or counts.deleted:
+        context.info(f"{uri}: {describe_rows(counts.written, counts.deleted)}")
     return counts
 
 

@@ -1,15 +1,20 @@
-"""What a refresh says about renamed and retyped columns, and about unreadable messages of a feed."""
+"""What a refresh says about renamed and retyped columns, unreadable messages, sources and failures."""
 
+import pytest
 from pyspark.sql import types as t
 
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.lake.feeds.problems import (
     FeedLocation,
     new_problem_warnings,
     problems_of,
 )
+from commitlake.pipelines.lake.feeds.sources import unmatched_warnings
 from commitlake.pipelines.lake.targets.columns import RESERVED, portable_schema
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_state import FeedState, TableEntry
+from commitlake.pipelines.lake.targets.result import FailureWarnings, MaterializeResult
 from commitlake.pipelines.lake.topics.notices import renaming_notice
 
 
@@ -58,3 +63,46 @@ def test_tables_share_one_warning_with_a_complete_command():
     assert warning.startswith("Tables shop.a, shop.b may differ from their sources.")
     assert "`commitlake materialize --store '/my store' --to /lake/canal --ignore-unreadable 200`" in warning
     assert list(new_problem_warnings(after, after, *feed)) == []
+
+
+def test_source_rule_without_a_match_is_named():
+    rules = ["w=west*", "e=East"]
+    canal, debezium = Definition("east,west1", changes="canal"), Definition("T", changes="debezium")
+    assert unmatched_warnings(rules, canal, ()) == [
+        "--source 'e=East' matches no topic of the feed; found east, west1"
+    ]
+    assert [each.split()[1] for each in unmatched_warnings(rules, debezium, {"East"})] == ["'w=west*'"]
+    assert unmatched_warnings(rules, debezium, ()) == []
+
+
+def with_failures(refreshed, failed, stopped):
+    of_targets = {name: StoreError("Gone.") for name in failed}
+    errors = (*of_targets.values(), *(StoreError(f"Table {name}.") for name in stopped))
+    return MaterializeResult(refreshed, failed_targets=len(errors), errors=errors, target_errors=of_targets)
+
+
+@pytest.mark.parametrize(
+    ("failed", "stopped", "lines"),
+    [
+        ("", "a", ["Table a."]),
+        ("", "ab", ["2 feed tables are stopped:", "Table a.", "Table b."]),
+        ("", "a" * 12, ["12 feed tables are stopped:", *["Table a."] * 10, "2 more."]),
+        ("x", "", ["1 of 2 targets failed: x was not refreshed: Gone."]),
+        (
+            "x",
+            "a",
+            ["1 of 2 targets failed, and 1 feed table is stopped:", "x was not refreshed: Gone.", "Table a."],
+        ),
+    ],
+)
+def test_stopped_tables_are_not_counted_as_targets(failed, stopped, lines):
+    with pytest.raises(StoreError) as raised:
+        with_failures(1, failed, stopped).expect_no_failure()
+    assert str(raised.value).split("\n  ") == lines
+
+
+def test_failure_is_reported_again_only_after_a_recovery(capsys):
+    run, failures = Run("materialize", "store"), FailureWarnings()
+    for stopped in ("a", "a", "ab", "b", "ab"):
+        failures.warn_of_new(run, with_failures(1, "", stopped))
+    assert capsys.readouterr().err.splitlines() == [f"warning: Table {name}." for name in "aba"]

@@ -34,7 +34,9 @@ def test_newest_row_per_key(harness):
 
     orders.record("id BIGINT, status STRING, note STRING")
     orders.append(*changes(k2="gone", k3="back", k4="new", k5="gone"))
-    assert counts(orders.materialize()) == (2, 1, 0, 0)
+    run = orders.harness.commitlake("materialize", "--store", orders.store.uri)
+    assert counts(run.result) == (2, 1, 0, 0)
+    assert f"{orders.to}: 2 rows written and 1 deleted" in run.stderr
     orders.record("id BIGINT, status STRING, note STRING, extra INT")
     orders.append(*changes(k3="paid"))
     assert counts(orders.materialize()) == (1, 0, 0, 0)

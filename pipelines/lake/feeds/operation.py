@@ -13,6 +13,7 @@ from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.errors import BadInput, CommitConflictError, StoreError, describe_failure
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.feeds import problems
+from commitlake.pipelines.lake.feeds.events import RowEvent
 from commitlake.pipelines.lake.feeds.replays import (
     decide_for_feed,
     furthest_position,
@@ -23,6 +24,7 @@ from commitlake.pipelines.lake.feeds.replays import (
 )
 from commitlake.pipelines.lake.feeds.request import FeedRequest, feed_location
 from commitlake.pipelines.lake.feeds.rounds import FeedLog, FeedRound, round_starts
+from commitlake.pipelines.lake.feeds.sources import unmatched_warnings
 from commitlake.pipelines.lake.feeds.survey import surveyed
 from commitlake.pipelines.lake.targets.columns import OFFSET
 from commitlake.pipelines.lake.targets.definition import Definition
@@ -45,7 +47,7 @@ from commitlake.pipelines.lake.targets.position import (
     fingerprint_before,
 )
 from commitlake.pipelines.lake.targets.registry import Registration, own_registrations, plan_register
-from commitlake.pipelines.lake.targets.result import FeedTable, MaterializeResult
+from commitlake.pipelines.lake.targets.result import FeedTable, MaterializeResult, describe_rows
 from commitlake.pipelines.lake.targets.resumption import (
     decide,
     expect_accepted,
@@ -81,6 +83,7 @@ class _Progress:
     written: Counter[TableName] = field(default_factory=Counter)
     deleted: Counter[TableName] = field(default_factory=Counter)
     failures: dict[TableName, Exception] = field(default_factory=dict)
+    sources: set[str] = field(default_factory=set)
 
     def waiting(self, uri: str, state: FeedState) -> set[TableName]:
         """Return the tables whose changes a new round defers."""
@@ -138,6 +141,10 @@ def materialize_feed(
     finally:
         make_active(spark)
     definition, state, offset = done
+    # The feed does not store its connectors, so they are known only to a run that reads all retained messages.
+    connectors = progress.sources if rebuild or not feed.position.has_started else set()
+    for warning in unmatched_warnings(request.source, definition, connectors):
+        context.warn(warning)
     deferred = _deferred_tables(uri, definition, state, spacing)
     return _result(context, uri, progress, definition, state, min([offset, *deferred]))
 
@@ -285,6 +292,7 @@ def _step(context: JobContext, uri: str, progress: _Progress) -> tuple[Definitio
     if unfinished is None or end >= offsets.next_offset:
         note_losses(snapshot, state, definition, end)
     with surveyed(snapshot, spark, definition, starts, end) as survey:
+        progress.sources |= {each.sent_as[0] for each in survey.events if isinstance(each, RowEvent)}
         work = FeedRound(spark, uri, log, state, position, this, survey)
         has_tables = work.plan()
         if work.needs_waiting:
@@ -399,7 +407,10 @@ def _result(
             errors.append(StoreError(problems.summary([name], True, text), code=table.code, remedy=remedy))
             if (failure := progress.failures.get(name)) is not None:
                 errors[-1].__cause__ = failure
-                context.warn(f"{table.uri} was not refreshed: {describe_failure(failure)}")
+                # Only this has the exception's text, which can differ in each attempt.
+                context.warn_once(
+                    f"{table.uri}: {describe_failure(failure)}", key=f"{table.uri} {entry.stop}"
+                )
         tables.append(table)
     if solved := sorted(problems.problems_by_table(progress.before, definition).keys() - affected.keys()):
         context.info(f"no problems remain in {problems.labels(solved)}")
@@ -411,8 +422,7 @@ def _result(
         )
     written, deleted = progress.written.total(), progress.deleted.total()
     if progress.written:
-        counts = f"{plural(written, 'row')} written" + (f" and {deleted:,} deleted" if deleted else "")
-        context.info(f"{uri}: {counts} in {plural(len(progress.written), 'table')}")
+        context.info(f"{uri}: {describe_rows(written, deleted)} in {plural(len(progress.written), 'table')}")
     return MaterializeResult(
         1,
         written,

@@ -322,18 +322,20 @@ def table_problems(feed: FeedState, definition: Definition, at: FeedLocation) ->
 def new_problem_warnings(
     before: FeedState, after: FeedState, definition: Definition, at: FeedLocation
 ) -> Iterator[str]:
-    """Describe the tables that have gained a problem. Those with the same problems share one warning."""
+    """Describe the tables that have gained a problem. Those with the same problems share one warning.
+
+    Stopped tables are left out, because the refresh returns an error for each.
+    """
     earlier = problems_by_table(before, definition)
-    groups: dict[tuple[bool, str], list[TableName]] = {}
+    groups: dict[str, list[TableName]] = {}
     for name, found in problems_by_table(after, definition).items():
         # The load that is about to run will resolve these, or say why it cannot.
         is_awaiting = Problem(NOT_LOADED, 0) in found and all(
             each.kind in (NOT_LOADED, UNKNOWN_ROW) for each in found
         )
-        if not is_awaiting and not {*found} <= {*earlier.get(name, ())}:
-            key = (is_stopped(after.tables[name]), describe(found, definition.changes, at))
-            groups.setdefault(key, []).append(name)
-    return (summary(names, are_stopped, text) for (are_stopped, text), names in groups.items())
+        if not (is_awaiting or is_stopped(after.tables[name]) or {*found} <= {*earlier.get(name, ())}):
+            groups.setdefault(describe(found, definition.changes, at), []).append(name)
+    return (summary(names, False, text) for text, names in groups.items())
 
 
 def labels(names: Sequence[TableName]) -> str:

@@ -4,13 +4,15 @@ A message's source is Debezium's `source.name` or, for Canal, which names no ser
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from fnmatch import fnmatchcase
 
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.formatting import listed
 from commitlake.pipelines.lake.feeds.events import RowEvent, TableEvent
 from commitlake.pipelines.lake.feeds.evolution import TablePlan
-from commitlake.pipelines.lake.targets.feed_state import TableName
+from commitlake.pipelines.lake.targets.definition import Definition
+from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC, TableName
 
 # The name of the source whose databases have no prefix. Its messages may join any table.
 DEFAULT = "default"
@@ -51,6 +53,21 @@ def named(source: str, rules: Sequence[str]) -> tuple[str, str]:
         if fnmatchcase(source, pattern):
             return ("", "") if name == DEFAULT else ("" if pattern == source else source, f"{name}_")
     return source, ""
+
+
+def unmatched_warnings(
+    rules: Sequence[str], definition: Definition, connectors: Collection[str]
+) -> list[str]:
+    """Describe the rules that match no source. `connectors` are those of a Debezium feed, and empty if unknown."""
+    if definition.changes == "canal":
+        kind, known = "topic of the feed", {*definition.topics} - {LOADS_TOPIC}
+    else:
+        kind, known = "connector with rows in the retained messages", {*connectors} - {""}
+    return [
+        f"--source {rule!r} matches no {kind}; found {listed(sorted(known))}"
+        for rule in rules
+        if known and not any(fnmatchcase(each, rule.partition("=")[2]) for each in known)
+    ]
 
 
 def of_owners(events: Sequence[TableEvent], plans: Mapping[TableName, TablePlan]) -> list[TableEvent]:

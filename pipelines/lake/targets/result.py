@@ -1,11 +1,15 @@
-"""The result of the materialize operation."""
+"""The result of the materialize operation, and the text that reports it."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, PYTHON_ONLY, OperationResult
+
+_FAILURES_LISTED = 10
 
 
 @dataclass(frozen=True)
@@ -47,6 +51,7 @@ class MaterializeResult(OperationResult):
         errors: The error of each of those.
         tables: The tables of change feeds that changed or have a problem. None without feeds. A feed counts as one target,
             and each of its stopped tables as a failed one.
+        target_errors: By location, the `errors` of whole targets, as opposed to stopped tables.
     """
 
     targets: int = 0
@@ -58,6 +63,9 @@ class MaterializeResult(OperationResult):
     failed_targets: int = 0
     errors: tuple[StoreError, ...] = field(default=(), metadata=PYTHON_ONLY, repr=False)
     tables: tuple[FeedTable, ...] | None = field(default=None, metadata=OMIT_IF_NONE)
+    target_errors: Mapping[str, StoreError] = field(
+        default_factory=dict, metadata=PYTHON_ONLY, repr=False, hash=False
+    )
 
     def as_dict(self) -> dict[str, Any]:
         listed = {} if self.tables is None else {"tables": [each.as_dict() for each in self.tables]}
@@ -78,11 +86,59 @@ class MaterializeResult(OperationResult):
         return replace(later, **totals, tables=None if later.tables is None else tuple(tables.values()))
 
     def expect_no_failure(self) -> None:
-        """Raise the error of the first target that failed."""
-        if self.errors:
-            first = self.errors[0]
-            raise StoreError(
-                f"{self.failed_targets} of {plural(self.failed_targets + self.targets, 'target')} failed: {first}",
-                code=first.code,
-                remedy=first.remedy,
-            ) from first
+        """Raise an error that lists the failures, and has the code and remedy of the first."""
+        if not self.errors:
+            return
+        lines = _failure_lines(self)
+        if len(lines) > _FAILURES_LISTED:
+            lines[_FAILURES_LISTED:] = [f"{len(lines) - _FAILURES_LISTED:,} more."]
+        if self.target_errors or len(lines) > 1:
+            lines.insert(0, f"{_failure_counts(self)}:")
+        first, separator = self.errors[0], " " if len(self.errors) == 1 else "\n  "
+        raise StoreError(separator.join(lines), code=first.code, remedy=first.remedy) from first
+
+
+class FailureWarnings:
+    """Warns of each failure of a run's refreshes when it begins, rather than in every round."""
+
+    def __init__(self) -> None:
+        self._ongoing: set[str] = set()
+
+    def warn_of_new(self, context: JobContext, result: MaterializeResult) -> None:
+        lines = _failure_lines(result)
+        for line in lines:
+            if line not in self._ongoing:
+                context.warn(line)
+        self._ongoing = {*lines}
+
+
+def closing_error(result: MaterializeResult) -> StoreError:
+    """Return the error that ends a run whose failures `FailureWarnings` has described."""
+    first = result.errors[0]
+    return StoreError(
+        f"{_failure_counts(result)}; see the warnings above.", code=first.code, remedy=first.remedy
+    )
+
+
+def describe_rows(written: int, deleted: int) -> str:
+    """Describe what a refresh has changed.
+
+    >>> describe_rows(1, 0), describe_rows(0, 2)
+    ('1 row written', '0 rows written and 2 deleted')
+    """
+    return f"{plural(written, 'row')} written" + (f" and {deleted:,} deleted" if deleted else "")
+
+
+def _failure_lines(result: MaterializeResult) -> list[str]:
+    stopped = (str(each) for each in result.errors if each not in result.target_errors.values())
+    return [*(f"{uri} was not refreshed: {error}" for uri, error in result.target_errors.items()), *stopped]
+
+
+def _failure_counts(result: MaterializeResult) -> str:
+    """A feed with stopped tables is among the targets that were refreshed."""
+    failed = len(result.target_errors)
+    stopped = len(result.errors) - failed
+    counts = [f"{failed:,} of {plural(failed + result.targets, 'target')} failed"] if failed else []
+    if stopped:
+        counts.append(f"{plural(stopped, 'feed table is', 'feed tables are')} stopped")
+    return ", and ".join(counts)

@@ -85,9 +85,9 @@ class BaseRun(ABC):
     @abstractmethod
     def warn(self, text: str) -> None: ...
 
-    def warn_once(self, text: str) -> None:
-        if text not in self._warned:
-            self._warned.add(text)
+    def warn_once(self, text: str, key: str | None = None) -> None:
+        if (key or text) not in self._warned:
+            self._warned.add(key or text)
             self.warn(text)
 
     def is_interruption(self, failure: BaseException) -> bool:

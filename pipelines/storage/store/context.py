@@ -54,8 +54,8 @@ class JobContext(Protocol):
     def warn(self, text: str) -> None:
         """Report a risk or a loss, even if progress output is off."""
 
-    def warn_once(self, text: str) -> None:
-        """Warn, unless an earlier round of this run has given the same warning."""
+    def warn_once(self, text: str, key: str | None = None) -> None:
+        """Warn, unless an earlier round of this run has given the same warning, or one with the same `key`."""
 
     def progress(
         self, what: str, total: int | None, unit: str = "rows"

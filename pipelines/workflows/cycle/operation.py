@@ -11,6 +11,7 @@ from pyspark.sql import DataFrame
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.operation import MaterializeResult, refresh_registered
+from commitlake.pipelines.lake.targets.result import FailureWarnings
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.messaging.delay.operation import DeliverResult, deliver
 from commitlake.pipelines.messaging.inputs.files import InputPaths
@@ -151,6 +152,7 @@ class Cycle:
     force_clock: bool
     materialize: bool
     spacing: RewriteSpacing | None = None
+    _failures: FailureWarnings = field(default_factory=FailureWarnings)
 
     def run(self, context: JobContext) -> CycleResult:
         """Run the steps whose input is valid, and then raise the first input error, if any."""
@@ -222,6 +224,8 @@ class Cycle:
                 last_append = latest
                 result = result.followed_by(run_round(transaction_steps()))
         refreshed = refresh_registered(context, spacing=self.spacing) if self.materialize else None
+        if refreshed is not None:
+            self._failures.warn_of_new(context, refreshed)
         return replace(result, put_messages=put, materialize=refreshed), errors
 
     def _put(self, context: JobContext) -> PutResult | None:
@@ -265,7 +269,10 @@ def _run_round(
     """
     dispatched = dispatch(context)
     delivered = deliver(context)
-    context.info(f"deliver: {delivered.delivered:,} messages delivered, {delivered.skipped:,} skipped")
+    reasons = " (cancelled, undeliverable, or delivered before an import)" if delivered.skipped else ""
+    context.info(
+        f"deliver: {delivered.delivered:,} messages delivered, {delivered.skipped:,} skipped{reasons}"
+    )
     results = {}
     for name, step in transaction_steps.items():
         results[name] = step()

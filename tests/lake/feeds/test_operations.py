@@ -2,12 +2,14 @@
 
 import base64
 from decimal import Decimal
+from itertools import count
 from pathlib import Path
 
 import pyarrow.parquet as pq
 import pytest
 from deltalake import DeltaTable
 
+from commitlake.jobs import materialize as materialize_job
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.lake.feeds import rounds, tables
@@ -182,13 +184,33 @@ def test_commands(harness):
     feed.append(person("INSERT", (1, "a")))
     feed.append(person("DELETE", (1, "a"), table="u"), topic="Other")
     options = ("--topic", "Feed", "--topic", "Other", "--changes", "canal", "--to", feed.to)
-    listed = feed.harness.job("materialize", START_MS, *options).result["tables"]
+    run = feed.harness.job("materialize", START_MS, *options, "--source", "west=West")
+    assert "--source 'west=West' matches no topic" in run.stderr
+    listed = run.result["tables"]
     assert [(each["table"], each["status"]) for each in listed] == [("shop.t", "ok"), ("shop.u", "inexact")]
-    feed.append(person("INSERT", (2, "b")))
-    assert feed.harness.job("materialize", START_MS).result["written"] == 1
+    feed.append(person("INSERT", (2, "b")), person("DELETE", (1, "a")))
+    run = feed.harness.commitlake("materialize", "--store", feed.harness.store.uri)
+    assert (run.result["written"], run.result["deleted"]) == (1, 1)
+    assert f"{feed.to}: 1 row written and 1 deleted in 1 table" in run.stderr
     maintain_targets(Run(job="maintain", store_uri=feed.harness.store.uri, quiet=True), dry_run=False)
-    assert feed.rows() == [(1, "a"), (2, "b")]
+    assert feed.rows() == [(2, "b")]
     violations = target_rows_match(feed.harness.store.snapshot()).rows.where(
         "coalesce(comparable, matches) IS NOT NULL"
     )
     assert ["shop.u may differ" in each.comparable for each in violations.collect()] == [True]
+
+
+def test_failing_table_is_reported_once_in_a_repeating_run(harness, monkeypatch):
+    feed, attempts = Feed(harness()), count()
+    feed.append(person("INSERT", (1, "a")))
+    feed.refresh()
+    feed.append(person("INSERT", (2, "b")))
+
+    def fail(*_):
+        raise OSError(f"the disk is full in attempt {next(attempts)}")
+
+    monkeypatch.setattr(rounds, "write_table", fail)
+    monkeypatch.setattr(materialize_job, "repeat", lambda run, every, lasting, step: [step(), step()])
+    run = feed.harness.job("materialize", START_MS, "--every", 1, exit_status=1)
+    assert (run.result["error_code"], next(attempts)) == ("TARGET_REFRESH_FAILED", 2)
+    assert (run.stderr.count("shop.t is not being updated"), run.stderr.count("the disk is full")) == (1, 1)

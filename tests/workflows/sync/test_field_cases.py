@@ -2,6 +2,7 @@
 
 import base64
 import json
+import re
 from decimal import Decimal
 
 import pytest
@@ -83,8 +84,19 @@ def test_second_server_stops_a_table_until_the_user_decides(
     )
     arguments = raised.value.remedy.arguments
     arguments = [each.replace("west=", "default=") for each in arguments] if is_one_server else arguments
-    assert commitlake(*arguments).exit_status == 0
+    run = commitlake(*arguments, "--source", "north=nowhere")
+    assert run.exit_status == 0
+    assert re.findall("--source (.*) matches no connector", run.stderr) == ["'north=nowhere'"]
     assert api.sync(cluster.address, to=feed.parent).failed_steps == 0
     separate = {"shop": [(1, "east"), (2, "east")], "west_shop": [(3, "west")]}
     found = {each.parent.name: rows(each) for each in feed.glob("*/orders")}
     assert found == ({"shop": [(3, "west")]} if is_one_server else separate)
+
+
+@pytest.mark.parametrize("options", [(), ("--every", 1, "--for", 0)])
+def test_each_command_reports_a_stopped_table_once(cluster, store, commitlake, tmp_path, options):
+    send(cluster, "two-servers-debezium", lines=slice(3))
+    sync = ("sync", "--namesrv", cluster.address, "--to", tmp_path / "lake")
+    for command in (sync, ("materialize",), ("run_cycle", "--materialize")):
+        run = commitlake(*command, "--store", store.uri, *options)
+        assert (run.exit_status, run.stderr.count("shop.orders is not being updated")) == (1, 1), run.stderr
