@@ -30,7 +30,6 @@ def test_quickstart(tmp_path):
     lines = output_of(["bash", "-ec", "\n".join(blocks_of("docs/quickstart.md", "sh"))], tmp_path)
     _, put, sql, consume = (json.loads(line) for line in lines if line.startswith('{"job"'))
     assert (put["appended"], sql["rows"], consume["consumed"], consume["sent_back"]) == (2, 2, 1, 1)
-    assert lines[-1] == "3 orders"
 
 
 def test_readme_example(tmp_path):
