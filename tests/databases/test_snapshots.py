@@ -110,7 +110,9 @@ def test_loaded_values_equal_those_of_canal(shop, cluster, spark, commitlake, tm
     ):
         for row in (one, other):
             row["doc"] = row["doc"] and [json.loads(row["doc"])]  # Canal has other spaces
-        assert one == other
+        # Canal decodes latin1 as UTF-8.
+        assert one.pop("western") == {1: "café", 2: "", 3: None}[one["id"]]
+        assert one == {name: value for name, value in other.items() if name != "western"}
     assert commitlake(*arguments).result["loaded_tables"] == 0
 
     assert store.validate(fail_on="critical").failure is None

@@ -10,6 +10,7 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.lake.feeds.column_types import ColumnType
 from commitlake.pipelines.lake.feeds.loads import ROWS_QUEUE, LoadedTable
 from commitlake.pipelines.lake.feeds.mysql_types import parse_type
 from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC
@@ -44,7 +45,7 @@ def read_messages(
     """
     kinds = [parse_type(each) for each in table.columns.values()]
     texts = (
-        f"{_AS_TEXT.get(kind.family, '{}').format(quoted(name))} AS c{n}"
+        f"{_as_text(kind).format(quoted(name))} AS c{n}"
         for n, (name, kind) in enumerate(zip(table.columns, kinds, strict=True))
     )
     schema = ", ".join(
@@ -74,6 +75,11 @@ def read_messages(
         "count",
         F.concat(F.lit(prefix), _within(F.col("rows"), room), F.lit("]}")).cast("binary").alias("body"),
     )
+
+
+def _as_text(kind: ColumnType) -> str:
+    """Return a template of MySQL's SQL for a value. Spark would pad a CHAR with spaces."""
+    return "CONCAT({})" if (kind.family, kind.scale) == ("text", 0) else _AS_TEXT.get(kind.family, "{}")
 
 
 def _within(rows: Column, room: int) -> Column:
