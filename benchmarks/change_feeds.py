@@ -23,29 +23,21 @@ from delta.tables import DeltaTable  # noqa: E402
 from pyspark.sql import DataFrame, SparkSession  # noqa: E402
 from pyspark.sql import functions as F  # noqa: E402
 
+from benchmarks.canal_messages import COLUMNS, MYSQL_TYPES_SQL  # noqa: E402
 from benchmarks.figures import keep  # noqa: E402
 from commitlake import Store  # noqa: E402
 from commitlake.jobs.launch.session import session  # noqa: E402
 
 TOPIC, BULK_TABLES, ROWS_PER_MESSAGE, WARM_UP_CHANGES = "canal", 10, 10, 20_000
-# The MySQL and the Spark type of each column.
-COLUMNS = {
-    "id": ("bigint", "bigint"),
-    "status": ("varchar(16)", "string"),
-    "amount": ("decimal(18,2)", "decimal(18,2)"),
-    "placed_at": ("datetime", "timestamp_ntz"),
-    "note": ("varchar(64)", "string"),
-}
 
 
 def messages(spark: SparkSession, count: int, tables: int, kind: str, status: str) -> DataFrame:
     """Return flat messages whose `type` is the SQL expression `kind`."""
     row = f"""map('id', string(id * {ROWS_PER_MESSAGE} + n), 'status', '{status}', 'amount', concat(id % 1000, '.50'),
         'placed_at', '2026-03-02 10:00:00', 'note', md5(string(id + n)))"""
-    types = ", ".join(f"'{name}', '{mysql}'" for name, (mysql, _) in COLUMNS.items())
     body = f"""to_json(named_struct(
         'data', transform(sequence(0, {ROWS_PER_MESSAGE - 1}), n -> {row}), 'database', 'shop', 'isDdl', false,
-        'mysqlType', map({types}),
+        'mysqlType', {MYSQL_TYPES_SQL},
         'old', IF({kind} = 'UPDATE', array_repeat(map('status', 'new'), {ROWS_PER_MESSAGE}), NULL),
         'pkNames', array('id'), 'table', concat('t', id % {tables}), 'type', {kind}))"""
     return spark.range(0, count, 1, 2).selectExpr(f"'{TOPIC}' AS topic", f"binary({body}) AS body")

@@ -21,43 +21,18 @@ sys.path.insert(0, str(PROJECT))
 
 from pyspark.sql import DataFrame, SparkSession  # noqa: E402
 
-from benchmarks.change_feeds import COLUMNS, TOPIC, seconds_of  # noqa: E402
+from benchmarks.canal_messages import bulk_inserts, row_change  # noqa: E402
+from benchmarks.change_feeds import TOPIC, seconds_of  # noqa: E402
 from benchmarks.figures import keep  # noqa: E402
 from commitlake import Store  # noqa: E402
 from commitlake.jobs.launch.session import session  # noqa: E402
 
-ROUNDS_PER_DAY, RECENT_KEYS, ROWS_PER_MESSAGE = 8640, 20_000, 100
-
-
-def inserts(spark: SparkSession, rows: int) -> DataFrame:
-    key = f"string(id * {ROWS_PER_MESSAGE} + n)"
-    row = f"""map('id', {key}, 'status', 'new', 'amount', concat(id % 1000, '.50'),
-        'placed_at', '2026-03-02 10:00:00', 'note', md5({key}))"""
-    types = ", ".join(f"'{name}', '{mysql}'" for name, (mysql, _) in COLUMNS.items())
-    body = f"""to_json(named_struct(
-        'data', transform(sequence(0, {ROWS_PER_MESSAGE - 1}), n -> {row}), 'database', 'shop', 'isDdl', false,
-        'mysqlType', map({types}), 'pkNames', array('id'), 'table', 't0', 'type', 'INSERT'))"""
-    return spark.range(0, rows // ROWS_PER_MESSAGE, 1, 2).selectExpr(
-        f"'{TOPIC}' AS topic", f"binary({body}) AS body"
-    )
+ROUNDS_PER_DAY, RECENT_KEYS = 8640, 20_000
 
 
 def updates(spark: SparkSession, keys: list[int], status: str) -> DataFrame:
-    def body(key: int) -> bytes:
-        row = {
-            "id": str(key),
-            "status": status,
-            "amount": "1.50",
-            "placed_at": "2026-03-02 10:00:00",
-            "note": "x",
-        }
-        types = {name: mysql for name, (mysql, _) in COLUMNS.items()}
-        envelope = {"database": "shop", "table": "t0", "isDdl": False, "mysqlType": types, "pkNames": ["id"]}
-        return json.dumps(envelope | {"type": "UPDATE", "data": [row], "old": [{"status": "new"}]}).encode()
-
-    return spark.createDataFrame([(TOPIC, body(key)) for key in keys], "topic string, body binary").coalesce(
-        1
-    )
+    messages = [(TOPIC, json.dumps(row_change("UPDATE", "t0", key, status)).encode()) for key in keys]
+    return spark.createDataFrame(messages, "topic string, body binary").coalesce(1)
 
 
 def size_of(directory: Path) -> int:
@@ -67,7 +42,7 @@ def size_of(directory: Path) -> int:
 def measure(spark: SparkSession, directory: str, options: argparse.Namespace) -> None:
     store, table = Store.create(spark, f"{directory}/store"), Path(directory, "feed/shop/t0")
     refresh = partial(store.materialize, TOPIC, to=f"{directory}/feed", changes="canal")
-    store.put_messages(inserts(spark, options.rows), batch_id="new")
+    store.put_messages(bulk_inserts(spark, TOPIC, "t0", options.rows), batch_id="new")
     seconds = seconds_of(refresh)
     print(f"{options.rows:,} rows: {size_of(table) / 1e6:.0f} MB, loaded in {seconds:.1f} s", flush=True)
     chooser, every_key = random.Random(1), range(options.rows)

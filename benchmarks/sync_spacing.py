@@ -19,8 +19,9 @@ from itertools import pairwise
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
+from benchmarks.canal_messages import bulk_inserts, canal_change
 from benchmarks.figures import keep
-from benchmarks.sync_width import COLUMNS, canal_change, send
+from benchmarks.sync_width import send
 from commitlake import Store
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.session import session
@@ -29,20 +30,10 @@ from commitlake.jobs.sync import REPEATING_SETTINGS
 from commitlake.pipelines.workflows.sync.operation import SyncJob
 from tests.brokers.remoting.fake_cluster import fake_cluster
 
-ROWS_PER_MESSAGE = 100
-
 
 def load(store: Store, feed: Path, rows: int) -> None:
-    key = f"string(id * {ROWS_PER_MESSAGE} + n)"
-    row = f"""map('id', {key}, 'status', 'new', 'amount', concat(id % 1000, '.50'), 'placed_at', '2026-03-02 10:00:00',
-        'note', md5({key}))"""
-    types = ", ".join(f"'{name}', '{kind}'" for name, kind in COLUMNS.items())
-    body = f"""to_json(named_struct('data', transform(sequence(0, {ROWS_PER_MESSAGE - 1}), n -> {row}), 'database', 'shop',
-        'isDdl', false, 'mysqlType', map({types}), 'pkNames', array('id'), 'table', 'orders', 'type', 'INSERT'))"""
-    messages = store.spark.range(0, rows // ROWS_PER_MESSAGE, 1, 2)
-    store.put_messages(
-        messages.selectExpr("'Binlog' AS topic", "0 AS queue_id", f"binary({body}) AS body"), batch_id="load"
-    )
+    messages = bulk_inserts(store.spark, "Binlog", "orders", rows)
+    store.put_messages(messages.selectExpr("*", "0 AS queue_id"), batch_id="load")
     store.materialize("Binlog", to=str(feed), changes="canal")
 
 

@@ -20,34 +20,14 @@ from pathlib import Path
 from pyspark.sql import SparkSession
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
+from benchmarks.canal_messages import canal_change
 from benchmarks.figures import keep
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.session import session
 from commitlake.pipelines.workflows.sync.operation import SyncJob
 from tests.brokers.remoting.fake_cluster import FakeCluster, fake_cluster
 
-COLUMNS = {
-    "id": "bigint",
-    "status": "varchar(16)",
-    "amount": "decimal(18,2)",
-    "placed_at": "datetime",
-    "note": "varchar(64)",
-}
 APPENDS_PER_ROUND = 5
-
-
-def canal_change(kind: str, table: str, key: int, status: str) -> str:
-    row = {
-        "id": str(key),
-        "status": status,
-        "amount": "1.50",
-        "placed_at": "2026-03-02 10:00:00",
-        "note": "x",
-    }
-    now_ms = time.time_ns() // 1_000_000
-    source = {"database": "shop", "table": table, "es": now_ms, "ts": now_ms, "id": 1, "isDdl": False}
-    change = {"type": kind, "data": [row], "old": [{"status": "new"}] if kind == "UPDATE" else None}
-    return json.dumps(source | change | {"mysqlType": COLUMNS, "pkNames": ["id"]})
 
 
 def send(cluster: FakeCluster, topic: str, *bodies: str) -> None:

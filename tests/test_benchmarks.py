@@ -55,8 +55,8 @@ ALONE = {
     "growth": "--only rows --rounds 1 --warm-ups 0 --share 0.01",
     "past": "--segments 1,2 --rounds 1 --warm-ups 0",
 }
-# What runs them all, and keeps their figures.
-NO_BENCHMARKS = {"bench", "figures", "wheel"}
+# The runner, and the modules that the benchmarks share.
+NO_BENCHMARKS = {"bench", "canal_messages", "figures", "wheel"}
 
 
 # The others take minutes of a processor, however few the messages are: they measure many things one after the other.
