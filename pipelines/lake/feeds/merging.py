@@ -96,6 +96,12 @@ def merged(
     )
 
 
+def unmerged(inserted: DataFrame, plan: TablePlan) -> DataFrame:
+    """Like `merged`, for insertions whose keys nothing else has."""
+    flags = ("NOT is_skipped AS is_kept", "false AS is_deleted", "NOT is_skipped AS is_written")
+    return inserted.selectExpr(*value_columns(plan), "findings", "is_snapshot", *flags)
+
+
 def _with_finding(condition: str, kind: str) -> str:
     return f"IF({condition}, concat(findings, ',{kind}'), findings)"
 

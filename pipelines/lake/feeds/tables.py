@@ -5,11 +5,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
 from pyspark import StorageLevel
-from pyspark.sql import DataFrame
+from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql import types as t
 
-from commitlake.pipelines.engine.runtime.query_size import has_one_partition
+from commitlake.pipelines.engine.runtime.query_size import SMALL_ROWS, has_one_partition
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
 from commitlake.pipelines.lake.feeds import problems, table_json
 from commitlake.pipelines.lake.feeds.changes import KEEPS_NULLS, typed_changes
@@ -21,6 +21,7 @@ from commitlake.pipelines.lake.feeds.merging import (
     as_current,
     identity,
     merged,
+    unmerged,
     value_columns,
 )
 from commitlake.pipelines.lake.feeds.source_table import NEVER, SourceTable, Watermark
@@ -110,7 +111,7 @@ def write_table(
         old = _stored_rows(change, plan, base, changes, cache)
         rows = None
         if changes is not None:
-            rows = _kept(cache, merged(changes, old.concerned, plan, has_one_partition(change.spark)))
+            rows = _merged(changes, old.concerned, plan, cache)
             outcome = _note_findings(rows, plan, ignores_unknown_rows)
             rows = rows.where("is_kept").select(*value_columns(plan))
         schema = _define(change, plan.state, definition, owner)
@@ -125,6 +126,28 @@ def write_table(
         change.remove(old.files)
     _commit(change, plan, base, this_round)
     return outcome
+
+
+def _merged(
+    changes: DataFrame, stored: DataFrame | None, plan: TablePlan, cache: list[DataFrame]
+) -> DataFrame:
+    """Return the cached result of `merged`. Most rows of a large load have no change, and so need not be sorted."""
+    is_small = has_one_partition(changes.sparkSession)
+    if not any(each.load and each.load.rows > SMALL_ROWS for each in plan.rows):
+        return _kept(cache, merged(changes, stored, plan, is_small))
+    loaded, later = _kept(cache, changes).where("is_snapshot"), changes.where("NOT is_snapshot")
+    keys, matches = _keys_of(later, plan)
+    keys = F.broadcast(keys) if keys.count() <= MAX_BROADCAST_KEYS else keys
+    touched = later.unionByName(loaded.join(keys, matches, "left_semi"))
+    untouched = unmerged(loaded.join(keys, matches, "left_anti"), plan)
+    return _kept(cache, merged(touched, stored, plan, is_small)).unionByName(untouched)
+
+
+def _keys_of(changes: DataFrame, plan: TablePlan) -> tuple[DataFrame, Column]:
+    """Return the values by which changes find their rows, and the condition that joins rows with them."""
+    values = identity(plan)
+    keys = changes.selectExpr(*(f"{each} AS key{n}" for n, each in enumerate(values)))
+    return keys, F.expr(" AND ".join(f"{each} <=> key{n}" for n, each in enumerate(values)))
 
 
 @dataclass(frozen=True)
@@ -249,12 +272,12 @@ def _divide(
 ) -> _StoredRows:
     """Find the files and rows of a large table that the changes concern."""
     affected = changes if plan.state.key else changes.where("is_deletion")
-    values = identity(plan)
-    keys = affected.selectExpr(*(f"{each} AS key{n}" for n, each in enumerate(values)))
-    count, may_match = count_keys(affected, values[0]) if plan.state.key else (keys.count(), F.lit(True))
+    keys, matches = _keys_of(affected, plan)
+    count, may_match = (
+        count_keys(affected, identity(plan)[0]) if plan.state.key else (keys.count(), F.lit(True))
+    )
     is_few = count <= MAX_BROADCAST_KEYS
     keys = F.broadcast(keys) if is_few and plan.state.key else keys
-    matches = F.expr(" AND ".join(f"{each} <=> key{n}" for n, each in enumerate(values)))
     table = change.target
     files = change.files()
 

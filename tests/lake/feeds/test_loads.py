@@ -5,6 +5,7 @@ import json
 import pytest
 
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.lake.feeds import tables
 from commitlake.pipelines.lake.feeds.events import Load
 from commitlake.pipelines.lake.feeds.loads import MARKERS_QUEUE, ROWS_QUEUE, LoadedTable
 from commitlake.pipelines.lake.feeds.rounds import FeedLog
@@ -47,7 +48,8 @@ def update(key, name):
     return person("UPDATE", (key, name), old=[{"name": "before"}])
 
 
-def test_changes_during_the_read_win(harness):
+def test_changes_during_the_read_win(harness, monkeypatch):
+    monkeypatch.setattr(tables, "SMALL_ROWS", 0)  # so that this load counts as large
     feed = Feed(harness())
     feed.append(person("INSERT", (1, "gone before the read")))
     killed = Reading(feed)
@@ -57,16 +59,18 @@ def test_changes_during_the_read_win(harness):
     assert refresh(feed) == {"shop.t": "FEED_ROWS_MISSING"}
     assert feed.rows() == [(1, "gone before the read"), (2, "newer")]
 
-    feed.append(reading.part((4, "d")), update(4, "newest"), Reading(feed, "empty").end(), reading.end())
+    feed.append(
+        reading.part((4, "d"), (7, "g")), update(4, "newest"), Reading(feed, "empty").end(), reading.end()
+    )
     assert refresh(feed) == {"shop.t": "ok", "shop.empty": "ok"}
-    assert (feed.rows(), feed.rows("shop/empty")) == ([(2, "newer"), (4, "newest")], [])
+    assert (feed.rows(), feed.rows("shop/empty")) == ([(2, "newer"), (4, "newest"), (7, "g")], [])
 
     # Canal is behind, and sends changes of a row that was deleted before the read.
     feed.append(update(5, "e"), person("DELETE", (5, "e")))
     assert refresh(feed) == {"shop.t": "ok"}
     assert differences(feed) == [0, 0]
     assert refresh(feed, rebuild=True) == {"shop.t": "ok", "shop.empty": "ok"}
-    assert feed.rows() == [(2, "newer"), (4, "newest")]
+    assert feed.rows() == [(2, "newer"), (4, "newest"), (7, "g")]
 
     feed.append(update(6, "never inserted") | LATER, log_row("Feed", "hello"))
     assert refresh(feed) == {"shop.t": "FEED_ROWS_MISSING", "shop.empty": "FEED_MESSAGE_UNREADABLE"}
