@@ -1,14 +1,14 @@
 """Measure the highest rate that `sync` sustains from a real broker, for a JSON topic and for a Canal feed.
 
-    python benchmarks/sync_rate.py [--every 10,30] [--first 20000] [--rounds 4] [--warm-ups 4]
+    python benchmarks/sync_rate.py [--every 10] [--first 60000] [--rounds 3] [--warm-ups 5]
 
 A rate is sustained if a round takes no longer than its messages took to arrive. Each round therefore gets as many messages
-as the round before it would have handled in `--every` seconds, which converges on the highest such rate. Every round
-dispatches. The producer runs between rounds, so only the broker shares the machine with `sync`.
+as the round before it would have handled in `--every` seconds, which converges on the highest such rate. About every
+third round dispatches. The producer runs between rounds, so only the broker shares the machine with `sync`.
 
 A name server and a 5.3.3 broker run on loopback, and need the jars of `make prepare-slow`. The JSON topic has four queues of
 200-byte bodies. The feed has one queue, as Canal has by default, and one row per message. Half of its changes insert a row,
-and the others update one of the 100,000 rows before the round. It is measured with and without `--deletion-vectors`.
+and the others update one of the 100,000 rows before the round.
 """
 
 import argparse
@@ -101,9 +101,7 @@ def measure(work: Path, servers: RealCluster, options: argparse.Namespace, every
     work.mkdir()
     with ExitStack() as stack:
         run = Run("sync", str(work / "store"), quiet=True, at_end=stack)
-        job = operation.SyncJob(
-            run, servers.namesrv, str(work / "lake"), topic, deletion_vectors="vectors" in case or None
-        )
+        job = operation.SyncJob(run, servers.namesrv, str(work / "lake"), topic)
         for index in range(1 + options.warm_ups + options.rounds):
             send(servers, topic, bodies(number), number, work / "bodies.txt")
             began = time.monotonic()
@@ -125,21 +123,20 @@ def measure(work: Path, servers: RealCluster, options: argparse.Namespace, every
 
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__)
-    arguments.add_argument("--every", default="10,30")
-    arguments.add_argument("--first", type=int, default=20_000, help="messages at first; a multiple of 4")
-    arguments.add_argument("--rounds", type=int, default=4)
-    arguments.add_argument("--warm-ups", type=int, default=4)
+    arguments.add_argument("--every", default="10")
+    arguments.add_argument("--first", type=int, default=60_000, help="messages at first; a multiple of 4")
+    arguments.add_argument("--rounds", type=int, default=3)
+    arguments.add_argument("--warm-ups", type=int, default=5)
     options = arguments.parse_args()
     if not jars(5).exists():
         raise SystemExit("no RocketMQ servers; run `make prepare-slow`")
     with (
         tempfile.TemporaryDirectory(prefix="commitlake-bench-") as name,
         patch.dict(os.environ, ADMIN),
-        patch.object(operation, "DISPATCH_SECONDS", 0),
         real_cluster(5, Path(name), ["broker-a"], ["-Xmx2g", "-XX:+UseParallelGC"]) as servers,
     ):
         for every in map(float, options.every.split(",")):
-            for case in ("JSON topic", "Canal feed", "Canal feed with deletion vectors"):
+            for case in ("JSON topic", "Canal feed"):
                 measure(Path(name) / "case", servers, options, every, case)
 
 
