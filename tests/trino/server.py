@@ -9,6 +9,7 @@ from urllib.request import ProxyHandler, Request, build_opener
 from tests.brokers.remoting.real_cluster import free_ports
 from tests.databases.servers import SETUP, wait_until
 from tests.install.toolchains import find_java_home
+from tests.s3.server import ACCESS_KEY, REGION, SECRET_KEY
 
 
 def query(port, sql):
@@ -30,7 +31,7 @@ def query(port, sql):
 
 
 @contextmanager
-def trino(directory, metastore_port):
+def trino(directory, metastore_port, s3):
     """Yield a function that runs a statement."""
     home, port = SETUP / "trino", free_ports(["trino"])["trino"]
     server = {
@@ -41,9 +42,13 @@ def trino(directory, metastore_port):
     catalog = {
         "connector.name": "delta_lake",
         "hive.metastore.uri": f"thrift://127.0.0.1:{metastore_port}",
-        "fs.hadoop.enabled": "true",
-        # On a local disk, Trino writes only with this setting.
-        "delta.enable-non-concurrent-writes": "true",
+        "fs.hadoop.enabled": "false",
+        "fs.native-s3.enabled": "true",
+        "s3.endpoint": f"http://127.0.0.1:{s3.minio_port}",
+        "s3.path-style-access": "true",
+        "s3.region": REGION,
+        "s3.aws-access-key": ACCESS_KEY,
+        "s3.aws-secret-key": SECRET_KEY,
         "delta.vacuum.min-retention": "0s",
     }
     (directory / "etc/catalog").mkdir(parents=True)
@@ -52,7 +57,7 @@ def trino(directory, metastore_port):
             "".join(f"{key}={value}\n" for key, value in settings.items())
         )
     command = [
-        find_java_home("25") / "bin/java", "-Xmx2g", "-Djdk.attach.allowAttachSelf=true",
+        find_java_home("25") / "bin/java", "-Xmx2g", "-XX:TieredStopAtLevel=1", "-Djdk.attach.allowAttachSelf=true",
         "--enable-native-access=ALL-UNNAMED", "-Dconfig=etc/config.properties", "-cp", f"{home}/lib/*",
         "io.trino.server.TrinoServer",
     ]  # fmt: skip
