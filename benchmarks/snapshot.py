@@ -54,9 +54,9 @@ def measure(work: Path, database: MySql, name: str, rows: int) -> None:
     fill(database, name, rows)
     load, found = operation.Snapshots.run, {}
 
-    def load_and_weigh(snapshots: operation.Snapshots) -> object:
+    def load_and_weigh(snapshots: operation.Snapshots, has_canal_topic: bool) -> object:
         began = time.perf_counter()
-        result = load(snapshots)
+        result = load(snapshots, has_canal_topic)
         found["stored"] = time.perf_counter() - began
         found["heap"], found["python"] = live_heap_mb(spark), psutil.Process().memory_info().rss >> 20
         found["weighing"] = time.perf_counter() - began - found["stored"]

@@ -158,6 +158,7 @@ loading.Loader._put = lambda *arguments: (put(*arguments), pathlib.Path({str(tmp
 """
         process = start(*arguments, "--time-zone", TIME_ZONE, "--every", 1, before=stopping)
         kill_once(process, (tmp_path / "put").exists, with_jvm=True)
+        assert "warning:" not in process.stderr.read()
         assert problems(store, lake) == {"shop.orders": "FEED_ROWS_MISSING"}
 
         # The first read sees a new column. The second misses a statement that keeps the columns.

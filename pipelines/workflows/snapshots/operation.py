@@ -120,8 +120,13 @@ class Snapshots:
         """The last failure of each database and table that still needs a load."""
         return self._backoff.errors.copy()
 
-    def run(self) -> SnapshotResult | None:
+    def run(self, has_canal_topic: bool) -> SnapshotResult | None:
         """Load the tables that need it, one after the other. If none does, it connects only once in _RECHECK_SECONDS."""
+        if not has_canal_topic:
+            self._context.warn_once(
+                "--snapshot waits for Canal's first message, because changes made before Canal starts would be missed. "
+                "If Canal is running, change any row"
+            )
         for source in filter(self._needs_listing, self._sources):
             self._backoff.attempt(_name_of(source), partial(self._list, source))
         if (feed := self._open_feed()) is None or feed.definition is None:
@@ -143,10 +148,6 @@ class Snapshots:
         """Return the feed if it can take loads, and has applied the earlier ones."""
         feed = open_feed(self._context.spark, self._uri)
         if feed is None or feed.definition is None:
-            self._context.warn_once(
-                "--snapshot waits for Canal's first message, because changes made before Canal starts would be missed. "
-                "If Canal is running, change any row"
-            )
             return None
         if any(not rule.startswith(f"{sources.DEFAULT}=") for rule in feed.definition.source):
             self._context.warn_once(

@@ -186,15 +186,17 @@ class Lake:
             if is_retry_due or self._feeds_done.get(changes) != list(own.values()):
                 self._steps.start(name, partial(self._refresh_feed, changes, own, log_end))
 
+    def has_feed(self, changes: str) -> bool:
+        """Return whether a topic has this format. Its feed's first refresh may still be running."""
+        return bool(self._feed_topics.get(changes))
+
     def sources(self) -> Sources:
         """Return the tables that exist, for the catalog. It may run while they are refreshed."""
         found: dict[str, Sequence[str]] = {
             uri: (topic,) for topic, uri in self._tables.copy().items() if topic in self._offsets
         }
         for changes in FEED_FORMATS:
-            if self._feed_topics.get(changes) and (
-                feed := open_feed(self._context.spark, f"{self._uri}/{changes}")
-            ):
+            if self.has_feed(changes) and (feed := open_feed(self._context.spark, f"{self._uri}/{changes}")):
                 found |= feed_sources(feed)
         return found
 

@@ -319,7 +319,7 @@ class SyncJob:
     def _load_and_register(self, topics: set[str]) -> None:
         steps = self._steps
         if self._snapshots is not None and steps.can_start(_SNAPSHOTS):
-            steps.start(_SNAPSHOTS, self._snapshots.run)
+            steps.start(_SNAPSHOTS, partial(self._snapshots.run, self._lake.has_feed("canal")))
             self._results += (ended := steps.collect())
             if any(isinstance(each, SnapshotResult) for each in ended):
                 self._results += self._lake.refresh(topics)
