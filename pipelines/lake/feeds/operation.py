@@ -85,6 +85,15 @@ class _Progress:
     failures: dict[TableName, Exception] = field(default_factory=dict)
     sources: set[str] = field(default_factory=set)
 
+    def write(self, work: FeedRound, context: JobContext) -> None:
+        """Commit a round's tables, and count those that it got to."""
+        try:
+            work.write(context.is_interruption)
+        finally:
+            self.written.update({name: each.written for name, each in work.outcomes.items()})
+            self.deleted.update({name: each.deleted for name, each in work.outcomes.items()})
+            self.failures |= work.failures
+
     def waiting(self, uri: str, state: FeedState) -> set[TableName]:
         """Return the tables whose changes a new round defers."""
         uris = self.spacing.waiting() if self.spacing is not None and self.may_defer else None
@@ -302,12 +311,7 @@ def _step(context: JobContext, uri: str, progress: _Progress) -> tuple[Definitio
             if unfinished is None:
                 change = _begin(change, definition, this, state)
             _expect_no_erasure(context, snapshot)
-            try:
-                work.write(context.is_interruption)
-            finally:
-                progress.written.update({name: each.written for name, each in work.outcomes.items()})
-                progress.deleted.update({name: each.deleted for name, each in work.outcomes.items()})
-                progress.failures |= work.failures
+            progress.write(work, context)
     state.must_replay = False
     change.versions |= this.finished
     _commit_state(change, definition, state, this.end)

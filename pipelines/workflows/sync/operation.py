@@ -253,13 +253,7 @@ class SyncJob:
         """Sum up the steps that have ended. Raises their failures, and the cluster's."""
         results, self._results, spacing = self._results, [], self._lake.spacing
         refreshed = [each for each in results if isinstance(each, MaterializeResult)]
-        # These are copied, because running steps change them.
-        of_steps, of_feeds = (
-            sorted((self._backoff.errors | (self._snapshots.errors if self._snapshots else {})).items()),
-            sorted(self._lake.feed_errors.copy().items()),
-        )
-        errors = [(f"{capitalized(name)}: {error}", error) for name, error in of_steps]
-        errors += [(str(error), error) for _, own in of_feeds for error in own]
+        errors = self._errors()
         loaded = sum(each.tables for each in results if isinstance(each, SnapshotResult))
         result = SyncResult(
             topics=len(topics),
@@ -286,6 +280,14 @@ class SyncJob:
             self._has_caught_up = True
             self._context.info("the tables have caught up with the cluster")
         return result
+
+    def _errors(self) -> list[tuple[str, StoreError]]:
+        """Return the text and error of each failing step and stopped table. It copies what running steps change."""
+        of_steps = self._backoff.errors | (self._snapshots.errors if self._snapshots else {})
+        errors = [(f"{capitalized(name)}: {error}", error) for name, error in sorted(of_steps.items())]
+        return errors + [
+            (str(error), error) for _, own in sorted(self._lake.feed_errors.copy().items()) for error in own
+        ]
 
     def _archive(self) -> tuple[ArchiveResult | None, StoreError | None]:
         """Return the counts and the cluster's failure, if any. There are no counts if it has never answered."""
