@@ -1,7 +1,6 @@
 """The `materialize` command."""
 
-from functools import reduce
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -11,14 +10,9 @@ from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.ticks import expect_interval, repeat
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.lake import operation
-from commitlake.pipelines.lake.catalog import LakeCatalog
-from commitlake.pipelines.lake.feeds.operation import materialize_feed
 from commitlake.pipelines.lake.targets.locations import is_table_name
-from commitlake.pipelines.lake.targets.result import FailureWarnings, closing_error
-from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
-from commitlake.pipelines.lake.topics.refresh import RefreshRequest
 from commitlake.pipelines.workflows import materialize as workflow
-from commitlake.pipelines.workflows.backoff import Backoff
+from commitlake.pipelines.workflows.repeating_materialize import RepeatingMaterialize
 
 
 @job
@@ -137,82 +131,20 @@ def materialize(
     expect_interval(every, for_)
     if unregister and every is not None:
         raise BadInput("--unregister takes only --to.", code="CONFLICTING_OPTIONS")
-    if to is not None and is_table_name(to) and not unregister:
+    if database is not None or (to is not None and is_table_name(to) and not unregister):
         use_metastore(run, metastore)
     else:
         expect_database(database, metastore)
-    if database is not None:
-        use_metastore(run, metastore)
-    catalog = None if database is None else LakeCatalog(run, database)
-    spacing = None if every is None else RewriteSpacing(run, every)
-    settings = (
-        topic or None,
-        to,
-        select,
-        upsert_key,
-        delete_where,
-        order_by,
-        partition_by,
-        changes,
-        time_zone,
-        tables,
-    )
-    more = (ignore_unreadable, source or None, deletion_vectors, rebuild or None, take_over or None)
-    # With nothing to check or change, even the first refresh is spaced, as a scheduler's runs with --for 0 need.
-    is_first = every is None or any(each is not None for each in (*settings, *more))
-
-    def step() -> operation.MaterializeResult:
-        nonlocal is_first
-        run.store.read_settings_again()
-        if not is_first:  # one failing target must not stop the refreshes of the others
-            if to is None:
-                return operation.refresh_registered(run, topic[0] if topic else None, spacing)
-            if operation.is_feed_location(run, to):
-                return materialize_feed(run, to, spacing=spacing)
-            return operation.materialize_topic(run, to, RefreshRequest(spacing=spacing))
-        is_first = False
-        return workflow.materialize(
-            run,
-            topic,
-            to=to,
-            select=select,
-            upsert_key=upsert_key,
-            delete_where=delete_where,
-            order_by=order_by,
-            partition_by=partition_by,
-            changes=changes,
-            time_zone=time_zone,
-            tables=tables,
-            rebuild=rebuild,
-            take_over=take_over,
-            unregister=unregister,
-            ignore_unreadable=ignore_unreadable,
-            source=source or None,
-            deletion_vectors=deletion_vectors,
-            database=database if every is None else None,
-        )
-
+    options: dict[str, Any] = {
+        "select": select, "upsert_key": upsert_key, "delete_where": delete_where, "order_by": order_by,
+        "partition_by": partition_by, "changes": changes, "time_zone": time_zone, "tables": tables,
+        "rebuild": rebuild, "take_over": take_over, "unregister": unregister, "ignore_unreadable": ignore_unreadable,
+        "source": source or None, "deletion_vectors": deletion_vectors,
+    }  # fmt: skip
     if every is None:
-        return step()
-    backoff, failures = Backoff(run), FailureWarnings()
-
-    def step_and_register() -> operation.MaterializeResult:
-        result = step()
-        failures.warn_of_new(run, result)
-        if catalog is not None:
-            backoff.attempt("catalog", lambda: operation.register_feeds(run, catalog, to))
-            for error in backoff.errors.values():
-                run.warn_once(str(error))
-        return result
-
-    if database is not None:
-        operation.expect_feed(run, to, changes)
-    result = reduce(operation.MaterializeResult.followed_by, repeat(run, every, for_, step_and_register))
-    if result.errors:
-        raise closing_error(result)
-    for error in backoff.errors.values():
-        raise error
-    return result
+        return workflow.materialize(run, topic, to=to, database=database, **options)
+    rounds = RepeatingMaterialize(run, every, topic or None, to, database, options)
+    return rounds.total(repeat(run, every, for_, rounds.tick))
 
 
 if __name__ == "__main__":

@@ -298,7 +298,7 @@ def _step(context: JobContext, uri: str, progress: _Progress) -> tuple[Definitio
     )
     if end - min(starts) <= SMALL_RANGE_BYTES:
         tune_for_small_data(spark)
-    if unfinished is None or end >= offsets.next_offset:
+    if unfinished is None:  # a later loss may be above the end of an unfinished round
         note_losses(snapshot, state, definition, end)
     with surveyed(snapshot, spark, definition, starts, end) as survey:
         progress.sources |= {each.sent_as[0] for each in survey.events if isinstance(each, RowEvent)}
