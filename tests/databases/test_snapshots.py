@@ -126,7 +126,7 @@ def test_loaded_values_equal_those_of_canal(shop, cluster, spark, commitlake, tm
     for secret in ("wr0ng-pa55", ACCOUNT["MYSQL_PASSWORD"]):
         assert (
             secret.encode()
-            not in stored + repr((run, refusal, store.sql("SELECT * FROM job_runs").collect())).encode()
+            not in stored + repr((run, refusal, store.sql("SELECT * FROM job_runs").rows.collect())).encode()
         )
 
 
