@@ -74,6 +74,9 @@ def test_loaded_values_equal_those_of_canal(shop, cluster, spark, commitlake, tm
         shop.url,
     ]
     arguments += ["--time-zone", TIME_ZONE, "--tables", "!*.unwanted", "--snapshot-connections", 2]
+    with monkeypatch.context() as patch:
+        patch.setenv("MYSQL_PASSWORD", "wr0ng-pa55")
+        assert (commitlake(*arguments).exit_status, (tmp_path / "store").exists()) == (1, False)
     early = commitlake(*arguments)
     assert (early.exit_status, early.result["loaded_tables"], "first message" in early.stderr) == (
         0,
@@ -114,6 +117,10 @@ def test_loaded_values_equal_those_of_canal(shop, cluster, spark, commitlake, tm
         assert one.pop("western") == {1: "café", 2: "", 3: None}[one["id"]]
         assert one == {name: value for name, value in other.items() if name != "western"}
     assert commitlake(*arguments).result["loaded_tables"] == 0
+
+    shop.run.sql("ALTER TABLE visits ADD id INT AUTO_INCREMENT PRIMARY KEY")
+    shop.settle()
+    assert (commitlake(*arguments).result["loaded_tables"], shop.difference(lake, "visits")) == (1, "")
 
     assert store.validate(fail_on="critical").failure is None
     cluster.create("Copy", 1, brokers="a")

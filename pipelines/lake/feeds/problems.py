@@ -46,7 +46,7 @@ DEFERRED = "deferred"
 Status = Literal["ok", "inexact", "stopped", "dropped"]
 
 _RELOAD = {
-    "canal": "let `sync --snapshot jdbc:mysql://HOST/DATABASE` load the table",
+    "canal": "keep `sync` running with --snapshot, which reloads such a table by itself",
     "debezium": "take a blocking snapshot of the table with Debezium",
 }
 

@@ -73,21 +73,21 @@ class Loader:
                     "Its columns changed during the read. It is safe to retry.", code="FEED_SCHEMA_CHANGED"
                 )
             load = Load(load_id, barrier, int(now or 0), sum(rows for _, rows in parts))
-            with context.progress(f"storing {'.'.join(name)}", load.rows) as advance:
-                for number, (listing, rows) in enumerate(parts):
-                    if rows:
-                        self._put(listing, f"snapshot-{load_id}-{number}")
-                    advance(rows)
             marker = context.spark.range(1, numPartitions=1).select(
                 F.lit(LOADS_TOPIC).alias("topic"),
                 F.lit(MARKERS_QUEUE).alias("queue_id"),
                 F.lit(table.marker(load)).alias("body"),
             )
-            if length_of(context.spark, f"{staged}/{_CLAIM}") is None:
-                raise StoreError(
-                    "Another run has begun to load it. It is safe to retry.", code="COMMIT_CONFLICT"
-                )
-            return load.rows, self._put(self._stage(marker, staged), f"snapshot-{load_id}-end")
+            with context.progress(f"storing {'.'.join(name)}", load.rows) as advance:
+                for number, (listing, rows) in enumerate(parts):
+                    if rows:
+                        self._put(listing, f"snapshot-{load_id}-{number}")
+                    advance(rows)
+                if length_of(context.spark, f"{staged}/{_CLAIM}") is None:
+                    raise StoreError(
+                        "Another run has begun to load it. It is safe to retry.", code="COMMIT_CONFLICT"
+                    )
+                return load.rows, self._put(self._stage(marker, staged), f"snapshot-{load_id}-end")
 
     @contextmanager
     def _staging(self, table: LoadedTable, load_id: int) -> Iterator[str]:

@@ -10,7 +10,7 @@ from functools import partial
 from itertools import takewhile
 
 from commitlake.pipelines.errors import BadInput, StoreError
-from commitlake.pipelines.formatting import listed, plural
+from commitlake.pipelines.formatting import duration, listed, plural
 from commitlake.pipelines.lake.feeds import sources
 from commitlake.pipelines.lake.feeds.loads import MARKERS_QUEUE
 from commitlake.pipelines.lake.feeds.problems import problems_of
@@ -85,12 +85,17 @@ class Snapshots:
         self._turnstile, self._append_lock = threading.Lock(), threading.Lock()
         # By database, the last change of each table, and when they were listed. Canal announces later tables.
         self._listed: dict[str, tuple[dict[TableName, int], float]] = {}
-        # The tables that cannot be loaded, and when that was found.
-        self._refused: dict[TableName, float] = {}
+        # The tables that cannot be loaded, when that was found, and their problems then. A new key adds a problem.
+        self._refused: dict[TableName, tuple[float, Sequence[Problem]]] = {}
         # Each table's last load, until the feed shows that the table needs no other.
         self._unapplied: dict[TableName, Loaded] = {}
         # The feed's state shows all loads once it has reached this offset.
         self._settled_at = 0
+
+    def expect_databases(self) -> None:
+        """Raise StoreError unless each database can be read. It needs no store."""
+        for source in filter(self._needs_listing, self._sources):
+            self._list(source)
 
     def prepare(self) -> None:
         """Create the topic, before the first round. From then on, a table that awaits its snapshot is not `ok`.
@@ -99,8 +104,7 @@ class Snapshots:
             StoreError: If this is the store's first use of snapshots, and a database cannot be read.
         """
         if LOADS_TOPIC not in read_topics(self._context.store.snapshot()):
-            for source in self._sources:
-                self._list(source)
+            self.expect_databases()
             queues = MARKERS_QUEUE + 1
             self._context.commit(lambda at: plan_make_topics(at, [TopicConfig(LOADS_TOPIC, queues, queues)]))
         self._settled_at = self._log_end()
@@ -180,10 +184,11 @@ class Snapshots:
         due = tables_to_load(state, definition, names, now_ms)
         for name in names.intersection(self._unapplied).difference(due):
             del self._unapplied[name]
-        return [name for name in due if self._may_try(name, now_ms)]
+        return [name for name in due if self._may_try(name, _problems(state, definition, name), now_ms)]
 
-    def _may_try(self, name: TableName, now_ms: int | None) -> bool:
-        if name in self._refused and not _is_old(self._refused[name]):
+    def _may_try(self, name: TableName, found: Sequence[Problem], now_ms: int | None) -> bool:
+        refused_at, found_then = self._refused.get(name, (-math.inf, ()))
+        if not _is_old(refused_at) and found == found_then:
             return False
         if (last := self._unapplied.get(name)) is None:
             return True
@@ -203,7 +208,7 @@ class Snapshots:
                     barrier = self._log_end()
                     await_visibility(connection.rows)
                     since = time.monotonic()
-                found = problems_of(state, state.tables[name], definition) if name in state.tables else []
+                found = _problems(state, definition, name)
                 loaded += bool(
                     self._backoff.attempt(_name_of(name), partial(self._load, loader, name, barrier, found))
                 )
@@ -213,7 +218,7 @@ class Snapshots:
         """Return False if the table does not exist or is refused."""
         context, label = self._context, ".".join(name)
         if (whole := describe(loader.connection, name)) is None:
-            self._refused[name] = time.monotonic()
+            self._refused[name] = time.monotonic(), found
             return False
         known = stored_plan(name, Target(context.spark, table_uri(self._uri, name)), 0)
         table = as_canal_sends_it(whole, known.state)
@@ -228,8 +233,11 @@ class Snapshots:
         elif (column := garbled_label_column(loader.connection, table)) is not None:
             refusal = f"MySQL's description of {column} garbles one of its labels"
         if refusal is not None:
-            context.warn_once(f"{label} is not loaded, because {refusal}")
-            self._refused[name] = time.monotonic()
+            context.warn_once(
+                f"{label} is not loaded, so it gets only Canal's changes and is inexact: {refusal}. It is checked again "
+                f"within {duration(1000 * _RECHECK_SECONDS)}"
+            )
+            self._refused[name] = time.monotonic(), found
             return False
         if left_out:
             context.warn_once(f"the snapshot of {label} leaves out {left_out}, as Canal's messages do")
@@ -253,6 +261,10 @@ class Snapshots:
 
 def _name_of(step: MysqlSource | TableName) -> str:
     return f"the snapshot of {step if isinstance(step, MysqlSource) else '.'.join(step)}"
+
+
+def _problems(state: FeedState, definition: Definition, name: TableName) -> list[Problem]:
+    return problems_of(state, state.tables[name], definition) if name in state.tables else []
 
 
 def _is_old(checked_at: float) -> bool:

@@ -54,7 +54,8 @@ class MysqlSource:
             )
         if (found := _URL.fullmatch(url)) is None:
             raise BadInput(
-                "--snapshot is not a URL such as jdbc:mysql://HOST:3306/DATABASE.", code="INVALID_OPTION"
+                "--snapshot must name a server and one database, as in jdbc:mysql://localhost:3306/shop.",
+                code="INVALID_OPTION",
             )
         pairs = (each.partition("=") for each in (found["options"] or "").split("&") if each)
         options = {name: unquote(value) for name, _, value in pairs}

@@ -193,6 +193,8 @@ class SyncJob:
         self._left_out: set[str] = set()
         if not StoreTables(context.spark, context.store_uri).exists():
             _expect_cluster(self._request)
+            if self._snapshots is not None:
+                self._snapshots.expect_databases()
         create_if_missing(context)
         if self._snapshots is not None:
             self._snapshots.prepare()
