@@ -10,9 +10,10 @@ from collections.abc import Mapping, Sequence
 from urllib.parse import unquote
 
 from commitlake.pipelines.engine.spark_internals.jvm import innermost_text
-from commitlake.pipelines.errors import BadInput, StoreError, with_period
+from commitlake.pipelines.errors import StoreError, with_period
 from commitlake.pipelines.lake.targets.feed_state import STATE_DIRECTORY, FeedState, is_selected, table_uri
 from commitlake.pipelines.lake.targets.target import Target
+from commitlake.pipelines.reading.query.catalog import expect_database_name
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.lock import is_same_directory
 
@@ -66,11 +67,7 @@ class LakeCatalog:
     """One database of the session's catalog. It asks the metastore only about tables that are new to this process."""
 
     def __init__(self, context: JobContext, database: str) -> None:
-        if not re.fullmatch(r"[A-Za-z0-9_]+", database):
-            raise BadInput(
-                f"--database is {database!r}; expected letters, digits and underscores.",
-                code="INVALID_OPTION",
-            )
+        expect_database_name(database)
         self._context, self._database = context, database.lower()
         # By location, the tables that are known to have an entry.
         self._names: dict[str, str] = {}

@@ -28,7 +28,7 @@ def run_sql(shop, block):
 
 
 def arguments_of(block, addresses):
-    """Return the arguments of a block's command, with the test's addresses in place of the page's."""
+    """Parse the command in a code block, and substitute the test servers' addresses."""
     exports, _, command = block.replace("\\\n", " ").partition("commitlake ")
     assert set(re.findall(r"(\w+)=", exports)) == set(ACCOUNT)
     return [addresses.get(word, word) for word in shlex.split(command)]

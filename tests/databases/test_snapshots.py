@@ -43,6 +43,10 @@ def shop(servers, cluster, monkeypatch):
         connector.command("stop")
 
 
+def sync_arguments(store, cluster, lake, shop):
+    return ["sync", "--store", store.uri, "--namesrv", cluster.address, "--to", lake, "--snapshot", shop.url]
+
+
 def problems(store, lake):
     return {each.table: each.code for each in store.materialize(to=str(lake / "canal")).tables if each.code}
 
@@ -62,17 +66,7 @@ def test_loaded_values_equal_those_of_canal(shop, cluster, spark, commitlake, tm
         "INSERT INTO moods VALUES (1, '🙂')",
     )
     shop.start_canal()
-    arguments = [
-        "sync",
-        "--store",
-        store.uri,
-        "--namesrv",
-        cluster.address,
-        "--to",
-        lake,
-        "--snapshot",
-        shop.url,
-    ]
+    arguments = sync_arguments(store, cluster, lake, shop)
     arguments += ["--time-zone", TIME_ZONE, "--tables", "!*.unwanted", "--snapshot-connections", 2]
     with monkeypatch.context() as patch:
         patch.setenv("MYSQL_PASSWORD", "wr0ng-pa55")
@@ -146,17 +140,7 @@ def test_table_converges_through_writes_a_kill_and_schema_changes(
     shop.run.sql("UPDATE orders SET total = 0 WHERE id = 1")
     shop.settle()
     with shop.busy(), ExitStack() as stack:
-        arguments = [
-            "sync",
-            "--store",
-            store.uri,
-            "--namesrv",
-            cluster.address,
-            "--to",
-            lake,
-            "--snapshot",
-            shop.url,
-        ]
+        arguments = sync_arguments(store, cluster, lake, shop)
         stopping = f"""
 import os, pathlib, time
 from commitlake.pipelines.workflows.snapshots import loading, tables

@@ -1,4 +1,4 @@
-"""What a refresh says about renamed and retyped columns, unreadable messages, sources and failures."""
+"""A refresh's warnings about renamed and retyped columns, unreadable messages, sources and failures."""
 
 import pytest
 from pyspark.sql import types as t

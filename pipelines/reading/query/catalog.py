@@ -49,10 +49,7 @@ def register(
     Raises:
         BadInput: If the name is invalid or the database already belongs to a different store.
     """
-    if not re.fullmatch(r"[A-Za-z0-9_]+", database):
-        raise BadInput(
-            f"--database is {database!r}; expected letters, digits and underscores.", code="INVALID_OPTION"
-        )
+    expect_database_name(database)
     stores = open_stores(context, cluster)
     if cluster is None:
         _register_store(context.store, database)
@@ -63,6 +60,14 @@ def register(
         "registered views have no body_text for compressed messages; read those with `commitlake sql` or the Python API"
     )
     return RegisterResult(tables=len(TABLES), views=len(VIEWS) + topic_views)
+
+
+def expect_database_name(database: str) -> None:
+    """Raise BadInput unless a Hive metastore accepts the name."""
+    if not re.fullmatch(r"[A-Za-z0-9_]+", database):
+        raise BadInput(
+            f"--database is {database!r}; expected letters, digits and underscores.", code="INVALID_OPTION"
+        )
 
 
 def broker_databases(database: str, brokers: Iterable[str]) -> dict[str, str]:
