@@ -230,5 +230,8 @@ def _compact_derived(context: JobContext, table: Table, dry_run: bool) -> int:
     """Merge the newest sorted runs of a derived table, and return the number of files merged."""
     if dry_run:
         return sum(run.files for run in mergeable(runs_of(context.store.snapshot(), table), fan_in=2))
-    committed = context.commit(lambda snapshot: plan_merge(snapshot, table, fan_in=2))
-    return int(committed.result.get("files_compacted", 0))
+
+    def merge() -> int:
+        return context.commit(partial(plan_merge, table=table, fan_in=2)).result["files_compacted"]
+
+    return files + merge() if (files := merge()) else 0  # a large merge leaves the newest runs

@@ -38,6 +38,11 @@ def dispatch(context: JobContext, *, rebuild: bool = False) -> DispatchResult:
     Raises:
         CommitConflictError: If every retry conflicted with another writer.
     """
+    return run_dispatch(context, rebuild, only_small_merges=False)
+
+
+def run_dispatch(context: JobContext, rebuild: bool, only_small_merges: bool) -> DispatchResult:
+    """Dispatch. A caller that wants `only_small_merges` must run the large ones itself."""
     try:
         committed = context.commit(lambda snapshot: plan_dispatch(snapshot, rebuild))
     except TableMissingError:
@@ -48,7 +53,7 @@ def dispatch(context: JobContext, *, rebuild: bool = False) -> DispatchResult:
             committed.counts.get(table.name)
             and context.store.snapshot().transaction_version(table) % FAN_IN == 0
         ):
-            context.commit(partial(plan_merge, table=table))
+            context.commit(partial(plan_merge, table=table, only_small=only_small_merges))
     return DispatchResult(
         queue_entries=committed.counts.get(CONSUME_QUEUE.name, 0),
         index_entries=committed.counts.get(MESSAGE_INDEX.name, 0),

@@ -6,7 +6,8 @@ runs small, and rewrites each row only a few times per tenfold growth of the tab
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import accumulate
 from typing import Any, TypedDict
 
 from pyspark.sql import DataFrame
@@ -25,6 +26,8 @@ FAN_IN = 8
 GROWTH = 4
 # Runs of this size are never merged: the sort is expensive and saves readers only one file in about a dozen.
 ROWS_OF_A_FINISHED_RUN = 256_000_000
+# A merge of up to this many rows takes seconds.
+SMALL_MERGE_ROWS = 1_000_000
 
 
 @dataclass(frozen=True)
@@ -122,10 +125,13 @@ def joined_runs(files: Sequence[SortedRun]) -> list[SortedRun]:
     return runs
 
 
-def mergeable(runs: Sequence[SortedRun], fan_in: int = FAN_IN) -> Sequence[SortedRun]:
+def mergeable(
+    runs: Sequence[SortedRun], fan_in: int = FAN_IN, only_small: bool = False
+) -> Sequence[SortedRun]:
     """Choose the sorted file sets to compact: the newest ones, up to the first that is much larger than the rest.
 
-    Returns none if fewer than `fan_in` qualify.
+    Returns none if fewer than `fan_in` qualify. A large merge leaves the last SMALL_MERGE_ROWS alone, so that the small
+    merges of concurrent dispatches do not conflict with it.
 
     >>> [run.rows for run in mergeable([SortedRun(0, 0, 1000), SortedRun(1, 1, 30), SortedRun(2, 2, 10)], fan_in=2)]
     [30, 10]
@@ -135,20 +141,29 @@ def mergeable(runs: Sequence[SortedRun], fan_in: int = FAN_IN) -> Sequence[Sorte
         if run.rows >= ROWS_OF_A_FINISHED_RUN or (count and run.rows > GROWTH * newer_rows):
             break
         newer_rows, count = newer_rows + run.rows, count + 1
-    return runs[len(runs) - count :] if count >= max(fan_in, 2) else []
+    chosen = runs[len(runs) - count :]
+    large = sum(rows > SMALL_MERGE_ROWS for rows in accumulate(run.rows for run in reversed(chosen)))
+    if only_small:
+        chosen = chosen[large:]
+    if len(chosen) < max(fan_in, 2):
+        return []
+    return chosen[:large] if large > 1 and not only_small else chosen
 
 
 class MergedFiles(TypedDict):
     files_compacted: int
 
 
-def plan_merge(snapshot: Snapshot, table: Table, fan_in: int = FAN_IN) -> Plan[MergedFiles]:
+def plan_merge(
+    snapshot: Snapshot, table: Table, fan_in: int = FAN_IN, only_small: bool = False
+) -> Plan[MergedFiles]:
     """Plan compacting a derived table's newest files into one sorted set. The plan is empty if there are too few.
 
     Files left by an interrupted dispatch are skipped, because the next dispatch replaces them.
     """
     followed = last_derived_append(snapshot, table)
-    merged = mergeable([run for run in runs_of(snapshot, table) if run.last_append <= followed], fan_in)
+    runs = [run for run in runs_of(snapshot, table) if run.last_append <= followed]
+    merged = mergeable(runs, fan_in, only_small)
     if not merged:
         return Plan(result={"files_compacted": 0})
     first_append, last_append = merged[0].first_append, merged[-1].last_append
@@ -156,4 +171,4 @@ def plan_merge(snapshot: Snapshot, table: Table, fan_in: int = FAN_IN) -> Plan[M
     rows = snapshot.read_in_tasks(table, in_runs)
     files, count = sum(run.files for run in merged), sum(run.rows for run in merged)
     write = snapshot.replace(table, arranged(table, rows, count), in_runs, planned=PlannedContents(count))
-    return Plan((write,), {"files_compacted": files})
+    return Plan((replace(write, only_compacts=True),), {"files_compacted": files})

@@ -4,7 +4,7 @@ import logging
 import shlex
 import uuid
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Generic
 
@@ -98,7 +98,10 @@ def _is_unmodified_import(snapshot: Snapshot) -> bool:
 def _write(store: StoreTables, writes: Sequence[Write], committed: CommitResult) -> None:
     """Perform the writes concurrently. A failure is raised after all of them have finished."""
     store.expect_writable()
-    outcomes = under_lock(store.spark, store.uri, lambda: _outcomes(store, writes))
+    if all(write.only_compacts for write in writes):
+        outcomes = _outcomes(store, writes)
+    else:
+        outcomes = under_lock(store.spark, store.uri, lambda: _outcomes(store, writes))
     failures = []
     for write, outcome in zip(writes, outcomes, strict=True):
         name = write.table.name
@@ -136,7 +139,13 @@ def save(store: StoreTables, write: Write, base: DeltaSnapshot) -> CommitInfo:
     """Write the rows and commit them on top of `base`, a version that has passed `expect_no_conflict`."""
     table, token = store.delta(write.table), with_plan(str(uuid.uuid4()), write.planned)
     change, rows = write_files(table, write, base)
-    version = commit_change(table, change, token, partial(_expect_next, store, write))
+    if write.only_compacts:
+        # It still takes a transaction version, so that plans which rely on the earlier files conflict.
+        change = replace(change, operation="compact", versions={})
+        numbered = partial(commit_change, table, change, token, numbered_by=app_id(write.table))
+        version = under_lock(store.spark, store.uri, numbered)
+    else:
+        version = commit_change(table, change, token, partial(_expect_next, store, write))
     return CommitInfo(version, token, rows, "WRITE")
 
 

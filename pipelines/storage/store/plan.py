@@ -48,6 +48,8 @@ class Write:
         repartition_by: If a replacement of the whole table changes its partitioning, the new partition columns.
         on_commit: Called with the commit's token once the write is committed and verified.
         versions: Further transaction versions to set, by application id.
+        only_compacts: The rows are those that they replace. They are written without the store's lock, and the commit may
+            follow others that have left their files alone.
     """
 
     table: Table
@@ -62,6 +64,7 @@ class Write:
     repartition_by: tuple[str, ...] | None = None
     on_commit: Callable[[str], None] | None = None
     versions: Mapping[str, int] = field(default_factory=dict)
+    only_compacts: bool = False
 
     @property
     def transaction_version(self) -> int | None:

@@ -11,6 +11,7 @@ no reader replays. A commit therefore counts only if the file of the version bef
 import uuid
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from urllib.parse import unquote
 
 from pyspark.sql import SparkSession
@@ -40,12 +41,14 @@ def commit_change(
     change: TableChange,
     token: str | None = None,
     check: Callable[[DeltaSnapshot], object] = lambda newest: None,
+    numbered_by: str | None = None,
 ) -> int:
     """Commit a change atomically, and return its Delta version. On a local disk, the caller holds the lock.
 
     Args:
         token: Unique text that becomes the commit's user metadata. Default: a random one.
         check: Called with the latest version if that is not the change's base. It raises to prevent the commit.
+        numbered_by: An application whose next transaction version the commit takes, whichever that is by then.
 
     Raises:
         CommitConflictError: If an incompatible commit came first. The added files have then been deleted.
@@ -64,8 +67,9 @@ def commit_change(
             if (reason := _conflict_reason(table, change, newest, winners)) is not None:
                 raise CommitConflictError(f"Another writer {reason} {table.path}.")
             check(newest)
+        number = {} if numbered_by is None else {numbered_by: newest.transaction_version(numbered_by) + 1}
         try:
-            commit_after(table.spark, newest, change, token)
+            commit_after(table.spark, newest, replace(change, versions={**change.versions, **number}), token)
         except Exception as failure:
             if (version := own_version()) is not None:
                 return _confirmed(table, change, base, version)

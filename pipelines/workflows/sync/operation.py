@@ -25,7 +25,7 @@ from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
 from commitlake.pipelines.patterns import matches
 from commitlake.pipelines.storage.body_schemas.options import BodyFormat, BodyOptions, given_options
-from commitlake.pipelines.storage.dispatch.operation import dispatch
+from commitlake.pipelines.storage.dispatch.operation import run_dispatch
 from commitlake.pipelines.storage.log.archive_positions import read_archive_positions
 from commitlake.pipelines.storage.provisioning.create import create_if_missing
 from commitlake.pipelines.storage.store.context import JobContext
@@ -338,7 +338,7 @@ class SyncJob:
         catalog.register(sources)
 
     def _dispatch(self) -> None:
-        dispatch(self._context)
+        run_dispatch(self._context, rebuild=False, only_small_merges=True)  # the round waits for it
         self._dispatched = time.monotonic()
 
     def _maintain(self, left_out: set[str]) -> MaintainResult:

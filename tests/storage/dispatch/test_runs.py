@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
+from commitlake.pipelines.errors import CommitConflictError
 from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
 from commitlake.pipelines.storage.dispatch.runs import (
     FAN_IN,
@@ -15,8 +16,12 @@ from commitlake.pipelines.storage.dispatch.runs import (
     runs_of,
 )
 from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.progress import last_derived_append
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.storage.store.threads import spark_thread_pool
+from commitlake.pipelines.storage.store.write_files import write_files
 from commitlake.schemas import CONSUME_QUEUE, MESSAGE_INDEX
 from tests.conftest import JobRun
 from tests.storage.dispatch.log_rows import append, properties
@@ -43,6 +48,15 @@ def test_newest_runs_of_similar_size_are_merged() -> None:
     assert mergeable(runs(100, 30, 10), fan_in=4) == []
     assert mergeable(runs(10), fan_in=1) == []
     assert mergeable([], fan_in=2) == []
+
+
+@pytest.mark.quick
+def test_large_and_small_merges_take_different_runs() -> None:
+    found = runs(9_000_000, 3_000_000, 700_000, 300_000, 200_000)
+    assert mergeable(found, fan_in=2) == found[:3]
+    assert mergeable(found, fan_in=2, only_small=True) == found[3:]
+    assert mergeable(found, fan_in=3, only_small=True) == []
+    assert mergeable(found[2:], fan_in=2) == found[2:]
 
 
 @pytest.mark.quick
@@ -103,6 +117,31 @@ def test_merge_replans_after_a_concurrent_dispatch(store: StoreTables) -> None:
     commit(store, overtaken)
     assert plans == 2
     assert runs_of(store.snapshot(), CONSUME_QUEUE) == [SortedRun(0, 2, 3)]
+
+
+@pytest.mark.slow
+def test_other_jobs_commit_while_a_merge_writes(store: StoreTables, monkeypatch: pytest.MonkeyPatch) -> None:
+    def append_and_dispatch():
+        append(store, MESSAGE)
+        commit(store, plan_dispatch)
+
+    def overtaken(table, write, base):
+        written = write_files(table, write, base)
+        if write.only_compacts:
+            with spark_thread_pool(store.spark) as other:
+                other.submit(append_and_dispatch).result()
+            stale.append(store.snapshot().replace(CONSUME_QUEUE, []))
+        return written
+
+    stale = []
+    for _ in range(2):
+        append_and_dispatch()
+    monkeypatch.setattr("commitlake.pipelines.storage.store.commit.write_files", overtaken)
+    assert commit(store, lambda at: plan_merge(at, CONSUME_QUEUE, fan_in=2)).lost_races == 0
+    assert runs_of(store.snapshot(), CONSUME_QUEUE) == [SortedRun(0, 1, 2), SortedRun(2, 2, 1)]
+    assert last_derived_append(store.snapshot(), CONSUME_QUEUE) == 2
+    with pytest.raises(CommitConflictError):
+        commit(store, lambda at: Plan(tuple(stale)), attempts=1)
 
 
 @pytest.mark.slow
