@@ -1,5 +1,6 @@
 """Targets together with retention, compaction, monitoring, validation, replication and backups."""
 
+import os
 import shutil
 from pathlib import Path
 
@@ -8,6 +9,7 @@ from deltalake import DeltaTable
 
 from commitlake.pipelines.lake import operation
 from commitlake.pipelines.lake.status import target_statuses
+from commitlake.pipelines.maintenance.maintain import targets as maintained
 from commitlake.pipelines.monitoring.report import targets
 from commitlake.pipelines.monitoring.report.queries import run_queries
 from commitlake.pipelines.storage.store.sql_text import delta_table
@@ -168,6 +170,31 @@ def test_maintain_vacuums_a_target(harness):
     aged(orders.store, 10, written, abandoned, *Path(orders.to, "_delta_log").iterdir())
     assert orders.api.maintain().bytes_freed == 1000
     assert (orders.data_files(), orders.values("id")) == ({str(written), str(in_progress)}, [1])
+
+
+def test_frequent_compaction_rewrites_only_tiny_files(harness, monkeypatch):
+    orders = Scenario(harness(), "id INT")
+    for keys in (range(2_000), [-1], [-2]):
+        orders.append(*({"id": key} for key in keys))
+        orders.materialize()
+    largest = max(orders.data_files(), key=os.path.getsize)
+    monkeypatch.setattr(maintained, "TINY_FILE_BYTES", os.path.getsize(largest))
+    maintained.maintain_targets(orders.context, dry_run=False, only_compact=True)
+    files = DeltaTable(orders.to).file_uris()
+    assert (largest in files, len(files)) == (True, 2)
+
+
+def test_failing_target_does_not_stop_the_maintenance_of_others(harness):
+    broken = Scenario(harness(), "id INT")
+    sound = Scenario(broken.harness, to=f"{broken.to}2")
+    for key in (1, 2):
+        broken.append({"id": key})
+        for each in (broken, sound):
+            each.materialize()
+    Path(min(broken.data_files())).write_bytes(b"damaged")
+    ran = broken.harness.run("maintain", START_MS)
+    assert (ran.exit_status, f"{broken.to} was not maintained" in ran.stderr) == (1, True)
+    assert (len(DeltaTable(sound.to).file_uris()), sound.values("id")) == (1, [1, 2])
 
 
 def test_refresh_reads_no_expired_message_again(harness):

@@ -170,6 +170,11 @@ class DeltaSnapshot:
         return int(self._checksum["numFiles"] if self._checksum else self.java.numOfFiles())
 
     @property
+    def size_bytes(self) -> int | None:
+        """The size of the data files, without a query. None if the `.crc` file is missing."""
+        return int(self._checksum["tableSizeBytes"]) if self._checksum else None
+
+    @property
     def is_empty(self) -> bool:
         """Whether the table is known to have no data files, without a query. False if the `.crc` file is missing."""
         return not self.exists or self._checksum.get("numFiles") == 0

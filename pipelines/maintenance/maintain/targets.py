@@ -1,7 +1,10 @@
 """Compact, vacuum and checkpoint the store's materialized tables."""
 
+from collections.abc import Iterator
+
 from pyspark.sql.types import StructType
 
+from commitlake.pipelines.errors import describe_failure
 from commitlake.pipelines.lake.status import target_statuses
 from commitlake.pipelines.lake.targets.cleanup import delete_replaced_files, own_listed_hours
 from commitlake.pipelines.lake.targets.feed_state import open_registered, table_uris
@@ -21,6 +24,9 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import Table
 
 _TARGET = Table("target", "A materialized table.", StructType(), key=())
+# Between two maintenances, only files below this size are merged. Each merge would otherwise rewrite the last one's file,
+# and all those copies stay for a week.
+TINY_FILE_BYTES = 1024**2
 
 
 class TargetDirectory(StoreTables):
@@ -34,11 +40,32 @@ class TargetDirectory(StoreTables):
 
 
 def maintain_targets(context: JobContext, dry_run: bool, *, only_compact: bool = False) -> tuple[int, int]:
-    """Return the number of files compacted and of bytes freed. A target that cannot be opened is skipped with a warning."""
-    compacted, freed = (
-        0,
-        0 if only_compact else delete_replaced_files(context, is_eager=True, dry_run=dry_run),
-    )
+    """Return the number of files compacted and of bytes freed. A target that cannot be opened is skipped with a warning.
+
+    If a table fails, the others are maintained before its error is raised.
+    """
+    compacted, failures = 0, []
+    freed = 0 if only_compact else delete_replaced_files(context, is_eager=True, dry_run=dry_run)
+    for target in _own_tables(context):
+        directory = TargetDirectory(target_session(context.spark), target.uri)
+        try:
+            if not only_compact:
+                compacted += _compact(context, target, directory, dry_run)
+                freed += _clean_up(context, target, directory, dry_run)
+            elif not target.is_keyed:  # refreshes merge the small files of a keyed table
+                compacted += compact_table(directory, _TARGET, dry_run, TINY_FILE_BYTES)
+        except Exception as failure:
+            if context.is_interruption(failure):
+                raise
+            context.warn(f"{target.uri} was not maintained: {describe_failure(failure)}")
+            failures.append(failure)
+    if failures:
+        raise failures[0]
+    return compacted, freed
+
+
+def _own_tables(context: JobContext) -> Iterator[Target]:
+    """Yield the Delta tables of the store's targets, including the states of feeds."""
     for status in {each.uri: each for each in target_statuses(context.store.snapshot())}.values():
         if status.problem is not None:
             context.warn(f"the materialized table {status.uri} was not maintained: {status.problem}")
@@ -52,17 +79,20 @@ def maintain_targets(context: JobContext, dry_run: bool, *, only_compact: bool =
                 remedy = rebuild_command(context.store.uri, status.uri)
                 context.warn(f"{uri} was not maintained: {LOST_COMMIT}. Run {remedy}")
                 continue
-            directory = TargetDirectory(target_session(context.spark), uri)
-            if not target.is_keyed:
-                compacted += compact_table(directory, _TARGET, dry_run)
-            elif not only_compact and not target.foreign_changes():  # refreshes merge its small files
-                compacted += compact(context.spark, uri, Layout.untidy, dry_run)
-            if only_compact:
-                continue
-            hours = max(DEFAULT_HOURS, own_listed_hours(target) or 0)
-            freed += vacuum(directory, _TARGET, dry_run, context.now_ms, hours)
-            if not dry_run:
-                if has_exposed_tombstones(target):
-                    change_target(context.spark, uri, secure_tombstones)
-                checkpoint(directory, _TARGET)
-    return compacted, freed
+            yield target
+
+
+def _compact(context: JobContext, target: Target, directory: TargetDirectory, dry_run: bool) -> int:
+    if not target.is_keyed:
+        return compact_table(directory, _TARGET, dry_run)
+    return 0 if target.foreign_changes() else compact(context.spark, target.uri, Layout.untidy, dry_run)
+
+
+def _clean_up(context: JobContext, target: Target, directory: TargetDirectory, dry_run: bool) -> int:
+    hours = max(DEFAULT_HOURS, own_listed_hours(target) or 0)
+    freed = vacuum(directory, _TARGET, dry_run, context.now_ms, hours)
+    if not dry_run:
+        if has_exposed_tombstones(target):
+            change_target(context.spark, target.uri, secure_tombstones)
+        checkpoint(directory, _TARGET)
+    return freed

@@ -11,7 +11,7 @@ from commitlake.pipelines.engine.spark_internals.conflicts import is_conflict
 from commitlake.pipelines.engine.spark_internals.delta_checkpoints import LogFiles, checkpoints_among
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
-from commitlake.pipelines.maintenance.maintain.old_checkpoints import thin_checkpoints
+from commitlake.pipelines.maintenance.maintain.old_checkpoints import thin_log
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import StoreTables
@@ -29,25 +29,27 @@ MIN_COMMITS_PER_CHECKPOINT = 10
 VACUUM_RETENTION_HOURS = 168
 
 
-def small_files(store: StoreTables, table: Table) -> int:
+def small_files(store: StoreTables, table: Table, below_bytes: int = SMALL_FILE_BYTES) -> int:
     """Count the files that compaction would merge: small files that share a partition with another small file."""
     snapshot = store.snapshot()
     if snapshot.file_count(table) < 2:
         return 0
-    small = snapshot.files(table).where(F.col("size") < SMALL_FILE_BYTES)
+    small = snapshot.files(table).where(F.col("size") < below_bytes)
     of_partition = small.groupBy(F.to_json("partitionValues").alias("partition")).count()
     found = of_partition.where("count > 1").agg(F.sum("count")).first()
     return int(found[0] or 0) if found is not None else 0
 
 
-def compact_table(store: StoreTables, table: Table, dry_run: bool = False) -> int:
+def compact_table(
+    store: StoreTables, table: Table, dry_run: bool = False, below_bytes: int = SMALL_FILE_BYTES
+) -> int:
     """Compact small files with OPTIMIZE, and return how many were (in a dry run: would be) merged."""
-    packed = small_files(store, table)
+    packed = small_files(store, table, below_bytes)
     if dry_run or not packed:
         return packed
     store.expect_writable()
     session = cloned(store.spark)
-    session.conf.set("spark.databricks.delta.optimize.minFileSize", str(SMALL_FILE_BYTES))
+    session.conf.set("spark.databricks.delta.optimize.minFileSize", str(below_bytes))
     session.conf.set("spark.databricks.delta.optimize.maxFileSize", str(COMPACTED_FILE_BYTES))
     try:
         metrics = under_lock(store.spark, store.uri, lambda: _optimize(store, table, session))
@@ -65,10 +67,10 @@ def _optimize(store: StoreTables, table: Table, session: SparkSession) -> Row | 
 
 
 def checkpoint(store: StoreTables, table: Table) -> bool:
-    """Write a Delta checkpoint if enough commits have accumulated, and thin out old ones. Return whether it wrote one."""
+    """Write a Delta checkpoint if enough commits have accumulated, and thin out the log. Return whether it wrote one."""
     is_written = under_lock(store.spark, store.uri, lambda: _checkpoint(store, table))
     log = store.delta(table)
-    thin_checkpoints(log, log.newest(), time.time_ns() // 1_000_000)
+    thin_log(log, log.newest(), time.time_ns() // 1_000_000)
     return is_written
 
 
@@ -92,17 +94,20 @@ def vacuum(
 ) -> int:
     """Delete files that no version of the last `hours` references, and return their size in bytes.
 
-    A dry run only measures them. Tables younger than that at `now_ms` are skipped.
+    A dry run only measures them. Tables younger than that at `now_ms` are skipped, and so are those whose directory has only
+    current files: VACUUM takes seconds even then.
     """
-    path = store.path(table)
-    if now_ms - store.delta(table).first_commit_ms() < hours * 3_600_000:
+    log = store.delta(table)
+    if now_ms - log.first_commit_ms() < hours * 3_600_000:
         return 0
-    statement = f"VACUUM {delta_table(path)} RETAIN {hours} HOURS"
+    before = _data_length(store, table)
+    if before == log.newest().size_bytes:
+        return 0
+    statement = f"VACUUM {delta_table(store.path(table))} RETAIN {hours} HOURS"
     if dry_run:
         leftovers = store.spark.sql(f"{statement} DRY RUN").collect()
         return sum(_length(store, row[0]) for row in leftovers)
     store.expect_writable()
-    before = _data_length(store, table)
     under_lock(store.spark, store.uri, lambda: store.spark.sql(statement))
     return max(0, before - _data_length(store, table))
 

@@ -114,6 +114,19 @@ def test_vacuum_skips_a_table_younger_than_a_week(old: StoreTables) -> None:
 
 
 @pytest.mark.slow
+def test_vacuum_skips_a_table_that_has_only_current_files(store: StoreTables) -> None:
+    append(store, {})
+    log, later_ms = store.delta(COMMITLOG), int((time.time() + 10 * DAY) * 1_000)
+    version = log.update().version
+    assert vacuum(store, COMMITLOG, dry_run=False, now_ms=later_ms) == 0
+    assert log.update().version == version, "VACUUM commits when it runs"
+    (leftover := Path(log.path, "left-by-a-killed-run.parquet")).write_bytes(b"x")
+    aged(store, 10, leftover)
+    assert vacuum(store, COMMITLOG, dry_run=False, now_ms=later_ms) == 1
+    assert log.update().version > version
+
+
+@pytest.mark.slow
 def test_checkpoint_is_written_after_many_commits(store: StoreTables) -> None:
     table = store.delta(PROGRESS)
     while table.update().version < MIN_COMMITS_PER_CHECKPOINT:
