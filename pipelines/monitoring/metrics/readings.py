@@ -15,10 +15,23 @@ from commitlake.pipelines.maintenance.erase.journal import COMPLETE, read_erasur
 from commitlake.pipelines.reading.query.queues import coverage_if_behind
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.log.archive_positions import read_archive_positions, read_losses
+from commitlake.pipelines.storage.rocketmq.names import (
+    DEAD_LETTER_PREFIX,
+    HALF_TOPIC,
+    RETRY_PREFIX,
+    SCHEDULE_TOPIC,
+    TIMER_TOPIC,
+)
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import VIEWS, ViewReader
-from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, TABLES_BY_NAME
+from commitlake.schemas import (
+    COMMITLOG,
+    CONSUME_QUEUE,
+    CONSUMER_OFFSETS,
+    FAILURES,
+    TABLES_BY_NAME,
+)
 
 
 @dataclass(frozen=True)
@@ -79,15 +92,29 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
     for position in read_archive_positions(snapshot).values():
         archive_lag[position.topic] += position.lag
     incomplete = [each.requested_ms for each in read_erasures(snapshot) if each.state != COMPLETE]
-    statuses = target_statuses(snapshot)
+    statuses, offsets = target_statuses(snapshot), read_unverified_log_offsets(snapshot)
+    # Each of these views scans the whole log or its queues, although a lake has nothing for them to find.
+    topics = {topic for topic, _ in offsets.next_queue_offsets}
+    has_groups = any(each.startswith(RETRY_PREFIX) for each in topics) or not snapshot.is_empty(
+        CONSUMER_OFFSETS
+    )
+    has_dead = any(each.startswith(DEAD_LETTER_PREFIX) for each in topics) or not snapshot.is_empty(FAILURES)
+
+    def backlog(view: str, time_column: str, *of_topics: str) -> Backlog:
+        if topics.isdisjoint(of_topics):
+            return Backlog()
+        return Backlog(*aggregate(view, (), "count(*)", f"min({time_column})")[0])
+
     return StoreReadings(
         read_ms=now_ms,
-        log_end_offset=read_unverified_log_offsets(snapshot).next_offset,
+        log_end_offset=offsets.next_offset,
         undispatched=_undispatched(snapshot),
-        scheduled=Backlog(*aggregate("scheduled_messages", (), "count(*)", "min(due_ms)")[0]),
-        transactions=Backlog(*aggregate("half_messages", (), "count(*)", "min(born_timestamp)")[0]),
-        consumer_lag=aggregate("consumer_progress", ("group", "topic"), "sum(CAST(lag AS DOUBLE))"),
-        dead_letters=aggregate("dead_letters", ("group",), "count_if(NOT redriven)"),
+        scheduled=backlog("scheduled_messages", "due_ms", SCHEDULE_TOPIC, TIMER_TOPIC),
+        transactions=backlog("half_messages", "born_timestamp", HALF_TOPIC),
+        consumer_lag=aggregate("consumer_progress", ("group", "topic"), "sum(CAST(lag AS DOUBLE))")
+        if has_groups
+        else [],
+        dead_letters=aggregate("dead_letters", ("group",), "count_if(NOT redriven)") if has_dead else [],
         jobs=aggregate("job_runs", ("job", "status"), "max(started_ms / 1000 + seconds)"),
         targets=[
             (each.uri, each.topic, Backlog(*waiting))

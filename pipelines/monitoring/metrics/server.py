@@ -20,6 +20,8 @@ from commitlake.pipelines.storage.store.threads import spark_thread_pool
 LOOPBACK = "127.0.0.1"
 # A refresh scans the log's metadata columns, so it does not follow every round.
 REFRESH_SECONDS = 60
+# A slow refresh takes at most this part of the time, unless the metrics would become stale enough to alert.
+_BUSY_PART, _MAX_REFRESH_SECONDS = 0.2, 600
 
 
 @contextmanager
@@ -70,14 +72,13 @@ class _LiveMetrics:
         self._readings: StoreReadings | None = None
         self._succeeded_ms = 0
         self._refresh: Future[None] | None = None
-        self._refreshed = -math.inf
+        self._due = -math.inf
 
     def round_ended(self, pool: Executor, has_succeeded: bool) -> None:
         if has_succeeded:
             self._succeeded_ms = self._context.now_ms
         is_idle = self._refresh is None or self._refresh.done()
-        if is_idle and time.monotonic() - self._refreshed >= REFRESH_SECONDS:
-            self._refreshed = time.monotonic()
+        if is_idle and time.monotonic() >= self._due:
             self._refresh = pool.submit(self._read)
 
     def collect(self) -> list[GaugeMetricFamily]:
@@ -91,9 +92,12 @@ class _LiveMetrics:
         return gauges({self._broker: replace(readings, jobs=jobs)})
 
     def _read(self) -> None:
+        began = time.monotonic()
         try:
             self._readings = take_readings(self._store.snapshot(), self._context.now_ms)
         except (
             Exception
         ) as failure:  # monitoring must not stop delivery; the stale timestamp triggers an alert
             self._context.warn(f"the metrics could not be refreshed: {describe_failure(failure)}")
+        interval = min((time.monotonic() - began) / _BUSY_PART, _MAX_REFRESH_SECONDS)
+        self._due = began + max(REFRESH_SECONDS, interval)

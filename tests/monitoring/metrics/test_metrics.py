@@ -11,8 +11,10 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families
 from commitlake import Store
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.monitoring.metrics.readings import take_readings
 from commitlake.pipelines.monitoring.metrics.server import serve_metrics
 from tests.harness import START_MS
+from tests.rows_read import rows_read
 
 
 def samples(text):
@@ -85,6 +87,14 @@ def test_endpoint_reports_idle_rounds_as_successes(store, capsys):
         round_succeeded()
         assert scrape()["job_last_success_timestamp_seconds", broker, "run_cycle"] == START_MS / 1000 + 5
         assert scrape()["open_transactions", broker] == 0
+
+
+@pytest.mark.slow
+def test_log_without_consumers_or_waiting_messages_is_not_scanned(harness):
+    plain = harness()
+    plain.put(START_MS, *({"topic": "Orders", "body": "x"} for _ in range(300)))
+    plain.job("dispatch", START_MS)
+    assert rows_read(plain.store.spark, lambda: take_readings(plain.store.snapshot(), START_MS)) < 100
 
 
 def test_port_in_use_is_bad_input(store):
