@@ -64,18 +64,20 @@ def measure(work: Path, stack: ExitStack, rows: int, every: float, rounds: int) 
     run = Run("sync", str(work / "store"), quiet=True, at_end=stack)
     job = SyncJob(run, cluster.address, str(work / "lake"))
 
-    def step() -> float:
+    lags: list[float] = []
+
+    def step() -> None:
         send(cluster, "Orders", json.dumps({"id": keys.randrange(rows)}))
         updates = (
             canal_change("UPDATE", "orders", keys.randrange(rows), "paid") for _ in range(math.ceil(every))
         )
         send(cluster, "Binlog", *updates)
-        return job.run_round().deferred_seconds or 0
+        lags.append(job.run_round().deferred_seconds or 0)
 
     step()  # creates the other table
     began, before = time.time(), data_bytes(large)
     with job.repeating(every):
-        lags = repeat(run, every, every * rounds, step)
+        repeat(run, every, every * rounds, step)
     beside, own = periods(work / "lake/Orders", began), periods(large, began)
     mean, median, worst = statistics.mean(beside), statistics.median(beside), max(beside)
     print(f"the topic's table: every {mean:.1f} s on average, median {median:.1f} s, worst {worst:.1f} s")

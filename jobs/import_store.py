@@ -55,16 +55,21 @@ def import_store(
     )
     if every is None:
         return importer.run()
+    total: operation.ImportStoreResult | None = None
 
-    def import_round() -> operation.ImportStoreResult:
+    def import_round() -> None:
+        nonlocal total
         result = importer.run()
         run.info(f"imported {result.messages:,} messages; lag {result.lag_bytes:,} bytes")
-        return result
+        if total is not None:
+            result = replace(
+                result, messages=total.messages + result.messages, segments=total.segments + result.segments
+            )
+        total = result
 
-    rounds = repeat(run, every, lasting, import_round)
-    return replace(
-        rounds[-1], messages=sum(one.messages for one in rounds), segments=sum(one.segments for one in rounds)
-    )
+    repeat(run, every, lasting, import_round)
+    assert total is not None
+    return total
 
 
 if __name__ == "__main__":

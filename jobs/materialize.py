@@ -144,7 +144,8 @@ def materialize(
     if every is None:
         return workflow.materialize(run, topic, to=to, database=database, **options)
     rounds = RepeatingMaterialize(run, every, topic or None, to, database, options)
-    return rounds.total(repeat(run, every, for_, rounds.tick))
+    repeat(run, every, for_, rounds.tick)
+    return rounds.total()
 
 
 if __name__ == "__main__":

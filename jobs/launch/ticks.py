@@ -5,7 +5,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import BadInput
@@ -19,42 +18,39 @@ def expect_interval(every: float | None, lasting: float | None) -> None:
         )
 
 
-T = TypeVar("T")
-
-
 def repeat(
     run: Run,
     every: float,
     lasting: float | None,
-    step: Callable[[], T],
+    step: Callable[[], None],
     is_idle: Callable[[], bool] = lambda: True,
-) -> list[T]:
-    """Call `step` immediately and then every `every` seconds, for at most `lasting` seconds. Return its results.
+) -> None:
+    """Call `step` immediately and then every `every` seconds, for at most `lasting` seconds.
 
     SIGTERM stops the loop after the current step. Ctrl-C stops it cleanly between steps and interrupts a running step.
 
     Args:
         is_idle: Returns False while work of earlier steps continues on other threads, which Ctrl-C then interrupts.
     """
-    began, results = time.monotonic(), list[T]()
+    began = time.monotonic()
     with _terminated() as ended:
         while True:
-            results.append(step())
+            step()
             # Rounds missed during a long step are skipped.
             since = time.monotonic() - began
             waited = every - since % every
             if lasting is not None and since + waited >= lasting:
-                return results
+                return
             try:
                 if ended.wait(waited):
                     run.info("stopped by SIGTERM")
-                    return results
+                    return
             except BaseException as failure:
                 if not run.is_interruption(failure) or not is_idle():
                     raise
                 run.interruptions = 0  # nothing was interrupted
                 run.info("stopped by Ctrl-C")
-                return results
+                return
 
 
 @contextmanager

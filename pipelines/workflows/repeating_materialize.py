@@ -1,7 +1,7 @@
 """Repeat `materialize` in a long-running job, in which a failing target or catalog does not stop the others."""
 
 from collections.abc import Mapping, Sequence
-from functools import partial, reduce
+from functools import partial
 from typing import Any
 
 from commitlake.pipelines.lake import operation
@@ -33,6 +33,7 @@ class RepeatingMaterialize:
             Backoff(context),
             FailureWarnings(),
         )
+        self._total: MaterializeResult | None = None
         self._catalog = None if database is None else LakeCatalog(context, database)
         if database is not None:
             operation.expect_feed(context, to, options["changes"])
@@ -40,11 +41,12 @@ class RepeatingMaterialize:
         is_given = (each is not None and each is not False for each in (topics, to, *options.values()))
         self._has_options = any(is_given) or options["deletion_vectors"] is not None
 
-    def tick(self) -> MaterializeResult:
+    def tick(self) -> None:
         """Reload the store's settings, refresh the targets and name their new tables."""
         context = self._context
         context.store.read_settings_again()
         result = self._refresh()
+        self._total = result if self._total is None else self._total.followed_by(result)
         self._failures.warn_of_new(context, result)
         if self._catalog is not None:
             self._backoff.attempt(
@@ -52,11 +54,11 @@ class RepeatingMaterialize:
             )
             for error in self._backoff.errors.values():
                 context.warn_once(str(error))
-        return result
 
-    def total(self, results: Sequence[MaterializeResult]) -> MaterializeResult:
-        """Add up the ticks. Raises the failures of the last one."""
-        result = reduce(MaterializeResult.followed_by, results)
+    def total(self) -> MaterializeResult:
+        """Return the sum of the ticks. Raises the failures of the last one."""
+        result = self._total
+        assert result is not None
         if result.errors:
             raise closing_error(result)
         for error in self._backoff.errors.values():

@@ -99,6 +99,6 @@ def test_ctrl_c_between_rounds_interrupts_running_steps():
         threading.Timer(0.2, os.kill, (os.getpid(), signal.SIGINT)).start()
 
     run = Run("sync", "unused", quiet=True)
-    assert repeat(run, 60, None, press_soon, is_idle=lambda: True) == [None]
+    repeat(run, 60, None, press_soon, is_idle=lambda: True)
     with pytest.raises(KeyboardInterrupt):
         repeat(run, 60, None, press_soon, is_idle=lambda: False)
