@@ -32,8 +32,8 @@ with DAG(
             "--topic": "{{ params.topic }}",
             "--to": "{{ params.to }}",
             # One round of a series, so that the rewrites of large tables are spaced out.
-            "--every": "{{ '' if params.to or params.topic else 300 }}",
-            "--for": "{{ '' if params.to or params.topic else 0 }}",
+            "--every": "{{ '' if params.to or params.topic or params.more else 300 }}",
+            "--for": "{{ '' if params.to or params.topic or params.more else 0 }}",
         },
         flags={"--deletion-vectors": is_true("{{ params.deletion_vectors }}")},
     )

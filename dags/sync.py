@@ -53,7 +53,7 @@ with DAG(
             "--time-zone": given("canal_time_zone"),
             # One round of a series, so that the rewrites of large tables are spaced out.
             "--every": "60",
-            "--for": "0",
+            "--for": "{{ '' if '--every' in params.more else 0 }}",
         },
         flags={"--deletion-vectors": is_true(given("deletion_vectors"))},
         only_with=given("lake"),

@@ -49,6 +49,8 @@ _CURRENT_NAMES = {
     "quality": "maintenance.validate",
     "reports": "monitoring.report",
     "brokers.sync": "workflows.sync",
+    "brokers.sync.backoff": "workflows.backoff",
+    "workflows.sync.backoff": "workflows.backoff",
     "maintenance.erase.adoption": "workflows.materialize",
     "messaging.cycle": "workflows.cycle",
     "reading.materialize": "lake",

@@ -101,7 +101,7 @@ def run_rounds(
         totals.update(counts | {name: totals.get(name, 0) + counts.get(name, 0) for name in summed})
         if every is not None and failure is not None and str(failure) != str(previous):
             run.warn(str(failure))
-        if every is None and run.wrote:
+        if (every is None or lasting == 0) and run.wrote:
             return  # recorded when the job ends
         is_overdue = failure is not None and started_ms - recorded_ms >= RECORD_FAILURE_EVERY_MS
         if is_overdue or (failure is None) != (previous is None):

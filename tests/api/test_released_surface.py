@@ -88,6 +88,7 @@ def test_version_0_2_modules_yield_the_same_classes(module, name):
         ("cycle.operation", "CycleResult"),
         ("messaging.cycle.operation", "CycleResult"),
         ("brokers.sync.operation", "SyncResult"),
+        ("brokers.sync.backoff", "Backoff"),
         ("reading.materialize.operation", "MaterializeResult"),
         ("reading.materialize.result", "FeedTable"),
         ("reading.materialize.feeds.operation", "FeedTable"),
