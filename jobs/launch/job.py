@@ -50,7 +50,7 @@ StoreUri = Annotated[
 ]
 Now = Annotated[
     str | None,
-    _common("--now", metavar="TIME", help="Run as if the current time were TIME. For tests and replays."),
+    _common("--now", metavar="TIME", help="Run as if the current time were TIME. For tests and backfills."),
 ]
 ResultPath = Annotated[
     str | None, _common(metavar="FILE", help="Also write the JSON result to this file or URI.")

@@ -86,6 +86,7 @@ def test_loaded_values_equal_those_of_canal(shop, cluster, spark, commitlake, tm
     shop.settle()
     run = commitlake(*arguments)
     assert (run.exit_status, run.result["loaded_tables"]) == (0, 3), run
+    assert "no problems remain" not in run.stderr, "it has shown none"
     refused = [line.split()[1] for line in run.stderr.splitlines() if "is not loaded" in line]
     assert (refused, problems(store, lake)) == (
         ["shop.moods", "shop.visits"],

@@ -416,7 +416,8 @@ def _result(
                     f"{table.uri}: {describe_failure(failure)}", key=f"{table.uri} {entry.stop}"
                 )
         tables.append(table)
-    if solved := sorted(problems.problems_by_table(progress.before, definition).keys() - affected.keys()):
+    earlier = problems.problems_by_table(progress.before, definition)
+    if solved := [name for name in earlier if not (name in affected or problems.awaits_load(earlier[name]))]:
         context.info(f"no problems remain in {problems.labels(solved)}")
     new = sorted(name for name in progress.written if name not in progress.before.tables)
     unseen = [name for name in new if not state.tables[name].has_start]

@@ -77,25 +77,25 @@ _SOURCES = (
 CAUSES = {
     ROLLBACK: Cause(
         _MISSING,
-        "The XA ROLLBACK at byte {offset} undoes changes that Canal has sent, and does not say which",
+        "The XA ROLLBACK at store offset {offset} undoes changes that Canal has sent, and does not say which",
         "If that transaction changed a table, {reload}. Then run {command}, which clears this for the other tables",
         _IGNORE,
     ),
     AS_SQL: Cause(
         _MESSAGE,
-        "The message at byte {offset} has a statement instead of the rows that it changed",
+        "The message at store offset {offset} has a statement instead of the rows that it changed",
         "Set binlog_format=ROW for every session. If such statements changed no selected table, run {command}. "
         "Otherwise {reload}",
         _IGNORE,
     ),
     UNORDERED: Cause(
         _ORDER,
-        "The messages do not show the order of the one at byte {offset} and the changes around it",
+        "The messages do not show the order of the one at store offset {offset} and the changes around it",
         "To repair it, {reload}. With Canal, canal.instance.get.ddl.isolation=true prevents this",
     ),
     RESTART: Cause(
         _ORDER,
-        "The database's log started anew at byte {offset}, as after a failover, so repeated rows look like new ones",
+        "The database's log started anew at store offset {offset}, as after a failover, so repeated rows look like new ones",
         "Give the table a primary key, then {reload}",
     ),
     MIXED: Cause("FEED_SOURCES_MIXED", "It has changes from the topics {subject}", _SOURCES, _SEPARATE),
@@ -104,7 +104,7 @@ CAUSES = {
     ),
     NO_SIZE: Cause(
         _VALUE,
-        "The value of {subject} at byte {offset} may lack trailing zero bytes, because its type has no length",
+        "The value of {subject} at store offset {offset} may lack trailing zero bytes, because its type has no length",
         "Declare the column's length, then {reload}",
     ),
     NO_SNAPSHOT: Cause(_MISSING, "The feed starts without a snapshot, so earlier rows are missing"),
@@ -113,93 +113,104 @@ CAUSES = {
         "It has not been loaded yet, so rows that predate the feed are missing",
         "`sync --snapshot` loads the tables of its databases that have a primary key",
     ),
-    OVERLAP: Cause(_SCHEMA, "The statement at byte {offset} may have run before its snapshot was read"),
+    OVERLAP: Cause(
+        _SCHEMA, "The statement at store offset {offset} may have run before its snapshot was read"
+    ),
     UNARCHIVED: Cause(
         _MISSING,
-        "The cluster deleted messages of topic {subject} before they were archived, up to byte {offset}",
+        "The cluster deleted messages of topic {subject} before they were archived, up to store offset {offset}",
     ),
     UNKNOWN_ROW: Cause(
         _MISSING,
-        "The message at byte {offset} changes a row that the table lacks, so the feed starts without a snapshot of it, "
-        "or lost or repeated a message",
+        "The message at store offset {offset} changes a row that the table lacks, so the feed starts without a snapshot "
+        "of it, or lost or repeated a message",
     ),
-    RENAMED: Cause(_MISSING, "At byte {offset} it took the rows of {subject}, of which the feed has none"),
-    OPAQUE: Cause(_MISSING, "The effect of {subject} at byte {offset} on its rows is not in the feed"),
+    RENAMED: Cause(
+        _MISSING, "At store offset {offset} it took the rows of {subject}, of which the feed has none"
+    ),
+    OPAQUE: Cause(
+        _MISSING, "The effect of {subject} at store offset {offset} on its rows is not in the feed"
+    ),
     LOST_MESSAGES: Cause(
-        _MISSING, "The log lacks messages from byte {offset} on, and its first ones have expired"
+        _MISSING, "The log lacks messages from store offset {offset} on, and its first ones have expired"
     ),
     SKIPPED: Cause(
         _MISSING,
-        "Messages of topic {subject} up to byte {offset} have expired, and may not have been applied",
+        "Messages of topic {subject} up to store offset {offset} have expired, and may not have been applied",
     ),
     UNSPLIT: Cause(
         _MISSING,
-        "An erasure reached it after the message at byte {offset} had expired, so other people's rows of such messages "
-        "were deleted too",
+        "An erasure reached it after the message at store offset {offset} had expired, so other people's rows of such "
+        "messages were deleted too",
     ),
     NO_TYPES: Cause(
         _MESSAGE,
-        "The message at byte {offset} does not describe its columns, and was skipped",
+        "The message at store offset {offset} does not describe its columns, and was skipped",
         "Send Canal's flat messages with mysqlType, or Debezium's JSON with schemas.enable=true, then {reload}",
     ),
     UNREADABLE: Cause(
         _MESSAGE,
-        "The message at byte {offset} of topic {subject} is not a readable change, and may concern any of its tables",
+        "The message at store offset {offset} of topic {subject} is not a readable change, and may concern any of "
+        "its tables",
         "The view `messages` has it at physical_offset {offset}. If it is harmless, as test messages are, run "
         "{command}. Otherwise {reload}",
         _IGNORE,
     ),
     NO_IMAGE: Cause(
         _MESSAGE,
-        "The message at byte {offset} lacks a row's key or some of its columns, and was skipped",
+        "The message at store offset {offset} lacks a row's key or some of its columns, and was skipped",
         "Set binlog_row_image=FULL, send Debezium's record key as the message's keys, and {reload}",
     ),
     NEW_COLUMN: Cause(
-        _SCHEMA, "Column {subject} appeared at byte {offset}, and older rows may have its default"
+        _SCHEMA, "Column {subject} appeared at store offset {offset}, and older rows may have its default"
     ),
     NEW_DEFAULT: Cause(
-        _SCHEMA, "Column {subject} was added at byte {offset} with a default that is not a constant"
+        _SCHEMA, "Column {subject} was added at store offset {offset} with a default that is not a constant"
     ),
     LOST_COLUMN: Cause(
         _SCHEMA,
-        "Column {subject} was renamed, replaced or left out at byte {offset}, and the feed does not say which",
+        "Column {subject} was renamed, replaced or left out at store offset {offset}, and the feed does not say which",
     ),
-    NEW_TYPE: Cause(_SCHEMA, "Column {subject} got a type at byte {offset} that may have changed its values"),
-    NEW_KEY: Cause(_SCHEMA, "Its primary key changed at byte {offset}"),
+    NEW_TYPE: Cause(
+        _SCHEMA, "Column {subject} got a type at store offset {offset} that may have changed its values"
+    ),
+    NEW_KEY: Cause(_SCHEMA, "Its primary key changed at store offset {offset}"),
     DISORDER: Cause(
         _ORDER,
-        "The message at byte {offset} arrived out of order, and the retained messages cannot correct that",
+        "The message at store offset {offset} arrived out of order, and the retained messages cannot correct that",
     ),
     REPEAT: Cause(
         _ORDER,
-        "The message at byte {offset} may repeat an earlier one, or make the same change again",
+        "The message at store offset {offset} may repeat an earlier one, or make the same change again",
         "Give the table a primary key, then {reload}",
     ),
     VALUE: Cause(
         _VALUE,
-        "The value of {subject} at byte {offset} does not fit its type, as infinity does not, and became NULL",
+        "The value of {subject} at store offset {offset} does not fit its type, as infinity does not, and became NULL",
         "Correct it at the source, then {reload}",
     ),
     NULL_OR_DEFAULT: Cause(
         _VALUE,
-        "The value of {subject} at byte {offset} is the column's default, which Debezium also sends for NULL",
+        "The value of {subject} at store offset {offset} is the column's default, which Debezium also sends for NULL",
         "Set the converter's replace.null.with.default=false or, if it has no such setting, remove the column's default. "
         "Then {reload}",
     ),
     ZERO_DATE: Cause(
         _VALUE,
-        "The value of {subject} at byte {offset} is 1970-01-01, which Debezium also sends for a zero date",
+        "The value of {subject} at store offset {offset} is 1970-01-01, which Debezium also sends for a zero date",
         "Allow NULL in the column, then {reload}",
     ),
     SIGN: Cause(
         _VALUE,
-        "The value of {subject} at byte {offset} is negative, or a large BIGINT UNSIGNED",
+        "The value of {subject} at store offset {offset} is negative, or a large BIGINT UNSIGNED",
         "Add Debezium's schema change topic with --topic",
     ),
-    TOAST: Cause(_VALUE, "At byte {offset}, {subject} keeps a large value that the feed has not shown"),
+    TOAST: Cause(
+        _VALUE, "At store offset {offset}, {subject} keeps a large value that the feed has not shown"
+    ),
     CLOCK: Cause(
         _VALUE,
-        "The value of {subject} at byte {offset} is a local time that occurs twice, or never, in the time zone",
+        "The value of {subject} at store offset {offset} is a local time that occurs twice, or never, in the time zone",
         "Run Canal in a zone without daylight saving time, then {reload}",
     ),
     NEW_ZONE: Cause(_VALUE, "Its rows of expired messages were read in another time zone"),
@@ -329,13 +340,14 @@ def new_problem_warnings(
     earlier = problems_by_table(before, definition)
     groups: dict[str, list[TableName]] = {}
     for name, found in problems_by_table(after, definition).items():
-        # The load that is about to run will resolve these, or say why it cannot.
-        is_awaiting = Problem(NOT_LOADED, 0) in found and all(
-            each.kind in (NOT_LOADED, UNKNOWN_ROW) for each in found
-        )
-        if not (is_awaiting or is_stopped(after.tables[name]) or {*found} <= {*earlier.get(name, ())}):
+        if not (awaits_load(found) or is_stopped(after.tables[name]) or {*found} <= {*earlier.get(name, ())}):
             groups.setdefault(describe(found, definition.changes, at), []).append(name)
     return (summary(names, False, text) for text, names in groups.items())
+
+
+def awaits_load(found: Sequence[Problem]) -> bool:
+    """Return whether a table's first load will resolve its problems, or say why it cannot. They get no warning."""
+    return Problem(NOT_LOADED, 0) in found and all(each.kind in (NOT_LOADED, UNKNOWN_ROW) for each in found)
 
 
 def labels(names: Sequence[TableName]) -> str:
