@@ -8,7 +8,8 @@ third round dispatches. The producer runs between rounds, so only the broker sha
 
 A name server and a 5.3.3 broker run on loopback, and need the jars of `make prepare-slow`. The JSON topic has four queues of
 200-byte bodies. The feed has one queue, as Canal has by default, and one row per message. Half of its changes insert a row,
-and the others update one of the 100,000 rows before the round.
+and the others update one of the 100,000 rows before the round. Each run also prints the disk space of a message, with
+its index entries, and of a row.
 """
 
 import argparse
@@ -24,6 +25,9 @@ from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
 from unittest.mock import patch
+
+import pyarrow.parquet as pq
+from deltalake import DeltaTable
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.figures import keep
@@ -94,6 +98,12 @@ def send(servers: RealCluster, topic: str, bodies: Iterator[str], number: int, f
     time.sleep(2)  # the broker builds its consume queues in the background
 
 
+def current_size(directory: Path) -> tuple[int, int]:
+    """Return the bytes and rows in the current files of the tables below a directory."""
+    files = [file for log in directory.glob("**/_delta_log") for file in DeltaTable(log.parent).file_uris()]
+    return sum(map(os.path.getsize, files)), sum(pq.read_metadata(file).num_rows for file in files)
+
+
 def measure(work: Path, servers: RealCluster, options: argparse.Namespace, every: float, case: str) -> None:
     is_feed, topic = "feed" in case, f"Rate{time.time_ns()}"
     bodies, number, measured = canal_bodies() if is_feed else json_bodies(), options.first, []
@@ -111,6 +121,11 @@ def measure(work: Path, servers: RealCluster, options: argparse.Namespace, every
             assert result.written >= number / 2 if is_feed else result.written == number, result
             if index:  # the first round creates the table
                 number = max(1, round(number * every / seconds / QUEUES)) * QUEUES
+    sent = sum(each for each, _ in measured)
+    stored, (table_bytes, rows) = current_size(work / "store")[0], current_size(work / "lake")
+    print(
+        f"{case}: {stored / sent:.0f} bytes per message in the store, {table_bytes / rows:.0f} per row in the table"
+    )
     shutil.rmtree(work)
     messages, seconds = map(sum, zip(*measured[-options.rounds :], strict=True))
     print(

@@ -49,6 +49,8 @@ MAX_GROWTH = {
 }
 # Shorter runs are reported but not judged. Every third needs a compaction of the log, which follows 500 rounds.
 MIN_DAYS, MIN_ROUNDS = 30, 1_500
+# These pools of Spark start a thread per task, up to a limit, and end it a minute later, so their size follows the pace.
+TIMED_POOLS = ("ResultQueryStag", "shuffle-exchang", "broadcast-excha", "block-manager-", "subquery-")
 Report = dict[str, Any]
 
 
@@ -150,11 +152,25 @@ class SyncProcess:
         return {
             "python_mb": python.memory_info().rss >> 20,
             "python_threads": python.num_threads(),
-            "jvm_threads": jvm.num_threads(),
+            "jvm_threads": lasting_threads(jvm.pid),
             "open_files": python.num_fds() + jvm.num_fds(),
             "processes": 2 + len(workers),
             "temporary_files": sum(len(names) for _, _, names in os.walk(self._temporary)),
         }
+
+
+def lasting_threads(pid: int) -> int:
+    """Count a JVM's threads outside the TIMED_POOLS. Linux has the first 15 characters of their names."""
+    names = []
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with suppress(OSError):
+            names.append((thread / "comm").read_text())
+    return sum(not name.startswith(TIMED_POOLS) for name in names)
+
+
+def log_bytes(directory: Path) -> int:
+    """Return the disk space of the Delta logs below a directory, in whole blocks."""
+    return sum(file.stat().st_blocks * 512 for file in directory.glob("**/_delta_log/*"))
 
 
 def soak_sync(directory: Path, options: SyncSoakOptions) -> Report:
@@ -258,7 +274,10 @@ def _real_rounds(directory: Path, cluster: FakeCluster, options: SyncSoakOptions
                     f"round {options.rounds - remaining}: {each}" for each in shop.differences(sync.lake)
                 ]
     by_third, growing = growth(sync.journal.read("rounds"), is_judged=options.rounds >= MIN_ROUNDS)
-    return {"rounds": options.rounds, "median_by_third": by_third}, found + sync.warnings() + growing
+    parts = {"store": sync.store, EVENTS: sync.lake / EVENTS, "feed": sync.lake / "canal"}
+    logs = {name: round(log_bytes(each) / options.rounds / 1_000) for name, each in parts.items()}
+    report = {"rounds": options.rounds, "median_by_third": by_third, "log_kb_per_round": logs}
+    return report, found + sync.warnings() + growing
 
 
 def growth(rounds: Sequence[Mapping[str, float]], is_judged: bool) -> tuple[Report, list[str]]:
