@@ -1,5 +1,6 @@
 """The dispatch operation: bring the derived tables up to date with the commit log."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
 
@@ -9,7 +10,7 @@ from commitlake.pipelines.storage.dispatch.runs import FAN_IN, plan_merge
 from commitlake.pipelines.storage.provisioning.create import make_tables
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.result import OperationResult
-from commitlake.schemas import CONSUME_QUEUE, DERIVED, MESSAGE_INDEX
+from commitlake.schemas import CONSUME_QUEUE, DERIVED, MESSAGE_INDEX, Table
 
 
 @dataclass(frozen=True)
@@ -38,24 +39,32 @@ def dispatch(context: JobContext, *, rebuild: bool = False) -> DispatchResult:
     Raises:
         CommitConflictError: If every retry conflicted with another writer.
     """
-    return run_dispatch(context, rebuild, only_small_merges=False)
+    result, unmerged = dispatch_without_merging(context, rebuild)
+    merge_runs(context, unmerged)
+    return result
 
 
-def run_dispatch(context: JobContext, rebuild: bool, only_small_merges: bool) -> DispatchResult:
-    """Dispatch. A caller that wants `only_small_merges` must run the large ones itself."""
+def dispatch_without_merging(
+    context: JobContext, rebuild: bool = False
+) -> tuple[DispatchResult, list[Table]]:
+    """Dispatch, and also return the tables that are due for `merge_runs`."""
     try:
         committed = context.commit(lambda snapshot: plan_dispatch(snapshot, rebuild))
     except TableMissingError:
         make_tables(context.store)  # derived tables may have been deleted
         committed = context.commit(lambda snapshot: plan_dispatch(snapshot, rebuild))
-    for table in DERIVED:
-        if (
-            committed.counts.get(table.name)
-            and context.store.snapshot().transaction_version(table) % FAN_IN == 0
-        ):
-            context.commit(partial(plan_merge, table=table, only_small=only_small_merges))
-    return DispatchResult(
+    written = [table for table in DERIVED if committed.counts.get(table.name)]
+    result = DispatchResult(
         queue_entries=committed.counts.get(CONSUME_QUEUE.name, 0),
         index_entries=committed.counts.get(MESSAGE_INDEX.name, 0),
         dispatched_to=committed.result["dispatched_to"],
     )
+    return result, [
+        table for table in written if context.store.snapshot().transaction_version(table) % FAN_IN == 0
+    ]
+
+
+def merge_runs(context: JobContext, tables: Iterable[Table]) -> None:
+    """Merge the newest sorted runs of derived tables. Now and then, that includes most of a table's rows."""
+    for table in tables:
+        context.commit(partial(plan_merge, table=table))

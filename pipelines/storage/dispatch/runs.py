@@ -26,7 +26,7 @@ FAN_IN = 8
 GROWTH = 4
 # Runs of this size are never merged: the sort is expensive and saves readers only one file in about a dozen.
 ROWS_OF_A_FINISHED_RUN = 256_000_000
-# A merge of up to this many rows takes seconds.
+# A merge of up to this many rows takes seconds, so other jobs can wait for it.
 SMALL_MERGE_ROWS = 1_000_000
 
 
@@ -125,9 +125,7 @@ def joined_runs(files: Sequence[SortedRun]) -> list[SortedRun]:
     return runs
 
 
-def mergeable(
-    runs: Sequence[SortedRun], fan_in: int = FAN_IN, only_small: bool = False
-) -> Sequence[SortedRun]:
+def mergeable(runs: Sequence[SortedRun], fan_in: int = FAN_IN) -> Sequence[SortedRun]:
     """Choose the sorted file sets to compact: the newest ones, up to the first that is much larger than the rest.
 
     Returns none if fewer than `fan_in` qualify. A large merge leaves the last SMALL_MERGE_ROWS alone, so that the small
@@ -141,29 +139,24 @@ def mergeable(
         if run.rows >= ROWS_OF_A_FINISHED_RUN or (count and run.rows > GROWTH * newer_rows):
             break
         newer_rows, count = newer_rows + run.rows, count + 1
+    if count < max(fan_in, 2):
+        return []
     chosen = runs[len(runs) - count :]
     large = sum(rows > SMALL_MERGE_ROWS for rows in accumulate(run.rows for run in reversed(chosen)))
-    if only_small:
-        chosen = chosen[large:]
-    if len(chosen) < max(fan_in, 2):
-        return []
-    return chosen[:large] if large > 1 and not only_small else chosen
+    return chosen[:large] if large > 1 else chosen
 
 
 class MergedFiles(TypedDict):
     files_compacted: int
 
 
-def plan_merge(
-    snapshot: Snapshot, table: Table, fan_in: int = FAN_IN, only_small: bool = False
-) -> Plan[MergedFiles]:
+def plan_merge(snapshot: Snapshot, table: Table, fan_in: int = FAN_IN) -> Plan[MergedFiles]:
     """Plan compacting a derived table's newest files into one sorted set. The plan is empty if there are too few.
 
     Files left by an interrupted dispatch are skipped, because the next dispatch replaces them.
     """
     followed = last_derived_append(snapshot, table)
-    runs = [run for run in runs_of(snapshot, table) if run.last_append <= followed]
-    merged = mergeable(runs, fan_in, only_small)
+    merged = mergeable([run for run in runs_of(snapshot, table) if run.last_append <= followed], fan_in)
     if not merged:
         return Plan(result={"files_compacted": 0})
     first_append, last_append = merged[0].first_append, merged[-1].last_append
@@ -171,4 +164,4 @@ def plan_merge(
     rows = snapshot.read_in_tasks(table, in_runs)
     files, count = sum(run.files for run in merged), sum(run.rows for run in merged)
     write = snapshot.replace(table, arranged(table, rows, count), in_runs, planned=PlannedContents(count))
-    return Plan((replace(write, only_compacts=True),), {"files_compacted": files})
+    return Plan((replace(write, only_compacts=count > SMALL_MERGE_ROWS),), {"files_compacted": files})

@@ -25,7 +25,7 @@ from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
 from commitlake.pipelines.patterns import matches
 from commitlake.pipelines.storage.body_schemas.options import BodyFormat, BodyOptions, given_options
-from commitlake.pipelines.storage.dispatch.operation import run_dispatch
+from commitlake.pipelines.storage.dispatch.operation import dispatch_without_merging, merge_runs
 from commitlake.pipelines.storage.log.archive_positions import read_archive_positions
 from commitlake.pipelines.storage.provisioning.create import create_if_missing
 from commitlake.pipelines.storage.store.context import JobContext
@@ -48,6 +48,7 @@ from commitlake.pipelines.workflows.sync.upkeep import (
     is_maintenance_due,
     maintain_and_record,
 )
+from commitlake.schemas import Table
 
 # The counts that a repeating command adds up. The others describe its last round.
 SUMMED = ("archived", "lost", "written", "deleted", "body_errors")
@@ -186,6 +187,8 @@ class SyncJob:
         )
         self._last_archive: ArchiveResult | None = None
         self._dispatched = -math.inf
+        # By name, the derived tables that await a merge. It can take minutes, so the round does not wait for it.
+        self._unmerged: dict[str, Table] = {}
         self._has_caught_up = False
         # The results of steps that no round has reported yet.
         self._results: list[object] = []
@@ -338,7 +341,8 @@ class SyncJob:
         catalog.register(sources)
 
     def _dispatch(self) -> None:
-        run_dispatch(self._context, rebuild=False, only_small_merges=True)  # the round waits for it
+        _, due = dispatch_without_merging(self._context)
+        self._unmerged |= {table.name: table for table in due}
         self._dispatched = time.monotonic()
 
     def _maintain(self, left_out: set[str]) -> MaintainResult:
@@ -348,6 +352,7 @@ class SyncJob:
         return maintain_and_record(self._context)
 
     def _compact(self) -> None:
+        merge_runs(self._context, [self._unmerged.pop(name) for name in list(self._unmerged)])
         if is_compaction_due(self._context.store.snapshot()):
             compact(self._context)
 

@@ -4,21 +4,19 @@ import json
 import time
 import uuid
 from datetime import datetime
-from functools import partial
 from itertools import count
 
 from commitlake.pipelines.maintenance.maintain.compact_log import compact_log, plan_ranges
 from commitlake.pipelines.maintenance.maintain.operation import MaintainResult, maintain_as_scheduled
 from commitlake.pipelines.maintenance.maintain.targets import maintain_targets
 from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, is_delete_hour
-from commitlake.pipelines.storage.dispatch.runs import plan_merge
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.row_filter import between, equal_to
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.times import time_zone
-from commitlake.schemas import COMMITLOG, DERIVED, JOB_RUNS
+from commitlake.schemas import COMMITLOG, JOB_RUNS
 
 # Each round with messages adds a file to the log and to its tables. This many are compacted at any hour.
 MAX_NEW_FILES = 500
@@ -88,8 +86,6 @@ def maintain_and_record(context: JobContext) -> MaintainResult:
 
 
 def compact(context: JobContext) -> None:
-    """Merge the small files of the log, its indexes and the targets. Unlike `maintain`, this lists no directory."""
+    """Merge the small files of the log and the targets. Unlike `maintain`, this does not list their directories."""
     compact_log(context)
-    for table in DERIVED:
-        context.commit(partial(plan_merge, table=table))
     maintain_targets(context, dry_run=False, only_compact=True)

@@ -51,11 +51,9 @@ def test_newest_runs_of_similar_size_are_merged() -> None:
 
 
 @pytest.mark.quick
-def test_large_and_small_merges_take_different_runs() -> None:
+def test_large_merge_leaves_the_newest_runs() -> None:
     found = runs(9_000_000, 3_000_000, 700_000, 300_000, 200_000)
     assert mergeable(found, fan_in=2) == found[:3]
-    assert mergeable(found, fan_in=2, only_small=True) == found[3:]
-    assert mergeable(found, fan_in=3, only_small=True) == []
     assert mergeable(found[2:], fan_in=2) == found[2:]
 
 
@@ -120,7 +118,7 @@ def test_merge_replans_after_a_concurrent_dispatch(store: StoreTables) -> None:
 
 
 @pytest.mark.slow
-def test_other_jobs_commit_while_a_merge_writes(store: StoreTables, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_jobs_commit_during_a_large_merge(store: StoreTables, monkeypatch: pytest.MonkeyPatch) -> None:
     def append_and_dispatch():
         append(store, MESSAGE)
         commit(store, plan_dispatch)
@@ -136,6 +134,7 @@ def test_other_jobs_commit_while_a_merge_writes(store: StoreTables, monkeypatch:
     stale = []
     for _ in range(2):
         append_and_dispatch()
+    monkeypatch.setattr("commitlake.pipelines.storage.dispatch.runs.SMALL_MERGE_ROWS", 0)
     monkeypatch.setattr("commitlake.pipelines.storage.store.commit.write_files", overtaken)
     assert commit(store, lambda at: plan_merge(at, CONSUME_QUEUE, fan_in=2)).lost_races == 0
     assert runs_of(store.snapshot(), CONSUME_QUEUE) == [SortedRun(0, 1, 2), SortedRun(2, 2, 1)]
