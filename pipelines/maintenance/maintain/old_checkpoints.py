@@ -41,14 +41,14 @@ def redundant_checkpoints(names: Collection[str], newest: int) -> dict[int, int]
 
 
 def old_checksums(names: Collection[str], newest: int) -> list[str]:
-    """List the checksum files of old versions in order. One whose commit is lost stays, because it can restore that."""
+    """List the checksum files of old versions in order. The two that can restore a lost commit stay."""
     return sorted(
         name
         for name in names
         if name[20:] == ".crc"
         and name[:20].isdigit()
         and int(name[:20]) < newest - COMMITS_PER_OLD_CHECKPOINT
-        and commit_file(int(name[:20])) in names
+        and all(commit_file(int(name[:20]) + later) in names for later in (0, 1))
     )
 
 

@@ -46,40 +46,44 @@ def maintain_targets(context: JobContext, dry_run: bool, *, only_compact: bool =
     """
     compacted, failures = 0, []
     freed = 0 if only_compact else delete_replaced_files(context, is_eager=True, dry_run=dry_run)
-    for target in _own_tables(context):
-        directory = TargetDirectory(target_session(context.spark), target.uri)
+    for registered_uri, uri in _own_tables(context):
         try:
-            if not only_compact:
-                compacted += _compact(context, target, directory, dry_run)
-                freed += _clean_up(context, target, directory, dry_run)
-            elif not target.is_keyed:  # refreshes merge the small files of a keyed table
-                compacted += compact_table(directory, _TARGET, dry_run, TINY_FILE_BYTES)
+            files, size_bytes = _maintain_table(context, registered_uri, uri, dry_run, only_compact)
+            compacted, freed = compacted + files, freed + size_bytes
         except Exception as failure:
             if context.is_interruption(failure):
                 raise
-            context.warn(f"{target.uri} was not maintained: {describe_failure(failure)}")
+            context.warn(f"{uri} was not maintained: {describe_failure(failure)}")
             failures.append(failure)
     if failures:
         raise failures[0]
     return compacted, freed
 
 
-def _own_tables(context: JobContext) -> Iterator[Target]:
-    """Yield the Delta tables of the store's targets, including the states of feeds."""
+def _own_tables(context: JobContext) -> Iterator[tuple[str, str]]:
+    """Yield the URI of each target with that of each of its Delta tables, including a feed's state."""
     for status in {each.uri: each for each in target_statuses(context.store.snapshot())}.values():
         if status.problem is not None:
             context.warn(f"the materialized table {status.uri} was not maintained: {status.problem}")
             continue
         registered = open_registered(context.spark, status.uri)
-        for uri in dict.fromkeys([*table_uris(registered), registered.uri]):
-            target = Target(context.spark, uri)
-            if not target.belongs_to(context.store.uri):
-                continue  # a feed lists a table before it creates it
-            if target.log.has_lost_commit(target.version.version):
-                remedy = rebuild_command(context.store.uri, status.uri)
-                context.warn(f"{uri} was not maintained: {LOST_COMMIT}. Run {remedy}")
-                continue
-            yield target
+        yield from ((status.uri, uri) for uri in dict.fromkeys([*table_uris(registered), registered.uri]))
+
+
+def _maintain_table(
+    context: JobContext, registered_uri: str, uri: str, dry_run: bool, only_compact: bool
+) -> tuple[int, int]:
+    target = Target(context.spark, uri)
+    if not target.belongs_to(context.store.uri):
+        return 0, 0  # a feed lists a table before it creates it
+    if target.log.has_lost_commit(target.version.version):
+        remedy = rebuild_command(context.store.uri, registered_uri)
+        context.warn(f"{uri} was not maintained: {LOST_COMMIT}. Run {remedy}")
+        return 0, 0
+    directory = TargetDirectory(target_session(context.spark), uri)
+    if only_compact:  # refreshes merge the small files of a keyed table
+        return 0 if target.is_keyed else compact_table(directory, _TARGET, dry_run, TINY_FILE_BYTES), 0
+    return _compact(context, target, directory, dry_run), _clean_up(context, target, directory, dry_run)
 
 
 def _compact(context: JobContext, target: Target, directory: TargetDirectory, dry_run: bool) -> int:

@@ -26,8 +26,8 @@ def test_all_are_kept_if_a_commit_is_lost():
 
 
 def test_checksums_of_recent_and_of_lost_commits_are_kept():
-    names = (NAMES | {f"{version:020d}.crc" for version in range(750, 3_501)}) - {commit_file(751)}
-    assert [int(name[:20]) for name in old_checksums(names, 3_500)] == [750, *range(752, 2_500)]
+    names = (NAMES | {f"{version:020d}.crc" for version in range(750, 3_501)}) - {commit_file(752)}
+    assert [int(name[:20]) for name in old_checksums(names, 3_500)] == [750, *range(753, 2_500)]
 
 
 @pytest.mark.slow
