@@ -22,6 +22,7 @@ from commitlake.pipelines.storage.rocketmq.names import (
     SCHEDULE_TOPIC,
     TIMER_TOPIC,
 )
+from commitlake.pipelines.storage.store.floors import deleted_topics
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import VIEWS, ViewReader
@@ -94,7 +95,7 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
     incomplete = [each.requested_ms for each in read_erasures(snapshot) if each.state != COMPLETE]
     statuses, offsets = target_statuses(snapshot), read_unverified_log_offsets(snapshot)
     # Each of these views scans the whole log or its queues, although a lake has nothing for them to find.
-    topics = {topic for topic, _ in offsets.next_queue_offsets}
+    topics = {topic for topic, _ in offsets.next_queue_offsets}.union(deleted_topics(snapshot))
     has_groups = any(each.startswith(RETRY_PREFIX) for each in topics) or not snapshot.is_empty(
         CONSUMER_OFFSETS
     )
