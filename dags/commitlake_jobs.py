@@ -11,7 +11,7 @@ import os
 import re
 import shlex
 import subprocess
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import chdir, contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -92,6 +92,12 @@ def given(name: str, default: str = "") -> str:
 def is_true(template: str) -> str:
     """Return a template for a flag that is passed if another template renders as `true`, in any case."""
     return f"{{% set value %}}{template}{{% endset %}}{{{{ value | lower == 'true' }}}}"
+
+
+def unless_more(options: Sequence[str], expression: str) -> str:
+    """Return a template that is empty if `more` has one of the options, and otherwise renders a Jinja expression."""
+    has_option = " or ".join(f"'{option}' in more" for option in options)
+    return f"{{% set more %}}{given('more')}{{% endset %}}{{{{ '' if {has_option} else ({expression}) }}}}"
 
 
 # Renders as a JSON list of the profiles that the Variable allows in addition to the bundled ones.

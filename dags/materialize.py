@@ -10,7 +10,10 @@ refreshed. If the error asks for a rebuild, trigger it with `to` set to that tab
 
 from airflow.sdk import DAG
 
-from commitlake_jobs import EVERY_DAG, SHARED_PARAMS, Job, is_true, text
+from commitlake_jobs import EVERY_DAG, SHARED_PARAMS, Job, is_true, text, unless_more
+
+# With one of these in `more`, the run is no scheduled refresh.
+NOT_A_ROUND = ("--every", "--unregister")
 
 with DAG(
     dag_id="materialize",
@@ -32,8 +35,8 @@ with DAG(
             "--topic": "{{ params.topic }}",
             "--to": "{{ params.to }}",
             # One round of a series, so that the rewrites of large tables are spaced out.
-            "--every": "{{ '' if params.to or params.topic or params.more else 300 }}",
-            "--for": "{{ '' if params.to or params.topic or params.more else 0 }}",
+            "--every": unless_more(NOT_A_ROUND, "'' if params.to or params.topic else 300"),
+            "--for": unless_more(NOT_A_ROUND, "'' if params.to or params.topic else 0"),
         },
         flags={"--deletion-vectors": is_true("{{ params.deletion_vectors }}")},
     )

@@ -14,7 +14,17 @@ from datetime import timedelta
 
 from airflow.sdk import DAG
 
-from commitlake_jobs import EVERY_DAG, QUEUES_GREW, ROCKETMQ_PARAMS, SHARED_PARAMS, Job, given, is_true, text
+from commitlake_jobs import (
+    EVERY_DAG,
+    QUEUES_GREW,
+    ROCKETMQ_PARAMS,
+    SHARED_PARAMS,
+    Job,
+    given,
+    is_true,
+    text,
+    unless_more,
+)
 
 with DAG(
     dag_id="sync",
@@ -53,7 +63,7 @@ with DAG(
             "--time-zone": given("canal_time_zone"),
             # One round of a series, so that the rewrites of large tables are spaced out.
             "--every": "60",
-            "--for": "{{ '' if '--every' in params.more else 0 }}",
+            "--for": unless_more(["--every"], "0"),
         },
         flags={"--deletion-vectors": is_true(given("deletion_vectors"))},
         only_with=given("lake"),
