@@ -48,8 +48,8 @@ def publish(
     spread: Annotated[
         Spread | None,
         typer.Option(
-            help="Keep in order, in one destination queue: each message group or original queue, also each key, or only each "
-            "queue of the store. Default: as in earlier runs, or origin."
+            help="Keep in order, in one destination queue: each message group or original queue, also each key, or only "
+            "each queue of the store. Default: as in earlier runs, or origin."
         ),
     ] = None,
     every: remote.Every = None,
