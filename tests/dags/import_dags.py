@@ -23,15 +23,25 @@ for dag in dags.values():
     dag.validate()
     serializer.to_dict(dag)
 
-maintain_arguments = {}
-for run_type in (DagRunType.SCHEDULED, DagRunType.MANUAL):
-    task = copy.copy(dags["maintain"].get_task("maintain"))
+
+def arguments(job, run_type=DagRunType.SCHEDULED, variable=None, **params):
+    task = copy.copy(dags[job].get_task(job))
     task.render_template_fields(
         {
-            "params": {"store": "s"},
-            "var": SimpleNamespace(json={}),
+            "params": {"store": "s", "to": "", "topic": "", "deletion_vectors": "", **params},
+            "var": SimpleNamespace(json={"commitlake": variable or {}}),
             "dag_run": SimpleNamespace(run_type=run_type),
         }
     )
-    maintain_arguments[run_type.value] = task.arguments()
-print(json.dumps({"version": airflow.__version__, "dags": sorted(dags), "maintain": maintain_arguments}))
+    return task.arguments()
+
+
+maintain = {each.value: arguments("maintain", each) for each in (DagRunType.SCHEDULED, DagRunType.MANUAL)}
+rounds = [
+    arguments("sync"),
+    arguments("sync", variable={"more": "--every 10"}),
+    arguments("materialize", more="--debug"),
+    arguments("materialize", more="--to t --unregister"),
+]
+found = {"maintain": maintain, "rounds": [" ".join(each[2:]) for each in rounds]}
+print(json.dumps({"version": airflow.__version__, "dags": sorted(dags), **found}))

@@ -33,6 +33,12 @@ def test_installed_dags_load(environment: str, tmp_path: Path) -> None:
         "publish", "quality", "replicate", "sync", "tick", "transactions",
     ]  # fmt: skip
     assert found["maintain"] == {"scheduled": ["--store", "s", "--scheduled"], "manual": ["--store", "s"]}
+    assert found["rounds"] == [
+        "--every 60 --for 0",
+        "--every 60 --every 10",
+        "--every 300 --for 0 --debug",
+        "--to t --unregister",
+    ]
 
 
 # Reports its environment as the job's result, and connects to nothing.
