@@ -5,7 +5,9 @@ Code generation, adaptive planning and shuffles take most of a small query's tim
 
 from weakref import WeakKeyDictionary
 
-from pyspark.sql import SparkSession
+from pyspark.sql import DataFrame, SparkSession
+
+from commitlake.pipelines.engine.spark_internals.sessions import cloned, moved
 
 # Up to these sizes of a table scan and of input files, a warm session is faster with the settings below.
 SMALL_ROWS, SMALL_INPUT_BYTES = 20_000, 512 * 1024
@@ -20,6 +22,7 @@ SMALL_SETTINGS = {
 
 # The settings to restore in each session that is tuned for small data. None stands for Spark's default.
 _replaced: WeakKeyDictionary[SparkSession, dict[str, str | None]] = WeakKeyDictionary()
+_small_copies: WeakKeyDictionary[SparkSession, SparkSession] = WeakKeyDictionary()
 
 
 def tune_for_small_data(spark: SparkSession) -> None:
@@ -34,6 +37,18 @@ def tune_for_large_data(spark: SparkSession) -> None:
     """Undo `tune_for_small_data`, if it was applied. DataFrames that have not run yet get the restored settings."""
     for name, value in _replaced.pop(spark, {}).items():
         spark.conf.unset(name) if value is None else spark.conf.set(name, value)
+
+
+def with_small_settings(rows: DataFrame) -> DataFrame:
+    """Run a query of few rows with SMALL_SETTINGS, and leave its session, which other threads may use, as it is."""
+    spark = rows.sparkSession
+    if not has_one_partition(spark):
+        if spark not in _small_copies:
+            copy = cloned(spark)
+            tune_for_small_data(copy)
+            _small_copies[spark] = copy
+        rows = moved(rows, _small_copies[spark])
+    return rows.coalesce(1)
 
 
 def has_one_partition(spark: SparkSession) -> bool:

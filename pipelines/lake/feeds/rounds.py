@@ -41,7 +41,7 @@ from commitlake.pipelines.lake.targets.feed_state import (
     table_uri,
 )
 from commitlake.pipelines.lake.targets.position import for_topic
-from commitlake.pipelines.lake.targets.rewriting import is_small
+from commitlake.pipelines.lake.targets.rewriting import is_cheap_to_change
 from commitlake.pipelines.lake.targets.target import Target, TargetChange
 from commitlake.pipelines.storage.log.redactions import may_have_redactions
 from commitlake.pipelines.storage.store.holes import holes_of_log
@@ -396,7 +396,7 @@ class FeedRound:
         for name in [name for name in self._plans if self._is_applied(name)]:
             self._note_table(name, stored_state(self._changes[name].target) or self._plans[name].state)
             del self._plans[name]
-        if not all(is_small(self._bases[plan.base]) for plan in self._plans.values() if plan.base):
+        if not all(is_cheap_to_change(self._bases[plan.base]) for plan in self._plans.values() if plan.base):
             tune_for_large_data(self._spark)
         ignores_unknown_rows = self._log.has_erasures
 

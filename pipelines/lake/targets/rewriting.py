@@ -21,6 +21,8 @@ ROW = "_commitlake_row"
 MAX_BROADCAST_KEYS = 500_000
 # Most keys to name in a scan's condition.
 _MAX_LISTED_KEYS = 1000
+# Changes to a table with deletion vectors only scan it, which needs no code generation up to this size.
+SMALL_MARKED_TABLE_BYTES = 12 * 1024**2
 
 
 def is_small(table: Target) -> bool:
@@ -31,6 +33,11 @@ def marks_rows(table: Target) -> bool:
     """Return whether a refresh may write deletion vectors."""
     is_wanted = table.definition is not None and table.definition.deletion_vectors
     return is_wanted and table.version.table_property(VECTORS_PROPERTY) == "true" and not is_small(table)
+
+
+def is_cheap_to_change(table: Target) -> bool:
+    """Return whether a few changes to a table are faster with the settings for small data."""
+    return is_small(table) or (marks_rows(table) and table.size_bytes <= SMALL_MARKED_TABLE_BYTES)
 
 
 def count_keys(changes: DataFrame, name: str) -> tuple[int, Column]:

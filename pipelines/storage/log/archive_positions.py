@@ -136,7 +136,9 @@ def _read_positions(snapshot: Snapshot) -> Positions:
     written = [each for each in checkpoint.values() if each.physical_offset is not None]
     newest = max(((each.physical_offset or 0, each.append_id) for each in written), default=(-1, None))
     log_start = read_unverified_log_offsets(snapshot).min_offset
-    found = _last_rows(snapshot.read(COMMITLOG, between("physical_offset", newest[0])), newest[0])
+    found = _last_rows(
+        snapshot.read_to_summarize(COMMITLOG, between("physical_offset", newest[0])), newest[0]
+    )
     # If the newest row that the checkpoint describes is still in place, so are all earlier ones.
     if newest[0] >= log_start and newest not in [(each.physical_offset, each.append_id) for each in found]:
         in_log = {each.queue: each for each in _last_rows(snapshot.read(COMMITLOG), -1)}

@@ -118,7 +118,7 @@ def _one_row(
 ) -> Row | None:
     """Return the first (`min_by`) or last (`max_by`) record in [since, before)."""
     offset = F.col("physical_offset")
-    rows = snapshot.read(COMMITLOG, between("physical_offset", since, before - 1))
+    rows = snapshot.read_to_summarize(COMMITLOG, between("physical_offset", since, before - 1))
     rows = rows.withColumn("body_crc", F.when(has_content(), F.col("body_crc")))
     found = rows.agg(chosen(F.struct(*RECORD_IDENTITY), offset).alias("row")).first()
     return None if found is None else found.row

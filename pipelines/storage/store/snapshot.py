@@ -10,7 +10,12 @@ import pyarrow as pa
 from pyspark.sql import DataFrame, Row, SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.runtime.query_size import SMALL_ROWS, has_one_partition, tune_for_large_data
+from commitlake.pipelines.engine.runtime.query_size import (
+    SMALL_ROWS,
+    has_one_partition,
+    tune_for_large_data,
+    with_small_settings,
+)
 from commitlake.pipelines.engine.spark_internals.arrow import table_of
 from commitlake.pipelines.engine.spark_internals.delta_checkpoints import LogFiles, checkpoints_among
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction, row_count
@@ -146,6 +151,11 @@ class Snapshot:
     def read_in_tasks(self, table: Table, within: RowFilter = EVERY_ROW) -> DataFrame:
         """Like `read`, but never coalesce the rows, so that slow user code can process them in parallel."""
         return self._scan(table, within)[0]
+
+    def read_to_summarize(self, table: Table, within: RowFilter) -> DataFrame:
+        """Like `read`, for a query that reads nothing else. If the files are small, it runs with the settings for that."""
+        rows, is_small = self._scan(table, within)
+        return with_small_settings(rows) if is_small else rows
 
     def read_after(self, table: Table, append_seq: int) -> DataFrame:
         """Return the rows whose `append_seq` is greater than the given one."""
