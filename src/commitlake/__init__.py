@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     from commitlake.pipelines.workflows.cycle.operation import CycleResult as CycleResult
     from commitlake.pipelines.workflows.sync.operation import SyncResult as SyncResult
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 # Imported on first use, so that `commitlake --help` does not load PySpark and workers load only what they need.
 _MODULE_OF = {
