@@ -88,7 +88,6 @@ def test_version_0_2_modules_yield_the_same_classes(module, name):
         ("cycle.operation", "CycleResult"),
         ("messaging.cycle.operation", "CycleResult"),
         ("brokers.sync.operation", "SyncResult"),
-        ("brokers.sync.backoff", "Backoff"),
         ("reading.materialize.operation", "MaterializeResult"),
         ("reading.materialize.result", "FeedTable"),
         ("reading.materialize.feeds.operation", "FeedTable"),
@@ -100,6 +99,13 @@ def test_moved_modules_yield_the_same_classes(module, name):
     from_package = getattr(__import__(package, fromlist=[last]), last)
     assert from_package is import_module(f"{package}.{last}")
     assert getattr(from_package, name) is getattr(commitlake, name)
+
+
+def test_module_that_left_a_moved_package_keeps_its_name():
+    old, new = (
+        import_module(f"commitlake.pipelines.{each}.backoff") for each in ("brokers.sync", "workflows")
+    )
+    assert old is new
 
 
 def test_version_0_2_daemon_module_runs():

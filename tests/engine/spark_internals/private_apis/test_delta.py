@@ -269,6 +269,11 @@ def test_snapshot_file_count(sample):
     assert sample.snapshot.file_count == 1
 
 
+def test_snapshot_size_bytes(sample):
+    """Uses `tableSizeBytes` of Snapshot.checksumOpt."""
+    assert sample.snapshot.size_bytes == sample.snapshot.all_files()[0].size
+
+
 def test_snapshot_is_empty(sample):
     """Uses `numFiles` of Snapshot.checksumOpt."""
     assert not sample.snapshot.is_empty
