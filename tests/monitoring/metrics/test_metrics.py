@@ -92,7 +92,8 @@ def test_endpoint_reports_idle_rounds_as_successes(store, capsys):
 @pytest.mark.slow
 def test_log_without_consumers_or_waiting_messages_is_not_scanned(harness):
     plain = harness()
-    plain.put(START_MS, *({"topic": "Orders", "body": "x"} for _ in range(300)))
+    for count in (300, 1):  # the log's last append is read to find its end
+        plain.put(START_MS, *({"topic": "Orders"} for _ in range(count)))
     plain.job("dispatch", START_MS)
     assert rows_read(plain.store.spark, lambda: take_readings(plain.store.snapshot(), START_MS)) < 100
 
