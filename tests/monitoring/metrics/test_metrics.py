@@ -13,6 +13,7 @@ from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.monitoring.metrics.readings import take_readings
 from commitlake.pipelines.monitoring.metrics.server import serve_metrics
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from tests.harness import START_MS
 from tests.rows_read import rows_read
 
@@ -92,9 +93,11 @@ def test_endpoint_reports_idle_rounds_as_successes(store, capsys):
 @pytest.mark.slow
 def test_log_without_consumers_or_waiting_messages_is_not_scanned(harness):
     plain = harness()
-    for count in (300, 1):  # the log's last append is read to find its end
-        plain.put(START_MS, *({"topic": "Orders"} for _ in range(count)))
+    plain.put(START_MS, *({"topic": "Orders"} for _ in range(300)))
     plain.job("dispatch", START_MS)
+    read_log_offsets(
+        plain.store.snapshot()
+    )  # every job reads the appends since the checkpoint of the offsets
     assert rows_read(plain.store.spark, lambda: take_readings(plain.store.snapshot(), START_MS)) < 100
 
 
