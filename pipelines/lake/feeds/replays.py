@@ -141,9 +141,7 @@ def note_losses(snapshot: Snapshot, state: FeedState, definition: Definition, en
         (count, noticed_ms), known = read_losses(snapshot, topic), state.losses.get(topic)
         if known is None and count:  # these may be much older than the round
             later = snapshot.read(COMMITLOG, between("store_timestamp", noticed_ms))
-            state.losses[topic] = (
-                count,
-                min(end - 1, later.agg(F.min("physical_offset")).collect()[0][0] or end),
-            )
+            first = later.agg(F.min("physical_offset")).collect()[0][0]
+            state.losses[topic] = count, end - 1 if first is None else min(end - 1, first)
         elif known is None or count not in (0, known[0]):
             state.losses[topic] = count, end - 1 if count else -1

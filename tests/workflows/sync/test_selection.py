@@ -1,10 +1,13 @@
 """`sync` takes patterns for topics and for the tables of feeds."""
 
+import json
+
 import pytest
 
 from commitlake import BadInput, Store
 from commitlake.pipelines.brokers.archive.operation import expect_valid_names
 from commitlake.pipelines.brokers.archive.survey import ArchiveRequest
+from tests.lake.feeds.messages import canal_ddl, person
 from tests.workflows.sync.lakes import canal, query
 from tests.workflows.sync.test_sync import send
 
@@ -67,3 +70,16 @@ def test_feed_reports_messages_that_the_cluster_deleted(cluster, spark, tmp_path
     assert store.sync(cluster.address, to=str(lake)).lost == 1
     (table,) = store.materialize(to=str(lake / "canal"), rebuild=True).tables
     assert (table.status, table.code) == ("inexact", "FEED_ROWS_MISSING")
+
+
+@pytest.mark.slow
+def test_loss_before_the_first_message_spares_a_later_table(cluster, spark, tmp_path):
+    store, lake = Store(spark, tmp_path / "store"), tmp_path / "lake"
+    cluster.create("Binlog", 1, brokers="a")
+    store.sync(cluster.address, to=str(lake))
+    create = canal_ddl("CREATE TABLE t (id int PRIMARY KEY, name varchar(20))") | {"type": "CREATE"}
+    cluster.a.add("Binlog", 0, "expired", json.dumps(create), json.dumps(person("INSERT", (1, "tea"))))
+    cluster.a.min_offsets["Binlog", 0] = 1
+    assert store.sync(cluster.address, to=str(lake)).lost == 1
+    (table,) = store.materialize(to=str(lake / "canal"), rebuild=True).tables
+    assert (table.status, query(lake / "canal/shop/t", "id, name", "id")) == ("ok", [(1, "tea")])
