@@ -32,7 +32,7 @@ from commitlake.pipelines.lake.targets.remainders import remainder_messages, val
 from commitlake.pipelines.lake.targets.rows import SMALL_RANGE_BYTES, VERSION_SQL
 from commitlake.pipelines.storage.body_schemas.names import MESSAGE
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
-from commitlake.pipelines.storage.log.redactions import IDENTITY
+from commitlake.pipelines.storage.log.redactions import IDENTITY, may_have_redactions
 from commitlake.pipelines.storage.rocketmq.published import PUBLISHED_BY
 from commitlake.pipelines.storage.rocketmq.redaction import is_erased
 from commitlake.pipelines.storage.rocketmq.upstream import IS_ARCHIVED_SQL, upstream_sql
@@ -120,7 +120,7 @@ def _with_loads(survey: Survey, barriers: Collection[int]) -> Survey:
 def _surveyed(
     snapshot: Snapshot, spark: SparkSession, definition: Definition, starts: Collection[int], end: int
 ) -> Iterator[Survey]:
-    is_listed = f"topic IN ({', '.join(map(text_literal, definition.topics))})"
+    is_listed = _retained_of(snapshot, definition.topics, min(starts))
     if LOADS_TOPIC in definition.topics:
         is_listed += f" AND NOT ({_IS_LOADED_ROW})"
     messages, changes = _messages(snapshot, is_listed, min(starts), end), definition.changes
@@ -132,6 +132,20 @@ def _surveyed(
             return
     with _cached(spark, changes, _without_copies(snapshot, messages, resent)) as parsed:
         yield _survey(snapshot, parsed, definition, summarize(parsed, starts), starts, end)
+
+
+def _retained_of(snapshot: Snapshot, topics: Sequence[str], start: int) -> str:
+    """Return the SQL condition for the messages of some topics from `start` on, after each topic's last expired one.
+
+    An erasure's remainder or an interrupted expiry can leave earlier ones, whose rows may have changed in expired messages.
+    """
+    conditions = [f"topic IN ({', '.join(map(text_literal, topics))})"]
+    if may_have_redactions(snapshot):
+        offsets = replace(read_unverified_log_offsets(snapshot), min_offset=start)
+        for topic in topics:
+            if (first := for_topic(snapshot, offsets, topic).min_offset) > start:
+                conditions.append(f"(topic != {text_literal(topic)} OR physical_offset >= {first})")
+    return " AND ".join(conditions)
 
 
 def _survey(

@@ -100,6 +100,20 @@ def test_take_over_notices_messages_that_expired_before_their_segment(harness):
     assert feed.rows() == [(1, "a")]
 
 
+def test_new_feed_leaves_out_an_erased_message_that_precedes_expired_ones(harness):
+    feed = Feed(harness(topicReservedTime="Feed:1", topicExpiryEnable="true"))
+    feed.put(person("INSERT", (1, "ann"), (2, "bob")), person("DELETE", (1, "ann")))
+    feed.refresh()
+    feed.store.dispatch(now_ms=START_MS)
+    # Until the erasure is complete, the store keeps ann's row of the first message.
+    feed.store.erase("body_text LIKE '%bob%'", "ticket", now_ms=START_MS)
+    assert expire_messages(feed.harness, START_MS + DAY_MS) == 1
+    feed.put(person("INSERT", (3, "cy")))
+    feed.to += "2"
+    assert [each.status for each in feed.refresh().tables] == ["ok"]
+    assert feed.rows() == [(3, "cy")]
+
+
 def test_rebuild_after_a_restore_undoes_only_the_lost_messages(harness, monkeypatch):
     feed = Feed(harness())
     feed.append(
