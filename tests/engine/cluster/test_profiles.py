@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
+from commitlake.pipelines.engine.runtime.profiles import parse_profile
 from tests.paths import PROJECT
 
 PROFILES = sorted((PROJECT / "spark-conf").glob("*.conf"))
@@ -54,3 +55,11 @@ def test_spark_knows_every_setting(spark: SparkSession) -> None:
         and known.findEntry(found[2]) is None
     }
     assert not unknown
+
+
+@pytest.mark.parametrize("name", ["local", "ticks", "cluster"])
+def test_file_statuses_do_not_accumulate(spark: SparkSession, name: str) -> None:
+    session, size = spark.newSession(), "spark.sql.hive.filesourcePartitionFileCacheSize"
+    session.conf.set(size, parse_profile(PROJECT / "spark-conf" / f"{name}.conf")[size])
+    caches = spark._jvm.org.apache.spark.sql.execution.datasources.FileStatusCache
+    assert caches.getOrCreate(session._jsparkSession).getClass().getSimpleName() == "NoopCache$"
