@@ -40,7 +40,7 @@ from commitlake.pipelines.lake.targets.feed_state import (
     is_selected,
     table_uri,
 )
-from commitlake.pipelines.lake.targets.position import for_topic
+from commitlake.pipelines.lake.targets.position import for_topic, retained_from
 from commitlake.pipelines.lake.targets.rewriting import is_cheap_to_change
 from commitlake.pipelines.lake.targets.target import Target, TargetChange
 from commitlake.pipelines.storage.log.redactions import may_have_redactions
@@ -90,11 +90,7 @@ class FeedLog:
         return state.first_offset == NEVER or state.first_offset >= self.complete_from(topics)
 
     def retained_from(self, topic: str, offset: int) -> int:
-        """Return the first offset, from a given one on, from which retention has kept all of a topic's messages."""
-        offsets = replace(self.offsets, min_offset=max(offset, self.offsets.min_offset))
-        if not may_have_redactions(self.snapshot):
-            return offsets.min_offset
-        return for_topic(self.snapshot, offsets, topic).min_offset
+        return retained_from(self.snapshot, self.offsets, topic, offset)
 
     @cached_property
     def has_erasures(self) -> bool:

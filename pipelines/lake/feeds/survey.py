@@ -27,12 +27,12 @@ from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC
 from commitlake.pipelines.lake.targets.originals import with_original_versions
-from commitlake.pipelines.lake.targets.position import for_topic
+from commitlake.pipelines.lake.targets.position import for_topic, retained_from
 from commitlake.pipelines.lake.targets.remainders import remainder_messages, valid_remainders
 from commitlake.pipelines.lake.targets.rows import SMALL_RANGE_BYTES, VERSION_SQL
 from commitlake.pipelines.storage.body_schemas.names import MESSAGE
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
-from commitlake.pipelines.storage.log.redactions import IDENTITY, may_have_redactions
+from commitlake.pipelines.storage.log.redactions import IDENTITY
 from commitlake.pipelines.storage.rocketmq.published import PUBLISHED_BY
 from commitlake.pipelines.storage.rocketmq.redaction import is_erased
 from commitlake.pipelines.storage.rocketmq.upstream import IS_ARCHIVED_SQL, upstream_sql
@@ -140,11 +140,10 @@ def _retained_of(snapshot: Snapshot, topics: Sequence[str], start: int) -> str:
     An erasure's remainder or an interrupted expiry can leave earlier ones, whose rows may have changed in expired messages.
     """
     conditions = [f"topic IN ({', '.join(map(text_literal, topics))})"]
-    if may_have_redactions(snapshot):
-        offsets = replace(read_unverified_log_offsets(snapshot), min_offset=start)
-        for topic in topics:
-            if (first := for_topic(snapshot, offsets, topic).min_offset) > start:
-                conditions.append(f"(topic != {text_literal(topic)} OR physical_offset >= {first})")
+    offsets = read_unverified_log_offsets(snapshot)
+    for topic in topics:
+        if (first := retained_from(snapshot, offsets, topic, start)) > start:
+            conditions.append(f"(topic != {text_literal(topic)} OR physical_offset >= {first})")
     return " AND ".join(conditions)
 
 

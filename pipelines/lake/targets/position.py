@@ -11,7 +11,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.body_schemas.versions import read_histories
 from commitlake.pipelines.storage.log.one_row import RECORD_IDENTITY, last_row
-from commitlake.pipelines.storage.log.redactions import last_redaction
+from commitlake.pipelines.storage.log.redactions import last_redaction, may_have_redactions
 from commitlake.pipelines.storage.rocketmq.redaction import EXPIRED_MARK, ROCKETMQ_BITS
 from commitlake.pipelines.storage.store.holes import lost_at
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets
@@ -70,6 +70,12 @@ def for_topic(snapshot: Snapshot, log: LogOffsets, topic: str, known: Position |
         found: dict[int, int | None] = snapshot.cached(f"last expired of {topic}", (COMMITLOG,), dict)
         last = found[since] = found[since] if since in found else last_expired()
     return replace(log, min_offset=start if last is None else last + 1)
+
+
+def retained_from(snapshot: Snapshot, log: LogOffsets, topic: str, offset: int) -> int:
+    """Return the first offset, from a given one on, from which retention has kept all of a topic's messages."""
+    log = replace(log, min_offset=max(offset, log.min_offset))
+    return for_topic(snapshot, log, topic).min_offset if may_have_redactions(snapshot) else log.min_offset
 
 
 def fingerprint_before(snapshot: Snapshot, offset: int) -> int:
