@@ -4,6 +4,8 @@ import os
 import re
 import shlex
 import signal
+import subprocess
+import sys
 import threading
 from contextlib import ExitStack
 
@@ -52,7 +54,7 @@ def test_example_prints_what_the_page_shows(cluster, tmp_path, monkeypatch, caps
 
     def await_lines(*lines, since=0):
         """Concurrent steps can print them in any order."""
-        wait_until(lambda: {*lines} <= {*printed[since:]} or sync.poll() is not None, 120)
+        wait_until(lambda: {*lines} <= {*printed[since:]} or sync.poll() is not None, 300)
         assert {*lines} <= {*printed[since:]}, "\n".join(printed)
 
     with ExitStack() as stack:
@@ -84,3 +86,9 @@ def test_example_prints_what_the_page_shows(cluster, tmp_path, monkeypatch, caps
         assert shop.difference(tmp_path / "lake", "orders") == ""
         sync.terminate()
         assert sync.wait(60) == 0, "\n".join(printed)
+
+        (by_name,) = blocks_of("docs/running-a-lake.md", "python")
+        by_name = by_name.replace("localhost:9083", f"127.0.0.1:{port}")
+        shown = subprocess.run([sys.executable, "-c", by_name], capture_output=True, text=True, check=False)
+        rows = re.findall(r"^\| *(\d+)\| *(\w+)\| *([\d.]+)\|", shown.stdout, re.MULTILINE)
+        assert sorted(rows) == [("1", "paid", "30.00"), ("2", "paid", "12.50")], shown

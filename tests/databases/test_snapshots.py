@@ -87,6 +87,8 @@ def test_loaded_values_equal_those_of_canal(shop, cluster, spark, commitlake, tm
     run = commitlake(*arguments)
     assert (run.exit_status, run.result["loaded_tables"]) == (0, 3), run
     assert "no problems remain" not in run.stderr, "it has shown none"
+    assert "shop.visits: incomplete until a snapshot is loaded" in run.stderr
+    assert "shop.kinds, shop.lines_, shop.nothing: loaded and complete" in run.stderr
     refused = [line.split()[1] for line in run.stderr.splitlines() if "is not loaded" in line]
     assert (refused, problems(store, lake)) == (
         ["shop.moods", "shop.visits"],
@@ -130,6 +132,13 @@ def test_loaded_values_equal_those_of_canal(shop, cluster, spark, commitlake, tm
             secret.encode()
             not in stored + repr((run, refusal, store.sql("SELECT * FROM job_runs").rows.collect())).encode()
         )
+
+
+def test_canal_is_not_blamed_for_a_broker_that_cannot_be_read(shop, cluster, spark, commitlake, tmp_path):
+    cluster.a.stop()
+    run = commitlake(*sync_arguments(Store(spark, tmp_path / "store"), cluster, tmp_path / "lake", shop))
+    assert (run.result["error_code"], run.result["loaded_tables"]) == ("ROCKETMQ_UNREACHABLE", 0), run
+    assert "first message" not in run.stderr
 
 
 def test_table_converges_through_writes_a_kill_and_schema_changes(

@@ -428,6 +428,8 @@ def _result(
     written, deleted = progress.written.total(), progress.deleted.total()
     if progress.written:
         context.info(f"{uri}: {describe_rows(written, deleted)} in {plural(len(progress.written), 'table')}")
+    for notice in problems.load_notices(progress.before, state, definition):
+        context.info(notice)
     return MaterializeResult(
         1,
         written,

@@ -350,6 +350,17 @@ def awaits_load(found: Sequence[Problem]) -> bool:
     return Problem(NOT_LOADED, 0) in found and all(each.kind in (NOT_LOADED, UNKNOWN_ROW) for each in found)
 
 
+def load_notices(before: FeedState, after: FeedState, definition: Definition) -> Iterator[str]:
+    """Name the tables that now await their first load, and those that it has made complete."""
+    earlier, affected = problems_by_table(before, definition), problems_by_table(after, definition)
+    if waiting := [name for name, found in affected.items() if awaits_load(found) and name not in earlier]:
+        yield f"{labels(waiting)}: incomplete until a snapshot is loaded"
+    had_start = {name for name, entry in before.tables.items() if entry.has_start or entry.loaded}
+    loaded = {name for name, entry in after.tables.items() if entry.loaded and not entry.is_dropped}
+    if complete := sorted(loaded - had_start - affected.keys()):
+        yield f"{labels(complete)}: loaded and complete"
+
+
 def labels(names: Sequence[TableName]) -> str:
     return listed([".".join(name) for name in names])
 

@@ -124,9 +124,9 @@ class Snapshots:
         """The last failure of each database and table that still needs a load."""
         return self._backoff.errors.copy()
 
-    def run(self, has_canal_topic: bool) -> SnapshotResult | None:
+    def run(self, lacks_canal_topic: bool) -> SnapshotResult | None:
         """Load the tables that need it, one after the other. If none does, it connects only once in _RECHECK_SECONDS."""
-        if not has_canal_topic:
+        if lacks_canal_topic:
             self._context.warn_once(
                 "--snapshot waits for Canal's first message, because changes made before Canal starts would be missed. "
                 "If Canal is running, change any row"

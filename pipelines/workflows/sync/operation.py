@@ -239,7 +239,7 @@ class SyncJob:
             self._left_out = archived - topics
             self._lake.report_left_out(self._left_out)
         with self._steps.running():
-            self._refresh_and_maintain(topics)
+            self._refresh_and_maintain(topics, is_whole_cluster=outage is None)
         if archive is None:
             assert outage is not None
             raise outage
@@ -307,7 +307,7 @@ class SyncJob:
             return None if last is None else ArchiveResult(0, 0, last.lag, last.failed_queues), failure
         return self._last_archive, outage
 
-    def _refresh_and_maintain(self, topics: set[str]) -> None:
+    def _refresh_and_maintain(self, topics: set[str], is_whole_cluster: bool) -> None:
         """Refresh the tables. Then dispatch, maintain and compact, each if it is due."""
         context, steps = self._context, self._steps
         self._results += steps.ended()
@@ -316,17 +316,18 @@ class SyncJob:
             "the maintenance schedule", lambda: is_maintenance_due(context.store.snapshot(), context.now_ms)
         )
         self._results += self._lake.refresh(topics, even_idle=bool(is_due))
-        self._load_and_register(topics)
+        self._load_and_register(topics, is_whole_cluster)
         if time.monotonic() - self._dispatched >= DISPATCH_SECONDS:
             self._backoff.attempt("dispatch", self._dispatch)
         if can_maintain:
             steps.start(_MAINTENANCE, partial(self._maintain, self._left_out) if is_due else self._compact)
             self._results += steps.collect()
 
-    def _load_and_register(self, topics: set[str]) -> None:
+    def _load_and_register(self, topics: set[str], is_whole_cluster: bool) -> None:
         steps = self._steps
         if self._snapshots is not None and steps.can_start(_SNAPSHOTS):
-            steps.start(_SNAPSHOTS, partial(self._snapshots.run, self._lake.has_feed("canal")))
+            lacks_canal_topic = is_whole_cluster and not self._lake.has_feed("canal")
+            steps.start(_SNAPSHOTS, partial(self._snapshots.run, lacks_canal_topic))
             self._results += (ended := steps.collect())
             if any(isinstance(each, SnapshotResult) for each in ended):
                 self._results += self._lake.refresh(topics)

@@ -51,6 +51,22 @@ def test_incomplete_and_differing_tables_are_loaded():
     assert {"created", "loaded"} < {*chosen(None)}
 
 
+def test_first_load_is_announced_once_and_only_if_it_completes_the_table():
+    def notices(before, after):
+        states = (
+            FeedState({("shop", name): entry for name, entry in each.items()}) for each in (before, after)
+        )
+        return list(problems.load_notices(*states, FEED))
+
+    partial, loaded = TableEntry(["Binlog"], True), complete(loaded=Loaded(100, 0, 0))
+    overlapped = complete(Problem(problems.OVERLAP, 70), loaded=loaded.loaded)
+    first = {"busy": partial, "altered": partial, "created": complete(), "left_out": partial}
+    second = first | {"busy": loaded, "quiet": loaded, "altered": overlapped}
+    assert notices({}, first) == ["shop.altered, shop.busy: incomplete until a snapshot is loaded"]
+    assert notices(first, second) == ["shop.busy, shop.quiet: loaded and complete"]
+    assert notices(first, first) == notices(second, second) == []
+
+
 def test_columns_that_canal_filters_out_are_not_read():
     table = LoadedTable("shop", "users", dict.fromkeys(("id", "Name", "phone"), "text"), ("id",))
 
