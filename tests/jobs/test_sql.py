@@ -85,6 +85,7 @@ def test_table_keeps_duplicate_column_names_apart(commitlake, golden_a):
         ("CALL spark_catalog.system.clear('commitlog')", "this is Call"),
         ("SELECT nope FROM messages", "`nope` cannot be resolved"),
         ("SELECT * FROM nowhere", "There is no table or view 'nowhere' in a store"),
+        ("SELECT * FROM lake.shop_orders", "Query other tables, such as a lake's, with a Spark session"),
         ("SELEC 1", "Syntax error"),
         ("SELECT 1 / 0", "DIVIDE_BY_ZERO"),
         ("", "Syntax error"),

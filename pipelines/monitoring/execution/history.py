@@ -8,7 +8,7 @@ from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.maintenance.erase.journal import read_erasures
 from commitlake.pipelines.maintenance.erase.scrubs import without_error_texts
-from commitlake.pipelines.monitoring.execution.failures import first_line
+from commitlake.pipelines.monitoring.execution.failures import classify
 from commitlake.pipelines.monitoring.execution.run import BaseRun
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
@@ -42,5 +42,5 @@ def record_run(run: BaseRun, started_ms: int, line: dict[str, Any], round_number
     except (Exception, KeyboardInterrupt) as failure:
         if isinstance(failure, BadInput) and failure.code == "STORE_NOT_FOUND":
             return  # the job failed before it created its store
-        cause = "it was interrupted" if run.is_interruption(failure) else first_line(failure)
+        cause = "it was interrupted" if run.is_interruption(failure) else classify("the write", failure)
         log.warning("this run could not be recorded in job_runs: %s", cause)

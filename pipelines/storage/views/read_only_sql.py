@@ -97,9 +97,14 @@ class QuerySession:
             )
         if (rows := self._topic_view(name.lower())) is None:
             hint = nearest(name.lower(), [*RELATIONS, *self._topic_view_names()])
+            advice = (
+                "Query other tables, such as a lake's, with a Spark session or another engine"
+                if "." in name
+                else "A topic has a view once it has a body schema"
+            )
             raise BadInput(
-                f"There is no table or view {name!r} in a store{hint or '.'} SHOW TABLES and SHOW VIEWS list them. A "
-                "topic has a view once it has a body schema.",
+                f"There is no table or view {name!r} in a store{hint or '.'} SHOW TABLES and SHOW VIEWS list them. "
+                f"{advice}.",
                 code="SQL_UNKNOWN_TABLE",
             )
         return rows

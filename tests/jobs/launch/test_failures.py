@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from py4j.protocol import Py4JJavaError
@@ -158,7 +159,12 @@ def test_late_ctrl_c_does_not_claim_that_nothing_changed(
         again = commitlake(*put, "c")
     assert (again.exit_status, again.result["appended"]) == (0, 1)
     assert "this run could not be recorded in job_runs: it was interrupted" in caplog.text
-    assert store.commitlog.count() == 2
+    with monkeypatch.context() as patch:
+        refused = Mock(side_effect=ConnectionRefusedError(111, "Connection refused"))
+        patch.setattr("commitlake.pipelines.monitoring.execution.history.commit", refused)
+        assert commitlake(*put, "d").exit_status == 0
+    assert "The Spark JVM stopped responding" in caplog.text
+    assert store.commitlog.count() == 3
 
 
 @pytest.mark.parametrize(
