@@ -1,0 +1,50 @@
+"""Print every option, public Python name and error code of the installed commitlake, for a release's fixture."""
+
+import dataclasses
+import inspect
+import re
+from collections.abc import Iterator
+from enum import Enum
+from pathlib import Path
+
+import commitlake
+from commitlake.jobs.launch.cli import COMMAND_GROUPS, load_command
+
+ERRORS_PAGE = Path(__file__).resolve().parent.parent / "docs" / "reference" / "errors.md"
+
+
+def options() -> Iterator[str]:
+    for name in (name for names in COMMAND_GROUPS.values() for name in names):
+        for param in load_command(name).params:
+            yield from (f"{name} {each}" for each in (*param.opts, *param.secondary_opts) if each[0] == "-")
+
+
+def with_parameters(path: str, value: object) -> Iterator[str]:
+    yield path
+    if (
+        inspect.isfunction(value)
+        or inspect.ismethod(value)
+        or value in (commitlake.Store, commitlake.Cluster)
+    ):
+        yield from (f"{path}({each})" for each in inspect.signature(value).parameters)
+
+
+def python_names() -> Iterator[str]:
+    for name in commitlake.__all__:
+        value = getattr(commitlake, name)
+        yield from with_parameters(name, value)
+        if dataclasses.is_dataclass(value):
+            yield from (f"{name}.{field.name}" for field in dataclasses.fields(value))
+        if isinstance(value, type):
+            members = value.__members__ if issubclass(value, Enum) else dir(value)
+            for member in (each for each in members if each[0] != "_" and not hasattr(Exception, each)):
+                yield from with_parameters(f"{name}.{member}", getattr(value, member))
+
+
+def error_codes() -> list[str]:
+    return re.findall(r"(?m)^\| `([A-Z][A-Z0-9_]+)`", ERRORS_PAGE.read_text())
+
+
+if __name__ == "__main__":
+    for kind, names in (("cli", options()), ("error", error_codes()), ("python", python_names())):
+        print("\n".join(f"{kind} {name}" for name in sorted({*names})))
