@@ -1,5 +1,6 @@
 """Commands on a store in MinIO, with their inputs and outputs there too."""
 
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -8,6 +9,7 @@ from pyspark.sql import SparkSession
 
 from commitlake import Store
 from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.brokers.export_store.directory import ExportDirectory
 from commitlake.pipelines.engine.spark_internals.delta_commits import commit_file
 from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
 from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
@@ -99,6 +101,22 @@ def test_vacuum_finds_files_in_partitions(on_s3: StoreHarness, s3: FaultProxy) -
     session.conf.set("spark.databricks.delta.retentionDurationCheck.enabled", "false")
     found = session.sql(f"VACUUM delta.`{path}` RETAIN 0 HOURS DRY RUN").collect()
     assert orphan in [row.path for row in found]
+
+
+@pytest.mark.slow
+def test_export_waits_for_a_slow_copy(spark, s3, bucket, monkeypatch):
+    """A server can be silent while it copies a segment. By default, the AWS SDK hangs up after three seconds of that."""
+    copies = []
+
+    def slowly(request):
+        if request.method == "PUT" and request.path.endswith("/segment"):
+            copies.append(request)
+            time.sleep(12)
+        return request.forward()
+
+    monkeypatch.setattr(s3, "intercept", slowly)
+    ExportDirectory.of(spark, f"s3a://{bucket}/export").write("segment", [b"ab"], 4)
+    assert (len(copies), s3.direct.open_input_stream(f"{bucket}/export/segment").read()) == (1, b"ab\0\0")
 
 
 @pytest.mark.nightly

@@ -22,6 +22,8 @@ DEFAULT_PROVIDERS = (
 )
 # S3-compatible servers accept this signing region unless they are configured otherwise.
 DEFAULT_REGION = "us-east-1"
+# S3A's defaults. pyarrow's are 1 and 3 seconds, and a server can be silent for longer while it copies a large object.
+CONNECT_TIMEOUT_SECONDS, SILENCE_TIMEOUT_SECONDS = 30, 200
 # The recorded source of Hadoop settings that were derived from the AWS environment variables and files.
 AWS_ENVIRONMENT = "the AWS environment"
 
@@ -59,6 +61,8 @@ class S3Options:
             scheme=endpoint.scheme,
             endpoint_override=None if is_aws else endpoint.netloc + endpoint.path.rstrip("/"),
             force_virtual_addressing=not (self.path_style or is_address),
+            connect_timeout=CONNECT_TIMEOUT_SECONDS,
+            request_timeout=SILENCE_TIMEOUT_SECONDS,
             **credentials,
         )
 
