@@ -1,4 +1,4 @@
-"""Print every option, public Python name and error code of the installed commitlake, for a release's fixture."""
+"""Print every option, public Python name and error code, for a release's fixture. Run it at the release's commit."""
 
 import dataclasses
 import inspect
