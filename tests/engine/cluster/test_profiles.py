@@ -63,3 +63,11 @@ def test_file_statuses_do_not_accumulate(spark: SparkSession, name: str) -> None
     session.conf.set(size, parse_profile(PROJECT / "spark-conf" / f"{name}.conf")[size])
     caches = spark._jvm.org.apache.spark.sql.execution.datasources.FileStatusCache
     assert caches.getOrCreate(session._jsparkSession).getClass().getSimpleName() == "NoopCache$"
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("profile", PROFILES, ids=lambda profile: profile.name)
+def test_query_history_is_short_without_the_web_ui(profile: Path) -> None:
+    settings = parse_profile(profile)
+    has_ui = settings.get("spark.ui.enabled") != "false"
+    assert has_ui or int(settings["spark.sql.ui.retainedExecutions"]) <= 10
