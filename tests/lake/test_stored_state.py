@@ -17,6 +17,7 @@ from tests.paths import DATA
 
 pytestmark = pytest.mark.quick
 
+RELEASES = ("8b6253d", "6c2f4db")
 FORMATS = {
     "commitlake.definition": (Definition.from_json, Definition.to_json),
     "commitlake.feed": (FeedState.from_json, FeedState.to_json),
@@ -25,9 +26,9 @@ FORMATS = {
 
 
 @cache
-def released(name):
-    """Return every value that release 0.4.0 gave a table property in its fixture."""
-    with tarfile.open(DATA / "released" / "store-8b6253d.tar.gz") as archive:
+def released(name, release=RELEASES[-1]):
+    """Return every value that a release gave a table property in its fixture."""
+    with tarfile.open(DATA / "released" / f"store-{release}.tar.gz") as archive:
         commits = [each for each in archive if "_delta_log" in each.name and each.name.endswith(".json")]
         actions = [json.loads(line) for each in commits for line in archive.extractfile(each)]
     properties = [each["metaData"]["configuration"] for each in actions if "metaData" in each]
@@ -41,11 +42,12 @@ def within(old, new):
     return [within(*pair) for pair in zip(old, new, strict=True)] if isinstance(old, list) else new
 
 
+@pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("name", FORMATS)
-def test_released_properties_keep_their_keys_and_values(name):
+def test_released_properties_keep_their_keys_and_values(name, release):
     read, write = FORMATS[name]
-    assert len(released(name)) > 2
-    for text in released(name):
+    assert len(released(name, release)) > 2
+    for text in released(name, release):
         old, written = json.loads(text), write(read(text, "lake"))
         old = {
             key: value for key, value in old.items() if key not in ("statement_digest", "restarts_ms")

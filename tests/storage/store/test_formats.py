@@ -17,8 +17,10 @@ from commitlake.pipelines.storage.store.format_version import EXTENDED_FORMAT, F
 from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import STORE_SETTINGS
+from tests.databases.replay import difference
 from tests.harness import START_MS, Commitlake
 from tests.lake.feeds.recordings import assert_equals_source, recording
+from tests.lake.marking import has_written_vectors, scan
 from tests.paths import DATA
 from tests.workflows.sync.lakes import query
 
@@ -87,7 +89,8 @@ def assert_follow_up(commitlake: Commitlake, case: dict) -> None:
         if "rows" in step:
             assert [json.loads(line) for line in run.lines] == step["rows"], step["command"]
         tables = run.result.get("tables", []) if run.result["job"] == "materialize" else []
-        assert [each for each in tables if each["status"] != "ok"] == [], step["command"]
+        reported = {each["table"]: each["code"] for each in tables if each["status"] != "ok"}
+        assert reported == step.get("reported", {}), step["command"]
 
 
 @pytest.mark.slow
@@ -141,3 +144,25 @@ def test_released_lake_continues(commitlake: Commitlake, unpack_release) -> None
     assert query("newest", "id, version", "id") == [(0, 4), (2, 2), (3, 3), (9, 9)]
     amounts = [(0, 9.5), (1, 1.25), (2, 2.25), (4, 4.25), (5, 5.25)]
     assert query("current", "id, amount", "id") == amounts
+
+
+@pytest.mark.slow
+def test_released_lake_with_snapshots_continues(commitlake: Commitlake, unpack_release) -> None:
+    """The lake has a loaded table with deletion vectors, an unfinished round and load, and a feed with `--source`."""
+    case = unpack_release("6c2f4db")
+    assert has_written_vectors(Path("lake/canal/shop/orders"))
+
+    def tables_that_differ() -> list[str]:
+        return [path for path, table in case["sources"].items() if difference(scan(path).to_pylist(), table)]
+
+    assert tables_that_differ() == ["lake/canal/shop/orders", "lake/canal/shop/carts"]
+    *refreshes, rebuild = case["follow_up"]
+    assert "--rebuild" in rebuild["command"]
+    for steps in (refreshes, [rebuild]):
+        assert_follow_up(commitlake, {"follow_up": steps})
+        assert tables_that_differ() == []
+        # The load of this table has no end marker, so it must not count as complete.
+        assert "shop.stock" in next(each["reported"] for each in reversed(steps) if "reported" in each)
+    for name, table in recording("debezium-mysql-a").tables.items():
+        assert_equals_source(f"east/east_{name.replace('.', '/')}", table)
+    assert query("newest", "id, version", "id") == [(0, 4), (2, 2), (3, 3), (9, 9)]
