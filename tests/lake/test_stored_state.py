@@ -15,9 +15,8 @@ from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_state import FeedState, TableEntry
 from tests.paths import DATA
 
-pytestmark = pytest.mark.quick
+pytestmark = [pytest.mark.quick, pytest.mark.parametrize("release", ["8b6253d", "6c2f4db"])]
 
-RELEASES = ("8b6253d", "6c2f4db")
 FORMATS = {
     "commitlake.definition": (Definition.from_json, Definition.to_json),
     "commitlake.feed": (FeedState.from_json, FeedState.to_json),
@@ -26,7 +25,7 @@ FORMATS = {
 
 
 @cache
-def released(name, release=RELEASES[-1]):
+def released(name, release):
     """Return every value that a release gave a table property in its fixture."""
     with tarfile.open(DATA / "released" / f"store-{release}.tar.gz") as archive:
         commits = [each for each in archive if "_delta_log" in each.name and each.name.endswith(".json")]
@@ -42,7 +41,6 @@ def within(old, new):
     return [within(*pair) for pair in zip(old, new, strict=True)] if isinstance(old, list) else new
 
 
-@pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("name", FORMATS)
 def test_released_properties_keep_their_keys_and_values(name, release):
     read, write = FORMATS[name]
@@ -57,17 +55,17 @@ def test_released_properties_keep_their_keys_and_values(name, release):
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_newer_state_is_refused(name):
-    newer = json.loads(released(name)[-1]) | {"version": stored_json.VERSION + 1}
+def test_newer_state_is_refused(name, release):
+    newer = json.loads(released(name, release)[-1]) | {"version": stored_json.VERSION + 1}
     with pytest.raises(StoreError) as raised:
         FORMATS[name][0](json.dumps(newer), "lake")
     assert raised.value.code == "TARGET_FORMAT_TOO_NEW"
 
 
-def test_every_attribute_is_stored():
-    feed = json.loads(FeedState.from_json(released("commitlake.feed")[-1], "lake").to_json())
+def test_every_attribute_is_stored(release):
+    feed = json.loads(FeedState.from_json(released("commitlake.feed", release)[-1], "lake").to_json())
     table = json.loads(
-        table_json.to_json(table_json.from_json(released("commitlake.sourceTable")[-1], "lake"))
+        table_json.to_json(table_json.from_json(released("commitlake.sourceTable", release)[-1], "lake"))
     )
     stored = {
         FeedState: feed.keys() - {"version"},

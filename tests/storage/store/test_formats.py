@@ -78,10 +78,10 @@ def unpack_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     return unpack
 
 
-def assert_follow_up(commitlake: Commitlake, case: dict) -> None:
+def assert_follow_up(commitlake: Commitlake, steps: list[dict]) -> None:
     """Run the commands whose results the release recorded on its own store."""
     files = {path.name: path for path in Path.cwd().iterdir() if path.is_file()}
-    for step in case["follow_up"]:
+    for step in steps:
         # The suite's JVM has a different working directory.
         run = commitlake(*(files.get(word, word) for word in shlex.split(step["command"])))
         assert run.exit_status == step["exit"], (step["command"], run.stderr)
@@ -102,7 +102,7 @@ def test_released_store_keeps_working(
 ) -> None:
     case = unpack_release(release)
     assert StoreTables(spark, "store").format_version == format_version
-    assert_follow_up(commitlake, case)
+    assert_follow_up(commitlake, case["follow_up"])
 
 
 @pytest.mark.slow
@@ -130,7 +130,7 @@ def test_released_lake_continues(commitlake: Commitlake, unpack_release) -> None
     earlier = {path: query(path, "*", "ALL") for path in sources if Path(path).exists()}
     assert len(earlier) == 15
 
-    assert_follow_up(commitlake, case)
+    assert_follow_up(commitlake, case["follow_up"])
 
     assert [path for path, rows in earlier.items() if query(path, "*", "ALL") == rows] == []
     for path, table in sources.items():
@@ -159,7 +159,7 @@ def test_released_lake_with_snapshots_continues(commitlake: Commitlake, unpack_r
     *refreshes, rebuild = case["follow_up"]
     assert "--rebuild" in rebuild["command"]
     for steps in (refreshes, [rebuild]):
-        assert_follow_up(commitlake, {"follow_up": steps})
+        assert_follow_up(commitlake, steps)
         assert tables_that_differ() == []
         # The load of this table has no end marker, so it must not count as complete.
         assert "shop.stock" in next(each["reported"] for each in reversed(steps) if "reported" in each)
