@@ -24,8 +24,8 @@ from benchmarks.figures import keep
 from benchmarks.sync_width import canal_change, send
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.session import session
+from commitlake.pipelines.workflows.mysql.source import DRIVER, MysqlSource
 from commitlake.pipelines.workflows.snapshots import operation
-from commitlake.pipelines.workflows.snapshots.source import DRIVER, MysqlSource
 from commitlake.pipelines.workflows.sync.operation import SyncJob
 from tests.brokers.remoting.fake_cluster import fake_cluster
 from tests.databases.servers import SETUP, MySql, mysql_server
@@ -75,7 +75,7 @@ def measure(work: Path, database: MySql, name: str, rows: int) -> None:
             seconds = seconds_of(job.run_round) - found["weighing"]
     assert spark.read.format("delta").load(f"{work}/lake/canal/{name}/orders").count() == rows
 
-    source = MysqlSource.parse(url)
+    source = MysqlSource.parse(url, "--snapshot")
     options = {"driver": DRIVER, "fetchsize": "1000", **source.properties}
     plain = spark.read.jdbc(
         source.url, f"{name}.orders", "id", 0, rows, operation.DEFAULT_CONNECTIONS, properties=options

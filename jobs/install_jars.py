@@ -17,7 +17,7 @@ from commitlake.pipelines.engine.runtime.session import environment
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.body_schemas.jars import format_artifacts
 from commitlake.pipelines.storage.store.s3 import s3_artifacts
-from commitlake.pipelines.workflows.snapshots.source import DRIVER_ARTIFACT
+from commitlake.pipelines.workflows.mysql.source import DRIVER_ARTIFACT
 
 
 @setup_command

@@ -29,6 +29,7 @@ OTHER_TESTS = {
     ),
     "pipelines/workflows/cycle/": ("tests/jobs/test_run_cycle.py",),
     "pipelines/workflows/materialize.py": ("tests/combined/", "tests/lake/", "tests/maintenance/erase/"),
+    "pipelines/workflows/mysql/": ("tests/databases/test_snapshots.py", "tests/workflows/snapshots/"),
     "pipelines/workflows/repeating_materialize.py": ("tests/lake/",),
     "pipelines/workflows/snapshots/": ("tests/databases/test_guide.py", "tests/databases/test_snapshots.py"),
     "pipelines/workflows/sync/": ("tests/combined/", "tests/s3/test_sync.py"),

@@ -10,7 +10,8 @@ import pytest
 from commitlake import PartialFailureError, Store
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC
-from commitlake.pipelines.workflows.snapshots import choice, loading, tables
+from commitlake.pipelines.workflows.mysql import ranges
+from commitlake.pipelines.workflows.snapshots import choice, loading
 from commitlake.pipelines.workflows.sync.operation import SyncJob
 from tests.brokers.conftest import cluster
 from tests.databases.replay import TIME_ZONE
@@ -53,7 +54,7 @@ def problems(store, lake):
 
 def test_loaded_values_equal_those_of_canal(shop, cluster, spark, commitlake, tmp_path, monkeypatch):
     store, lake = Store(spark, tmp_path / "store"), tmp_path / "lake"
-    monkeypatch.setattr(tables, "RANGE_ROWS", 2)
+    monkeypatch.setattr(ranges, "RANGE_ROWS", 2)
     shop.add_kinds()
     shop.run.sql(
         "CREATE TABLE lines_ (buyer VARCHAR(9), token VARBINARY(4), day DATE, PRIMARY KEY (buyer, token, day))",
@@ -153,8 +154,9 @@ def test_table_converges_through_writes_a_kill_and_schema_changes(
         arguments = sync_arguments(store, cluster, lake, shop)
         stopping = f"""
 import os, pathlib, time
-from commitlake.pipelines.workflows.snapshots import loading, tables
-tables.RANGE_ROWS, put = 500, loading.Loader._put
+from commitlake.pipelines.workflows.mysql import ranges
+from commitlake.pipelines.workflows.snapshots import loading
+ranges.RANGE_ROWS, put = 500, loading.Loader._put
 loading.Loader._put = lambda *arguments: (put(*arguments), pathlib.Path({str(tmp_path / "put")!r}).touch(), time.sleep(600))
 """
         process = start(*arguments, "--time-zone", TIME_ZONE, "--every", 1, before=stopping)
@@ -177,7 +179,7 @@ loading.Loader._put = lambda *arguments: (put(*arguments), pathlib.Path({str(tmp
             return parts
 
         monkeypatch.setattr(loading.Loader, "_read", read_during_a_statement)
-        monkeypatch.setattr(tables, "RANGE_ROWS", 1_000)
+        monkeypatch.setattr(ranges, "RANGE_ROWS", 1_000)
         monkeypatch.setattr(choice, "_MINUTE_MS", 0)
         job = SyncJob(Run("sync", store.uri, at_end=stack), cluster.address, str(lake), snapshot=shop.url)
         with job.repeating(1):

@@ -25,9 +25,11 @@ from commitlake.pipelines.messaging.produce.put_input import PutOptions, put_inp
 from commitlake.pipelines.messaging.produce.staging import stage, staged_files
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.role import expect_master
-from commitlake.pipelines.workflows.snapshots.messages import read_messages
-from commitlake.pipelines.workflows.snapshots.source import MysqlSource
-from commitlake.pipelines.workflows.snapshots.tables import describe, estimate, key_ranges
+from commitlake.pipelines.workflows.mysql.catalog import describe
+from commitlake.pipelines.workflows.mysql.ranges import estimate, key_ranges
+from commitlake.pipelines.workflows.mysql.reading import read_texts
+from commitlake.pipelines.workflows.mysql.source import MysqlSource
+from commitlake.pipelines.workflows.snapshots.messages import as_messages
 
 _PUT = PutOptions(InputOptions("parquet"))
 # More than a record's header and properties.
@@ -117,7 +119,8 @@ class Loader:
                 while wave := list(islice(ranges, self.connections)):
                     make_active(spark)
                     counted = Observation()
-                    messages = read_messages(spark, self.source, table, wave, load_id, limit_bytes)
+                    texts = read_texts(spark, self.source, table, wave)
+                    messages = as_messages(texts, table, load_id, limit_bytes)
                     listing = self._stage(
                         messages.observe(counted, F.sum("count").alias("rows")).drop("count"), staged
                     )

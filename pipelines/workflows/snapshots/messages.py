@@ -1,73 +1,33 @@
-"""Read ranges of a MySQL table as the messages that Canal would write for their rows."""
+"""Pack the rows of a MySQL table into the messages that Canal would write for them."""
 
 import json
-from collections.abc import Iterator, Sequence
-from functools import partial, reduce
+from collections.abc import Iterator
+from functools import partial
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-from pyspark.sql import Column, DataFrame, SparkSession
+from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.lake.feeds.column_types import ColumnType
 from commitlake.pipelines.lake.feeds.loads import ROWS_QUEUE, LoadedTable
-from commitlake.pipelines.lake.feeds.mysql_types import parse_type
 from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC
-from commitlake.pipelines.workflows.snapshots.source import DRIVER, SESSION, MysqlSource
-from commitlake.pipelines.workflows.snapshots.tables import quoted
 
 # A message gets rows until it has this size. An erasure searches a message once for each of its rows.
 MESSAGE_BYTES = 32 * 1024
-# Without this, the driver would hold a whole range in memory.
-_FETCH_ROWS = 1000
-_AS_TEXT = {
-    **dict.fromkeys(("enum", "set", "bits", "boolean"), "CAST(CAST({} + 0 AS UNSIGNED) AS CHAR)"),
-    "decimal": "CAST({} + 0 AS CHAR)",  # without ZEROFILL's padding
-    "float": "CAST({} + 0e0 AS CHAR)",  # MySQL prints only six digits of a FLOAT
-    "instant": "CONCAT({}, 'Z')",
-    **dict.fromkeys(("date", "datetime", "time", "json"), "CAST({} AS CHAR)"),
-}
 
 
-def read_messages(
-    spark: SparkSession,
-    source: MysqlSource,
-    table: LoadedTable,
-    ranges: Sequence[str],
-    load_id: int,
-    limit_bytes: int,
-) -> DataFrame:
-    """Return the input of a put, with one partition and connection per range. `count` is a message's number of rows.
+def as_messages(texts: DataFrame, table: LoadedTable, load_id: int, limit_bytes: int) -> DataFrame:
+    """Return the input of a put, without a shuffle. `count` is a message's number of rows.
 
     Args:
+        texts: The rows, as `read_texts` returns them.
         limit_bytes: The largest body that the store accepts. A row that needs a larger one fails the query.
     """
-    kinds = [parse_type(each) for each in table.columns.values()]
-    texts = (
-        f"{_as_text(kind).format(quoted(name))} AS c{n}"
-        for n, (name, kind) in enumerate(zip(table.columns, kinds, strict=True))
-    )
-    schema = ", ".join(
-        f"c{n} {'binary' if kind.family == 'binary' else 'string'}" for n, kind in enumerate(kinds)
-    )
-    options = {"driver": DRIVER, "sessionInitStatement": SESSION, "fetchsize": str(_FETCH_ROWS)}
-    options |= {"url": source.url, "customSchema": schema, "pushDownPredicate": "false"}
-    select = f"SELECT {', '.join(texts)} FROM {quoted(table.database, table.table)} WHERE "
-    parts = [
-        spark.read.format("jdbc").options(**source.properties, **options, query=select + each).load()
-        for each in ranges
-    ]
-    rows = reduce(DataFrame.union, parts)
-    values = (
-        # Canal writes one character per byte.
-        (F.decode(f"c{n}", "ISO-8859-1") if kind.family == "binary" else F.col(f"c{n}")).alias(name)
-        for n, (name, kind) in enumerate(zip(table.columns, kinds, strict=True))
-    )
     prefix = json.dumps(table.envelope(load_id), separators=(",", ":"))[:-1] + ',"data":['
     room = limit_bytes - len(prefix) - len("]}")
     share = max(1, min(MESSAGE_BYTES, room // 2))
-    objects = rows.select(F.to_json(F.struct(*values), {"ignoreNullFields": "false"}).alias("row"))
+    objects = texts.select(F.to_json(F.struct("*"), {"ignoreNullFields": "false"}).alias("row"))
     packed = objects.mapInArrow(partial(_packed, share), "rows string, count int, size int")
     return packed.select(
         F.lit(LOADS_TOPIC).alias("topic"),
@@ -75,11 +35,6 @@ def read_messages(
         "count",
         F.concat(F.lit(prefix), _within(F.col("rows"), room), F.lit("]}")).cast("binary").alias("body"),
     )
-
-
-def _as_text(kind: ColumnType) -> str:
-    """Return a template of MySQL's SQL for a value. Spark would pad a CHAR with spaces."""
-    return "CONCAT({})" if (kind.family, kind.scale) == ("text", 0) else _AS_TEXT.get(kind.family, "{}")
 
 
 def _within(rows: Column, room: int) -> Column:

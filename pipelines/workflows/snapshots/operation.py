@@ -31,6 +31,9 @@ from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_make_
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.workflows.backoff import Backoff
+from commitlake.pipelines.workflows.mysql.catalog import describe, garbled_label_column, list_tables
+from commitlake.pipelines.workflows.mysql.source import MysqlSource, connected
+from commitlake.pipelines.workflows.mysql.visibility import await_visibility
 from commitlake.pipelines.workflows.snapshots.choice import (
     as_canal_sends_it,
     may_have_missed_a_statement,
@@ -39,9 +42,6 @@ from commitlake.pipelines.workflows.snapshots.choice import (
     uncaptured_tables,
 )
 from commitlake.pipelines.workflows.snapshots.loading import Loader
-from commitlake.pipelines.workflows.snapshots.source import MysqlSource, connected
-from commitlake.pipelines.workflows.snapshots.tables import describe, garbled_label_column, list_tables
-from commitlake.pipelines.workflows.snapshots.visibility import await_visibility
 from commitlake.schemas import ERASURES
 
 DEFAULT_CONNECTIONS = 4
@@ -61,7 +61,10 @@ class SnapshotResult:
 def parse_sources(urls: str | Sequence[str], connections: int) -> list[MysqlSource]:
     """Check the options, without connecting."""
     expect_number("--snapshot-connections", connections, 1)
-    found = [MysqlSource.parse(url) for url in dict.fromkeys([urls] if isinstance(urls, str) else urls)]
+    found = [
+        MysqlSource.parse(url, "--snapshot")
+        for url in dict.fromkeys([urls] if isinstance(urls, str) else urls)
+    ]
     if len({each.database for each in found}) < len(found):
         raise BadInput(
             "--snapshot names one database twice; expected one URL for each.", code="INVALID_OPTION"

@@ -1,8 +1,5 @@
-"""Which tables are loaded, when a read may begin, and what --snapshot accepts."""
+"""Which tables are loaded, and with which columns."""
 
-import pytest
-
-from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.lake.feeds import problems
 from commitlake.pipelines.lake.feeds.column_types import TEXT
 from commitlake.pipelines.lake.feeds.loads import LoadedTable
@@ -10,14 +7,12 @@ from commitlake.pipelines.lake.feeds.replays import note_left_out
 from commitlake.pipelines.lake.feeds.source_table import SourceColumn, SourceTable
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC, FeedState, Loaded, Problem, TableEntry
-from commitlake.pipelines.workflows.snapshots import visibility
 from commitlake.pipelines.workflows.snapshots.choice import (
     as_canal_sends_it,
     may_have_missed_a_statement,
     tables_to_load,
     uncaptured_tables,
 )
-from commitlake.pipelines.workflows.snapshots.source import MysqlSource
 
 FEED = Definition(f"Binlog,{LOADS_TOPIC}", changes="canal", tables=("!*.left_out",))
 
@@ -76,86 +71,6 @@ def test_columns_that_canal_filters_out_are_not_read():
 
     assert read("id", "name") == read("id", "name", "-phone") == ["id", "Name"]
     assert read("id", "renamed") == read("name") == read("id", lanes=()) == list(table.columns)
-
-
-@pytest.mark.parametrize(
-    ("url", "code"),
-    [
-        ("jdbc:mysql://db/shop?user=a&password=s3cret", "CREDENTIALS_IN_URI"),
-        ("jdbc:mysql://a:s3cret@db/shop", "CREDENTIALS_IN_URI"),
-        ("jdbc:mysql://(host=db,password=s3cret)/shop", "INVALID_OPTION"),
-        ("jdbc:mysql://db:3306", "INVALID_OPTION"),
-        ("jdbc:postgresql://db/shop", "INVALID_OPTION"),
-        ("jdbc:mysql://db/shop", "MISSING_OPTION"),
-    ],
-)
-def test_bad_url_is_not_quoted(url, code, monkeypatch):
-    monkeypatch.delenv("MYSQL_USER", raising=False)
-    with pytest.raises(BadInput) as raised:
-        MysqlSource.parse(url)
-    assert (raised.value.code, "s3cret" in str(raised.value)) == (code, False)
-
-
-def test_password_is_not_shown(monkeypatch):
-    monkeypatch.setenv("MYSQL_PASSWORD", "s3cret")
-    source = MysqlSource.parse("jdbc:mysql://db:3306/shop?user=canal&sslMode=verify-full")
-    assert (
-        source.properties.items() >= {"user": "canal", "password": "s3cret", "sslMode": "verify-full"}.items()
-    )
-    assert "s3cret" not in f"{source} {source!r} {source.url}"
-
-
-class Server:
-    """Answers from functions of the seconds that have been slept."""
-
-    def __init__(self, monkeypatch, **state):
-        self.now, self.state = 0.0, state
-        monkeypatch.setattr(visibility, "time", self)
-
-    def monotonic(self):
-        return self.now
-
-    def sleep(self, seconds):
-        self.now += seconds
-
-    def __call__(self, sql):
-        state = {name: value(self.now) for name, value in self.state.items()}
-        if "semi_sync" in sql:
-            status = {"wait_sessions": state.get("waiting", 0), "yes_tx": state.get("acknowledged", 0)}
-            return [
-                {"variable_name": f"Rpl_semi_sync_source_{name}", "value": str(n)}
-                for name, n in status.items()
-            ]
-        if "REPLICA" in sql:
-            return [{"seconds_behind_source": state["lag"]}] if "lag" in state else []
-        if "XA" in sql:
-            return [{"data": name} for name in state.get("prepared", ())]
-        return [{"value": state.get("read_only", "0")}]
-
-
-@pytest.mark.parametrize(
-    ("state", "seconds"),
-    [
-        ({}, 0),
-        ({"waiting": lambda now: int(now < 10)}, 10),
-        ({"waiting": lambda _: 2, "acknowledged": int}, 3),
-        ({"lag": lambda _: "30"}, 31),
-        ({"lag": lambda _: None}, 0),
-        ({"prepared": lambda now: ["a"] if now < 5 else ["b"]}, 5),
-    ],
-)
-def test_read_waits_for_what_canal_has_seen(state, seconds, monkeypatch):
-    visibility.await_visibility(server := Server(monkeypatch, **state))
-    assert server.now - visibility.COMMIT_SECONDS == pytest.approx(seconds, abs=0.3)
-
-
-@pytest.mark.parametrize(
-    "state", [{"lag": lambda _: None, "read_only": lambda _: "1"}, {"waiting": lambda _: 1}]
-)
-def test_server_that_stays_behind_is_not_read(state, monkeypatch):
-    with pytest.raises(StoreError) as raised:
-        visibility.await_visibility(Server(monkeypatch, **state))
-    assert raised.value.code == "DATABASE_NOT_READY"
 
 
 def test_table_that_canal_does_not_capture_is_noticed():

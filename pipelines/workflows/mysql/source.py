@@ -1,4 +1,4 @@
-"""The database that --snapshot names, and how to connect to it."""
+"""The database that a URL names, and how to connect to it."""
 
 import os
 import re
@@ -43,25 +43,29 @@ class MysqlSource:
     password: str = field(repr=False)
 
     @classmethod
-    def parse(cls, url: str) -> "MysqlSource":
-        """Check a URL, and take the account from the environment. The errors never quote the URL."""
+    def parse(cls, url: str, option: str) -> "MysqlSource":
+        """Check a URL, and take the account from the environment. The errors never quote the URL.
+
+        Args:
+            option: The option that gave the URL, for the errors.
+        """
         address, _, query = url.partition("?")
         if "@" in address or re.search("(?i)password|pwd", query):
             raise BadInput(
-                "--snapshot has an account or a password in its URL, which other users of this machine can see. Set "
+                f"{option} has an account or a password in its URL, which other users of this machine can see. Set "
                 f"{USER_VARIABLE} and {PASSWORD_VARIABLE} instead.",
                 code="CREDENTIALS_IN_URI",
             )
         if (found := _URL.fullmatch(url)) is None:
             raise BadInput(
-                "--snapshot must name a server and one database, as in jdbc:mysql://localhost:3306/shop.",
+                f"{option} must name a server and one database, as in jdbc:mysql://localhost:3306/shop.",
                 code="INVALID_OPTION",
             )
         pairs = (each.partition("=") for each in (found["options"] or "").split("&") if each)
         options = {name: unquote(value) for name, _, value in pairs}
         if not options.setdefault("user", os.environ.get(USER_VARIABLE, "")):
             raise BadInput(
-                f"--snapshot needs an account. Set {USER_VARIABLE} and {PASSWORD_VARIABLE}, for example to Canal's.",
+                f"{option} needs an account. Set {USER_VARIABLE} and {PASSWORD_VARIABLE}, for example to Canal's.",
                 code="MISSING_OPTION",
             )
         return cls(found["host"], unquote(found["database"]), options, os.environ.get(PASSWORD_VARIABLE, ""))

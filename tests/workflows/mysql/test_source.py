@@ -1,0 +1,33 @@
+"""Which URLs are accepted."""
+
+import pytest
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.workflows.mysql.source import MysqlSource
+
+
+@pytest.mark.parametrize(
+    ("url", "code"),
+    [
+        ("jdbc:mysql://db/shop?user=a&password=s3cret", "CREDENTIALS_IN_URI"),
+        ("jdbc:mysql://a:s3cret@db/shop", "CREDENTIALS_IN_URI"),
+        ("jdbc:mysql://(host=db,password=s3cret)/shop", "INVALID_OPTION"),
+        ("jdbc:mysql://db:3306", "INVALID_OPTION"),
+        ("jdbc:postgresql://db/shop", "INVALID_OPTION"),
+        ("jdbc:mysql://db/shop", "MISSING_OPTION"),
+    ],
+)
+def test_bad_url_is_not_quoted(url, code, monkeypatch):
+    monkeypatch.delenv("MYSQL_USER", raising=False)
+    with pytest.raises(BadInput) as raised:
+        MysqlSource.parse(url, "--snapshot")
+    assert (raised.value.code, "s3cret" in str(raised.value)) == (code, False)
+
+
+def test_password_is_not_shown(monkeypatch):
+    monkeypatch.setenv("MYSQL_PASSWORD", "s3cret")
+    source = MysqlSource.parse("jdbc:mysql://db:3306/shop?user=canal&sslMode=verify-full", "--snapshot")
+    assert (
+        source.properties.items() >= {"user": "canal", "password": "s3cret", "sslMode": "verify-full"}.items()
+    )
+    assert "s3cret" not in f"{source} {source!r} {source.url}"
