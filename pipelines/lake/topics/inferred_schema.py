@@ -4,7 +4,8 @@ Every refresh examines exactly the messages that it is about to write. No row ca
 refreshes the target and wherever an earlier one was killed.
 """
 
-from functools import lru_cache
+from collections.abc import Iterable
+from functools import lru_cache, partial
 from typing import Any
 
 from pyspark.sql.types import StructType
@@ -71,15 +72,7 @@ def widen_inferred_schema(
     def examine(since: int) -> Sample:
         return summarize_rows(stored_messages(snapshot, topic, since, end), charset, known.fields)
 
-    def options_for(found: Sample) -> dict[str, Any]:
-        options = detected_options(found) | known_options
-        # A stray body must not make every refresh examine a large topic again.
-        if options.keys() - known_options.keys() - {"unquoted_keys"}:
-            earlier = stored_messages(snapshot, topic, log_start, start).limit(SAMPLE_SIZE).count()
-            if earlier == SAMPLE_SIZE:
-                return {name: options[name] for name in options if name in (*known_options, "unquoted_keys")}
-        return options
-
+    options_for = partial(_options_for, snapshot, topic, log_start, start, known_options)
     found = examined or examine(start)
     widened, options, recent = widen(known.fields, found.root), options_for(found), None
     if (widened.fields, options) != (known.fields, known_options):
@@ -95,10 +88,7 @@ def widen_inferred_schema(
         found.root.merge(expired)
         widened = widen(known.fields, found.root, recent)
     if (widened.fields, options) == (known.fields, known_options):
-        warned = _left_out_fields(context.run_id, topic)
-        for left_out in [each for each in widened.left_out if each not in warned][:_WARNINGS_PER_REFRESH]:
-            context.warn(f"{topic}: no column for {left_out}; the values are in message.body_text")
-            warned.add(left_out)
+        _warn_of_left_out(context, topic, widened.left_out)
         return False
     was_left_out = MAX_ID_COLUMNS <= len(id_columns(known.fields)) < len(id_columns(widened.fields))
     if record_inferred(context, topic, widened.fields, options, known, log_start if was_left_out else start):
@@ -107,6 +97,26 @@ def widen_inferred_schema(
         for name in options.keys() - known_options.keys():
             context.info(f"{topic}: now read with {flag(name)} {options[name]}".removesuffix(" True"))
     return True
+
+
+def _options_for(
+    snapshot: Snapshot, topic: str, log_start: int, start: int, known: dict[str, Any], found: Sample
+) -> dict[str, Any]:
+    """Return the `known` options, and those that the messages from `start` on need."""
+    options = detected_options(found) | known
+    # A stray body must not make every refresh examine a large topic again.
+    if options.keys() - known.keys() - {"unquoted_keys"}:
+        earlier = stored_messages(snapshot, topic, log_start, start).limit(SAMPLE_SIZE).count()
+        if earlier == SAMPLE_SIZE:
+            return {name: options[name] for name in options if name in (*known, "unquoted_keys")}
+    return options
+
+
+def _warn_of_left_out(context: JobContext, topic: str, fields: Iterable[str]) -> None:
+    warned = _left_out_fields(context.run_id, topic)
+    for left_out in [each for each in fields if each not in warned][:_WARNINGS_PER_REFRESH]:
+        context.warn(f"{topic}: no column for {left_out}; the values are in message.body_text")
+        warned.add(left_out)
 
 
 @lru_cache(maxsize=1024)

@@ -3,7 +3,7 @@
 import math
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -123,9 +123,9 @@ class Snapshots:
             self._append_lock.release()
 
     @property
-    def errors(self) -> dict[str, StoreError]:
+    def errors(self) -> Mapping[str, StoreError]:
         """The last failure of each database and table that still needs a load."""
-        return self._backoff.errors.copy()
+        return self._backoff.errors
 
     def run(self, lacks_canal_topic: bool) -> SnapshotResult | None:
         """Load the tables that need it, one after the other. If none does, it connects only once in _RECHECK_SECONDS."""
@@ -147,8 +147,7 @@ class Snapshots:
             if due := [name for name in due if not self._backoff.is_paused(_name_of(name))]:
                 load_all = partial(self._load_all, source, due, state, feed.definition)
                 loaded += self._backoff.attempt(_name_of(source), load_all) or 0
-        for name in self._backoff.errors.keys() - needed:
-            del self._backoff.errors[name]
+        self._backoff.keep_errors(needed)
         return SnapshotResult(loaded) if loaded else None
 
     def _open_feed(self) -> Target | None:

@@ -1,7 +1,11 @@
 """Decide from a topic's bodies whether it is a change feed, JSON or neither."""
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum
+from functools import partial
+from typing import Any
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
@@ -13,14 +17,12 @@ from commitlake.pipelines.lake.targets.registry import own_registrations
 from commitlake.pipelines.lake.targets.rows import stored_messages
 from commitlake.pipelines.lake.targets.target import Target, row_count
 from commitlake.pipelines.lake.topics.inferred_schema import first_fields
-from commitlake.pipelines.storage.body_schemas.inferred import forget_inferred, record_inferred
 from commitlake.pipelines.storage.body_schemas.proposal import detected_options, has_only_data_keys
 from commitlake.pipelines.storage.body_schemas.sampling import SAMPLE_SIZE, newest_bodies, summarize_rows
-from commitlake.pipelines.storage.body_schemas.shapes import summarize
+from commitlake.pipelines.storage.body_schemas.shapes import Sample, Shape, summarize
 from commitlake.pipelines.storage.body_schemas.versions import SchemaVersion, read_histories
 from commitlake.pipelines.storage.body_schemas.widening import widen
 from commitlake.pipelines.storage.rocketmq.names import DEAD_LETTER_PREFIX
-from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.workflows.sync.retirement import can_be_rebuilt
@@ -29,55 +31,113 @@ from commitlake.pipelines.workflows.sync.retirement import can_be_rebuilt
 _DRIVER_SAMPLE = 20
 
 
-def decide(context: JobContext, topic: str, uri: str) -> str | None:
-    """Return a topic's format if it is a change feed, and leave it with an inferred schema only if it is other JSON.
+class Keep(Enum):
+    """Why a topic keeps its schema, or stays without one."""
 
-    A recorded schema is never changed.
+    RECORDED = "a user has recorded its schema"
+    NOTHING_NEW = "its new messages give no reason to sample it again"
+    OTHER_TABLES = "other tables use its inferred schema"
+    STILL_JSON = "its inferred schema still applies"
+    NOT_JSON = "most bodies are not JSON objects"
+    NO_FIELDS = "its objects have no field that can be a column"
+    CHANGED_MEANWHILE = "another job changed its schema after the decision"
+
+
+@dataclass(frozen=True)
+class ChangeFeed:
+    """The topic belongs to the feed of the format `changes`. It loses its `inferred` schema."""
+
+    changes: str
+    inferred: SchemaVersion | None
+
+
+@dataclass(frozen=True)
+class KeysAreData:
+    """The topic is kept as text, because its top-level keys keep changing. It loses its `inferred` schema."""
+
+    inferred: SchemaVersion | None
+
+
+@dataclass(frozen=True)
+class NewJson:
+    """The topic gets an inferred schema."""
+
+    fields: StructType
+    options: Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class ReadAsText:
+    """The topic is JSON, but gets no schema, because the table `reader` reads it as text."""
+
+    reader: str
+
+
+Outcome = Keep | ChangeFeed | KeysAreData | NewJson | ReadAsText
+
+
+@dataclass(frozen=True)
+class Decision:
+    """An outcome, with advice on each unsupported format of change feed that the topic seems to have."""
+
+    outcome: Outcome
+    unsupported_feeds: tuple[str, ...] = ()
+
+
+def decide(snapshot: Snapshot, topic: str, uri: str) -> Decision:
+    """Decide what a topic is. This only reads; `recording.record` acts on the decision.
 
     Args:
         uri: The location of the topic's table, which need not exist.
     """
-    snapshot = context.store.snapshot()
     known = read_histories(snapshot).get(topic, [None])[-1]
     if known is not None and known.inferred_from is None:
-        return None
-    target = Target(context.spark, uri)
+        return Decision(Keep.RECORDED)
+    target = Target(snapshot.store.spark, uri)
     if not _is_undecided(snapshot, target, topic, known):
-        return None
+        return Decision(Keep.NOTHING_NEW)
     # Adding or removing the schema would stop the refreshes of such a table until it is rebuilt.
     others = _other_targets(snapshot, topic, uri)
     if known is not None and others:
-        return None
+        return Decision(Keep.OTHER_TABLES)
     rows, sampled = newest_bodies(snapshot, topic)
     objects = rows.where(F.ltrim(F.substring("payload", 1, 16).cast("string")).startswith("{"))
     newest = _newest_payloads(objects) if _may_be_feed(topic) else []
     if (changes := feed_format(newest)) is not None:
-        return changes if known is None or forget_inferred(context, known) else None
-    _warn_of_unsupported_feed(context, topic, newest or _newest_payloads(rows))
-    sample = summarize_rows(rows, None)
+        return Decision(ChangeFeed(changes, known))
+    unsupported = _unsupported_feeds(newest or _newest_payloads(rows)) if _may_be_feed(topic) else ()
+    outcome = json_outcome(
+        summarize_rows(rows, None),
+        sampled,
+        known,
+        others,
+        partial(first_fields, snapshot, topic, target=target),
+    )
+    return Decision(outcome, unsupported)
+
+
+def json_outcome(
+    sample: Sample,
+    sampled: int,
+    inferred: SchemaVersion | None,
+    other_tables: Sequence[str],
+    fields_of: Callable[[Shape], StructType],
+) -> Outcome:
+    """Decide about a topic that is no change feed, from the summary of `sampled` bodies."""
     if has_only_data_keys(sample.root):
-        if known is None or forget_inferred(context, known):
-            context.warn_once(f"{topic} is kept as text, because its top-level keys keep changing, as ids do")
-        return None
-    if known is not None or 2 * sample.root.kinds["object"] < sampled:
-        return None
-    if not (fields := first_fields(snapshot, topic, sample.root, target)):
-        return None
-    if others:
-        context.warn_once(
-            f"{topic} is JSON, but no schema is inferred, because {others[0]} reads it as text. To get columns, record "
-            "a schema and rebuild that table"
-        )
-    else:
-        record_inferred(context, topic, fields, detected_options(sample))
-    return None
+        return KeysAreData(inferred)
+    if inferred is not None:
+        return Keep.STILL_JSON
+    if 2 * sample.root.kinds["object"] < sampled:
+        return Keep.NOT_JSON
+    if not (fields := fields_of(sample.root)):
+        return Keep.NO_FIELDS
+    return ReadAsText(other_tables[0]) if other_tables else NewJson(fields, detected_options(sample))
 
 
-def _warn_of_unsupported_feed(context: JobContext, topic: str, bodies: Sequence[bytes]) -> None:
+def _unsupported_feeds(bodies: Sequence[bytes]) -> tuple[str, ...]:
     found = Counter(filter(None, map(unsupported_format, bodies)))
-    for advice, count in found.items():
-        if 2 * count >= len(bodies) and _may_be_feed(topic):
-            context.warn_once(f"{topic} gets one row per message, because it has {advice}")
+    return tuple(advice for advice, count in found.items() if 2 * count >= len(bodies))
 
 
 def _other_targets(snapshot: Snapshot, topic: str, uri: str) -> list[str]:

@@ -20,12 +20,10 @@ from commitlake.pipelines.brokers.remoting.errors import PartialFailureError, Re
 from commitlake.pipelines.errors import BadInput, StoreError, capitalized
 from commitlake.pipelines.lake.catalog import LakeCatalog
 from commitlake.pipelines.lake.feeds.request import FeedRequest
-from commitlake.pipelines.lake.operation import MaterializeResult
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
 from commitlake.pipelines.patterns import matches
 from commitlake.pipelines.storage.body_schemas.options import BodyFormat, BodyOptions, given_options
-from commitlake.pipelines.storage.dispatch.operation import dispatch_without_merging, merge_runs
 from commitlake.pipelines.storage.log.archive_positions import read_archive_positions
 from commitlake.pipelines.storage.provisioning.create import create_if_missing
 from commitlake.pipelines.storage.store.context import JobContext
@@ -41,12 +39,16 @@ from commitlake.pipelines.workflows.snapshots.operation import (
 )
 from commitlake.pipelines.workflows.sync.failures import round_failure
 from commitlake.pipelines.workflows.sync.lake import Lake
+from commitlake.pipelines.workflows.sync.naming import update_catalog
+from commitlake.pipelines.workflows.sync.refreshes import RefreshOptions
 from commitlake.pipelines.workflows.sync.steps import Steps
 from commitlake.pipelines.workflows.sync.upkeep import (
+    Dispatched,
+    Maintained,
     compact,
-    is_compaction_due,
+    dispatch,
     is_maintenance_due,
-    maintain_and_record,
+    maintain,
 )
 from commitlake.schemas import Table
 
@@ -55,6 +57,8 @@ SUMMED = ("archived", "lost", "written", "deleted", "body_errors")
 # Tables do not need a dispatch, so a repeating command saves its time in most rounds.
 DISPATCH_SECONDS = 30
 _MAINTENANCE, _SNAPSHOTS, _CATALOG = "maintenance", "the snapshots", "the catalog"
+# The tables can have caught up while these steps are running.
+_BACKGROUND = frozenset({_MAINTENANCE, _CATALOG})
 
 
 @dataclass(frozen=True)
@@ -152,8 +156,19 @@ def sync(
     ).run_round()
 
 
+@dataclass
+class _Unreported:
+    """The results of steps that no round has reported yet, other than those of `Lake`."""
+
+    loaded_tables: int = 0
+    maintain: MaintainResult | None = None
+
+
 class SyncJob:
-    """Checks the arguments of `sync`, creates the store, and runs any number of rounds."""
+    """Checks the arguments of `sync`, creates the store, and runs any number of rounds.
+
+    Only the thread of the rounds uses it. `_run_steps` starts each step, and an `_apply_*` method receives its result.
+    """
 
     def __init__(
         self,
@@ -181,7 +196,9 @@ class SyncJob:
         self._context, self._backoff = context, Backoff(context)
         self._steps = Steps(context.spark, self._backoff)
         uri = _lake_uri(context, to)
-        self._lake = Lake(context, uri, self._steps, time_zone, take_over, deletion_vectors, tables)
+        self._lake = Lake(
+            context, uri, self._steps, RefreshOptions(time_zone, take_over, deletion_vectors, tables)
+        )
         self._snapshots = (
             Snapshots(context, f"{uri}/canal", sources, snapshot_connections) if sources else None
         )
@@ -190,10 +207,9 @@ class SyncJob:
         # By name, the derived tables that await a merge. It can take minutes, so the round does not wait for it.
         self._unmerged: dict[str, Table] = {}
         self._has_caught_up = False
-        # The results of steps that no round has reported yet.
-        self._results: list[object] = []
+        self._unreported = _Unreported()
         # Topics that were archived earlier, but are not among those requested.
-        self._left_out: set[str] = set()
+        self._left_out = frozenset[str]()
         if not StoreTables(context.spark, context.store_uri).exists():
             _expect_cluster(self._request)
             if self._snapshots is not None:
@@ -223,7 +239,7 @@ class SyncJob:
             self._snapshots.is_ending = True
         if not self._steps.uncollected:
             return False
-        self._results += self._steps.collect()
+        self._steps.collect()
         return True
 
     def run_round(self) -> SyncResult:
@@ -236,10 +252,10 @@ class SyncJob:
         if outage is None:
             self._warn_of_unused_patterns(archived)
         if archived - topics != self._left_out:
-            self._left_out = archived - topics
+            self._left_out = frozenset(archived - topics)
             self._lake.report_left_out(self._left_out)
         with self._steps.running():
-            self._refresh_and_maintain(topics, is_whole_cluster=outage is None)
+            self._run_steps(topics, is_whole_cluster=outage is None)
         if archive is None:
             assert outage is not None
             raise outage
@@ -256,10 +272,8 @@ class SyncJob:
 
     def _report(self, topics: set[str], archive: ArchiveResult, outage: StoreError | None) -> SyncResult:
         """Sum up the steps that have ended. Raises their failures, and the cluster's."""
-        results, self._results, spacing = self._results, [], self._lake.spacing
-        refreshed = [each for each in results if isinstance(each, MaterializeResult)]
-        errors = self._errors()
-        loaded = sum(each.tables for each in results if isinstance(each, SnapshotResult))
+        ended, self._unreported = self._unreported, _Unreported()
+        refreshed, spacing, errors = self._lake.take_results(), self._lake.spacing, self._errors()
         result = SyncResult(
             topics=len(topics),
             archived=archive.archived,
@@ -270,16 +284,16 @@ class SyncJob:
             body_errors=sum(each.body_errors for each in refreshed),
             failed_queues=archive.failed_queues,
             failed_steps=len(errors),
-            maintain=next((each for each in results if isinstance(each, MaintainResult)), None),
-            decisions=dict(sorted(self._lake.decisions.copy().items())),
+            maintain=ended.maintain,
+            decisions=dict(sorted(self._lake.decisions.items())),
             deferred_seconds=None if spacing is None else spacing.deferred_seconds or 0.0,
-            loaded_tables=None if self._snapshots is None else loaded,
+            loaded_tables=None if self._snapshots is None else ended.loaded_tables,
         )
         if outage is not None or errors:
             self._has_caught_up = False
             raise round_failure(outage, errors, result)
-        is_busy = {*self._steps.uncollected} - {_MAINTENANCE, _CATALOG} or (
-            self._steps.overlaps_rounds and loaded
+        is_busy = {*self._steps.uncollected} - _BACKGROUND or (
+            self._steps.overlaps_rounds and ended.loaded_tables
         )
         if not (self._has_caught_up or result.lag or is_busy):
             self._has_caught_up = True
@@ -287,12 +301,10 @@ class SyncJob:
         return result
 
     def _errors(self) -> list[tuple[str, StoreError]]:
-        """Return the text and error of each failing step and stopped table. It copies what running steps change."""
-        of_steps = self._backoff.errors | (self._snapshots.errors if self._snapshots else {})
+        """Return the text and error of each failing step and stopped table."""
+        of_steps = {**self._backoff.errors, **(self._snapshots.errors if self._snapshots else {})}
         errors = [(f"{capitalized(name)}: {error}", error) for name, error in sorted(of_steps.items())]
-        return errors + [
-            (str(error), error) for _, own in sorted(self._lake.feed_errors.copy().items()) for error in own
-        ]
+        return errors + [(str(error), error) for error in self._lake.stopped_tables()]
 
     def _archive(self) -> tuple[ArchiveResult | None, StoreError | None]:
         """Return the counts and the cluster's failure, if any. There are no counts if it has never answered."""
@@ -307,55 +319,65 @@ class SyncJob:
             return None if last is None else ArchiveResult(0, 0, last.lag, last.failed_queues), failure
         return self._last_archive, outage
 
-    def _refresh_and_maintain(self, topics: set[str], is_whole_cluster: bool) -> None:
-        """Refresh the tables. Then dispatch, maintain and compact, each if it is due."""
-        context, steps = self._context, self._steps
-        self._results += steps.ended()
-        can_maintain = steps.can_start(_MAINTENANCE)
+    def _run_steps(self, topics: set[str], is_whole_cluster: bool) -> None:
+        """Run the steps that follow the archiving. Each is skipped if it is not due, paused or still running."""
+        context = self._context
+        self._steps.collect_ended()
+        can_maintain = self._steps.can_start(_MAINTENANCE)
         is_due = can_maintain and self._backoff.attempt(
             "the maintenance schedule", lambda: is_maintenance_due(context.store.snapshot(), context.now_ms)
         )
-        self._results += self._lake.refresh(topics, even_idle=bool(is_due))
-        self._load_and_register(topics, is_whole_cluster)
-        if time.monotonic() - self._dispatched >= DISPATCH_SECONDS:
-            self._backoff.attempt("dispatch", self._dispatch)
-        if can_maintain:
-            steps.start(_MAINTENANCE, partial(self._maintain, self._left_out) if is_due else self._compact)
-            self._results += steps.collect()
+        self._lake.refresh(topics, even_idle=bool(is_due))
+        self._load_snapshots(topics, is_whole_cluster)
+        self._update_catalog()
+        self._dispatch()
+        if is_due:
+            self._maintain()
+        elif can_maintain:
+            self._compact()
 
-    def _load_and_register(self, topics: set[str], is_whole_cluster: bool) -> None:
-        steps = self._steps
-        if self._snapshots is not None and steps.can_start(_SNAPSHOTS):
-            lacks_canal_topic = is_whole_cluster and not self._lake.has_feed("canal")
-            steps.start(_SNAPSHOTS, partial(self._snapshots.run, lacks_canal_topic))
-            self._results += (ended := steps.collect())
-            if any(isinstance(each, SnapshotResult) for each in ended):
-                self._results += self._lake.refresh(topics)
-        if self._catalog is not None and steps.can_start(_CATALOG):
-            steps.start(_CATALOG, partial(self._register, self._catalog))
-            self._results += steps.collect()
+    def _load_snapshots(self, topics: set[str], is_whole_cluster: bool) -> None:
+        if self._snapshots is None or not self._steps.can_start(_SNAPSHOTS):
+            return
+        lacks_canal_topic = is_whole_cluster and not self._lake.has_feed("canal")
+        loaded_before = self._unreported.loaded_tables
+        self._steps.start(_SNAPSHOTS, partial(self._snapshots.run, lacks_canal_topic), self._apply_snapshots)
+        self._steps.collect()
+        if self._unreported.loaded_tables > loaded_before:
+            self._lake.refresh(topics)
 
-    def _register(self, catalog: LakeCatalog) -> None:
-        sources = self._lake.sources()
-        for uri in self._lake.retired.copy() - sources.keys():
-            catalog.unregister(uri)
-        catalog.register(sources)
+    def _apply_snapshots(self, result: SnapshotResult | None) -> None:
+        if result is not None:
+            self._unreported.loaded_tables += result.tables
+
+    def _update_catalog(self) -> None:
+        if self._catalog is not None and self._steps.can_start(_CATALOG):
+            step = partial(update_catalog, self._context.spark, self._catalog, self._lake.contents())
+            self._steps.start(_CATALOG, step)
+            self._steps.collect()
 
     def _dispatch(self) -> None:
-        _, due = dispatch_without_merging(self._context)
-        self._unmerged |= {table.name: table for table in due}
-        self._dispatched = time.monotonic()
+        if time.monotonic() - self._dispatched >= DISPATCH_SECONDS:
+            self._backoff.attempt("dispatch", lambda: self._apply_dispatch(dispatch(self._context)))
 
-    def _maintain(self, left_out: set[str]) -> MaintainResult:
-        # Retention waits for these two, and for the idle tables that the round has refreshed.
-        self._lake.release_left_out(left_out)
-        self._dispatch()
-        return maintain_and_record(self._context)
+    def _apply_dispatch(self, outcome: Dispatched) -> None:
+        self._unmerged |= {table.name: table for table in outcome.unmerged}
+        self._dispatched = max(self._dispatched, outcome.ended_at)
+
+    def _maintain(self) -> None:
+        step = partial(maintain, self._context, self._lake.refresher(), self._left_out)
+        self._steps.start(_MAINTENANCE, step, self._apply_maintenance)
+        self._steps.collect()
+
+    def _apply_maintenance(self, outcome: Maintained) -> None:
+        self._lake.note_refreshed(outcome.released)
+        self._apply_dispatch(outcome.dispatched)
+        self._unreported.maintain = outcome.result
 
     def _compact(self) -> None:
-        merge_runs(self._context, [self._unmerged.pop(name) for name in list(self._unmerged)])
-        if is_compaction_due(self._context.store.snapshot()):
-            compact(self._context)
+        unmerged, self._unmerged = list(self._unmerged.values()), {}
+        self._steps.start(_MAINTENANCE, partial(compact, self._context, unmerged))
+        self._steps.collect()
 
 
 def _expect_cluster(request: ArchiveRequest) -> None:

@@ -1,22 +1,32 @@
-"""Run the steps of a round concurrently. In a repeating run, a slow one continues during the next rounds."""
+"""Run the steps of a round concurrently. In a repeating run, a slow one continues during the next rounds.
+
+A step changes nothing in memory. It gets immutable arguments and returns a result, which the thread of the rounds applies.
+"""
 
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import FIRST_COMPLETED, FIRST_EXCEPTION, Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
 
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.storage.store.threads import SCHEDULER_POOL, spark_thread_pool, table_threads
-from commitlake.pipelines.workflows.backoff import Backoff
+from commitlake.pipelines.workflows.backoff import Backoff, Failure
 
 T = TypeVar("T")
 
 # Once all its steps have started, a round waits for them this long, or half as long as it has run if that is more.
 PATIENCE_SECONDS = 3.0
 _POLL_SECONDS = 0.1
+
+
+@dataclass(frozen=True)
+class _Started(Generic[T]):
+    future: Future[T | Failure]
+    apply: Callable[[T], None] | None
 
 
 class Steps:
@@ -29,7 +39,7 @@ class Steps:
     def __init__(self, spark: SparkSession, backoff: Backoff) -> None:
         self._spark, self.backoff, self.overlaps_rounds = spark, backoff, False
         self._pool: ThreadPoolExecutor | None = None
-        self._started: dict[str, Future[Any]] = {}
+        self._started: dict[str, _Started[Any]] = {}
         # The steps started since the last `collect`, and when the first of them was.
         self._new: list[Future[Any]] = []
         self._since = 0.0
@@ -58,41 +68,58 @@ class Steps:
     @property
     def is_idle(self) -> bool:
         """Whether every step that was started has ended without an interruption."""
-        return all(each.done() and each.exception() is None for each in self._started.values())
+        return all(each.done() and each.exception() is None for each in self._futures())
 
-    def start(self, name: str, step: Callable[[], object]) -> None:
-        assert name not in self._started, name
+    def start(self, name: str, step: Callable[[], T], apply: Callable[[T], None] | None = None) -> None:
+        """Start a step that `can_start`. If it succeeds, `collect` calls `apply` with its result, on the caller's thread."""
+        assert self.can_start(name), name
         self._since = self._since if self._new else time.monotonic()
-        self._started[name] = self._submit(name, step)
-        self._new.append(self._started[name])
+        future = self._submit(name, step)
+        self._started[name] = _Started(future, apply)
+        self._new.append(future)
 
-    def run(self, steps: Mapping[str, Callable[[], T]]) -> dict[str, T | None]:
-        """Run steps to their end. One that fails or is paused has the result None."""
-        futures = {name: self._submit(name, step) for name, step in steps.items()}
-        return {name: future.result() for name, future in futures.items()}
+    def run(self, steps: Mapping[str, Callable[[], T]]) -> dict[str, T]:
+        """Run steps to their end, and return their results. Those that fail or are paused are left out."""
+        futures = {name: self._submit(name, step) for name, step in steps.items() if self.can_start(name)}
+        results: dict[str, T] = {}
+        for name, future in futures.items():
+            outcome = future.result()
+            self.backoff.record(name, outcome)
+            if not isinstance(outcome, Failure):
+                results[name] = outcome
+        return results
 
-    def collect(self) -> list[Any]:
-        """Wait for the steps just started, and return the results other than None of all steps that have ended."""
+    def collect(self) -> None:
+        """Wait for the steps just started, and apply the results of all steps that have ended."""
         new, self._new = self._new, []
         if not self.overlaps_rounds:
-            wait(self._started.values(), return_when=FIRST_EXCEPTION)
+            wait(self._futures(), return_when=FIRST_EXCEPTION)
         elif new:
             while not (new[-1].running() or new[-1].done()):  # they start in order
                 wait([each for each in new if not each.done()], _POLL_SECONDS, FIRST_COMPLETED)
             wait(new, max(PATIENCE_SECONDS, (time.monotonic() - self._since) / 2), FIRST_EXCEPTION)
-        return self.ended()
+        self.collect_ended()
 
-    def ended(self) -> list[Any]:
+    def collect_ended(self) -> None:
         """Like `collect`, without waiting."""
-        names = [name for name, future in self._started.items() if future.done()]
-        return [result for name in names if (result := self._started.pop(name).result()) is not None]
+        for name in [name for name, each in self._started.items() if each.future.done()]:
+            step = self._started.pop(name)
+            outcome = step.future.result()
+            self.backoff.record(name, outcome)
+            if step.apply is not None and not isinstance(outcome, Failure):
+                step.apply(outcome)
 
-    def _submit(self, name: str, step: Callable[[], T]) -> "Future[T | None]":
-        def attempt() -> T | None:
-            if self.overlaps_rounds:
+    def _futures(self) -> list[Future[Any]]:
+        return [each.future for each in self._started.values()]
+
+    def _submit(self, name: str, step: Callable[[], T]) -> Future[T | Failure]:
+        spark, guarded, has_own_pool = self._spark, self.backoff.guard(name, step), self.overlaps_rounds
+
+        def attempt() -> T | Failure:
+            if has_own_pool:
                 # With the fair scheduler, the tasks of other steps then need not queue behind those of a large job.
-                self._spark.sparkContext.setLocalProperty(SCHEDULER_POOL, threading.current_thread().name)
-            return self.backoff.attempt(name, step)
+                spark.sparkContext.setLocalProperty(SCHEDULER_POOL, threading.current_thread().name)
+            return guarded()
 
         assert self._pool is not None, "called inside `running`"
         return self._pool.submit(attempt)

@@ -1,8 +1,10 @@
-"""Decide which maintenance is due, so that `sync` needs no other scheduled job."""
+"""Decide which maintenance is due and run it, so that `sync` needs no other scheduled job."""
 
 import json
 import time
 import uuid
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 from datetime import datetime
 from itertools import count
 
@@ -10,19 +12,38 @@ from commitlake.pipelines.maintenance.maintain.compact_log import compact_log, p
 from commitlake.pipelines.maintenance.maintain.operation import MaintainResult, maintain_as_scheduled
 from commitlake.pipelines.maintenance.maintain.targets import maintain_targets
 from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, is_delete_hour
+from commitlake.pipelines.storage.dispatch.operation import dispatch_without_merging, merge_runs
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.row_filter import between, equal_to
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.times import time_zone
-from commitlake.schemas import COMMITLOG, JOB_RUNS
+from commitlake.pipelines.workflows.sync.refreshes import Refresher
+from commitlake.schemas import COMMITLOG, JOB_RUNS, Table
 
 # Each round with messages adds a file to the log and to its tables. This many are compacted at any hour.
 MAX_NEW_FILES = 500
 _JOB = "maintain"
 # The key that marks the results which `sync` has recorded.
 _BY = "run_by"
+
+
+@dataclass(frozen=True)
+class Dispatched:
+    """A dispatch has ended at `ended_at` on the monotonic clock. The derived tables in `unmerged` await a merge."""
+
+    ended_at: float
+    unmerged: Sequence[Table]
+
+
+@dataclass(frozen=True)
+class Maintained:
+    """The daily maintenance has run, after a dispatch and a refresh of the left-out tables at `released`."""
+
+    released: frozenset[str]
+    dispatched: Dispatched
+    result: MaintainResult
 
 
 def last_maintenance_hour(settings: Settings, now_ms: int) -> int:
@@ -67,6 +88,19 @@ def is_compaction_due(snapshot: Snapshot) -> bool:
     )
 
 
+def dispatch(context: JobContext) -> Dispatched:
+    """Dispatch, and leave the merges to `compact`, because they can take minutes."""
+    _, unmerged = dispatch_without_merging(context)
+    return Dispatched(time.monotonic(), unmerged)
+
+
+def maintain(context: JobContext, refresher: Refresher, left_out: Collection[str]) -> Maintained:
+    """The step that runs the daily maintenance. `left_out` has the topics that are no longer synced."""
+    # Retention waits for these two, and for the idle tables that the round has refreshed.
+    released, dispatched = refresher.release_left_out(left_out), dispatch(context)
+    return Maintained(released, dispatched, maintain_and_record(context))
+
+
 def maintain_and_record(context: JobContext) -> MaintainResult:
     """Maintain the store, and record that in `job_runs` as the command does. Later runs and the metrics find it there."""
     started_ms, started = context.now_ms, time.monotonic()
@@ -85,7 +119,12 @@ def maintain_and_record(context: JobContext) -> MaintainResult:
     return result
 
 
-def compact(context: JobContext) -> None:
-    """Merge the small files of the log and the targets. Unlike `maintain`, this does not list their directories."""
-    compact_log(context)
-    maintain_targets(context, dry_run=False, only_compact=True)
+def compact(context: JobContext, unmerged: Sequence[Table]) -> None:
+    """The step that merges the runs of the `unmerged` tables and, if due, the small files of the log and the targets.
+
+    Unlike `maintain`, this does not list their directories.
+    """
+    merge_runs(context, unmerged)
+    if is_compaction_due(context.store.snapshot()):
+        compact_log(context)
+        maintain_targets(context, dry_run=False, only_compact=True)

@@ -14,7 +14,8 @@ from commitlake.jobs.launch.ticks import repeat
 from commitlake.pipelines.lake.feeds import rounds
 from commitlake.pipelines.lake.topics import shared_scan
 from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
-from commitlake.pipelines.workflows.sync import operation, steps
+from commitlake.pipelines.workflows.backoff import Backoff
+from commitlake.pipelines.workflows.sync import operation, steps, upkeep
 from commitlake.pipelines.workflows.sync.lake import Lake
 from commitlake.pipelines.workflows.sync.operation import SyncJob
 from tests.workflows.sync.lakes import canal, query
@@ -77,7 +78,7 @@ def test_slow_feed_and_maintenance_continue_during_later_rounds(cluster, job, tm
     monkeypatch.setattr(steps, "PATIENCE_SECONDS", 0.2)
     monkeypatch.setattr(rounds, "write_table", lambda *arguments: released.wait() and write_table(*arguments))
     monkeypatch.setattr(operation, "is_maintenance_due", lambda *_: next(due, False))
-    monkeypatch.setattr(operation, "maintain_and_record", lambda _: released.wait() and maintained)
+    monkeypatch.setattr(upkeep, "maintain_and_record", lambda _: released.wait() and maintained)
     with job.repeating(1):
         try:
             for number in (1, 2):
@@ -92,6 +93,24 @@ def test_slow_feed_and_maintenance_continue_during_later_rounds(cluster, job, tm
         last = job.run_round()
         assert (last.written, last.maintain, job.await_steps()) == (2, maintained, False)
     assert query(lake / "canal/shop/carts", "id, item", "id") == [(1, "tea"), (2, "tea")]
+
+
+def test_outcomes_take_effect_on_the_collecting_thread(spark, store):
+    backoff, applied = Backoff(Run("sync", store.uri)), []
+    pool, errors_before = steps.Steps(spark, backoff), backoff.errors
+
+    def apply(ran_on):
+        applied.append((ran_on is threading.current_thread(), threading.current_thread()))
+
+    with pool.running():
+        pool.start("good", threading.current_thread, apply)
+        pool.start("bad", lambda: 1 / 0, apply)
+        pool.collect()
+        assert applied == [(False, threading.current_thread())]
+        assert (list(backoff.errors), errors_before) == (["bad"], {})
+        assert pool.run({"good": lambda: None, "worse": lambda: 1 / 0}) == {"good": None}
+    backoff.record("bad", "a result")
+    assert (list(backoff.errors), pool.can_start("bad")) == (["worse"], True)
 
 
 def test_ctrl_c_between_rounds_interrupts_running_steps():

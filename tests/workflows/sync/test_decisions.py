@@ -4,11 +4,21 @@ import json
 import time
 from datetime import datetime
 
+from pyspark.sql.types import StructType
+
 from commitlake.pipelines.storage.body_schemas.proposal import has_only_data_keys
 from commitlake.pipelines.storage.body_schemas.shapes import summarize
+from commitlake.pipelines.storage.body_schemas.widening import widen
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.workflows.backoff import Pause
-from commitlake.pipelines.workflows.sync.decision import feed_format
+from commitlake.pipelines.workflows.sync.decision import (
+    Keep,
+    KeysAreData,
+    NewJson,
+    ReadAsText,
+    feed_format,
+    json_outcome,
+)
 from commitlake.pipelines.workflows.sync.directories import choose_directory, directory_names
 from commitlake.pipelines.workflows.sync.upkeep import last_maintenance_hour
 from tests.workflows.sync.lakes import HEARTBEAT, canal
@@ -80,3 +90,20 @@ def test_only_bodies_keyed_by_ids_have_no_columns():
     assert is_keyed_by_ids({str(n): n} for n in range(1500))
     assert not is_keyed_by_ids({"type": "event", f"field{n}": "x"} for n in range(200))
     assert not is_keyed_by_ids([{str(tag): "x" for tag in range(200)}] * 10)
+
+
+def test_outcomes_of_a_topic_that_is_no_feed():
+    def outcome(bodies, inferred=None, other_tables=()):
+        sample = summarize([each.encode() for each in bodies], None)
+        return json_outcome(
+            sample, len(bodies), inferred, other_tables, lambda root: widen(StructType(), root).fields
+        )
+
+    order, by_id = '{"id": 1}', [json.dumps({f"sku-{n}": n}) for n in range(100)]
+    new = outcome([order, "test"])
+    assert (type(new), new.fields.names) == (NewJson, ["id"])
+    assert outcome([order, "test", "test"]) == Keep.NOT_JSON
+    assert outcome(["{}"]) == Keep.NO_FIELDS
+    assert outcome([order], other_tables=["/lake/raw"]) == ReadAsText("/lake/raw")
+    assert outcome([order, "test", "test"], inferred="version 1") == Keep.STILL_JSON
+    assert outcome(by_id, inferred="version 1") == KeysAreData("version 1")
