@@ -51,7 +51,7 @@ package: setup ## Write the cluster bundle and profiles to dist/
 wheel: setup ## Build the sdist and the wheel in dist/
 	$(VENV)/uv build --quiet --no-build-isolation --python $(VENV)/python
 
-test: setup-dev $(if $(WITH),prepare-slow) ## Run the default tests; WITH=core,3/16 adds those to the same Spark sessions
+test: setup-dev ## Run the default tests; WITH=core,3/16,oldest adds those to the same Spark sessions
 	$(PYTEST_PARALLEL) --shard "default$(WITH:%=,%)" --durations=15
 
 test-quick: setup-dev ## Run a small subset, for the edit-test loop
@@ -66,10 +66,10 @@ test-all: prepare-slow ## Run the default and integration tests together, sharin
 test-nightly: prepare-slow ## Run the longest scenarios, including crashes and clusters
 	$(PYTEST) -m "nightly and not install" -v
 
-test-shard: prepare-slow ## Run part of the slow and nightly tests: SHARD=core, 3/16 or core,3/16
+test-shard: setup-dev ## Run part of the slow and nightly tests: SHARD=core, 3/16 or core,3/16
 	$(PYTEST_PARALLEL) -m "not install" --shard "$(SHARD)" --durations=15
 
-test-changed: prepare-slow ## Run the slow and nightly tests of the packages that differ from a commit: SINCE=main
+test-changed: setup-dev ## Run the slow and nightly tests of the packages that differ from a commit: SINCE=main
 	$(PYTEST_PARALLEL) -m "(slow or nightly) and not install" --changed-since "$(SINCE)" || test $$? = 5
 
 test-install: setup-dev ## Install and run the package on the oldest and newest supported engine
@@ -88,11 +88,12 @@ minio: ## Install MinIO for the S3 tests
 databases: setup-dev ## Install MySQL, PostgreSQL, Canal and Debezium for the live runs of change feeds
 	@scripts/databases.sh
 
-prepare-slow: setup-dev airflow package minio ## Install the servers and tools that the slow tests need
+prepare-slow: setup-dev airflow package minio ## Install or update the servers and tools that slow tests otherwise install on first use
 	@scripts/setup_airflow.sh oldest
 	@scripts/browser.sh
 	@scripts/promtool.sh
-	@scripts/databases.sh canal
+	@scripts/databases.sh mysql
+	@scripts/test_jars.sh canal tests/databases/canal/pom.xml
 	@scripts/test_jars.sh rocketmq tests/brokers/export_store/pom.xml
 	@scripts/test_jars.sh hdfs tests/scenarios/pom.xml
 	@scripts/test_jars.sh broker tests/brokers/import_store/pom.xml

@@ -34,7 +34,7 @@ from commitlake.jobs.launch.session import session
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.figures import keep
-from tests.brokers.remoting.real_cluster import ADMIN, RealCluster, jars, real_cluster
+from tests.brokers.remoting.real_cluster import ADMIN, RealCluster, real_cluster
 
 QUEUES_PER_BROKER = 4
 # The jars of Spark that Parquet's writer needs.
@@ -147,8 +147,6 @@ def main() -> None:
     arguments.add_argument("--rounds", type=int, default=3)
     arguments.add_argument("--warm-ups", type=int, default=1)
     options = arguments.parse_args()
-    if not jars(5).exists():
-        raise SystemExit("no RocketMQ servers; run `make prepare-slow`")
     spark_jars = (Path(pyspark.__file__).parent / "jars").iterdir()
     sink = [
         Path(__file__).with_name("ParquetSink.java"),

@@ -17,8 +17,8 @@ PROJECT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(PROJECT))
 
 from benchmarks.figures import keep  # noqa: E402
+from tests.prerequisites import installed  # noqa: E402
 
-JARS = PROJECT / ".setup" / "rocketmq"
 PROGRAM = Path(__file__).parent / "RocketMQStore.java"
 UNITS = {"query by key": "queries/s", "log bytes a message": "bytes"}
 
@@ -26,7 +26,15 @@ UNITS = {"query by key": "queries/s", "log bytes a message": "bytes"}
 def measured(messages: int) -> dict[str, float]:
     """Return the figures of one run in a new directory. Raises SystemExit if RocketMQ does not run."""
     with tempfile.TemporaryDirectory() as work:
-        command = ["java", "-Xmx2g", "-cp", f"{JARS}/*", str(PROGRAM), f"{work}/store", str(messages)]
+        command = [
+            "java",
+            "-Xmx2g",
+            "-cp",
+            f"{installed('rocketmq')}/*",
+            str(PROGRAM),
+            f"{work}/store",
+            str(messages),
+        ]
         run = subprocess.run(command, capture_output=True, text=True, check=False)
     if run.returncode:
         raise SystemExit(f"RocketMQ's store ended with {run.returncode}:\n{run.stderr[-2000:]}")
@@ -39,12 +47,6 @@ def main() -> None:
     options.add_argument("--messages", type=int, default=2_000_000)
     options.add_argument("--rounds", type=int, default=3)
     asked = options.parse_args()
-    subprocess.run(
-        [PROJECT / "scripts" / "test_jars.sh", "rocketmq", "tests/brokers/export_store/pom.xml"], check=True
-    )
-    if not JARS.exists():
-        print("RocketMQ's store is left out: its jars need Maven")
-        return
     rounds = [measured(asked.messages) for _ in range(asked.rounds)]
     print(f"{asked.messages:,} messages, RocketMQ 5.3.3's own store, median of {asked.rounds} rounds")
     for name in rounds[0]:

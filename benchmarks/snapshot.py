@@ -28,7 +28,7 @@ from commitlake.pipelines.workflows.mysql.source import DRIVER, MysqlSource
 from commitlake.pipelines.workflows.snapshots import operation
 from commitlake.pipelines.workflows.sync.operation import SyncJob
 from tests.brokers.remoting.fake_cluster import fake_cluster
-from tests.databases.servers import SETUP, MySql, mysql_server
+from tests.databases.servers import MySql, mysql_server
 from tests.soak.worker import live_heap_mb
 
 WARM_UP_ROWS = 100_000
@@ -96,8 +96,6 @@ def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__)
     arguments.add_argument("--rows", default="1000000,5000000")
     sizes = list(map(int, arguments.parse_args().rows.split(",")))
-    if not (SETUP / "mysql").exists():
-        raise SystemExit("no MySQL; run `make prepare-slow`")
     with (
         tempfile.TemporaryDirectory(prefix="commitlake-bench-") as work,
         patch.dict(os.environ, MYSQL_USER="cdc", MYSQL_PASSWORD="cdc"),

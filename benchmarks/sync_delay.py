@@ -23,7 +23,7 @@ import pyarrow.parquet as pq
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.figures import keep
-from tests.brokers.remoting.real_cluster import ADMIN, RealCluster, jars, real_cluster
+from tests.brokers.remoting.real_cluster import ADMIN, RealCluster, real_cluster
 
 TOPIC, PATIENCE_SECONDS = "Orders", 600
 
@@ -90,8 +90,6 @@ def main() -> None:
     arguments.add_argument("--warm-ups", type=int, default=20)
     arguments.add_argument("--idle-topics", type=int, default=20)
     options = arguments.parse_args()
-    if not jars(5).exists():
-        raise SystemExit("no RocketMQ servers; run `make prepare-slow`")
     with (
         tempfile.TemporaryDirectory(prefix="commitlake-bench-") as name,
         real_cluster(5, Path(name), ["broker-a"]) as servers,

@@ -33,7 +33,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.figures import keep
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.workflows.sync import operation
-from tests.brokers.remoting.real_cluster import ADMIN, RealCluster, jars, real_cluster
+from tests.brokers.remoting.real_cluster import ADMIN, RealCluster, real_cluster
 
 QUEUES, RECENT_ROWS = 4, 100_000
 # The producer takes every 31st line of a file of bodies, so it sends each once if their number is no multiple of that.
@@ -143,8 +143,6 @@ def main() -> None:
     arguments.add_argument("--rounds", type=int, default=3)
     arguments.add_argument("--warm-ups", type=int, default=5)
     options = arguments.parse_args()
-    if not jars(5).exists():
-        raise SystemExit("no RocketMQ servers; run `make prepare-slow`")
     with (
         tempfile.TemporaryDirectory(prefix="commitlake-bench-") as name,
         patch.dict(os.environ, ADMIN),

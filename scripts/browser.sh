@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Install Debian's chromium for the report's browser tests, unless it is on the PATH. Run by `make prepare-slow`.
+# Install Debian's chromium for the report's browser tests, unless it is on the PATH.
 set -euo pipefail
 
 command -v chromium >/dev/null && exit 0

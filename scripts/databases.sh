@@ -1,6 +1,6 @@
 #!/bin/sh
 # Install MySQL and PostgreSQL from conda-forge, and the jars of Canal and Debezium, for the live runs of tests/databases.
-# With the argument `canal`, install only MySQL and Canal, which the slow tests of snapshots need.
+# With the argument `mysql` or `postgres`, install only that server.
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -16,8 +16,9 @@ install() { # NAME PROGRAM PACKAGE
     exit 1
 }
 
-install mysql mysqld mysql-server=8.0.33
+only=${1:-}
+[ "${only:-mysql}" != mysql ] || install mysql mysqld mysql-server=8.0.33
+[ "${only:-postgres}" != postgres ] || install postgres postgres postgresql=16
+[ -z "$only" ] || exit 0
 scripts/test_jars.sh canal tests/databases/canal/pom.xml
-[ "${1:-}" != canal ] || exit 0
-install postgres postgres postgresql=16
 scripts/test_jars.sh debezium tests/databases/debezium/pom.xml

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # scripts/test_jars.sh NAME POM: download a POM's dependencies to .setup/NAME and verify them against scripts/NAME.sha256.
-# Idempotent. Run by `make prepare-slow` and `make databases`.
+# Idempotent. Run by tests/prerequisites.py, `make prepare-slow` and `make databases`.
 #
 #   broker    a complete RocketMQ broker, for the live import test: tests/brokers/import_store/pom.xml
 #   canal     Canal's parser and routing, for the live runs of change feeds: tests/databases/canal/pom.xml
@@ -22,9 +22,8 @@ sha256() { if command -v sha256sum >/dev/null; then sha256sum "$@"; else shasum 
 
 jars_match_lock && exit 0
 if ! command -v mvn >/dev/null; then
-    echo "$name: Maven (mvn) is missing, so these tests will be skipped; install it (Debian: apt-get install maven)" >&2
-    [ "${CI:-}" != true ] || exit 1
-    exit 0
+    echo "error: the jars of $name need Maven (mvn); install it (Debian: apt-get install maven)" >&2
+    exit 1
 fi
 echo "$name: fetching the jars (tens of megabytes)" >&2
 rm -rf "$folder" && mkdir -p "$folder"

@@ -43,12 +43,14 @@ JAVA_OPTIONS = "JDK_JAVA_OPTIONS"
 os.environ[JAVA_OPTIONS] = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m"
 
 
-# The only skip reasons allowed in CI. Any other skip means that .ci/run did not install a prerequisite.
+# The only skip reasons allowed in CI. A test that lacks a server installs it, with tests/prerequisites.py.
 PLATFORM_SKIPS = ("the option is Linux's",)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--shard", help="the tests to run: default, core, N/COUNT, or a comma-separated list")
+    parser.addoption(
+        "--shard", help="the tests to run: default, core, N/COUNT, oldest, newest, or a comma-separated list"
+    )
     parser.addoption(
         "--changed-since", metavar="COMMIT", help="run only the tests of the packages that differ from COMMIT"
     )
@@ -75,7 +77,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
     if config.getoption("--record-seconds") and not hasattr(config, "workerinput"):
         reports = chain.from_iterable(terminalreporter.stats.values())
         ran = (report for report in reports if isinstance(report, pytest.TestReport))
-        shards.record_seconds(report for report in ran if {"slow", "nightly"} & {*report.keywords})
+        shards.record_seconds(report for report in ran if {"slow", "nightly", "install"} & {*report.keywords})
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -27,13 +27,15 @@ SCENARIOS = (
 # Besides the scenarios, the core set has the slow tests of these files.
 CORE = (
     "tests/api/",
-    "tests/test_quickstart.py",
     "tests/test_tutorial.py",
     "tests/storage/store/test_formats.py",
     "tests/brokers/broker_files/test_golden_stores.py",
     "tests/brokers/remoting/test_round_trip.py",
 )
-# The mean duration of each file's slow and nightly tests, with their fixtures. `--record-seconds` updates it.
+NOT_CORE = ("tests/api/test_connect.py",)
+# The class of install tests that each engine leaves to the other.
+OTHER_ENGINE = {"oldest": "::TestNewest::", "newest": "::TestOldest::"}
+# The mean duration of each file's slow, nightly and install tests, with their fixtures. `--record-seconds` updates it.
 SECONDS_FILE = Path(__file__).with_name("shard_seconds.json")
 UNRECORDED_SECONDS = 60
 DEFAULT_TEST_SECONDS = 1
@@ -67,18 +69,22 @@ def marks_of(item):
     return {mark.name for mark in item.iter_markers()}
 
 
+def is_default(item):
+    return not marks_of(item) & {"slow", "nightly", "install"}
+
+
 def is_long(item):
     marks = marks_of(item)
     return bool(marks & {"slow", "nightly"}) and "install" not in marks
 
 
 def is_core(item):
-    is_listed = item.nodeid.startswith(CORE) and not item.get_closest_marker("nightly")
-    return is_listed or item.nodeid.startswith(SCENARIOS)
+    is_listed = item.nodeid.startswith(CORE) and not item.nodeid.startswith(NOT_CORE)
+    return (is_listed and not item.get_closest_marker("nightly")) or item.nodeid.startswith(SCENARIOS)
 
 
 def expected_seconds(item):
-    if not is_long(item):
+    if is_default(item):
         return DEFAULT_TEST_SECONDS
     return recorded_seconds().get(file_of(item), UNRECORDED_SECONDS)
 
@@ -105,7 +111,7 @@ def parts_of(items):
 
 
 def select(items, wanted):
-    """Return the tests of `wanted`, a comma-separated list of `default`, `core` and `N/COUNT`."""
+    """Return the tests of `wanted`, a comma-separated list of `default`, `core`, `oldest`, `newest` and `N/COUNT`."""
     long = [item for item in items if is_long(item)]
     core = set(filter(is_core, long))
     parts = parts_of(item for item in long if item not in core)
@@ -114,12 +120,17 @@ def select(items, wanted):
     for name in wanted.split(","):
         number, _, count = name.partition("/")
         if name == "default":
-            chosen |= {item for item in items if not marks_of(item) & {"slow", "nightly", "install"}}
+            chosen |= set(filter(is_default, items))
         elif name == "core":
             chosen |= core
+        elif name in OTHER_ENGINE:
+            installing = (item for item in items if "install" in marks_of(item))
+            chosen |= {item for item in installing if OTHER_ENGINE[name] not in item.nodeid}
         elif number.isdigit() and count.isdigit() and 1 <= int(number) <= int(count):
             shards = assign(weights, int(count))
             chosen |= {item for part, tests in parts.items() if shards[part] == int(number) for item in tests}
         else:
-            raise pytest.UsageError(f"--shard is {name!r}; expected default, core or N/COUNT, such as 3/16")
+            raise pytest.UsageError(
+                f"--shard is {name!r}; expected default, core, oldest, newest or N/COUNT, such as 3/16"
+            )
     return [item for item in items if item in chosen]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from benchmarks import bench, commands, rocketmq
+from benchmarks import bench, commands
 from tests.conftest import PROJECT, run_job
 
 pytestmark = pytest.mark.slow
@@ -74,8 +74,6 @@ def test_run_becomes_a_line_of_the_history_and_a_page(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`bench.py` starts each benchmark as a process, so use the cheapest one: RocketMQ's own store."""
-    if not rocketmq.JARS.exists():
-        pytest.skip("there is no RocketMQ; scripts/test_jars.sh")
     monkeypatch.setattr(bench, "HISTORY", tmp_path / "history.jsonl")
     monkeypatch.setattr(bench, "PAGE", tmp_path / "build" / "bench.html")
     monkeypatch.setattr(bench, "SIZES", {"rocketmq": SMALL["rocketmq"], "broken": ""})

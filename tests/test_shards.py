@@ -1,13 +1,14 @@
 """The core set and the shards together run every slow and nightly test exactly once."""
 
 import json
+import os
 import re
 from dataclasses import dataclass
 from types import SimpleNamespace
 
 import pytest
 
-from tests import changed, shards
+from tests import changed, prerequisites, shards
 from tests.conftest import PROJECT
 from tests.shards import CORE, SCENARIOS, assign, select
 
@@ -40,6 +41,44 @@ def test_shards_partition_the_long_tests():
 def test_default_tests_can_join_a_shard():
     items = [Item(f"tests/log/test_it.py::test_{mark}", mark) for mark in ("quick", "slow", "install")]
     assert [select(items, wanted) for wanted in ("default", "default,1/1")] == [items[:1], items[:2]]
+
+
+def test_each_engine_leaves_out_only_the_install_tests_of_the_other():
+    classes = ("TestOldest", "TestNewest", "TestAny")
+    oldest, newest, other = (
+        Item(f"tests/install/test_it.py::{name}::test_it", "install") for name in classes
+    )
+    items = [oldest, newest, other, Item("tests/test_it.py::test_it", "slow")]
+    assert [select(items, engine) for engine in ("oldest", "newest")] == [[oldest, other], [newest, other]]
+
+
+def test_installers_name_existing_files():
+    for script, *arguments in map(str.split, prerequisites.INSTALLERS.values()):
+        assert os.access(PROJECT / "scripts" / script, os.X_OK), script
+        assert all((PROJECT / each).exists() for each in arguments if "/" in each), arguments
+
+
+def test_tests_find_servers_through_their_installers():
+    """A path to a server that was not installed for this test exists on a developer's machine, but not in CI."""
+    files = (file for folder in ("tests", "benchmarks") for file in (PROJECT / folder).rglob("*.py"))
+    naming = [
+        file for file in files if re.search(r'"\.(setup|airflow)["/]|\bSETUP /', file.read_text("utf-8"))
+    ]
+    assert sorted(str(file.relative_to(PROJECT)) for file in naming if file.name != "test_shards.py") == [
+        "tests/prerequisites.py",
+        "tests/trino/server.py",  # runs only with `make test-trino`
+    ]
+
+
+def test_failed_installer_shows_its_output(monkeypatch, tmp_path):
+    (tmp_path / "scripts").mkdir()
+    (tmp_path / "scripts" / "fails.sh").write_text("#!/bin/sh\necho no $1 >&2; exit 1")
+    (tmp_path / "scripts" / "fails.sh").chmod(0o755)
+    monkeypatch.setattr(prerequisites, "PROJECT", tmp_path)
+    monkeypatch.setattr(prerequisites, "SETUP", tmp_path)
+    monkeypatch.setitem(prerequisites.INSTALLERS, "server", "fails.sh network")
+    with pytest.raises(RuntimeError, match="no network"):
+        prerequisites.installed("server")
 
 
 def test_shards_are_balanced():
@@ -78,7 +117,7 @@ def test_unknown_shard_is_rejected():
         select([], "4/3")
 
 
-@pytest.mark.parametrize("prefix", [*CORE, *SCENARIOS])
+@pytest.mark.parametrize("prefix", [*CORE, *shards.NOT_CORE, *SCENARIOS])
 def test_core_entry_exists(prefix):
     path, _, test = prefix.partition("::")
     assert (PROJECT / path).exists()

@@ -17,13 +17,9 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from tests.brokers.remoting.fake_cluster import fake_cluster
 from tests.conftest import JobRun, write_jsonl
 from tests.paths import PROJECT
+from tests.prerequisites import airflow_python
 
-AIRFLOW = PROJECT / ".airflow" / "venv" / "bin" / "python"
-
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(not AIRFLOW.exists(), reason="Airflow is not set up; make airflow"),
-]
+pytestmark = pytest.mark.slow
 
 
 @dataclass(frozen=True)
@@ -36,7 +32,7 @@ class Airflow:
         """Return the answer of in_airflow.py, and the output of Airflow and its tasks."""
         receiving, sending = os.pipe()
         script = PROJECT / "tests" / "dags" / "in_airflow.py"
-        command = ["bash", "-c", f'exec "$@" 3>&{sending}', "airflow", AIRFLOW, script, *words]
+        command = ["bash", "-c", f'exec "$@" 3>&{sending}', "airflow", airflow_python(), script, *words]
         with subprocess.Popen(
             command,
             env=self.env,
@@ -86,7 +82,7 @@ def airflow(tmp_path_factory: pytest.TempPathFactory) -> Airflow:
     }
     for words in (["db", "migrate"], ["pools", "import", PROJECT / "dags" / "pools.json"]):
         made = subprocess.run(
-            [AIRFLOW, "-m", "airflow", *words], env=env, capture_output=True, text=True, timeout=300
+            [airflow_python(), "-m", "airflow", *words], env=env, capture_output=True, text=True, timeout=300
         )
         assert made.returncode == 0, made.stdout + made.stderr
     return Airflow(env)
@@ -171,7 +167,7 @@ def test_dags_are_linked_by_assets(found: dict[str, Any]) -> None:
 def test_failure_shows_the_job_error(airflow: Airflow) -> None:
     """The example in the operator's own docstring."""
     told = subprocess.run(
-        [AIRFLOW, "-m", "doctest", PROJECT / "dags" / "commitlake_jobs.py"],
+        [airflow_python(), "-m", "doctest", PROJECT / "dags" / "commitlake_jobs.py"],
         env=airflow.env,
         capture_output=True,
         text=True,

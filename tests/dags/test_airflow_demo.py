@@ -7,16 +7,14 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import PROJECT
-
-PYTHON = PROJECT / ".airflow" / "venv" / "bin" / "python"
+from tests.prerequisites import airflow_python
 
 
 @pytest.mark.nightly
-@pytest.mark.skipif(not PYTHON.exists(), reason="Airflow is not set up; make airflow")
 def test_airflow_demo_runs(tmp_path: Path) -> None:
     with (tmp_path / "said").open("w+") as said:
         done = subprocess.run(
-            [PYTHON, PROJECT / "scripts" / "airflow_demo.py", "--port", "0"],
+            [airflow_python(), PROJECT / "scripts" / "airflow_demo.py", "--port", "0"],
             env={**os.environ, "AIRFLOW_HOME": str(tmp_path / "airflow")},
             stdout=said,
             stderr=subprocess.STDOUT,

@@ -9,14 +9,13 @@ import pytest
 
 from commitlake.pipelines.engine.runtime.dag_files import copy_dags
 from tests.conftest import PROJECT
+from tests.prerequisites import airflow_python
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("environment", ["oldest", "venv"])
 def test_installed_dags_load(environment: str, tmp_path: Path) -> None:
-    python = PROJECT / ".airflow" / environment / "bin" / "python"
-    if not python.exists():
-        pytest.skip("Airflow is not set up; make prepare-slow")
+    python = airflow_python(oldest=environment == "oldest")
     copy_dags(tmp_path / "dags")
     run = subprocess.run(
         [python, "-I", Path(__file__).with_name("import_dags.py"), tmp_path / "dags"],
@@ -52,9 +51,7 @@ echo done
 @pytest.mark.slow
 @pytest.mark.parametrize("environment", ["oldest", "venv"])
 def test_env_vars_reach_a_kubernetes_client_driver(environment, tmp_path):
-    python = PROJECT / ".airflow" / environment / "bin" / "python"
-    if not python.exists():
-        pytest.skip("Airflow is not set up; make prepare-slow")
+    python = airflow_python(oldest=environment == "oldest")
     for file, text in {
         "jobs/dispatch.py": "",
         "spark-conf/local.conf": "",

@@ -8,7 +8,8 @@ from collections import defaultdict
 from pathlib import Path
 
 from tests.databases.recording import Message
-from tests.databases.servers import OWN, SETUP, Postgres
+from tests.databases.servers import OWN, Postgres
+from tests.prerequisites import installed
 
 # Canal's default is 60, which is longer than a run.
 FALLBACK_SECONDS = 2
@@ -22,7 +23,7 @@ class Connector:
         self.messages, self.marks, self.replies = defaultdict(list), set(), queue.Queue()
         command = [
             "java", "-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Dfile.encoding=UTF-8",
-            f"-Duser.timezone={self.zone}", "-cp", f"{SETUP / self.tool}/*",
+            f"-Duser.timezone={self.zone}", "-cp", f"{installed(self.tool)}/*",
             Path(__file__).parent / self.tool / f"{self.tool.title()}Feed.java",
         ]  # fmt: skip
         with self.log.open("w") as log:

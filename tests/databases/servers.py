@@ -12,9 +12,8 @@ from contextlib import contextmanager
 import pg8000.native
 import pymysql
 
-from tests.paths import PROJECT
+from tests.prerequisites import installed
 
-SETUP = (PROJECT / ".setup").resolve()
 # The harness's own tables, whose changes are left out of recordings.
 OWN = "harness"
 OWN_TABLES = (
@@ -189,7 +188,7 @@ def _process(command, log, stop_signal, **options):
 @contextmanager
 def mysql_server(directory, server_id):
     base = [
-        SETUP / "mysql/bin/mysqld", "--no-defaults", "--innodb-redo-log-capacity=8M", "--innodb-doublewrite=OFF",
+        installed("mysql") / "bin/mysqld", "--no-defaults", "--innodb-redo-log-capacity=8M", "--innodb-doublewrite=OFF",
         "--innodb-flush-method=nosync", *["--user=root"] * (os.geteuid() == 0),
     ]  # fmt: skip
     template, data = directory / "mysql-template", directory / f"mysql-{server_id}"
@@ -217,7 +216,7 @@ def mysql_server(directory, server_id):
 def postgres_server(directory):
     # PostgreSQL refuses to run as root, and another user may be unable to enter `directory`.
     user = "nobody" if os.geteuid() == 0 else None
-    programs, port, log = SETUP / "postgres/bin", _free_port(), directory / "postgres.log"
+    programs, port, log = installed("postgres") / "bin", _free_port(), directory / "postgres.log"
     with tempfile.TemporaryDirectory(prefix="commitlake-postgres-") as data:
         if user:
             shutil.chown(data, user)

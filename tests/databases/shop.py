@@ -5,11 +5,9 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-import pytest
-
 from tests.databases.live import Run, Servers
 from tests.databases.replay import difference
-from tests.databases.servers import SETUP, MySql
+from tests.databases.servers import MySql
 from tests.lake.marking import scan
 
 ACCOUNT = {"MYSQL_USER": "reader", "MYSQL_PASSWORD": "pa55-w0rd&?"}
@@ -133,7 +131,5 @@ class LiveShop:
 
 @contextmanager
 def live_servers(directory):
-    if not ((SETUP / "mysql/bin/mysqld").exists() and (SETUP / "canal").exists()):
-        pytest.skip("no MySQL or Canal; run `make prepare-slow`")
     with Servers(directory) as servers:
         yield servers

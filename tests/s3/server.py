@@ -17,7 +17,7 @@ from typing import Any
 from pyarrow import fs
 from tenacity import retry, stop_after_delay, wait_fixed
 
-from tests.paths import PROJECT
+from tests.prerequisites import installed
 
 LOOPBACK = "127.0.0.1"
 ACCESS_KEY, SECRET_KEY, REGION = "test-access-key", "test-secret-key", "us-east-1"
@@ -150,10 +150,7 @@ class _ProxyHandler(BaseHTTPRequestHandler):
 def minio(directory: Path) -> Iterator[FaultProxy]:
     """Run MinIO with its data in `directory`, installing it first if necessary."""
     os.environ.update(OFFLINE)
-    program = shutil.which("minio")
-    if program is None:
-        subprocess.run([PROJECT / "scripts" / "minio.sh"], check=True)
-        program = str(PROJECT / ".setup" / "minio" / "bin" / "minio")
+    program = shutil.which("minio") or str(installed("minio") / "bin" / "minio")
     with socket.create_server((LOOPBACK, 0)) as unused:
         port = unused.getsockname()[1]
     settings = {"MINIO_ROOT_USER": ACCESS_KEY, "MINIO_ROOT_PASSWORD": SECRET_KEY, "MINIO_BROWSER": "off"}

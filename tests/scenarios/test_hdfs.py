@@ -1,7 +1,6 @@
 """Concurrent writers on a real HDFS, which has atomic file creation instead of our lock."""
 
 import json
-import os
 import subprocess
 import time
 from collections import Counter
@@ -27,21 +26,16 @@ from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.table_commit import commit_change
 from commitlake.schemas import CUTS
-from tests.conftest import PROJECT, JobRun, write_jsonl
+from tests.conftest import JobRun, write_jsonl
 from tests.engine.runtime.test_log_listing import listing
 from tests.harness import START_MS, StoreHarness
+from tests.prerequisites import installed
 from tests.races import in_threads, synchronize_saves
 from tests.scenarios.processes import SMALL_APPENDS, end, start
 
-JARS = PROJECT / ".setup" / "hdfs"  # made by scripts/test_jars.sh
 PATIENCE_SECONDS = 120
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(
-        not JARS.exists() and os.environ.get("CI") != "true", reason="there is no HDFS; scripts/test_jars.sh"
-    ),
-]
+pytestmark = pytest.mark.slow
 
 # Ends itself and its JVM, as if killed, when its first append is in the log and two are missing.
 DIES_AFTER_ITS_FIRST_APPEND = """
@@ -65,7 +59,8 @@ def hdfs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     spark_jars = Path(pyspark.__file__).parent / "jars"
     with (folder / "log").open("w") as log:
         process = subprocess.Popen(
-            ["java", "-Xmx512m", "-cp", f"{JARS}/*:{spark_jars}/*", "org.apache.hadoop.mapreduce.MiniHadoopClusterManager",
+            ["java", "-Xmx512m", "-cp", f"{installed('hdfs')}/*:{spark_jars}/*",
+             "org.apache.hadoop.mapreduce.MiniHadoopClusterManager",
              "-nomr", "-format", "-nnport", "0", "-datanodes", "1", "-writeDetails", str(details)],
             cwd=folder, stdout=log, stderr=log,
         )  # fmt: skip

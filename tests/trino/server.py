@@ -7,8 +7,9 @@ from functools import partial
 from urllib.request import ProxyHandler, Request, build_opener
 
 from tests.brokers.remoting.real_cluster import free_ports
-from tests.databases.servers import SETUP, wait_until
+from tests.databases.servers import wait_until
 from tests.install.toolchains import find_java_home
+from tests.prerequisites import SETUP
 from tests.s3.server import ACCESS_KEY, REGION, SECRET_KEY
 
 

@@ -1,6 +1,5 @@
 """DLedger logs: records inside entries, up to the committed index."""
 
-import os
 import socket
 import struct
 import subprocess
@@ -16,7 +15,7 @@ from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
 from commitlake.pipelines.brokers.broker_files.rows import piece_rows
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.storage.store.store import StoreTables
-from tests.conftest import PROJECT, JobRun
+from tests.conftest import JobRun
 from tests.model.records import (
     ENTRY_HEADER_BYTES,
     Record,
@@ -26,10 +25,10 @@ from tests.model.records import (
     write_commitlog,
     write_queue,
 )
+from tests.prerequisites import installed
 
 SEGMENT_BYTES = 1_024
 STORED = 1_700_000_000_000
-JARS = PROJECT / ".setup" / "rocketmq"  # made by scripts/test_jars.sh
 Commitlake = Callable[..., JobRun]
 
 
@@ -279,9 +278,6 @@ def test_import_follows_the_committed_index(
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(
-    not JARS.exists() and os.environ.get("CI") != "true", reason="there is no RocketMQ; scripts/test_jars.sh"
-)
 @pytest.mark.parametrize("plain", [0, 100])
 def test_real_dledger_log_imports_completely(
     spark: SparkSession, commitlake: Commitlake, tmp_path: Path, plain: int
@@ -292,7 +288,8 @@ def test_real_dledger_log_imports_completely(
     broker, store, copy = tmp_path / "broker", tmp_path / "store", tmp_path / "copy"
     program = Path(__file__).parent / "WriteDledger.java"
     run = subprocess.run(
-        ["java", "-Xmx512m", "-cp", f"{JARS}/*", str(program), str(broker), "16384", str(port), str(plain), "300"],
+        ["java", "-Xmx512m", "-cp", f"{installed('rocketmq')}/*", str(program),
+         str(broker), "16384", str(port), str(plain), "300"],
         capture_output=True, text=True, timeout=300, check=False,
     )  # fmt: skip
     assert run.returncode == 0, run.stderr

@@ -7,7 +7,7 @@ import pytest
 
 from commitlake.pipelines.brokers.export_store.long_properties import PADDING_TOPIC, trim_properties
 from commitlake.pipelines.storage.store.store import StoreTables
-from tests.brokers.export_store.test_rocketmq_opens_it import asked, needs_rocketmq
+from tests.brokers.export_store.test_rocketmq_opens_it import asked
 from tests.harness import START_MS, StoreHarness, raw
 
 RETRY = raw(RETRY_TOPIC="T", ORIGIN_MESSAGE_ID="A" * 32, UNIQ_KEY="B" * 32)
@@ -25,7 +25,6 @@ def test_system_properties_outlast_smaller_user_properties() -> None:
 
 
 @pytest.mark.slow
-@needs_rocketmq
 def test_broker_reads_past_a_trimmed_retry(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
     one = harness(
         mappedFileSizeCommitLog="65536",

@@ -2,7 +2,6 @@
 
 import gzip
 import json
-import os
 import shutil
 import subprocess
 from collections.abc import Callable, Iterable
@@ -12,18 +11,13 @@ from typing import Any
 import pytest
 
 from tests.brokers.export_store.test_export_store import broker_and_export  # noqa: F401
-from tests.conftest import PROJECT, JobRun
+from tests.conftest import JobRun
 from tests.harness import StoreHarness
 from tests.maintenance.retention.test_expire import FOUR, messages, old_store
 from tests.paths import DATA
+from tests.prerequisites import installed
 
-JARS = PROJECT / ".setup" / "rocketmq"  # made by scripts/test_jars.sh
-
-needs_rocketmq = pytest.mark.skipif(
-    not JARS.exists() and os.environ.get("CI") != "true",
-    reason="there is no RocketMQ; scripts/test_jars.sh",
-)
-pytestmark = [pytest.mark.slow, needs_rocketmq]
+pytestmark = pytest.mark.slow
 
 
 def asked(export: Path, segment_bytes: int, questions: Iterable[tuple[Any, ...]]) -> list[str]:
@@ -32,7 +26,7 @@ def asked(export: Path, segment_bytes: int, questions: Iterable[tuple[Any, ...]]
     program = Path(__file__).parent / "OpenExport.java"
     options = [str(export), str(segment_bytes), "6000", "200", "1000"]
     run = subprocess.run(
-        ["java", "-Xmx512m", "-cp", f"{JARS}/*", str(program), *options],
+        ["java", "-Xmx512m", "-cp", f"{installed('rocketmq')}/*", str(program), *options],
         input=lines, capture_output=True, text=True, timeout=300, check=False,
     )  # fmt: skip
     assert run.returncode == 0, run.stderr

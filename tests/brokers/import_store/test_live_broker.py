@@ -11,14 +11,9 @@ from pyspark.sql import SparkSession
 
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.brokers.broker_files.test_real_brokers import succeed
-from tests.conftest import PROJECT
+from tests.prerequisites import installed
 
-JARS = PROJECT / ".setup" / "broker"  # downloaded by `make prepare-slow`
-
-pytestmark = [
-    pytest.mark.nightly,
-    pytest.mark.skipif(not JARS.exists(), reason="no RocketMQ broker; run `make prepare-slow`"),
-]
+pytestmark = pytest.mark.nightly
 
 
 @pytest.fixture
@@ -32,7 +27,7 @@ def broker(tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
         f"-Duser.home={tmp_path}",
         f"-Djdk.net.hosts.file={hosts}",
         "-cp",
-        f"{JARS}/*",
+        f"{installed('broker')}/*",
     ]
     command = [*java, str(Path(__file__).with_name("LiveBroker.java")), str(tmp_path / "broker")]
     with subprocess.Popen(

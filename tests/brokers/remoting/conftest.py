@@ -4,7 +4,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.brokers.remoting.real_cluster import ADMIN, jars, real_cluster
+from tests.brokers.remoting.real_cluster import ADMIN, real_cluster
 
 
 @pytest.fixture(scope="module")
@@ -13,8 +13,6 @@ def start_cluster(tmp_path_factory):
     with ExitStack() as started:
 
         def start(version, *brokers, settings=None):
-            if not jars(version).exists():
-                pytest.skip("no RocketMQ servers; run `make prepare-slow`")
             directory = tmp_path_factory.mktemp("rocketmq")
             return started.enter_context(real_cluster(version, directory, brokers, settings=settings))
 

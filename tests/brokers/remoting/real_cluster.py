@@ -8,7 +8,7 @@ import time
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from tests.paths import PROJECT
+from tests.prerequisites import installed
 
 HERE = Path(__file__).parent
 ADMIN = {"ROCKETMQ_ACCESS_KEY": "administrator", "ROCKETMQ_SECRET_KEY": "admin-secret"}
@@ -17,8 +17,7 @@ OPENED = ("java.nio", "java.lang", "sun.nio.ch", "jdk.internal.ref", "jdk.intern
 
 
 def jars(version):
-    """The directory that `make prepare-slow` fills."""
-    return PROJECT / ".setup" / f"cluster{version}"
+    return installed(f"cluster{version}")
 
 
 def free_ports(names):

@@ -19,6 +19,7 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from tests.brokers.remoting.fake_cluster import fake_cluster
 from tests.conftest import JobRun, write_jsonl
 from tests.paths import PROJECT
+from tests.prerequisites import install
 from tests.workflows.sync.lakes import query
 from tests.workflows.sync.shop import ORDERS, Shop
 
@@ -26,10 +27,7 @@ PROFILE = PROJECT / "dist" / "standalone.conf"
 WORKERS = 2
 PATIENCE_SECONDS = 120
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(not PROFILE.exists(), reason="there is no package; make package"),
-]
+pytestmark = pytest.mark.slow
 
 
 @dataclass(frozen=True)
@@ -67,6 +65,7 @@ class Cluster:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    install("package")
     folder = tmp_path_factory.mktemp("cluster")
     # The workers' machines: a Python 3.11 without packages, and nothing of this project.
     bare = {

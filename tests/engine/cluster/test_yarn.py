@@ -21,8 +21,8 @@ from commitlake.pipelines.engine.runtime.maven import Artifact, fetch_jars
 from commitlake.pipelines.engine.runtime.profiles import parse_profile
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import PROJECT, run_job, write_jsonl
+from tests.prerequisites import installed
 
-MINICLUSTER_JARS = PROJECT / ".setup" / "hdfs"
 SPARK_JARS = Path(pyspark.__file__).parent / "jars"
 # The resource manager needs these for its certificate authority and web service, but Hadoop's client jars omit them.
 SERVER_LIBRARIES = [
@@ -54,13 +54,7 @@ def listen(message):
     return ConsumeStatus.RECONSUME_LATER if message.body == b"7" else ConsumeStatus.CONSUME_SUCCESS
 """
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.nightly,
-    pytest.mark.skipif(
-        not MINICLUSTER_JARS.exists(), reason="Hadoop's minicluster is missing; run make prepare-slow"
-    ),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.nightly]
 
 
 @dataclass(frozen=True)
@@ -103,7 +97,7 @@ def yarn(tmp_path_factory: pytest.TempPathFactory) -> Iterator[YarnCluster]:
         "HADOOP_CONF_DIR": str(conf),
         "SPARK_LOCAL_IP": "127.0.0.1",
     }
-    classpath = ":".join(map(str, [MINICLUSTER_JARS / "*", SPARK_JARS / "*", *fetch_jars(SERVER_LIBRARIES)]))
+    classpath = ":".join(map(str, [installed("hdfs") / "*", SPARK_JARS / "*", *fetch_jars(SERVER_LIBRARIES)]))
     command = [
         f"{java_home}/bin/java", "-Xmx768m", "--add-opens=java.base/java.lang=ALL-UNNAMED", "-cp", classpath,
         Path(__file__).with_name("MiniYarn.java"), conf,

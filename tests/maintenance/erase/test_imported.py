@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from commitlake.pipelines.storage.store.store import StoreTables
-from tests.brokers.export_store.test_rocketmq_opens_it import asked, needs_rocketmq
+from tests.brokers.export_store.test_rocketmq_opens_it import asked
 from tests.harness import SCHEDULE, START_MS, WHEEL, raw
 from tests.maintenance.erase.scan import files_with
 from tests.model.records import Record, place, write_commitlog, write_queue
@@ -93,7 +93,6 @@ def test_other_members_of_a_batch_are_kept(harness, tmp_path) -> None:
     assert kept == [("%DLQ%g", "bob"), ("%RETRY%g", "bob"), ("orders", "bob")]
 
 
-@needs_rocketmq
 def test_broker_opens_an_export_with_erasures(harness, commitlake, tmp_path) -> None:
     one, export = harness(**SETTINGS), tmp_path / "export"
     one.put(

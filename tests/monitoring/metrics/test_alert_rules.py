@@ -10,6 +10,7 @@ from prometheus_client.openmetrics.exposition import generate_latest
 from commitlake.pipelines.monitoring.metrics.gauges import GAUGES, gauges, registry_of
 from commitlake.pipelines.monitoring.metrics.readings import Backlog, StoreReadings
 from tests.conftest import PROJECT, run_job
+from tests.prerequisites import install
 
 pytestmark = pytest.mark.slow  # the first run installs promtool
 
@@ -27,14 +28,12 @@ FAILING = StoreReadings(
 
 
 @pytest.fixture(scope="module")
-def promtool(made_once):
-    def install(directory):
-        path = subprocess.check_output([PROJECT / "scripts" / "promtool.sh"], text=True).strip()
-        (directory / "promtool").symlink_to(path)
+def promtool():
+    install("promtool")
+    path = subprocess.check_output([PROJECT / "scripts" / "promtool.sh"], text=True).strip()
 
     def run(*arguments, stdin=None):
-        command = [made_once("promtool", install) / "promtool", *arguments]
-        return subprocess.run(command, input=stdin, capture_output=True, text=True, check=False)
+        return subprocess.run([path, *arguments], input=stdin, capture_output=True, text=True, check=False)
 
     return run
 

@@ -14,6 +14,7 @@ from scripts.picture_report import chromium, open_page, take_pictures
 from tests.conftest import PROJECT
 from tests.monitoring.report.page_rows import FULL, NASTY
 from tests.monitoring.report.test_page import page_of
+from tests.prerequisites import install
 
 pytestmark = pytest.mark.slow
 PHONE = {"width": 375, "height": 800}
@@ -21,6 +22,7 @@ PHONE = {"width": 375, "height": 800}
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
+    install("chromium")
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=chromium(), args=["--no-sandbox"])
         yield browser

@@ -21,6 +21,7 @@ from tests.conftest import run_job
 from tests.harness import SCHEDULE, START_MS, StoreHarness, raw
 from tests.monitoring.report.page_rows import EMPTY
 from tests.monitoring.report.test_page import page_of
+from tests.prerequisites import install
 
 pytestmark = pytest.mark.slow
 
@@ -100,6 +101,7 @@ def address(spark, store_template, made_once) -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def page(address) -> Iterator[Page]:
+    install("chromium")
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=chromium(), args=["--no-sandbox"])
         page = browser.new_page(base_url=address, viewport=PHONE)

@@ -1,4 +1,4 @@
-"""Stores written by earlier releases keep working, and those of a newer format are rejected."""
+"""Stores written by the last two releases keep working, and those of a newer format are rejected."""
 
 import json
 import re
@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 from deltalake import DeltaTable
-from pyspark.sql import SparkSession
 
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.store.format_upgrade import require_format
@@ -91,18 +90,6 @@ def assert_follow_up(commitlake: Commitlake, steps: list[dict]) -> None:
         tables = run.result.get("tables", []) if run.result["job"] == "materialize" else []
         reported = {each["table"]: each["code"] for each in tables if each["status"] != "ok"}
         assert reported == step.get("reported", {}), step["command"]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("release", "format_version"), [("6894987", 2), ("6c987a8", 2), ("837cb15", 3), ("d50e76f", 4)]
-)
-def test_released_store_keeps_working(
-    spark: SparkSession, commitlake: Commitlake, unpack_release, release: str, format_version: int
-) -> None:
-    case = unpack_release(release)
-    assert StoreTables(spark, "store").format_version == format_version
-    assert_follow_up(commitlake, case["follow_up"])
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.brokers.remoting.real_cluster import ADMIN, jars, real_cluster
+from tests.brokers.remoting.real_cluster import ADMIN, real_cluster
 from tests.lake.feeds.recordings import assert_equals_source, recording
 from tests.scenarios.processes import end, kill_when, start
 from tests.workflows.sync.lakes import query
@@ -12,8 +12,6 @@ from tests.workflows.sync.lakes import query
 
 @pytest.mark.slow
 def test_tables_equal_the_database_after_a_kill(tmp_path, monkeypatch):
-    if not jars(5).exists():
-        pytest.skip("no RocketMQ servers; run `make prepare-slow`")
     for name, value in ADMIN.items():
         monkeypatch.setenv(name, value)
     recorded, lake = recording("canal-a"), tmp_path / "lake"
