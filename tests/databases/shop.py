@@ -30,6 +30,7 @@ KINDS = {
     "span": ("TIME(2)", "'-838:59:58.50'", "'00:00:01'"),
     "size": ("ENUM('2','1','it''s','?')", "'it''s'", "'1'"),
     "tags": ("SET('a','b','中')", "'a,中'", "''"),
+    "options": (f"SET({','.join(repr(f'm{n}') for n in range(64))})", "'m0,m63'", "'m1,m54'"),
     "code": ("CHAR(5)", "'a  '", "''"),
     "note": ("TEXT", r"""'北京 🙏 "id":1, \\ \n \0'""", "'null'"),
     "exact": ("VARCHAR(9) COLLATE utf8mb4_bin", "'é '", "''"),

@@ -36,18 +36,30 @@ def list_tables(connection: JdbcConnection, source: MysqlSource) -> dict[TableNa
 
 
 def describe(connection: JdbcConnection, name: TableName) -> LoadedTable | None:
-    """Return a table's columns and key, or None if it does not exist."""
+    """Return a table's columns and key, or None if it does not exist. The key is the first of `unique_keys`, if any."""
     columns = connection.rows(
         f"SELECT column_name AS n, column_type AS t FROM information_schema.columns {OF_TABLE} ORDER BY ordinal_position",
         *name,
     )
-    key = connection.rows(
-        f"SELECT column_name AS n FROM information_schema.statistics {OF_TABLE} AND index_name = 'PRIMARY' "
-        "ORDER BY seq_in_index",
-        *name,
-    )
     types = {str(row["n"]): str(row["t"]) for row in columns}
-    return LoadedTable(name[0], name[1], types, tuple(str(row["n"]) for row in key)) if columns else None
+    key = next((each for each in unique_keys(connection, name) if {*each} <= types.keys()), ())
+    return LoadedTable(name[0], name[1], types, key) if columns else None
+
+
+def unique_keys(connection: JdbcConnection, name: TableName) -> list[tuple[str, ...]]:
+    """Return the columns of the primary key, and then of each unique index that has only NOT NULL columns."""
+    indexes: dict[str, list[dict[str, str | None]]] = {}
+    for row in connection.rows(
+        f"SELECT index_name AS i, column_name AS n, nullable FROM information_schema.statistics {OF_TABLE} "
+        "AND non_unique = 0 ORDER BY index_name != 'PRIMARY', index_name, seq_in_index",
+        *name,
+    ):
+        indexes.setdefault(str(row["i"]), []).append(row)
+    # A part that is an expression has no column.
+    usable = (
+        parts for parts in indexes.values() if all(each["n"] and not each["nullable"] for each in parts)
+    )
+    return [tuple(str(each["n"]) for each in parts) for parts in usable]
 
 
 def garbled_label_column(connection: JdbcConnection, table: LoadedTable) -> str | None:

@@ -50,6 +50,12 @@ def key_ranges(connection: JdbcConnection, table: LoadedTable, rows: int) -> Ite
     yield remaining
 
 
+def count_rows(connection: JdbcConnection, table: LoadedTable, ranges: Sequence[str]) -> int:
+    """Count the rows in some ranges, with one short query for each."""
+    select = f"SELECT COUNT(*) AS n FROM {quoted(table.database, table.table)} WHERE "
+    return sum(int(connection.rows(select + each)[0]["n"] or 0) for each in ranges)
+
+
 def _literal(hexadecimal: str, family: str) -> str:
     return (
         bytes.fromhex(hexadecimal).decode() if family in _NUMBERS else _LITERALS[family].format(hexadecimal)

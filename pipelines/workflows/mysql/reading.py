@@ -15,11 +15,13 @@ from commitlake.pipelines.workflows.mysql.source import DRIVER, SESSION, MysqlSo
 # Without this, the driver would hold a whole range in memory.
 _FETCH_ROWS = 1000
 _AS_TEXT = {
-    **dict.fromkeys(("enum", "set", "bits", "boolean"), "CAST(CAST({} + 0 AS UNSIGNED) AS CHAR)"),
+    **dict.fromkeys(("enum", "bits", "boolean"), "CAST(CAST({} + 0 AS UNSIGNED) AS CHAR)"),
+    "set": "CAST({} | 0 AS CHAR)",  # a sum would be a double, which has only 53 bits
     "decimal": "CAST({} + 0 AS CHAR)",  # without ZEROFILL's padding
     "float": "CAST({} + 0e0 AS CHAR)",  # MySQL prints only six digits of a FLOAT
     "instant": "CONCAT({}, 'Z')",
     **dict.fromkeys(("date", "datetime", "time", "json"), "CAST({} AS CHAR)"),
+    "other": "CONCAT(CAST({} AS CHAR))",  # such as MariaDB's UUID and INET6
 }
 
 

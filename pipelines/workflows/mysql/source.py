@@ -12,8 +12,14 @@ from pyspark.sql import SparkSession
 from commitlake.pipelines.engine.runtime.maven import Artifact, fetch_jars
 from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
 from commitlake.pipelines.engine.spark_internals.jdbc import JdbcConnection
-from commitlake.pipelines.engine.spark_internals.jvm import Py4JJavaError, innermost_text
+from commitlake.pipelines.engine.spark_internals.jvm import (
+    Py4JJavaError,
+    innermost_text,
+    is_java,
+    java_causes,
+)
 from commitlake.pipelines.errors import BadInput, StoreError, with_period
+from commitlake.pipelines.workflows.mysql.url_options import driver_options
 
 # MariaDB's driver also speaks to MySQL, and unlike MySQL's own it is under the LGPL.
 DRIVER_ARTIFACT = Artifact(
@@ -24,12 +30,17 @@ DRIVER_ARTIFACT = Artifact(
 )
 DRIVER = "org.mariadb.jdbc.Driver"
 USER_VARIABLE, PASSWORD_VARIABLE = "MYSQL_USER", "MYSQL_PASSWORD"
-# The settings under which values are read as the binlog has them. A task that waits for Spark must not be cut off.
-SESSION = "SET time_zone = '+00:00', sql_mode = '', net_write_timeout = 3600, wait_timeout = 86400"
+# Everything that a read depends on, whatever the server's defaults are: values appear as the binlog has them, no limit
+# shortens a result, and a task that waits for Spark is not cut off. MySQL and MariaDB each skip the other's comment.
+SESSION = (
+    "SET NAMES utf8mb4, time_zone = '+00:00', sql_mode = '', sql_select_limit = 18446744073709551615, sql_big_selects = 1, "
+    "autocommit = 1, group_concat_max_len = 1048576, net_write_timeout = 3600, wait_timeout = 86400 "
+    "/*!50708 , max_execution_time = 0 */ /*M!100102 , max_statement_time = 0 */"
+)
 # So that a server which disappears fails the load, instead of holding it for good.
 _SOCKET_TIMEOUT_MS = 600_000
 _URL = re.compile(
-    r"jdbc:(?:mysql|mariadb)://(?P<host>[\w.:,\[\]-]+)/(?P<database>[^/?]+)(?:\?(?P<options>.*))?"
+    r"jdbc:(?P<scheme>mysql|mariadb)://(?P<host>[\w.:,\[\]-]+)/(?P<database>[^/?]+)(?:\?(?P<options>.*))?"
 )
 
 
@@ -61,8 +72,9 @@ class MysqlSource:
                 f"{option} must name a server and one database, as in jdbc:mysql://localhost:3306/shop.",
                 code="INVALID_OPTION",
             )
-        pairs = (each.partition("=") for each in (found["options"] or "").split("&") if each)
-        options = {name: unquote(value) for name, _, value in pairs}
+        pairs = (each.partition("=") for each in re.split("&(?:amp;)?", found["options"] or "") if each)
+        given = {name: unquote(value) for name, _, value in pairs}
+        options = driver_options(given, found["scheme"] == "mariadb", option)
         if not options.setdefault("user", os.environ.get(USER_VARIABLE, "")):
             raise BadInput(
                 f"{option} needs an account. Set {USER_VARIABLE} and {PASSWORD_VARIABLE}, for example to Canal's.",
@@ -80,7 +92,9 @@ class MysqlSource:
 
     @property
     def properties(self) -> dict[str, str]:
-        return {"socketTimeout": str(_SOCKET_TIMEOUT_MS), **self.options, "password": self.password}
+        # Other levels would read uncommitted rows, or lock them.
+        fixed = {"transactionIsolation": "READ-COMMITTED", "password": self.password}
+        return {"socketTimeout": str(_SOCKET_TIMEOUT_MS), **self.options, **fixed}
 
 
 @contextmanager
@@ -90,12 +104,12 @@ def connected(spark: SparkSession, source: MysqlSource) -> Iterator[tuple[JdbcCo
     Like MySQL's own clients, it uses TLS if the server offers it, unless the URL sets a mode.
 
     Raises:
-        StoreError: If the driver cannot be loaded, or the server refuses the connection.
+        StoreError: If the driver cannot be loaded, the server refuses the connection, or a query in the block fails.
     """
     runtime = HadoopRuntime(spark)
     if not runtime.has_class(DRIVER):
         runtime.add_jars(fetch_jars([DRIVER_ARTIFACT]))
-    has_mode = any(name.lower() in ("sslmode", "usessl") for name in source.options)
+    has_mode = "sslMode" in source.options
     attempts = (
         [source] if has_mode else [replace(source, options={**source.options, "sslMode": "trust"}), source]
     )
@@ -107,10 +121,31 @@ def connected(spark: SparkSession, source: MysqlSource) -> Iterator[tuple[JdbcCo
             cause = innermost_text(failure)
             if attempt is source or "ssl not enabled" not in cause:
                 raise StoreError(
-                    f"Cannot connect to MySQL at {source.host} as {source.options['user']}: {with_period(cause)} Check the "
-                    f"address, {USER_VARIABLE} and {PASSWORD_VARIABLE}.",
+                    f"Cannot connect to MySQL at {source.host} as {source.options['user']}: {with_period(cause)} "
+                    f"{_advice(cause)}",
                     code="DATABASE_UNREACHABLE",
                 ) from None
-    with closing(connection):
+    with closing(connection), query_errors(source):
         connection.rows(SESSION)
         yield connection, attempt
+
+
+def _advice(cause: str) -> str:
+    if re.search("(?i)ssl|tls|certif|insecure transport|public key", cause):
+        return "Check the URL's TLS options: sslMode=REQUIRED encrypts without verifying, and serverSslCert=FILE names a CA."
+    return f"Check the address, {USER_VARIABLE} and {PASSWORD_VARIABLE}."
+
+
+@contextmanager
+def query_errors(source: MysqlSource) -> Iterator[None]:
+    """Turn the failure of a query, on the driver or in a Spark task, into a StoreError with the server's own words."""
+    try:
+        yield
+    except Exception as failure:
+        found = next((each for each in java_causes(failure) if is_java(each, "java.sql.SQLException")), None)
+        if found is None:
+            raise
+        cause = re.sub(r"^\(conn=\d+\) ", "", str(found.getMessage()).partition("\n")[0])
+        raise StoreError(
+            f"A query to MySQL at {source} failed: {with_period(cause)}", code="DATABASE_QUERY_FAILED"
+        ) from None

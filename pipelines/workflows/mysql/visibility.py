@@ -17,10 +17,16 @@ PATIENCE_SECONDS, POLL_SECONDS = 600.0, 0.2
 COMMIT_SECONDS = 1.0
 # A group of transactions passes three stages, so at most this many are in the binlog and not yet visible.
 _PIPELINED_GROUPS = 3
+GRANT_ADVICE = "Grant the account REPLICATION CLIENT, or on MariaDB SLAVE MONITOR"
+# Any account can read these. A count or ON shows that replication runs, or was set up since the server started.
+_REPLICA_COUNTERS = (
+    "'Slave_running', 'Com_change_master', 'Com_slave_start', 'Com_start_slave', 'Com_replica_start'"
+)
+_BINLOG_NAMES = ("binlog", "mysql-bin", "mysql-bin-changelog")
 
 
 def await_visibility(query: Query) -> None:
-    """Raises StoreError if that takes longer than PATIENCE_SECONDS, or a replica's lag is unknown."""
+    """Raises StoreError if that takes longer than PATIENCE_SECONDS, or the server may be a replica whose lag is unknown."""
     began = time.monotonic()
     prepared = _prepared(query)
     _await("the replica has not caught up", lambda: _lag_seconds(query) <= time.monotonic() - began)
@@ -45,9 +51,10 @@ def _await(obstacle: str, condition: Callable[[], bool]) -> None:
         time.sleep(POLL_SECONDS)
 
 
-def _not_ready(cause: str) -> StoreError:
+def _not_ready(cause: str, remedy: str = "") -> StoreError:
     return StoreError(
-        f"A read could miss changes that Canal has already sent, because {cause}.", code="DATABASE_NOT_READY"
+        f"A read could miss changes that Canal has already sent, because {cause}. {remedy}".rstrip(),
+        code="DATABASE_NOT_READY",
     )
 
 
@@ -63,35 +70,73 @@ def _semi_sync(query: Query) -> tuple[int, int]:
     return total("_wait_sessions"), total("_yes_tx", "_no_tx")
 
 
+def can_read_lag(query: Query) -> bool:
+    """Return whether the account may see if the server is a replica. If not, only indirect signs can show that."""
+    return _channels(query) is not None
+
+
+def _channels(query: Query) -> list[dict[str, str | None]] | None:
+    return optional_rows(query, "SHOW REPLICA STATUS", "SHOW SLAVE STATUS")
+
+
 def _lag_seconds(query: Query) -> int:
-    """Return a bound for the lag of a replica, or 0. A writable server whose replication is stopped has been promoted."""
-    channels = _optional(query, "SHOW REPLICA STATUS", "SHOW SLAVE STATUS")
-    lags = [row.get("seconds_behind_source", row.get("seconds_behind_master")) for row in channels or ()]
-    if (channels is None or None in lags) and query("SELECT @@read_only AS value")[0]["value"] not in (
-        "0",
-        "OFF",
-    ):
+    """Return a bound for the lag of a replica, or 0."""
+    channels = _channels(query)
+    if channels is None and _seems_a_replica(query):
         raise _not_ready(
-            "the server is read-only, and the account needs REPLICATION CLIENT to see its lag"
-            if channels is None
-            else "the server is a replica whose replication is stopped"
+            "the server seems to be a replica, and the account may not see its lag", f"{GRANT_ADVICE}."
         )
-    return max((int(each) + 1 for each in lags if each is not None), default=0)  # it is rounded down
+    lags = [row.get("seconds_behind_source", row.get("seconds_behind_master")) for row in channels or ()]
+    if None in lags:
+        raise _not_ready(
+            "the server is a replica whose replication is stopped",
+            "Run START REPLICA there or, if it has been promoted, RESET REPLICA ALL.",
+        )
+    return max((int(each or 0) + 1 for each in lags), default=0)  # it is rounded down
+
+
+def _seems_a_replica(query: Query) -> bool:
+    """Look for the signs that need no privilege. A replica can be writable."""
+    variables = {
+        str(row["variable_name"]): row["value"] or ""
+        for row in query(
+            "SHOW GLOBAL VARIABLES WHERE variable_name IN ('read_only', 'server_uuid', 'gtid_executed', 'log_bin_basename')"
+        )
+    }
+    counters = query(f"SHOW GLOBAL STATUS WHERE variable_name IN ({_REPLICA_COUNTERS})")
+    executed = variables.get("gtid_executed")
+    if (
+        variables["read_only"] != "OFF"
+        or any(row["value"] not in ("0", "OFF") for row in counters)
+        or (executed and variables["server_uuid"] not in executed)
+    ):
+        return True
+    # This is NULL unless the server is applying a binlog of that name. It returns at once, because the position has passed.
+    own = variables.get("log_bin_basename", "").rpartition("/")[2]
+    positions = (
+        f"MASTER_POS_WAIT(X'{f'{name}.000000'.encode().hex()}', 0, 1)" for name in (own, *_BINLOG_NAMES)
+    )
+    try:
+        return query(f"SELECT COALESCE({', '.join(positions)}) AS value")[0]["value"] is not None
+    except Py4JJavaError as failure:
+        if "channel" not in innermost_text(failure):  # it has several sources
+            raise
+        return True
 
 
 def _prepared(query: Query) -> set[tuple[str | None, ...]]:
     """Return the XA transactions that are prepared, if the account may see them. Canal has sent their rows."""
-    return {tuple(row.values()) for row in _optional(query, "XA RECOVER CONVERT XID", "XA RECOVER") or ()}
+    return {tuple(row.values()) for row in optional_rows(query, "XA RECOVER CONVERT XID", "XA RECOVER") or ()}
 
 
-def _optional(query: Query, *spellings: str) -> list[dict[str, str | None]] | None:
+def optional_rows(query: Query, *spellings: str) -> list[dict[str, str | None]] | None:
     """Run a statement in the first spelling that the server knows. Return None if the account may not run it."""
     for sql in spellings:
         try:
             return query(sql)
         except Py4JJavaError as failure:
             text = innermost_text(failure)
-            if "Access denied" in text or "XAER_RMERR" in text:
+            if "Access denied" in text or "command denied" in text or "XAER_RMERR" in text:
                 return None
             if "SQL syntax" not in text or sql == spellings[-1]:
                 raise

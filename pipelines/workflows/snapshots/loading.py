@@ -3,12 +3,14 @@
 import hashlib
 import secrets
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
+from typing import TypeVar
 
-from pyspark.sql import DataFrame, Observation
+from pyspark.sql import DataFrame, Observation, SparkSession
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path, length_of
@@ -26,10 +28,12 @@ from commitlake.pipelines.messaging.produce.staging import stage, staged_files
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.role import expect_master
 from commitlake.pipelines.workflows.mysql.catalog import describe
-from commitlake.pipelines.workflows.mysql.ranges import estimate, key_ranges
+from commitlake.pipelines.workflows.mysql.ranges import count_rows, estimate, key_ranges
 from commitlake.pipelines.workflows.mysql.reading import read_texts
 from commitlake.pipelines.workflows.mysql.source import MysqlSource
 from commitlake.pipelines.workflows.snapshots.messages import as_messages
+
+T = TypeVar("T")
 
 _PUT = PutOptions(InputOptions("parquet"))
 # More than a record's header and properties.
@@ -109,26 +113,32 @@ class Loader:
 
     def _read(self, table: LoadedTable, load_id: int, staged: str) -> list[tuple[InputListing, int]]:
         """Stage the messages, a few ranges at a time. Return each part's files and number of rows."""
-        context, settings = self.context, self.context.store.settings
-        limit_bytes = min(settings["maxMessageSize"], settings.segment_bytes - _RECORD_BYTES)
+        context = self.context
         expected, per_range = estimate(self.connection, table)
         ranges, parts = key_ranges(self.connection, table, per_range), []
         spark = target_session(context.spark)
         try:
             with context.progress(f"reading {table.database}.{table.table}", expected or None) as advance:
                 while wave := list(islice(ranges, self.connections)):
-                    make_active(spark)
-                    counted = Observation()
-                    texts = read_texts(spark, self.source, table, wave)
-                    messages = as_messages(texts, table, load_id, limit_bytes)
-                    listing = self._stage(
-                        messages.observe(counted, F.sum("count").alias("rows")).drop("count"), staged
-                    )
-                    parts.append((listing, counted.get["rows"] or 0))
+                    count = partial(count_rows, self.connection, table, wave)
+                    # Finding a range's end has counted its rows, but the last range has no end.
+                    before = len(wave) * per_range if len(wave) == self.connections else count()
+                    read = partial(self._read_wave, spark, table, wave, load_id, staged)
+                    parts.append(read_completely(read, before, count))
                     advance(parts[-1][1])
         finally:
             make_active(context.spark)
         return parts
+
+    def _read_wave(
+        self, spark: SparkSession, table: LoadedTable, ranges: Sequence[str], load_id: int, staged: str
+    ) -> tuple[InputListing, int]:
+        settings, counted = self.context.store.settings, Observation()
+        limit_bytes = min(settings["maxMessageSize"], settings.segment_bytes - _RECORD_BYTES)
+        make_active(spark)
+        messages = as_messages(read_texts(spark, self.source, table, ranges), table, load_id, limit_bytes)
+        listing = self._stage(messages.observe(counted, F.sum("count").alias("rows")).drop("count"), staged)
+        return listing, counted.get["rows"] or 0
 
     def _stage(self, messages: DataFrame, staged: str) -> InputListing:
         stage(messages, directory := f"{staged}/{uuid.uuid4().hex}", _PUT.input)
@@ -138,3 +148,26 @@ class Loader:
         with self.appending():
             expect_master(self.context.store.snapshot())
             return put_input(self.context, listing, _PUT, batch_id).next_offset or 0
+
+
+def read_completely(
+    read: Callable[[], tuple[T, int]], before: int, count: Callable[[], int]
+) -> tuple[T, int]:
+    """Return the result of `read` and its number of rows, unless something such as a proxy limits that number.
+
+    Concurrent writes can also make a read smaller than the counts before and after it, but not twice by the same limit.
+
+    Raises:
+        StoreError: If two reads have the same number of rows, and all counts around them are greater.
+    """
+    first = read()
+    if first[1] >= before or first[1] >= count():
+        return first
+    second = read()
+    if second[1] == first[1] and (counted := count()) > second[1]:
+        raise StoreError(
+            f"MySQL returned {second[1]:,} rows of key ranges in which it counts {counted:,}. Connect without any "
+            "proxy that limits results.",
+            code="DATABASE_QUERY_FAILED",
+        )
+    return second

@@ -32,7 +32,7 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.workflows.backoff import Backoff
 from commitlake.pipelines.workflows.mysql.catalog import describe, garbled_label_column, list_tables
-from commitlake.pipelines.workflows.mysql.source import MysqlSource, connected
+from commitlake.pipelines.workflows.mysql.source import MysqlSource, connected, query_errors
 from commitlake.pipelines.workflows.mysql.visibility import await_visibility
 from commitlake.pipelines.workflows.snapshots.choice import (
     as_canal_sends_it,
@@ -227,7 +227,10 @@ class Snapshots:
         left_out = listed([each for each in whole.columns if each not in table.columns])
         refusal = None
         if not table.key:
-            refusal = "it has no primary key to match its rows with Canal's changes. Add one, or leave it out with --tables"
+            refusal = (
+                "it has no primary key or NOT NULL UNIQUE key to match its rows with Canal's changes. Add one, "
+                "or leave it out with --tables"
+            )
         elif left_out and may_have_missed_a_statement(found, known.applied.position):
             refusal = (
                 f"only Canal's next row of it can show whether Canal filters out {left_out}. Change any row"
@@ -244,7 +247,8 @@ class Snapshots:
         if left_out:
             context.warn_once(f"the snapshot of {label} leaves out {left_out}, as Canal's messages do")
         context.info(f"{label}: reading a snapshot")
-        rows, self._settled_at = loader.load(table, whole, barrier)
+        with query_errors(loader.source):
+            rows, self._settled_at = loader.load(table, whole, barrier)
         earlier = self._unapplied.get(name)
         self._unapplied[name] = Loaded(
             self._settled_at, context.now_ms, 0 if earlier is None else earlier.repeats + 1

@@ -12,6 +12,7 @@ from commitlake.pipelines.workflows.mysql.source import MysqlSource
         ("jdbc:mysql://db/shop?user=a&password=s3cret", "CREDENTIALS_IN_URI"),
         ("jdbc:mysql://a:s3cret@db/shop", "CREDENTIALS_IN_URI"),
         ("jdbc:mysql://(host=db,password=s3cret)/shop", "INVALID_OPTION"),
+        ("jdbc:mysql://db/shop?sslMode=s3cret", "INVALID_OPTION"),
         ("jdbc:mysql://db:3306", "INVALID_OPTION"),
         ("jdbc:postgresql://db/shop", "INVALID_OPTION"),
         ("jdbc:mysql://db/shop", "MISSING_OPTION"),
@@ -31,3 +32,21 @@ def test_password_is_not_shown(monkeypatch):
         source.properties.items() >= {"user": "canal", "password": "s3cret", "sslMode": "verify-full"}.items()
     )
     assert "s3cret" not in f"{source} {source!r} {source.url}"
+
+
+@pytest.mark.parametrize(
+    ("url", "mode"),
+    [
+        ("mysql://db/shop?useUnicode=true", None),
+        ("mysql://db/shop?sslMode=PREFERRED", None),
+        ("mysql://db/shop?sslMode=REQUIRED&useSSL=false", "trust"),
+        ("mysql://db/shop?sslMode=VERIFY_IDENTITY", "verify-full"),
+        ("mysql://db/shop?characterEncoding=utf8&amp;useSSL=false", "disable"),
+        ("mysql://db/shop?useSSL=true&serverTimezone=GMT%2B8", "trust"),
+        ("mysql://db/shop?useSSL=true&verifyServerCertificate=true", "verify-ca"),
+        ("mysql://db/shop?useSSL=true&serverSslCert=ca.pem", "verify-full"),
+        ("mariadb://db/shop?useSsl=true", "verify-full"),
+    ],
+)
+def test_tls_options_keep_their_meaning(url, mode):
+    assert MysqlSource.parse(f"jdbc:{url}&user=a", "--snapshot").options.get("sslMode") == mode

@@ -29,9 +29,8 @@ class Server:
             ]
         if "REPLICA" in sql:
             return [{"seconds_behind_source": state["lag"]}] if "lag" in state else []
-        if "XA" in sql:
-            return [{"data": name} for name in state.get("prepared", ())]
-        return [{"value": state.get("read_only", "0")}]
+        assert "XA" in sql
+        return [{"data": name} for name in state.get("prepared", ())]
 
 
 @pytest.mark.parametrize(
@@ -41,7 +40,6 @@ class Server:
         ({"waiting": lambda now: int(now < 10)}, 10),
         ({"waiting": lambda _: 2, "acknowledged": int}, 3),
         ({"lag": lambda _: "30"}, 31),
-        ({"lag": lambda _: None}, 0),
         ({"prepared": lambda now: ["a"] if now < 5 else ["b"]}, 5),
     ],
 )
@@ -50,9 +48,7 @@ def test_read_waits_for_what_canal_has_seen(state, seconds, monkeypatch):
     assert server.now - visibility.COMMIT_SECONDS == pytest.approx(seconds, abs=0.3)
 
 
-@pytest.mark.parametrize(
-    "state", [{"lag": lambda _: None, "read_only": lambda _: "1"}, {"waiting": lambda _: 1}]
-)
+@pytest.mark.parametrize("state", [{"lag": lambda _: None}, {"waiting": lambda _: 1}])
 def test_server_that_stays_behind_is_not_read(state, monkeypatch):
     with pytest.raises(StoreError) as raised:
         visibility.await_visibility(Server(monkeypatch, **state))

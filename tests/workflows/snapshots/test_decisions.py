@@ -1,5 +1,8 @@
 """Which tables are loaded, and with which columns."""
 
+import pytest
+
+from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.lake.feeds import problems
 from commitlake.pipelines.lake.feeds.column_types import TEXT
 from commitlake.pipelines.lake.feeds.loads import LoadedTable
@@ -13,6 +16,7 @@ from commitlake.pipelines.workflows.snapshots.choice import (
     tables_to_load,
     uncaptured_tables,
 )
+from commitlake.pipelines.workflows.snapshots.loading import read_completely
 
 FEED = Definition(f"Binlog,{LOADS_TOPIC}", changes="canal", tables=("!*.left_out",))
 
@@ -92,3 +96,15 @@ def test_left_out_table_awaits_no_replay():
     state = FeedState({("shop", "left_out"): TableEntry(must_replay=True, left_out_at=10)})
     note_left_out(state, FEED, 500)
     assert (state.awaits_replay, state.tables["shop", "left_out"].left_out_at) == (False, 10)
+
+
+def test_read_that_a_limit_shortens_fails():
+    def read(before, reads, counts):
+        return read_completely(lambda: ("", reads.pop(0)), before, lambda: counts.pop(0))[1]
+
+    assert read(1500, [1500], []) == 1500
+    assert read(1500, [1400], [1400]) == 1400, "rows were deleted"
+    assert read(1500, [1499, 1498], [1500]) == 1498, "rows come and go"
+    with pytest.raises(StoreError) as raised:
+        read(1500, [1000, 1000], [1500, 1501])
+    assert raised.value.code == "DATABASE_QUERY_FAILED"
