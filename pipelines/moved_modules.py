@@ -25,13 +25,21 @@ _PACKAGES_BY_LAYER = {
 }
 _LAKE_MODULES = {
     "targets": (
-        "columns", "definition", "feed_state", "locations", "originals", "ownership", "position", "registry",
-        "remainders", "result", "rows", "target",
+        "columns", "definition", "locations", "originals", "ownership", "position", "registry", "remainders", "result",
+        "target",
     ),
     "topics": (
         "comparison", "deleted_keys", "expired_values", "inferred_schema", "notices", "refresh", "retyping",
-        "schema_changes", "upsert",
+        "rows", "schema_changes", "upsert",
     ),
+    "feeds.model": ("feed_state",),
+}  # fmt: skip
+_FEED_MODULES = {
+    "model": ("column_types", "events", "problems", "source_table", "stamps", "table_json"),
+    "formats": (
+        "canal", "debezium", "debezium_values", "loads", "mysql_ddl", "mysql_tokens", "mysql_types", "recognition", "sources",
+    ),
+    "writing": ("changes", "merging", "tables"),
 }  # fmt: skip
 # The longest matching prefix applies. Packages that were split map to one of their successors, and list the modules that
 # define a released class.
@@ -54,12 +62,19 @@ _CURRENT_NAMES = {
     "maintenance.erase.adoption": "workflows.materialize",
     "messaging.cycle": "workflows.cycle",
     "reading.materialize": "lake",
+    "lake.targets.feed_state": "lake.feeds.model.feed_state",
+    "lake.targets.rows": "lake.topics.rows",
 }
 # `from ...reading.materialize import target` looks for the module under the package's current name.
 _CURRENT_NAMES |= {
     f"{package}.{name}": f"lake.{part}.{name}"
     for package in ("reading.materialize", "lake")
     for part, names in _LAKE_MODULES.items()
+    for name in names
+}
+_CURRENT_NAMES |= {
+    f"lake.feeds.{name}": f"lake.feeds.{part}.{name}"
+    for part, names in _FEED_MODULES.items()
     for name in names
 }
 

@@ -11,7 +11,8 @@ from urllib.parse import unquote
 
 from commitlake.pipelines.engine.spark_internals.jvm import innermost_text
 from commitlake.pipelines.errors import StoreError, with_period
-from commitlake.pipelines.lake.targets.feed_state import STATE_DIRECTORY, FeedState, is_selected, table_uri
+from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, is_selected
+from commitlake.pipelines.lake.targets.feed_directory import STATE_DIRECTORY, table_uri
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.reading.query.catalog import expect_database_name
 from commitlake.pipelines.storage.store.context import JobContext

@@ -15,7 +15,6 @@ from commitlake.pipelines.lake.targets.layout import live_bytes
 from commitlake.pipelines.lake.targets.position import schema_hashes
 from commitlake.pipelines.lake.targets.remainders import remainder_messages, typed_remainders
 from commitlake.pipelines.lake.targets.rewriting import RowWriter
-from commitlake.pipelines.lake.targets.rows import target_rows
 from commitlake.pipelines.lake.targets.target import (
     HAS_ERASED_ROWS,
     ErasureMark,
@@ -26,6 +25,7 @@ from commitlake.pipelines.lake.targets.target import (
     with_file_names,
 )
 from commitlake.pipelines.lake.topics.refresh import RefreshRequest, requested_definition
+from commitlake.pipelines.lake.topics.rows import target_rows
 from commitlake.pipelines.lake.topics.upsert import (
     IS_DELETION,
     IS_SKIPPED,

@@ -8,7 +8,7 @@ from commitlake.pipelines.lake.catalog import LakeCatalog, feed_sources
 from commitlake.pipelines.lake.feeds.operation import materialize_feed
 from commitlake.pipelines.lake.feeds.request import split_list
 from commitlake.pipelines.lake.targets.definition import Definition
-from commitlake.pipelines.lake.targets.feed_state import open_feed
+from commitlake.pipelines.lake.targets.feed_directory import open_feed
 from commitlake.pipelines.lake.targets.locations import (
     add_to_catalog,
     expect_vacant,
@@ -27,7 +27,6 @@ from commitlake.pipelines.lake.targets.registry import (
 from commitlake.pipelines.lake.targets.result import MaterializeResult as MaterializeResult
 from commitlake.pipelines.lake.targets.result import describe_rows
 from commitlake.pipelines.lake.targets.resumption import decide, find_membership
-from commitlake.pipelines.lake.targets.rows import target_rows, topic_messages
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.targets.target import Target, TargetChange, change_target
 from commitlake.pipelines.lake.targets.upkeep import set_deletion_vectors
@@ -37,6 +36,7 @@ from commitlake.pipelines.lake.topics.refresh import (
     refresh,
     requested_definition,
 )
+from commitlake.pipelines.lake.topics.rows import target_rows, topic_messages
 from commitlake.pipelines.lake.topics.upsert import as_changes
 from commitlake.pipelines.reading.query.queues import expect_topic
 from commitlake.pipelines.storage.store.context import JobContext

@@ -6,12 +6,9 @@ from dataclasses import dataclass, replace
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import describe_failure
-from commitlake.pipelines.lake.feeds.problems import (
-    FeedLocation,
-    TableProblems,
-    table_problems,
-)
-from commitlake.pipelines.lake.targets.feed_state import FeedState, is_feed, open_registered
+from commitlake.pipelines.lake.feeds.model.feed_state import FeedState
+from commitlake.pipelines.lake.feeds.model.problems import FeedLocation, TableProblems, table_problems
+from commitlake.pipelines.lake.targets.feed_directory import is_feed, open_registered
 from commitlake.pipelines.lake.targets.position import truncated_to
 from commitlake.pipelines.lake.targets.registry import Registration, own_registrations
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry

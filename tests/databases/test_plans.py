@@ -6,10 +6,10 @@ from functools import cache
 
 import pytest
 
-from commitlake.pipelines.lake.feeds import table_json
-from commitlake.pipelines.lake.feeds.evolution import TablePlan
-from commitlake.pipelines.lake.feeds.names import resolved
-from commitlake.pipelines.lake.feeds.planning import plan_round
+from commitlake.pipelines.lake.feeds.model import table_json
+from commitlake.pipelines.lake.feeds.planning.evolution import TablePlan
+from commitlake.pipelines.lake.feeds.planning.names import resolved
+from commitlake.pipelines.lake.feeds.planning.round_plan import plan_round
 from tests.databases.delivery import cut_into_rounds, stored_order
 from tests.databases.doubts import unprovable_tables
 from tests.databases.recording import Recording, recorded_names

@@ -9,7 +9,7 @@ import pytest
 
 from commitlake import PartialFailureError, Store
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC
+from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
 from commitlake.pipelines.workflows.mysql import ranges
 from commitlake.pipelines.workflows.snapshots import choice, loading
 from commitlake.pipelines.workflows.sync.operation import SyncJob

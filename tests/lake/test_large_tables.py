@@ -9,7 +9,7 @@ import pytest
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.lake.feeds.comparison import compare_feed
-from commitlake.pipelines.lake.feeds.tables import before_round
+from commitlake.pipelines.lake.feeds.writing.tables import before_round
 from commitlake.pipelines.lake.targets import cleanup, layout, replaced, rewriting, upkeep
 from commitlake.pipelines.lake.targets.deletion_vectors import marked_rows, vector_file
 from commitlake.pipelines.lake.targets.replaced import Replaced

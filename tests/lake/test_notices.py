@@ -5,15 +5,11 @@ from pyspark.sql import types as t
 
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.lake.feeds.problems import (
-    FeedLocation,
-    new_problem_warnings,
-    problems_of,
-)
-from commitlake.pipelines.lake.feeds.sources import unmatched_warnings
+from commitlake.pipelines.lake.feeds.formats.sources import unmatched_warnings
+from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, TableEntry
+from commitlake.pipelines.lake.feeds.model.problems import FeedLocation, new_problem_warnings, problems_of
 from commitlake.pipelines.lake.targets.columns import RESERVED, portable_schema
 from commitlake.pipelines.lake.targets.definition import Definition
-from commitlake.pipelines.lake.targets.feed_state import FeedState, TableEntry
 from commitlake.pipelines.lake.targets.result import FailureWarnings, MaterializeResult
 from commitlake.pipelines.lake.topics.notices import renaming_notice
 

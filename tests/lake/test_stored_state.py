@@ -8,11 +8,11 @@ from functools import cache
 import pytest
 
 from commitlake import StoreError
-from commitlake.pipelines.lake.feeds import table_json
-from commitlake.pipelines.lake.feeds.source_table import SourceColumn, SourceTable
+from commitlake.pipelines.lake.feeds.model import table_json
+from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, TableEntry
+from commitlake.pipelines.lake.feeds.model.source_table import SourceColumn, SourceTable
 from commitlake.pipelines.lake.targets import stored_json
 from commitlake.pipelines.lake.targets.definition import Definition
-from commitlake.pipelines.lake.targets.feed_state import FeedState, TableEntry
 from tests.paths import DATA
 
 pytestmark = [pytest.mark.quick, pytest.mark.parametrize("release", ["8b6253d", "6c2f4db"])]

@@ -7,24 +7,18 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import Command, StoreError
-from commitlake.pipelines.lake.feeds.evolution import TablePlan
-from commitlake.pipelines.lake.feeds.merging import as_current, merged
-from commitlake.pipelines.lake.feeds.names import linked, resolved
-from commitlake.pipelines.lake.feeds.planning import plan_round
+from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, Round, is_selected
+from commitlake.pipelines.lake.feeds.planning.evolution import TablePlan
+from commitlake.pipelines.lake.feeds.planning.names import linked, resolved
+from commitlake.pipelines.lake.feeds.planning.round_plan import plan_round
 from commitlake.pipelines.lake.feeds.rounds import FeedLog, replay_plan
 from commitlake.pipelines.lake.feeds.survey import surveyed
-from commitlake.pipelines.lake.feeds.tables import changes_of, stored_plan
+from commitlake.pipelines.lake.feeds.writing.merging import as_current, merged
+from commitlake.pipelines.lake.feeds.writing.tables import changes_of, stored_plan
 from commitlake.pipelines.lake.targets.columns import OFFSET
-from commitlake.pipelines.lake.targets.feed_state import (
-    FeedState,
-    Round,
-    TableName,
-    is_selected,
-    state_uri,
-    table_uri,
-)
+from commitlake.pipelines.lake.targets.feed_directory import TableName, state_uri, table_uri
 from commitlake.pipelines.lake.targets.resumption import decide, expect_accepted, find_in_log, rebuild_command
-from commitlake.pipelines.lake.targets.rows import target_session
+from commitlake.pipelines.lake.targets.sessions import target_session
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import OpenStore, Snapshot

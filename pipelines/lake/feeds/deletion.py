@@ -5,24 +5,18 @@ from pyspark.sql import functions as F
 from pyspark.sql import types as t
 
 from commitlake.pipelines.engine.spark_internals.sessions import moved
-from commitlake.pipelines.lake.feeds import table_json
-from commitlake.pipelines.lake.feeds.changes import typed_changes
-from commitlake.pipelines.lake.feeds.events import RowEvent
-from commitlake.pipelines.lake.feeds.evolution import TablePlan
-from commitlake.pipelines.lake.feeds.merging import as_current, identity
-from commitlake.pipelines.lake.feeds.problems import UNSPLIT
+from commitlake.pipelines.lake.feeds.model import table_json
+from commitlake.pipelines.lake.feeds.model.events import RowEvent
+from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, Problem
+from commitlake.pipelines.lake.feeds.model.problems import UNSPLIT
+from commitlake.pipelines.lake.feeds.planning.evolution import TablePlan
 from commitlake.pipelines.lake.feeds.summaries import FORMATS, as_events
 from commitlake.pipelines.lake.feeds.survey import parse, summarize
-from commitlake.pipelines.lake.feeds.tables import TABLE_PROPERTY, stored_state
+from commitlake.pipelines.lake.feeds.writing.changes import typed_changes
+from commitlake.pipelines.lake.feeds.writing.merging import as_current, identity
+from commitlake.pipelines.lake.feeds.writing.tables import TABLE_PROPERTY, stored_state
 from commitlake.pipelines.lake.targets.columns import OFFSET, ORIGINS
-from commitlake.pipelines.lake.targets.feed_state import (
-    FEED_PROPERTY,
-    FeedState,
-    Problem,
-    state_uri,
-    table_uri,
-    table_uris,
-)
+from commitlake.pipelines.lake.targets.feed_directory import FEED_PROPERTY, state_uri, table_uri, table_uris
 from commitlake.pipelines.lake.targets.locations import make_directory
 from commitlake.pipelines.lake.targets.remainders import remainder_messages
 from commitlake.pipelines.lake.targets.target import Target, TargetChange, change_target
@@ -43,8 +37,9 @@ def fenced_tables(feed: Target) -> list[str]:
             )
             change.commit()
 
-    for uri in table_uris(feed, only_pending=True):
-        change_target(feed.spark, uri, create)
+    for name, entry in FeedState.of(feed).tables.items():
+        if not (entry.is_written or entry.stop):
+            change_target(feed.spark, table_uri(feed.uri.rpartition("/")[0], name), create)
     return table_uris(feed)
 
 

@@ -12,8 +12,16 @@ from commitlake.pipelines.engine.runtime.query_size import tune_for_small_data
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.errors import BadInput, CommitConflictError, StoreError, describe_failure
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.lake.feeds import problems
-from commitlake.pipelines.lake.feeds.events import RowEvent
+from commitlake.pipelines.lake.feeds.formats.sources import unmatched_warnings
+from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model.events import RowEvent
+from commitlake.pipelines.lake.feeds.model.feed_state import (
+    LOADS_TOPIC,
+    FeedState,
+    Round,
+    TableEntry,
+    is_selected,
+)
 from commitlake.pipelines.lake.feeds.replays import (
     decide_for_feed,
     furthest_position,
@@ -24,18 +32,12 @@ from commitlake.pipelines.lake.feeds.replays import (
 )
 from commitlake.pipelines.lake.feeds.request import FeedRequest, feed_location
 from commitlake.pipelines.lake.feeds.rounds import FeedLog, FeedRound, round_starts
-from commitlake.pipelines.lake.feeds.sources import unmatched_warnings
 from commitlake.pipelines.lake.feeds.survey import surveyed
 from commitlake.pipelines.lake.targets.columns import OFFSET
 from commitlake.pipelines.lake.targets.definition import Definition
-from commitlake.pipelines.lake.targets.feed_state import (
+from commitlake.pipelines.lake.targets.feed_directory import (
     FEED_PROPERTY,
-    LOADS_TOPIC,
-    FeedState,
-    Round,
-    TableEntry,
     TableName,
-    is_selected,
     open_feed,
     state_uri,
     table_uri,
@@ -55,7 +57,7 @@ from commitlake.pipelines.lake.targets.resumption import (
     find_membership,
     rebuild_command,
 )
-from commitlake.pipelines.lake.targets.rows import SMALL_RANGE_BYTES, target_session
+from commitlake.pipelines.lake.targets.sessions import SMALL_RANGE_BYTES, target_session
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.targets.target import APP_PREFIX, Target, TargetChange, change_target
 from commitlake.pipelines.lake.targets.upkeep import after_refresh, set_deletion_vectors

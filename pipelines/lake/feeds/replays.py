@@ -7,12 +7,13 @@ from itertools import takewhile
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.lake.feeds import problems, sources
-from commitlake.pipelines.lake.feeds.names import resolved
+from commitlake.pipelines.lake.feeds.formats import sources
+from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, Round, TableEntry, is_selected
+from commitlake.pipelines.lake.feeds.planning.names import resolved
 from commitlake.pipelines.lake.feeds.rounds import FeedLog
 from commitlake.pipelines.lake.feeds.survey import surveyed
 from commitlake.pipelines.lake.targets.definition import Definition
-from commitlake.pipelines.lake.targets.feed_state import FeedState, Round, TableEntry, is_selected
 from commitlake.pipelines.lake.targets.position import ABSENT, Position, continues, last_continued
 from commitlake.pipelines.lake.targets.resumption import Resumption, decide, expect_accepted, find_in_log
 from commitlake.pipelines.lake.targets.target import Target

@@ -15,14 +15,23 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
 from commitlake.pipelines.errors import CommitConflictError, StoreError, describe_failure
-from commitlake.pipelines.lake.feeds import problems, sources
-from commitlake.pipelines.lake.feeds.events import RowEvent, StatementEvent, UnreadableEvent
-from commitlake.pipelines.lake.feeds.evolution import TablePlan
-from commitlake.pipelines.lake.feeds.names import linked, resolved
-from commitlake.pipelines.lake.feeds.planning import plan_round, write_order
-from commitlake.pipelines.lake.feeds.source_table import NEVER, SourceTable
+from commitlake.pipelines.lake.feeds.formats import sources
+from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model.events import RowEvent, StatementEvent, UnreadableEvent
+from commitlake.pipelines.lake.feeds.model.feed_state import (
+    ROUND,
+    FeedState,
+    Problem,
+    Round,
+    TableEntry,
+    is_selected,
+)
+from commitlake.pipelines.lake.feeds.model.source_table import NEVER, SourceTable
+from commitlake.pipelines.lake.feeds.planning.evolution import TablePlan
+from commitlake.pipelines.lake.feeds.planning.names import linked, resolved
+from commitlake.pipelines.lake.feeds.planning.round_plan import plan_round, write_order
 from commitlake.pipelines.lake.feeds.survey import Survey
-from commitlake.pipelines.lake.feeds.tables import (
+from commitlake.pipelines.lake.feeds.writing.tables import (
     TableOutcome,
     before_round,
     stored_plan,
@@ -30,16 +39,7 @@ from commitlake.pipelines.lake.feeds.tables import (
     write_table,
 )
 from commitlake.pipelines.lake.targets.definition import Definition
-from commitlake.pipelines.lake.targets.feed_state import (
-    ROUND,
-    FeedState,
-    Problem,
-    Round,
-    TableEntry,
-    TableName,
-    is_selected,
-    table_uri,
-)
+from commitlake.pipelines.lake.targets.feed_directory import TableName, table_uri
 from commitlake.pipelines.lake.targets.position import for_topic, retained_from
 from commitlake.pipelines.lake.targets.rewriting import is_cheap_to_change
 from commitlake.pipelines.lake.targets.target import Target, TargetChange

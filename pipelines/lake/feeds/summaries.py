@@ -6,21 +6,35 @@ from collections.abc import Mapping, Sequence
 from functools import cache, partial
 from typing import Any
 
-from commitlake.pipelines.lake.feeds import canal, debezium, formats, sources
-from commitlake.pipelines.lake.feeds.events import Event, RowEvent, Span, StatementEvent, UnreadableEvent
-from commitlake.pipelines.lake.feeds.formats import FeedFormat
-from commitlake.pipelines.lake.feeds.loads import load_event
-from commitlake.pipelines.lake.feeds.mysql_ddl import (
+from commitlake.pipelines.lake.feeds.formats import canal, debezium, sources
+from commitlake.pipelines.lake.feeds.formats.loads import load_event
+from commitlake.pipelines.lake.feeds.formats.mysql_ddl import parse_ddl
+from commitlake.pipelines.lake.feeds.formats.mysql_tokens import MysqlSyntaxError
+from commitlake.pipelines.lake.feeds.formats.reader import (
+    LOAD,
+    SNAPSHOT,
+    STATEMENT,
+    TRUNCATE,
+    UNATTRIBUTED,
+    UNREADABLE,
+    FeedFormat,
+)
+from commitlake.pipelines.lake.feeds.model.events import (
+    Event,
+    RowEvent,
+    Span,
+    StatementEvent,
+    UnreadableEvent,
+)
+from commitlake.pipelines.lake.feeds.model.statements import (
     UNQUALIFIED,
     OpaqueChange,
     Statement,
     TruncateTable,
-    parse_ddl,
     with_names,
 )
-from commitlake.pipelines.lake.feeds.mysql_tokens import MysqlSyntaxError
 from commitlake.pipelines.lake.targets.definition import Definition
-from commitlake.pipelines.lake.targets.feed_state import TableName
+from commitlake.pipelines.lake.targets.feed_directory import TableName
 
 FORMATS: Mapping[str, FeedFormat] = {"canal": canal, "debezium": debezium}
 # The columns whose least and greatest values make a Span.
@@ -36,26 +50,26 @@ def as_events(groups: Sequence[Mapping[str, Any]], definition: Definition) -> li
         topic, kind = group["topic"], group["kind"]
         common = {"lane": group["lane"], "source": source, "has_positions": group["has_positions"]}
         table = tuple(part for part in (group["database"], group["namespace"], group["table"]) if part)
-        if kind in formats.UNATTRIBUTED:
+        if kind in UNATTRIBUTED:
             events.append(UnreadableEvent(topic, span, kind, group["messages"]))
-        elif kind == formats.LOAD:
+        elif kind == LOAD:
             loaded = load_event(group["statement"], span.last_offset)
-            events.append(loaded or UnreadableEvent(topic, span, formats.UNREADABLE))
-        elif kind == formats.STATEMENT:
+            events.append(loaded or UnreadableEvent(topic, span, UNREADABLE))
+        elif kind == STATEMENT:
             statements = tuple(with_names(each, partial(_prefixed, prefix)) for each in _statements(group))
             database = prefix + group["database"] if group["database"] else UNQUALIFIED
             digest = _digest(group, span)
             events.append(
                 StatementEvent(topic, span, statements, database, group["is_read"], digest=digest, **common)
             )
-        elif kind == formats.TRUNCATE:
+        elif kind == TRUNCATE:
             truncation = TruncateTable(_prefixed(prefix, table))
             events.append(StatementEvent(topic, span, (truncation,), is_in_band=True, **common))
         else:
             shown = shape(group["shape_id"], group["source"], group["shape"], group["key"])
             names = _prefixed(prefix, table), (group["origin"], table)
             details = (group[name] for name in ("is_read", "has_placeholders", "digest"))
-            events.append(RowEvent(topic, span, *names, shown, kind == formats.SNAPSHOT, *details, **common))
+            events.append(RowEvent(topic, span, *names, shown, kind == SNAPSHOT, *details, **common))
     return events
 
 

@@ -12,24 +12,24 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.runtime.query_size import has_one_partition, tune_for_large_data
 from commitlake.pipelines.engine.spark_internals.sessions import moved
-from commitlake.pipelines.lake.feeds import formats
-from commitlake.pipelines.lake.feeds.events import (
+from commitlake.pipelines.lake.feeds.formats.loads import ROWS_QUEUE, loaded_rows
+from commitlake.pipelines.lake.feeds.formats.reader import LOAD, SNAPSHOT, STATEMENT, TRUNCATE, UNREADABLE
+from commitlake.pipelines.lake.feeds.model.events import (
     Event,
     RowEvent,
     Span,
     StatementEvent,
     UnreadableEvent,
 )
-from commitlake.pipelines.lake.feeds.loads import ROWS_QUEUE, loaded_rows
-from commitlake.pipelines.lake.feeds.stamps import may_share_batch_sql
+from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
+from commitlake.pipelines.lake.feeds.model.stamps import may_share_batch_sql
 from commitlake.pipelines.lake.feeds.summaries import BOUNDED, FORMATS, as_events
 from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION
 from commitlake.pipelines.lake.targets.definition import Definition
-from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC
-from commitlake.pipelines.lake.targets.originals import with_original_versions
+from commitlake.pipelines.lake.targets.originals import VERSION_SQL, with_original_versions
 from commitlake.pipelines.lake.targets.position import for_topic, retained_from
 from commitlake.pipelines.lake.targets.remainders import remainder_messages, valid_remainders
-from commitlake.pipelines.lake.targets.rows import SMALL_RANGE_BYTES, VERSION_SQL
+from commitlake.pipelines.lake.targets.sessions import SMALL_RANGE_BYTES
 from commitlake.pipelines.storage.body_schemas.names import MESSAGE
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.log.redactions import IDENTITY
@@ -163,7 +163,7 @@ def _survey(
     for hole in holes_of_log(snapshot):
         if min(starts) <= hole.from_offset < end:
             events += [
-                UnreadableEvent(topic, Span(*[hole.from_offset] * 4), formats.UNREADABLE)
+                UnreadableEvent(topic, Span(*[hole.from_offset] * 4), UNREADABLE)
                 for topic in definition.topics
             ]
     return Survey(parsed, events, snapshot)
@@ -234,8 +234,8 @@ def summarize(
         if stamps
         else "false"
     )
-    single = f"""CASE WHEN kind IN ('{formats.STATEMENT}', '{formats.TRUNCATE}', '{formats.LOAD}') OR {is_near} THEN offset
-        WHEN kind = '{formats.SNAPSHOT}' THEN place END"""
+    single = f"""CASE WHEN kind IN ('{STATEMENT}', '{TRUNCATE}', '{LOAD}') OR {is_near} THEN offset
+        WHEN kind = '{SNAPSHOT}' THEN place END"""
     parts = (
         single,
         interval("offset", {_ANY_TABLE: {*sorted(offsets)[1:]}} if len(offsets) > 1 else None, "L"),

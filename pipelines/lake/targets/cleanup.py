@@ -19,7 +19,7 @@ from commitlake.pipelines.engine.spark_internals.delta_transaction import (
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.errors import CommitConflictError, describe_failure
 from commitlake.pipelines.lake.targets.deletion_vectors import ended_vector_files, vector_file
-from commitlake.pipelines.lake.targets.feed_state import BASE_VERSION, open_registered, table_uris
+from commitlake.pipelines.lake.targets.feed_directory import BASE_VERSION, open_registered, table_uris
 from commitlake.pipelines.lake.targets.registry import own_registrations
 from commitlake.pipelines.lake.targets.replaced import (
     DEFAULT_HOURS,

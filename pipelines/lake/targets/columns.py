@@ -1,7 +1,7 @@
 """The columns of a target: those that identify a row's message, portable names, and schema changes."""
 
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from pyspark.sql import types as t
 
@@ -143,3 +143,18 @@ def _leaves(data_type: t.DataType, path: tuple[str, ...]) -> Iterator[tuple[tupl
         yield from _leaves(data_type.valueType, (*path, "[value]"))
     else:
         yield path, data_type
+
+
+def named_columns(schema: t.StructType, option: str, names: Sequence[str]) -> list[str]:
+    """Return the schema's spelling of lowercase column names. Raises BadInput unless each is a column of single values."""
+    by_name = {field.name.lower(): field for field in schema}
+    for name in names:
+        if name not in by_name or not isinstance(by_name[name].dataType, t.AtomicType):
+            found = f"a {by_name[name].dataType.typeName()}" if name in by_name else "not a column"
+            usable = ", ".join(field.name for field in schema if isinstance(field.dataType, t.AtomicType))
+            raise BadInput(
+                f"{option}: {name!r} is {found}; expected one of {usable}. To use a nested field or an expression, make "
+                "it a column with --select.",
+                code="INVALID_TARGET_COLUMN",
+            )
+    return [by_name[name].name for name in names]

@@ -9,7 +9,7 @@ from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.lake.targets.feed_state import STATE_DIRECTORY, open_feed
+from commitlake.pipelines.lake.targets.feed_directory import STATE_DIRECTORY, open_feed
 from commitlake.pipelines.lake.targets.registry import all_registrations
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.storage.store.commit_safety import PROBE_FILE

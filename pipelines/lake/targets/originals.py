@@ -25,12 +25,25 @@ from commitlake.pipelines.storage.rocketmq.published import (
     resend_word,
 )
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
-from commitlake.pipelines.storage.rocketmq.upstream import is_archived
+from commitlake.pipelines.storage.rocketmq.upstream import ARCHIVE_WORD, is_archived
 from commitlake.pipelines.storage.store.log_id import shared_log_id
 from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.sql_text import quoted_name
 from commitlake.schemas import ARCHIVE_POSITIONS, COMMITLOG
+
+# A message that was sent again keeps the place of its original. Redrives record that offset. A broker's retries have it at
+# the end of ORIGIN_MESSAGE_ID, which refers to this log if it starts with the same store host as the message's own id.
+# For archived messages it never does, and `with_original_versions` finds their place.
+_ORIGIN_ID = "message.properties['ORIGIN_MESSAGE_ID']"
+VERSION_SQL = f"""least(
+    message.physical_offset,
+    IF(message.purpose = 'redrive', message.origin_offset, NULL),
+    IF({_ORIGIN_ID} RLIKE '^([0-9A-F]{{32}}|[0-9A-F]{{56}})$'
+       AND NOT startswith(message.append_id, '{ARCHIVE_WORD} ')
+       AND (message.purpose = 'redrive'
+            OR left({_ORIGIN_ID}, length({_ORIGIN_ID}) - 16) = left(message.message_id, length(message.message_id) - 16)),
+       try_cast(conv(right({_ORIGIN_ID}, 16), 16, 10) AS BIGINT), NULL))"""
 
 # The version of a copy whose original has expired or precedes the archive. It is below every log start offset.
 BEFORE_THE_LOG = -1

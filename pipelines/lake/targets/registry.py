@@ -7,7 +7,7 @@ inherited, and each target names its owner, which a refresh checks in the same t
 import json
 from dataclasses import dataclass
 
-from commitlake.pipelines.lake.targets.feed_state import open_registered, table_uris
+from commitlake.pipelines.lake.targets.feed_directory import open_registered, table_uris
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.storage.store.lock import is_same_directory
 from commitlake.pipelines.storage.store.plan import Plan

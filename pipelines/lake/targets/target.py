@@ -28,7 +28,7 @@ from commitlake.pipelines.engine.spark_internals.delta_transaction import (
 )
 from commitlake.pipelines.engine.spark_internals.sessions import cloned, make_active, moved
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION
+from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION, named_columns
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.deletion_vectors import VECTORS_PROPERTY, with_last_uses, write_vectors
 from commitlake.pipelines.lake.targets.foreign_changes import APP_PREFIX as APP_PREFIX
@@ -41,7 +41,7 @@ from commitlake.pipelines.lake.targets.foreign_changes import (
 )
 from commitlake.pipelines.lake.targets.position import Position
 from commitlake.pipelines.lake.targets.replaced import Replaced, displaced_bytes
-from commitlake.pipelines.lake.targets.rows import named_columns, target_session
+from commitlake.pipelines.lake.targets.sessions import target_session
 from commitlake.pipelines.storage.store.commit_safety import expect_safe_commits
 from commitlake.pipelines.storage.store.format_version import FORMAT_VERSION
 from commitlake.pipelines.storage.store.lock import is_same_directory, under_lock

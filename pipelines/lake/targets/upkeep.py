@@ -19,7 +19,7 @@ from commitlake.pipelines.lake.targets.cleanup import (
 from commitlake.pipelines.lake.targets.layout import Layout, live_bytes
 from commitlake.pipelines.lake.targets.replaced import DEFAULT_HOURS, MAX_HELD_FILES, Replaced
 from commitlake.pipelines.lake.targets.rewriting import RowWriter
-from commitlake.pipelines.lake.targets.rows import target_session
+from commitlake.pipelines.lake.targets.sessions import target_session
 from commitlake.pipelines.lake.targets.target import TargetChange, change_target
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.threads import spark_thread_pool

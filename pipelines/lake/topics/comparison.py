@@ -7,7 +7,7 @@ from commitlake.pipelines.errors import Command, StoreError
 from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION
 from commitlake.pipelines.lake.targets.position import for_topic
 from commitlake.pipelines.lake.targets.resumption import decide, expect_accepted
-from commitlake.pipelines.lake.targets.rows import target_rows, target_session, topic_messages
+from commitlake.pipelines.lake.targets.sessions import target_session
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.lake.topics.deleted_keys import as_tombstones, read_tombstones
 from commitlake.pipelines.lake.topics.refresh import (
@@ -15,6 +15,7 @@ from commitlake.pipelines.lake.topics.refresh import (
     find_resumption,
     requested_definition,
 )
+from commitlake.pipelines.lake.topics.rows import target_rows, topic_messages
 from commitlake.pipelines.lake.topics.upsert import (
     IS_DELETION,
     IS_SKIPPED,

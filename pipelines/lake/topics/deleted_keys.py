@@ -15,9 +15,8 @@ from pyspark.sql import types as t
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import STRICT_READ
 from commitlake.pipelines.engine.spark_internals.sessions import moved
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION
+from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION, named_columns
 from commitlake.pipelines.lake.targets.definition import Definition
-from commitlake.pipelines.lake.targets.rows import named_columns
 from commitlake.pipelines.lake.targets.target import APP_PREFIX, Target, TargetChange
 from commitlake.pipelines.storage.rocketmq.redaction import ERASED_MARK, ROCKETMQ_BITS
 from commitlake.pipelines.storage.store.old_files import (

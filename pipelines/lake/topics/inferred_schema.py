@@ -13,9 +13,9 @@ from pyspark.sql.types import StructType
 from commitlake.pipelines.formatting import listed
 from commitlake.pipelines.lake.targets.columns import only_adds_fields
 from commitlake.pipelines.lake.targets.position import for_topic
-from commitlake.pipelines.lake.targets.rows import stored_messages
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.lake.topics.expired_values import expired_shape
+from commitlake.pipelines.lake.topics.rows import stored_messages
 from commitlake.pipelines.storage.body_schemas.compatibility import type_changes
 from commitlake.pipelines.storage.body_schemas.inferred import record_inferred
 from commitlake.pipelines.storage.body_schemas.options import flag

@@ -36,13 +36,7 @@ from commitlake.pipelines.lake.targets.resumption import (
     mark_for_erasures,
     unapplied_truncation,
 )
-from commitlake.pipelines.lake.targets.rows import (
-    SMALL_RANGE_BYTES,
-    body_field_names,
-    earliest_version,
-    target_rows,
-    topic_messages,
-)
+from commitlake.pipelines.lake.targets.sessions import SMALL_RANGE_BYTES
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.targets.target import Target, TargetChange, change_target, row_count
 from commitlake.pipelines.lake.targets.upkeep import after_refresh
@@ -54,6 +48,12 @@ from commitlake.pipelines.lake.topics.rewinding import (
     has_inferred_schema,
     rewind,
     without_deletions,
+)
+from commitlake.pipelines.lake.topics.rows import (
+    body_field_names,
+    earliest_version,
+    target_rows,
+    topic_messages,
 )
 from commitlake.pipelines.lake.topics.schema_changes import first_reinterpreted
 from commitlake.pipelines.lake.topics.shared_scan import SharedScan

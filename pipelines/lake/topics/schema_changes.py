@@ -11,7 +11,7 @@ from pyspark.sql import types as t
 from commitlake.pipelines.lake.targets.columns import only_adds_fields
 from commitlake.pipelines.lake.targets.position import Position, schema_hashes
 from commitlake.pipelines.lake.targets.remainders import topic_remainders
-from commitlake.pipelines.lake.targets.rows import stored_messages
+from commitlake.pipelines.lake.topics.rows import stored_messages
 from commitlake.pipelines.storage.body_schemas.decoding import decode_payload_sql
 from commitlake.pipelines.storage.body_schemas.jars import enable_decoding
 from commitlake.pipelines.storage.body_schemas.names import MESSAGE

@@ -15,7 +15,8 @@ from pyspark.sql.types import StructType
 from commitlake.pipelines.engine.runtime.query_size import tune_for_small_data
 from commitlake.pipelines.engine.spark_internals.sessions import make_active, moved
 from commitlake.pipelines.lake.targets.position import fingerprint_before
-from commitlake.pipelines.lake.targets.rows import SMALL_RANGE_BYTES, log_messages, target_session
+from commitlake.pipelines.lake.targets.sessions import SMALL_RANGE_BYTES, target_session
+from commitlake.pipelines.lake.topics.rows import log_messages
 from commitlake.pipelines.storage.body_schemas.shapes import Sample, summarize
 from commitlake.pipelines.storage.body_schemas.versions import SchemaVersion, read_histories
 from commitlake.pipelines.storage.body_schemas.widening import unknown_parts, widen

@@ -17,10 +17,9 @@ from pyspark.sql.types import StructType
 
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
 from commitlake.pipelines.lake.targets import rewriting
-from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION
+from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION, named_columns
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.rewriting import MAX_BROADCAST_KEYS, ROW, OutdatedRows, RowWriter
-from commitlake.pipelines.lake.targets.rows import named_columns
 from commitlake.pipelines.lake.targets.target import FILE, TargetChange
 from commitlake.pipelines.lake.topics.deleted_keys import (
     KEY_HASH,

@@ -9,9 +9,10 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.lake.feeds.formats import IMAGE
+from commitlake.pipelines.lake.feeds.formats.reader import IMAGE
+from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState
 from commitlake.pipelines.lake.feeds.request import matching_topics
-from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC, FeedState, open_feed
+from commitlake.pipelines.lake.targets.feed_directory import open_feed
 from commitlake.pipelines.lake.targets.registry import all_registrations, masters_targets
 from commitlake.pipelines.maintenance.erase.predicate import ROW_ID, Predicate
 from commitlake.pipelines.storage.log.redactions import IDENTITY

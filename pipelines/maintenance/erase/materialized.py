@@ -14,7 +14,7 @@ from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.deletion import advance_erasure_mark, delete_messages
 from commitlake.pipelines.lake.feeds.deletion import fenced_tables, mark_unsplit
 from commitlake.pipelines.lake.targets.columns import OFFSET
-from commitlake.pipelines.lake.targets.feed_state import is_feed, open_registered, table_uris
+from commitlake.pipelines.lake.targets.feed_directory import is_feed, open_registered, table_uris
 from commitlake.pipelines.lake.targets.position import continues
 from commitlake.pipelines.lake.targets.registry import own_registrations
 from commitlake.pipelines.lake.targets.resumption import rebuild_command, unapplied_truncation

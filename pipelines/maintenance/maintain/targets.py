@@ -7,12 +7,12 @@ from pyspark.sql.types import StructType
 from commitlake.pipelines.errors import describe_failure
 from commitlake.pipelines.lake.status import target_statuses
 from commitlake.pipelines.lake.targets.cleanup import delete_replaced_files, own_listed_hours
-from commitlake.pipelines.lake.targets.feed_state import open_registered, table_uris
+from commitlake.pipelines.lake.targets.feed_directory import open_registered, table_uris
 from commitlake.pipelines.lake.targets.foreign_changes import LOST_COMMIT
 from commitlake.pipelines.lake.targets.layout import Layout
 from commitlake.pipelines.lake.targets.replaced import DEFAULT_HOURS
 from commitlake.pipelines.lake.targets.resumption import rebuild_command
-from commitlake.pipelines.lake.targets.rows import target_session
+from commitlake.pipelines.lake.targets.sessions import target_session
 from commitlake.pipelines.lake.targets.target import Target, change_target
 from commitlake.pipelines.lake.targets.upkeep import compact
 from commitlake.pipelines.lake.topics.deleted_keys import has_exposed_tombstones, secure_tombstones

@@ -2,9 +2,9 @@
 
 from commitlake.pipelines.engine.spark_internals.jdbc import JdbcConnection
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.lake.feeds.loads import LoadedTable
-from commitlake.pipelines.lake.feeds.mysql_types import parse_type
-from commitlake.pipelines.lake.targets.feed_state import TableName
+from commitlake.pipelines.lake.feeds.formats.loads import LoadedTable
+from commitlake.pipelines.lake.feeds.formats.mysql_types import parse_type
+from commitlake.pipelines.lake.targets.feed_directory import TableName
 from commitlake.pipelines.workflows.mysql.source import MysqlSource
 
 OF_TABLE = "WHERE table_schema = ? AND table_name = ?"

@@ -4,8 +4,8 @@ from collections.abc import Iterator, Sequence
 from itertools import takewhile
 
 from commitlake.pipelines.engine.spark_internals.jdbc import JdbcConnection
-from commitlake.pipelines.lake.feeds.loads import LoadedTable
-from commitlake.pipelines.lake.feeds.mysql_types import parse_type
+from commitlake.pipelines.lake.feeds.formats.loads import LoadedTable
+from commitlake.pipelines.lake.feeds.formats.mysql_types import parse_type
 from commitlake.pipelines.workflows.mysql.catalog import OF_TABLE, quoted
 
 # The limits of one range. Each is one short query, so a load holds back neither ALTER TABLE nor InnoDB's purge for long.

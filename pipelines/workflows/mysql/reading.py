@@ -6,9 +6,9 @@ from functools import reduce
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.lake.feeds.column_types import ColumnType
-from commitlake.pipelines.lake.feeds.loads import LoadedTable
-from commitlake.pipelines.lake.feeds.mysql_types import parse_type
+from commitlake.pipelines.lake.feeds.formats.loads import LoadedTable
+from commitlake.pipelines.lake.feeds.formats.mysql_types import parse_type
+from commitlake.pipelines.lake.feeds.model.column_types import ColumnType
 from commitlake.pipelines.workflows.mysql.catalog import quoted
 from commitlake.pipelines.workflows.mysql.source import DRIVER, SESSION, MysqlSource
 

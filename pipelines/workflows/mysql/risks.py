@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from commitlake.pipelines.engine.spark_internals.jdbc import JdbcConnection
-from commitlake.pipelines.lake.targets.feed_state import TableName
+from commitlake.pipelines.lake.targets.feed_directory import TableName
 from commitlake.pipelines.workflows.mysql.catalog import quoted
 from commitlake.pipelines.workflows.mysql.visibility import optional_rows
 

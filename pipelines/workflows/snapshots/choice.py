@@ -3,18 +3,18 @@
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
-from commitlake.pipelines.lake.feeds import problems
-from commitlake.pipelines.lake.feeds.loads import LoadedTable
-from commitlake.pipelines.lake.feeds.source_table import SourceTable
-from commitlake.pipelines.lake.targets.definition import Definition
-from commitlake.pipelines.lake.targets.feed_state import (
+from commitlake.pipelines.lake.feeds.formats.loads import LoadedTable
+from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model.feed_state import (
     LOADS_TOPIC,
     FeedState,
     Loaded,
     Problem,
-    TableName,
     is_selected,
 )
+from commitlake.pipelines.lake.feeds.model.source_table import SourceTable
+from commitlake.pipelines.lake.targets.definition import Definition
+from commitlake.pipelines.lake.targets.feed_directory import TableName
 
 _MINUTE_MS, _DAY_MS = 60_000, 86_400_000
 # Canal may be this far behind without a warning.

@@ -17,10 +17,10 @@ from commitlake.pipelines.engine.spark_internals.files import hadoop_path, lengt
 from commitlake.pipelines.engine.spark_internals.jdbc import JdbcConnection
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.lake.feeds.events import Load
-from commitlake.pipelines.lake.feeds.loads import MARKERS_QUEUE, LoadedTable
-from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC
-from commitlake.pipelines.lake.targets.rows import target_session
+from commitlake.pipelines.lake.feeds.formats.loads import MARKERS_QUEUE, LoadedTable
+from commitlake.pipelines.lake.feeds.model.events import Load
+from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
+from commitlake.pipelines.lake.targets.sessions import target_session
 from commitlake.pipelines.messaging.inputs.files import InputListing
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.produce.put_input import PutOptions, put_input

@@ -10,8 +10,8 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.lake.feeds.loads import ROWS_QUEUE, LoadedTable
-from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC
+from commitlake.pipelines.lake.feeds.formats.loads import ROWS_QUEUE, LoadedTable
+from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
 
 # A message gets rows until it has this size. An erasure searches a message once for each of its rows.
 MESSAGE_BYTES = 32 * 1024

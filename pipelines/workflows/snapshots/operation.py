@@ -11,20 +11,13 @@ from itertools import takewhile
 
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.formatting import duration, listed, plural
-from commitlake.pipelines.lake.feeds import sources
-from commitlake.pipelines.lake.feeds.loads import MARKERS_QUEUE
-from commitlake.pipelines.lake.feeds.problems import problems_of
-from commitlake.pipelines.lake.feeds.tables import stored_plan
+from commitlake.pipelines.lake.feeds.formats import sources
+from commitlake.pipelines.lake.feeds.formats.loads import MARKERS_QUEUE
+from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState, Loaded, Problem
+from commitlake.pipelines.lake.feeds.model.problems import problems_of
+from commitlake.pipelines.lake.feeds.writing.tables import stored_plan
 from commitlake.pipelines.lake.targets.definition import Definition
-from commitlake.pipelines.lake.targets.feed_state import (
-    LOADS_TOPIC,
-    FeedState,
-    Loaded,
-    Problem,
-    TableName,
-    open_feed,
-    table_uri,
-)
+from commitlake.pipelines.lake.targets.feed_directory import TableName, open_feed, table_uri
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.messaging.consume.options import expect_number
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_make_topics, read_topics

@@ -11,10 +11,9 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
-from commitlake.pipelines.lake.feeds.recognition import recognize, unsupported_format
+from commitlake.pipelines.lake.feeds.formats.recognition import recognize, unsupported_format
 from commitlake.pipelines.lake.targets.position import ABSENT
 from commitlake.pipelines.lake.targets.registry import own_registrations
-from commitlake.pipelines.lake.targets.rows import stored_messages
 from commitlake.pipelines.lake.targets.target import Target, row_count
 from commitlake.pipelines.lake.topics.inferred_schema import first_fields
 from commitlake.pipelines.storage.body_schemas.proposal import detected_options, has_only_data_keys

@@ -15,9 +15,10 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import listed
-from commitlake.pipelines.lake.feeds.recognition import recognize
+from commitlake.pipelines.lake.feeds.formats.recognition import recognize
+from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
 from commitlake.pipelines.lake.operation import MaterializeResult
-from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC, open_feed
+from commitlake.pipelines.lake.targets.feed_directory import open_feed
 from commitlake.pipelines.lake.targets.registry import own_registrations
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.targets.target import Target

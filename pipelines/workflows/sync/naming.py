@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.lake.catalog import LakeCatalog, Sources, feed_sources
-from commitlake.pipelines.lake.targets.feed_state import open_feed
+from commitlake.pipelines.lake.targets.feed_directory import open_feed
 
 
 @dataclass(frozen=True)

@@ -6,9 +6,10 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
 from commitlake.pipelines.lake.feeds.operation import materialize_feed
 from commitlake.pipelines.lake.operation import MaterializeResult, materialize, materialize_topic
-from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC, open_registered
+from commitlake.pipelines.lake.targets.feed_directory import open_registered
 from commitlake.pipelines.lake.targets.registry import plan_unregister
 from commitlake.pipelines.lake.targets.resumption import DIVERGED, SCHEMA_CHANGED
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing

@@ -5,11 +5,11 @@ import json
 import pytest
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.lake.feeds import tables
-from commitlake.pipelines.lake.feeds.events import Load
-from commitlake.pipelines.lake.feeds.loads import MARKERS_QUEUE, ROWS_QUEUE, LoadedTable
+from commitlake.pipelines.lake.feeds.formats.loads import MARKERS_QUEUE, ROWS_QUEUE, LoadedTable
+from commitlake.pipelines.lake.feeds.model.events import Load
+from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
 from commitlake.pipelines.lake.feeds.rounds import FeedLog
-from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC
+from commitlake.pipelines.lake.feeds.writing import tables
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from tests.lake.feeds.messages import Feed, canal_ddl, canal_rows, person
 from tests.lake.feeds.recordings import log_row

@@ -12,8 +12,9 @@ from deltalake import DeltaTable
 from commitlake.jobs import materialize as materialize_job
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.lake.feeds import rounds, tables
+from commitlake.pipelines.lake.feeds import rounds
 from commitlake.pipelines.lake.feeds.comparison import compare_feed
+from commitlake.pipelines.lake.feeds.writing import tables
 from commitlake.pipelines.lake.status import target_statuses
 from commitlake.pipelines.lake.targets import rewriting
 from commitlake.pipelines.maintenance.maintain.targets import maintain_targets

@@ -2,11 +2,11 @@
 
 import pytest
 
-from commitlake.pipelines.lake.feeds import problems, table_json
-from commitlake.pipelines.lake.feeds.evolution import TablePlan
-from commitlake.pipelines.lake.feeds.names import resolved
-from commitlake.pipelines.lake.feeds.planning import plan_round
-from commitlake.pipelines.lake.feeds.recognition import unsupported_format
+from commitlake.pipelines.lake.feeds.formats.recognition import unsupported_format
+from commitlake.pipelines.lake.feeds.model import problems, table_json
+from commitlake.pipelines.lake.feeds.planning.evolution import TablePlan
+from commitlake.pipelines.lake.feeds.planning.names import resolved
+from commitlake.pipelines.lake.feeds.planning.round_plan import plan_round
 from tests.lake.feeds.messages import canal_ddl, canal_rows, person
 from tests.lake.feeds.summaries import events_from, group_of
 

@@ -5,16 +5,14 @@ from functools import cache
 
 import pytest
 
-from commitlake.pipelines.lake.feeds import debezium, problems, table_json
-from commitlake.pipelines.lake.feeds.evolution import TablePlan
-from commitlake.pipelines.lake.feeds.mysql_ddl import parse_ddl
-from commitlake.pipelines.lake.feeds.names import resolved
-from commitlake.pipelines.lake.feeds.planning import (
-    plan_round,
-    write_order,
-)
-from commitlake.pipelines.lake.feeds.recognition import recognize
-from commitlake.pipelines.lake.feeds.source_table import SourceTable
+from commitlake.pipelines.lake.feeds.formats import debezium
+from commitlake.pipelines.lake.feeds.formats.mysql_ddl import parse_ddl
+from commitlake.pipelines.lake.feeds.formats.recognition import recognize
+from commitlake.pipelines.lake.feeds.model import problems, table_json
+from commitlake.pipelines.lake.feeds.model.source_table import SourceTable
+from commitlake.pipelines.lake.feeds.planning.evolution import TablePlan
+from commitlake.pipelines.lake.feeds.planning.names import resolved
+from commitlake.pipelines.lake.feeds.planning.round_plan import plan_round, write_order
 from tests.lake.feeds.messages import canal_ddl, canal_rows
 from tests.lake.feeds.recordings import NAMES, recording
 from tests.lake.feeds.summaries import events_from, events_of, group_of

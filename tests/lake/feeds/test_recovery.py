@@ -6,7 +6,8 @@ from unittest.mock import patch
 import pytest
 
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.lake.feeds import rounds, tables
+from commitlake.pipelines.lake.feeds import rounds
+from commitlake.pipelines.lake.feeds.writing import tables
 from commitlake.pipelines.lake.status import target_statuses
 from commitlake.pipelines.monitoring.report import targets
 from commitlake.pipelines.monitoring.report.queries import run_queries

@@ -3,13 +3,11 @@
 import pytest
 
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.lake.feeds import problems
-from commitlake.pipelines.lake.feeds.column_types import TEXT
-from commitlake.pipelines.lake.feeds.loads import LoadedTable
+from commitlake.pipelines.lake.feeds.formats.loads import LoadedTable
+from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model.column_types import TEXT
 from commitlake.pipelines.lake.feeds.replays import note_left_out
-from commitlake.pipelines.lake.feeds.source_table import SourceColumn, SourceTable
 from commitlake.pipelines.lake.targets.definition import Definition
-from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC, FeedState, Loaded, Problem, TableEntry
 from commitlake.pipelines.workflows.snapshots.choice import (
     as_canal_sends_it,
     may_have_missed_a_statement,

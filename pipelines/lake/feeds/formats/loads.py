@@ -15,9 +15,10 @@ from dataclasses import dataclass
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.lake.feeds import canal, formats
-from commitlake.pipelines.lake.feeds.events import Load, RowEvent, Span
-from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC
+from commitlake.pipelines.lake.feeds.formats import canal
+from commitlake.pipelines.lake.feeds.formats.reader import SNAPSHOT
+from commitlake.pipelines.lake.feeds.model.events import Load, RowEvent, Span
+from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
 
 ROWS_QUEUE, MARKERS_QUEUE = 0, 1
 # No message of Canal has this shape id, unless its hash is 0.
@@ -64,7 +65,7 @@ def loaded_rows(messages: DataFrame, event: RowEvent) -> DataFrame:
     assert event.load is not None
     database, table = event.sent_as[1]
     header = {
-        "kind": formats.SNAPSHOT, "database": database, "table": table, "origin": LOADS_TOPIC, "lane": "", "op": "INIT",
+        "kind": SNAPSHOT, "database": database, "table": table, "origin": LOADS_TOPIC, "lane": "", "op": "INIT",
         "place": event.load.barrier, "shape_id": _SHAPE_ID, "time_ms": 0, "stamp": 0, "digest": 0,
     }  # fmt: skip
     # A row's values are all in quotes, so only the envelope can match, wherever an erasure's remainder has its fields.

@@ -4,10 +4,10 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Literal
 
-from commitlake.pipelines.lake.feeds.column_types import ColumnType
-from commitlake.pipelines.lake.feeds.mysql_ddl import Statement
-from commitlake.pipelines.lake.feeds.stamps import Mark
-from commitlake.pipelines.lake.targets.feed_state import TableName
+from commitlake.pipelines.lake.feeds.model.column_types import ColumnType
+from commitlake.pipelines.lake.feeds.model.stamps import Mark
+from commitlake.pipelines.lake.feeds.model.statements import Statement
+from commitlake.pipelines.lake.targets.feed_directory import TableName
 
 # How a source reveals schema changes. Canal and Debezium's MySQL connector send statements, and `other` sends none.
 Source = Literal["canal", "mysql", "other"]

@@ -8,12 +8,17 @@ from collections.abc import Sequence
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.lake.feeds import problems
-from commitlake.pipelines.lake.feeds.changes import fill_of, key_indexes, ordering_columns, position_literal
-from commitlake.pipelines.lake.feeds.column_types import converted
-from commitlake.pipelines.lake.feeds.evolution import TablePlan
-from commitlake.pipelines.lake.feeds.source_table import ERA
-from commitlake.pipelines.lake.feeds.stamps import may_share_batch_sql
+from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model.column_types import converted
+from commitlake.pipelines.lake.feeds.model.source_table import ERA
+from commitlake.pipelines.lake.feeds.model.stamps import may_share_batch_sql
+from commitlake.pipelines.lake.feeds.planning.evolution import TablePlan
+from commitlake.pipelines.lake.feeds.writing.changes import (
+    fill_of,
+    key_indexes,
+    ordering_columns,
+    position_literal,
+)
 from commitlake.pipelines.lake.targets.columns import OFFSET, ORIGINS
 from commitlake.pipelines.storage.store.sql_text import text_literal
 

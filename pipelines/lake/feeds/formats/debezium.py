@@ -6,14 +6,13 @@ from contextlib import suppress
 
 from pyspark.sql import DataFrame
 
-from commitlake.pipelines.lake.feeds.debezium_values import (
+from commitlake.pipelines.lake.feeds.formats.debezium_values import (
     PLACEHOLDERS,
     decode,
     field_type,
     with_marked_numbers,
 )
-from commitlake.pipelines.lake.feeds.events import Shape, ShapeField
-from commitlake.pipelines.lake.feeds.formats import (
+from commitlake.pipelines.lake.feeds.formats.reader import (
     IMAGE,
     ROWS,
     SNAPSHOT,
@@ -21,6 +20,7 @@ from commitlake.pipelines.lake.feeds.formats import (
     TRUNCATE,
     UNREADABLE,
 )
+from commitlake.pipelines.lake.feeds.model.events import Shape, ShapeField
 from commitlake.pipelines.storage.store.sql_text import text_literal
 
 __all__ = ["decode", "images", "parse", "shape"]

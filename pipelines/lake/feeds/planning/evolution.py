@@ -7,23 +7,14 @@ mapped by their position. A statement that arrives late and changes values is a 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from commitlake.pipelines.lake.feeds import problems
-from commitlake.pipelines.lake.feeds.column_types import (
-    UNSIGNED_BIGINT,
-    ColumnType,
-    keeps_values,
-)
-from commitlake.pipelines.lake.feeds.events import RowEvent, Shape, ShapeField, Source
-from commitlake.pipelines.lake.feeds.mysql_ddl import AlterTable, CreateTable
-from commitlake.pipelines.lake.feeds.mysql_types import ColumnDefinition
-from commitlake.pipelines.lake.feeds.source_table import (
-    NEVER,
-    SourceColumn,
-    SourceTable,
-    Watermark,
-)
-from commitlake.pipelines.lake.feeds.stamps import follows_restart
-from commitlake.pipelines.lake.targets.feed_state import Loaded, Problem, TableName
+from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model.column_types import UNSIGNED_BIGINT, ColumnType, keeps_values
+from commitlake.pipelines.lake.feeds.model.events import RowEvent, Shape, ShapeField, Source
+from commitlake.pipelines.lake.feeds.model.feed_state import Loaded, Problem
+from commitlake.pipelines.lake.feeds.model.source_table import NEVER, SourceColumn, SourceTable, Watermark
+from commitlake.pipelines.lake.feeds.model.stamps import follows_restart
+from commitlake.pipelines.lake.feeds.model.statements import AlterTable, ColumnDefinition, CreateTable
+from commitlake.pipelines.lake.targets.feed_directory import TableName
 
 # A load counts as a repeat of one that ended less than this before it.
 _REPEAT_MS = 2 * 86_400_000

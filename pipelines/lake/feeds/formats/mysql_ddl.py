@@ -1,15 +1,21 @@
 """Parse the MySQL statements that change a table's name, columns, key or rows."""
 
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterator
 
-from commitlake.pipelines.lake.feeds.mysql_tokens import (
-    MysqlSyntaxError,
-    TokenReader,
-    tokenize,
+from commitlake.pipelines.lake.feeds.formats.mysql_tokens import MysqlSyntaxError, TokenReader, tokenize
+from commitlake.pipelines.lake.feeds.formats.mysql_types import read_column
+from commitlake.pipelines.lake.feeds.model.statements import (
+    UNQUALIFIED,
+    AlterTable,
+    ColumnDefinition,
+    CreateTable,
+    DropTable,
+    OpaqueChange,
+    RenameTable,
+    Statement,
+    TruncateTable,
 )
-from commitlake.pipelines.lake.feeds.mysql_types import ColumnDefinition, read_column
-from commitlake.pipelines.lake.targets.feed_state import TableName
+from commitlake.pipelines.lake.targets.feed_directory import TableName
 
 _NOT_COLUMNS = {
     "INDEX",
@@ -27,84 +33,6 @@ _UNLOGGED = (
     "DROP PARTITION", "TRUNCATE PARTITION", "EXCHANGE PARTITION", "DISCARD PARTITION", "IMPORT PARTITION",
     "DISCARD TABLESPACE", "IMPORT TABLESPACE", "CONVERT PARTITION", "CONVERT TABLE",
 )  # fmt: skip
-
-
-# The database of a name that has none, until that of the session is known.
-UNQUALIFIED = ""
-
-
-@dataclass
-class _OnTable:
-    table: TableName
-
-    @property
-    def names(self) -> tuple[TableName, ...]:
-        """The tables that it changes."""
-        return (self.table,)
-
-
-@dataclass
-class CreateTable(_OnTable):
-    """CREATE TABLE, with its columns or `like` another table."""
-
-    columns: list[ColumnDefinition] = field(default_factory=list)
-    key: list[str] = field(default_factory=list)
-    like: TableName | None = None
-    may_exist: bool = False
-
-
-@dataclass
-class AlterTable(_OnTable):
-    """The clauses of ALTER TABLE. All names on the left refer to the table before the statement.
-
-    Attributes:
-        key: The new primary key. None if it stays.
-    """
-
-    added: list[ColumnDefinition] = field(default_factory=list)
-    dropped: list[str] = field(default_factory=list)
-    changed: dict[str, ColumnDefinition] = field(default_factory=dict)
-    renamed: dict[str, str] = field(default_factory=dict)
-    key: list[str] | None = None
-
-
-@dataclass
-class RenameTable(_OnTable):
-    to: TableName
-
-    @property
-    def names(self) -> tuple[TableName, ...]:
-        return self.table, self.to
-
-
-@dataclass
-class DropTable(_OnTable):
-    """DROP TABLE, or DROP DATABASE if the name has only one part."""
-
-
-@dataclass
-class TruncateTable(_OnTable):
-    pass
-
-
-@dataclass
-class OpaqueChange(_OnTable):
-    """A statement whose effect on a table's rows is unknown. `kind` is the problem to report, if it has its own."""
-
-    clause: str
-    kind: str | None = None
-
-
-Statement = CreateTable | AlterTable | RenameTable | DropTable | TruncateTable | OpaqueChange
-
-
-def with_names(statement: Statement, convert: Callable[[TableName], TableName]) -> Statement:
-    """Convert the name of each table in a statement."""
-    if isinstance(statement, RenameTable):
-        return RenameTable(convert(statement.table), convert(statement.to))
-    if isinstance(statement, CreateTable) and statement.like:
-        statement = replace(statement, like=convert(statement.like))
-    return replace(statement, table=convert(statement.table))
 
 
 def parse_ddl(sql: str, database: str = UNQUALIFIED) -> list[Statement]:

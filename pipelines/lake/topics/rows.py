@@ -1,4 +1,4 @@
-"""Derive a target's rows from a range of the log."""
+"""Derive a topic's rows from a range of the log."""
 
 import re
 from collections.abc import Sequence
@@ -7,13 +7,19 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as t
 
-from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
 from commitlake.pipelines.engine.spark_internals.parser import reads_of_query
-from commitlake.pipelines.engine.spark_internals.sessions import cloned, moved
+from commitlake.pipelines.engine.spark_internals.sessions import moved
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.lake.targets.columns import DATE, OFFSET, RESERVED, VERSION, portable_schema
+from commitlake.pipelines.lake.targets.columns import (
+    DATE,
+    OFFSET,
+    RESERVED,
+    VERSION,
+    named_columns,
+    portable_schema,
+)
 from commitlake.pipelines.lake.targets.definition import Definition
-from commitlake.pipelines.lake.targets.originals import with_original_versions
+from commitlake.pipelines.lake.targets.originals import VERSION_SQL, with_original_versions
 from commitlake.pipelines.lake.targets.remainders import topic_remainders
 from commitlake.pipelines.storage.body_schemas.decoding import typed_rows
 from commitlake.pipelines.storage.body_schemas.names import (
@@ -25,7 +31,6 @@ from commitlake.pipelines.storage.body_schemas.names import (
 from commitlake.pipelines.storage.body_schemas.upstream_field import names_upstream, with_upstream
 from commitlake.pipelines.storage.body_schemas.versions import read_histories
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
-from commitlake.pipelines.storage.rocketmq.upstream import ARCHIVE_WORD
 from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.sql_text import quoted_name
@@ -33,31 +38,6 @@ from commitlake.pipelines.storage.views.read import ViewReader
 from commitlake.pipelines.storage.views.read_only_sql import QuerySession, expect_query, sql_errors
 from commitlake.schemas import COMMITLOG
 
-# Up to this range of the log, a refresh is faster with the settings for small data.
-SMALL_RANGE_BYTES = 4 * 1024**2
-_SESSION_SETTINGS = {
-    # Every run must evaluate the user's SQL alike, whichever job it is part of.
-    "spark.sql.session.timeZone": "UTC",
-    "spark.sql.ansi.enabled": "true",
-    "spark.sql.variable.substitute": "false",
-    # Spark's default of INT96 is deprecated, and some engines read it as nanoseconds, which end in the year 2262.
-    "spark.sql.parquet.outputTimestampType": "TIMESTAMP_MICROS",
-    # Cached rows can include bodies of several megabytes.
-    "spark.sql.inMemoryColumnarStorage.batchSize": "128",
-}
-
-# A message that was sent again keeps the place of its original. Redrives record that offset. A broker's retries have it at
-# the end of ORIGIN_MESSAGE_ID, which refers to this log if it starts with the same store host as the message's own id.
-# For archived messages it never does, and `with_original_versions` finds their place.
-_ORIGIN_ID = "message.properties['ORIGIN_MESSAGE_ID']"
-VERSION_SQL = f"""least(
-    message.physical_offset,
-    IF(message.purpose = 'redrive', message.origin_offset, NULL),
-    IF({_ORIGIN_ID} RLIKE '^([0-9A-F]{{32}}|[0-9A-F]{{56}})$'
-       AND NOT startswith(message.append_id, '{ARCHIVE_WORD} ')
-       AND (message.purpose = 'redrive'
-            OR left({_ORIGIN_ID}, length({_ORIGIN_ID}) - 16) = left(message.message_id, length(message.message_id) - 16)),
-       try_cast(conv(right({_ORIGIN_ID}, 16), 16, 10) AS BIGINT), NULL))"""
 _LINEAGE_SQL = {
     OFFSET: "message.physical_offset",
     DATE: "CAST(message.store_time AS DATE)",
@@ -71,15 +51,6 @@ _ACROSS_MESSAGES = re.compile(
     "Aggregate|Distinct|Except$|Having|Intersect|Join|Limit|Offset|Pivot|Repartition|Sample|Sort$|Union|Window|With$"
     "|Subquery$|Exists|ListQuery"
 )
-
-
-def target_session(spark: SparkSession) -> SparkSession:
-    """Return a copy of the session with the settings under which targets are derived and written."""
-    tune_for_large_data(spark)
-    session = cloned(spark)
-    for name, value in _SESSION_SETTINGS.items():
-        session.conf.set(name, value)
-    return session
 
 
 def stored_messages(snapshot: Snapshot, topic: str, start: int, end: int) -> DataFrame:
@@ -218,21 +189,6 @@ def _selected(messages: DataFrame, view: str, select: str, hidden: Sequence[str]
             f"return the column `{MESSAGE}`.",
             code="INVALID_SELECT",
         ) from failure
-
-
-def named_columns(schema: t.StructType, option: str, names: Sequence[str]) -> list[str]:
-    """Return the schema's spelling of lowercase column names. Raises BadInput unless each is a column of single values."""
-    by_name = {field.name.lower(): field for field in schema}
-    for name in names:
-        if name not in by_name or not isinstance(by_name[name].dataType, t.AtomicType):
-            found = f"a {by_name[name].dataType.typeName()}" if name in by_name else "not a column"
-            usable = ", ".join(field.name for field in schema if isinstance(field.dataType, t.AtomicType))
-            raise BadInput(
-                f"{option}: {name!r} is {found}; expected one of {usable}. To use a nested field or an expression, make "
-                "it a column with --select.",
-                code="INVALID_TARGET_COLUMN",
-            )
-    return [by_name[name].name for name in names]
 
 
 def _partition_columns(schema: t.StructType, definition: Definition) -> list[str]:

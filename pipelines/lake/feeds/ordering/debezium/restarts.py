@@ -7,12 +7,12 @@ messages, queues overtake each other, and a transaction's time is when its state
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from commitlake.pipelines.lake.feeds import problems
-from commitlake.pipelines.lake.feeds.events import RowEvent, StatementEvent, TableEvent
-from commitlake.pipelines.lake.feeds.evolution import Moment, TablePlan
-from commitlake.pipelines.lake.feeds.mysql_ddl import AlterTable
-from commitlake.pipelines.lake.feeds.source_table import ERA, NEVER, Restart
-from commitlake.pipelines.lake.targets.feed_state import TableName
+from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model.events import RowEvent, StatementEvent, TableEvent
+from commitlake.pipelines.lake.feeds.model.source_table import ERA, NEVER, Restart
+from commitlake.pipelines.lake.feeds.model.statements import AlterTable
+from commitlake.pipelines.lake.feeds.planning.evolution import Moment, TablePlan
+from commitlake.pipelines.lake.targets.feed_directory import TableName
 from commitlake.pipelines.storage.store.sql_text import text_literal
 
 # The digits of a MySQL position below this are the offset in the binlog file and the row.

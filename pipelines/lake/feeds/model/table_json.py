@@ -3,10 +3,10 @@
 from collections.abc import Mapping
 from typing import Any
 
-from commitlake.pipelines.lake.feeds.column_types import ColumnType
-from commitlake.pipelines.lake.feeds.source_table import NEVER, Restart, SourceColumn, SourceTable
+from commitlake.pipelines.lake.feeds.model.column_types import ColumnType
+from commitlake.pipelines.lake.feeds.model.feed_state import Loaded, Problem
+from commitlake.pipelines.lake.feeds.model.source_table import NEVER, Restart, SourceColumn, SourceTable
 from commitlake.pipelines.lake.targets import stored_json
-from commitlake.pipelines.lake.targets.feed_state import Loaded, Problem
 
 
 def to_json(table: SourceTable) -> str:

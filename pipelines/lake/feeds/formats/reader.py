@@ -6,9 +6,9 @@ from typing import Protocol
 
 from pyspark.sql import DataFrame
 
-from commitlake.pipelines.lake.feeds import problems
-from commitlake.pipelines.lake.feeds.events import Shape, ShapeField
-from commitlake.pipelines.lake.feeds.source_table import SourceColumn
+from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model.events import Shape, ShapeField
+from commitlake.pipelines.lake.feeds.model.source_table import SourceColumn
 
 # The values of the column `kind`. Messages that change nothing, such as heartbeats, have NULL.
 ROWS, SNAPSHOT, STATEMENT, TRUNCATE, UNREADABLE = (

@@ -1,15 +1,12 @@
 """Read MySQL's column types and definitions, in any of their spellings."""
 
 import re
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
-from commitlake.pipelines.lake.feeds import column_types as types
-from commitlake.pipelines.lake.feeds.column_types import ColumnType
-from commitlake.pipelines.lake.feeds.mysql_tokens import (
-    MysqlSyntaxError,
-    TokenReader,
-    tokenize,
-)
+from commitlake.pipelines.lake.feeds.formats.mysql_tokens import MysqlSyntaxError, TokenReader, tokenize
+from commitlake.pipelines.lake.feeds.model import column_types as types
+from commitlake.pipelines.lake.feeds.model.column_types import ColumnType
+from commitlake.pipelines.lake.feeds.model.statements import ColumnDefinition
 
 # The Delta types of the signed and the unsigned form.
 _INTEGERS = {
@@ -40,24 +37,6 @@ _LITERALS = {
     "text": ".*",
     "set": "",
 }
-
-
-@dataclass(frozen=True)
-class ColumnDefinition:
-    """A column in CREATE TABLE or ALTER TABLE.
-
-    Attributes:
-        fill: The value that existing rows get if it is added, as text. None for NULL.
-        is_fill_known: False if that value depends on the time, the row or the server's settings.
-        is_generated: Whether an expression computes its values.
-    """
-
-    name: str
-    type: ColumnType
-    is_key: bool = False
-    fill: str | None = None
-    is_fill_known: bool = True
-    is_generated: bool = False
 
 
 def parse_type(text: str) -> ColumnType:

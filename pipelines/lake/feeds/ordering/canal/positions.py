@@ -9,15 +9,16 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
-from commitlake.pipelines.lake.feeds import problems, stamps
-from commitlake.pipelines.lake.feeds.events import RowEvent, StatementEvent, TableEvent
-from commitlake.pipelines.lake.feeds.evolution import Moment, TablePlan
-from commitlake.pipelines.lake.feeds.mysql_ddl import CreateTable, OpaqueChange
-from commitlake.pipelines.lake.feeds.outlines import Outline, can_precede, has_same_effect
-from commitlake.pipelines.lake.feeds.source_table import SourceTable
-from commitlake.pipelines.lake.feeds.stamps import Mark
-from commitlake.pipelines.lake.feeds.statement_order import EARLIER_ROUND, Step, ordered_steps
-from commitlake.pipelines.lake.targets.feed_state import Problem, TableName
+from commitlake.pipelines.lake.feeds.model import problems, stamps
+from commitlake.pipelines.lake.feeds.model.events import RowEvent, StatementEvent, TableEvent
+from commitlake.pipelines.lake.feeds.model.feed_state import Problem
+from commitlake.pipelines.lake.feeds.model.source_table import SourceTable
+from commitlake.pipelines.lake.feeds.model.stamps import Mark
+from commitlake.pipelines.lake.feeds.model.statements import CreateTable, OpaqueChange
+from commitlake.pipelines.lake.feeds.ordering.canal.outlines import Outline, can_precede, has_same_effect
+from commitlake.pipelines.lake.feeds.ordering.canal.statement_order import EARLIER_ROUND, Step, ordered_steps
+from commitlake.pipelines.lake.feeds.planning.evolution import Moment, TablePlan
+from commitlake.pipelines.lake.targets.feed_directory import TableName
 
 # As the index of the step that some rows follow: they precede all of their table's.
 _START = -1

@@ -6,16 +6,16 @@ from typing import Literal
 
 from commitlake.pipelines.errors import Command
 from commitlake.pipelines.formatting import listed, plural
-from commitlake.pipelines.lake.feeds.stamps import may_share_batch
-from commitlake.pipelines.lake.targets.definition import Definition
-from commitlake.pipelines.lake.targets.feed_state import (
+from commitlake.pipelines.lake.feeds.model.feed_state import (
     LOADS_TOPIC,
     FeedState,
     Problem,
     TableEntry,
-    TableName,
     is_selected,
 )
+from commitlake.pipelines.lake.feeds.model.stamps import may_share_batch
+from commitlake.pipelines.lake.targets.definition import Definition
+from commitlake.pipelines.lake.targets.feed_directory import TableName
 
 NO_SNAPSHOT, UNKNOWN_ROW, NO_TYPES, UNREADABLE, NO_IMAGE = (
     "no_snapshot",

@@ -3,8 +3,8 @@
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 
-from commitlake.pipelines.lake.feeds.events import Event, RowEvent, StatementEvent, TableEvent
-from commitlake.pipelines.lake.feeds.mysql_ddl import (
+from commitlake.pipelines.lake.feeds.model.events import Event, RowEvent, StatementEvent, TableEvent
+from commitlake.pipelines.lake.feeds.model.statements import (
     UNQUALIFIED,
     CreateTable,
     DropTable,
@@ -13,7 +13,7 @@ from commitlake.pipelines.lake.feeds.mysql_ddl import (
     Statement,
     with_names,
 )
-from commitlake.pipelines.lake.targets.feed_state import TableName
+from commitlake.pipelines.lake.targets.feed_directory import TableName
 
 
 def resolved(events: Iterable[Event], known: Collection[TableName]) -> list[TableEvent]:

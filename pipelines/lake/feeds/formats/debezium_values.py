@@ -6,12 +6,12 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from commitlake.pipelines.lake.feeds import column_types as types
-from commitlake.pipelines.lake.feeds import problems
-from commitlake.pipelines.lake.feeds.column_types import ColumnType
-from commitlake.pipelines.lake.feeds.events import Shape, ShapeField
-from commitlake.pipelines.lake.feeds.formats import DecodedValue
-from commitlake.pipelines.lake.feeds.source_table import SourceColumn
+from commitlake.pipelines.lake.feeds.formats.reader import DecodedValue
+from commitlake.pipelines.lake.feeds.model import column_types as types
+from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model.column_types import ColumnType
+from commitlake.pipelines.lake.feeds.model.events import Shape, ShapeField
+from commitlake.pipelines.lake.feeds.model.source_table import SourceColumn
 from commitlake.pipelines.storage.store.sql_text import text_literal
 
 Schema = Mapping[str, Any]

@@ -1,38 +1,24 @@
-"""The state of a change feed as a whole, and the locations of its tables.
+"""The state of a change feed as a whole, which the target `_feed` stores.
 
-A feed is a directory of targets. One of them, `_feed`, has no rows: it holds the feed's definition, its position and the
-list of its tables. A table that a round does not change therefore needs no commit.
+It has the feed's position and a summary of each table, so a table that a round does not change needs no commit.
 """
 
-import hashlib
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
-from pyspark.sql import SparkSession
-
 from commitlake.pipelines.lake.targets import stored_json
+from commitlake.pipelines.lake.targets.feed_directory import FEED_PROPERTY, TableName
 from commitlake.pipelines.lake.targets.position import Position
 from commitlake.pipelines.lake.targets.target import APP_PREFIX, SEQUENCE, Target
 from commitlake.pipelines.patterns import matches
 from commitlake.pipelines.storage.rocketmq.names import SYSTEM_PREFIX
 
-# The database, the schema if the source has those, and the table.
-TableName = tuple[str, ...]
-
-STATE_DIRECTORY = "_feed"
-FEED_PROPERTY = "commitlake.feed"
 # The topic of the snapshots that `sync` reads from MySQL. No cluster's topic of this prefix is archived or published.
 LOADS_TOPIC = f"{SYSTEM_PREFIX}mysql_snapshots"
 # Delta application ids. In `_feed`, the round that was begun last and its end. In a table, the last round applied to it.
 ROUND, ROUND_END_PREFIX = f"{APP_PREFIX}round", f"{APP_PREFIX}round_end."
-# In a table, the Delta version that its last round started from, plus one.
-BASE_VERSION = f"{APP_PREFIX}base_version"
 _FINISHED_ROUND = f"{APP_PREFIX}finished_round"
-
-_ESCAPED = re.compile(r"[^\w$-]|^_(?=feed$|delta_log$)")
-_MAX_DIRECTORY_BYTES = 200
 
 
 @dataclass(frozen=True)
@@ -40,7 +26,7 @@ class Problem:
     """A reason why a table may differ from its source. It never quotes a value.
 
     Attributes:
-        kind: A key of `feeds.problems.CAUSES`.
+        kind: A key of `problems.CAUSES`.
         offset: The physical offset of the message that showed it.
         subject: The column, clause or topic concerned.
     """
@@ -298,57 +284,3 @@ def is_selected(name: TableName, patterns: Sequence[str]) -> bool:
     [True, False, False]
     """
     return matches(".".join(name), patterns)
-
-
-def state_uri(feed_uri: str) -> str:
-    return f"{feed_uri}/{STATE_DIRECTORY}"
-
-
-def open_feed(spark: SparkSession, uri: str) -> Target | None:
-    """Return the target that holds the state of the feed in a directory, or None if there is no feed."""
-    target = Target(spark, state_uri(uri))
-    return target if target.definition is not None and target.definition.changes else None
-
-
-def open_registered(spark: SparkSession, uri: str) -> Target:
-    """Return the target that has the definition, owner and position for a row of the registry."""
-    target = Target(spark, uri)
-    return target if target.definition is not None else open_feed(spark, uri) or target
-
-
-def is_feed(target: Target) -> bool:
-    """Return whether a target is the state of a feed, rather than a table."""
-    return target.version.exists and target.version.table_property(FEED_PROPERTY) is not None
-
-
-def table_uris(registered: Target, only_pending: bool = False) -> list[str]:
-    """Return the locations of the rows: a feed's tables, which may not exist yet, or else the target itself.
-
-    Args:
-        only_pending: Return only the tables that a round has listed, but may not have created yet.
-    """
-    if not is_feed(registered):
-        return [] if only_pending else [registered.uri]
-    directory = registered.uri.removesuffix(f"/{STATE_DIRECTORY}")
-    entries = FeedState.of(registered).tables.items()
-    return [
-        table_uri(directory, name)
-        for name, each in entries
-        if not (only_pending and (each.is_written or each.stop))
-    ]
-
-
-def table_uri(feed_uri: str, name: Sequence[str]) -> str:
-    """Return a table's location. Different names get different directories, all of them inside the feed's.
-
-    >>> table_uri("lake", ("shop", "订单_2")), table_uri("lake", ("..", "a/b c")), table_uri("lake", ("_feed", "~"))
-    ('lake/shop/订单_2', 'lake/~2E~2E/a~2Fb~20c', 'lake/~5Ffeed/~7E')
-    """
-    return "/".join([feed_uri, *map(_directory, name)])
-
-
-def _directory(part: str) -> str:
-    name = _ESCAPED.sub(lambda found: "".join(f"~{byte:02X}" for byte in found[0].encode()), part)
-    if 0 < len(name.encode()) <= _MAX_DIRECTORY_BYTES:
-        return name
-    return f"{name[:32]}~~{hashlib.sha256(name.encode()).hexdigest()[:32]}"

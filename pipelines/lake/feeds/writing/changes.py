@@ -9,14 +9,14 @@ from itertools import groupby
 
 from pyspark.sql import DataFrame
 
-from commitlake.pipelines.lake.feeds import formats, problems
-from commitlake.pipelines.lake.feeds.column_types import converted
-from commitlake.pipelines.lake.feeds.events import Shape, ShapeField
-from commitlake.pipelines.lake.feeds.evolution import TablePlan
-from commitlake.pipelines.lake.feeds.formats import DecodedValue, FeedFormat
-from commitlake.pipelines.lake.feeds.restarts import era_sql
-from commitlake.pipelines.lake.feeds.source_table import SourceColumn
-from commitlake.pipelines.lake.targets.feed_state import TableName
+from commitlake.pipelines.lake.feeds.formats.reader import ROWS, SNAPSHOT, DecodedValue, FeedFormat
+from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model.column_types import converted
+from commitlake.pipelines.lake.feeds.model.events import Shape, ShapeField
+from commitlake.pipelines.lake.feeds.model.source_table import SourceColumn
+from commitlake.pipelines.lake.feeds.ordering.debezium.restarts import era_sql
+from commitlake.pipelines.lake.feeds.planning.evolution import TablePlan
+from commitlake.pipelines.lake.targets.feed_directory import TableName
 from commitlake.pipelines.storage.store.sql_text import text_literal
 
 # Not a problem, but a finding: the row has NULL in a column with a default.
@@ -55,7 +55,7 @@ def typed_changes(parsed: DataFrame, plan: TablePlan, reader: FeedFormat, zone: 
     state, keys = plan.state, key_indexes(plan)
     shapes = list({event.shape.id: event.shape for event in plan.rows if event.shape}.values())
     position = _position(plan)
-    rows = parsed.selectExpr("*", f"{position} AS position", f"kind = '{formats.SNAPSHOT}' AS is_snapshot")
+    rows = parsed.selectExpr("*", f"{position} AS position", f"kind = '{SNAPSHOT}' AS is_snapshot")
     details = ordering_columns(plan)
     kept = ["offset", "position", "is_snapshot", "shape_id", *details]
     names = {state.columns[index].name for index in keys}
@@ -159,7 +159,7 @@ def _selection(plan: TablePlan, shapes: Sequence[Shape]) -> str:
             for sent_as in sorted({event.sent_as for event in events})
         ]
     return (
-        f"({' OR '.join(ranges)}) AND kind IN ('{formats.ROWS}', '{formats.SNAPSHOT}') AND shape_id IN "
+        f"({' OR '.join(ranges)}) AND kind IN ('{ROWS}', '{SNAPSHOT}') AND shape_id IN "
         f"({', '.join(f'{shape.id}L' for shape in shapes)}) AND position > {position_literal(plan.state.cleared_at)}"
     )
 

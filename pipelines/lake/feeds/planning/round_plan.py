@@ -4,11 +4,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import replace
 
-from commitlake.pipelines.lake.feeds import problems
-from commitlake.pipelines.lake.feeds.canal_order import in_binlog_order
-from commitlake.pipelines.lake.feeds.events import RowEvent, StatementEvent, TableEvent
-from commitlake.pipelines.lake.feeds.evolution import Moment, TablePlan
-from commitlake.pipelines.lake.feeds.mysql_ddl import (
+from commitlake.pipelines.lake.feeds.formats.sources import of_owners
+from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model.events import RowEvent, StatementEvent, TableEvent
+from commitlake.pipelines.lake.feeds.model.feed_state import Problem
+from commitlake.pipelines.lake.feeds.model.source_table import NEVER, SourceTable
+from commitlake.pipelines.lake.feeds.model.statements import (
     AlterTable,
     CreateTable,
     DropTable,
@@ -17,11 +18,11 @@ from commitlake.pipelines.lake.feeds.mysql_ddl import (
     Statement,
     TruncateTable,
 )
-from commitlake.pipelines.lake.feeds.names import connected
-from commitlake.pipelines.lake.feeds.restarts import with_eras
-from commitlake.pipelines.lake.feeds.source_table import NEVER, SourceTable
-from commitlake.pipelines.lake.feeds.sources import of_owners
-from commitlake.pipelines.lake.targets.feed_state import Problem, TableName
+from commitlake.pipelines.lake.feeds.ordering.canal.positions import in_binlog_order
+from commitlake.pipelines.lake.feeds.ordering.debezium.restarts import with_eras
+from commitlake.pipelines.lake.feeds.planning.evolution import Moment, TablePlan
+from commitlake.pipelines.lake.feeds.planning.names import connected
+from commitlake.pipelines.lake.targets.feed_directory import TableName
 
 # A table recognizes the repeats of this many statements.
 _STATEMENTS_KEPT = 32

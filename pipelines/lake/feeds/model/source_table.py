@@ -3,10 +3,11 @@
 import re
 from dataclasses import dataclass, field
 
-from commitlake.pipelines.lake.feeds.column_types import ColumnType
-from commitlake.pipelines.lake.feeds.events import Span
+from commitlake.pipelines.lake.feeds.model.column_types import ColumnType
+from commitlake.pipelines.lake.feeds.model.events import Span
+from commitlake.pipelines.lake.feeds.model.feed_state import Loaded, Problem
 from commitlake.pipelines.lake.targets.columns import OFFSET, ORIGINS
-from commitlake.pipelines.lake.targets.feed_state import Loaded, Problem, TableName
+from commitlake.pipelines.lake.targets.feed_directory import TableName
 
 NEVER = -1
 # Added to the positions after each restart of the source's numbering. They have up to 36 digits.
@@ -166,7 +167,7 @@ class SourceTable:
     def stored_names(self) -> list[str]:
         """Return each column's name in the Delta table: its own, unless Delta forbids that or it is taken.
 
-        >>> from commitlake.pipelines.lake.feeds.column_types import TEXT
+        >>> from commitlake.pipelines.lake.feeds.model.column_types import TEXT
         >>> names = ["unit price", "unit_price", "a-b.c", "A-B.C", "message_offset"]
         >>> SourceTable([SourceColumn(name, TEXT) for name in names]).stored_names()
         ['unit_price_2', 'unit_price', 'a-b.c', 'A-B.C_2', 'message_offset_2']

@@ -5,10 +5,10 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import count
 
-from commitlake.pipelines.lake.feeds import stamps
-from commitlake.pipelines.lake.feeds.events import StatementEvent
-from commitlake.pipelines.lake.feeds.mysql_ddl import AlterTable, RenameTable
-from commitlake.pipelines.lake.feeds.outlines import Outlines, after, before
+from commitlake.pipelines.lake.feeds.model import stamps
+from commitlake.pipelines.lake.feeds.model.events import StatementEvent
+from commitlake.pipelines.lake.feeds.model.statements import AlterTable, RenameTable
+from commitlake.pipelines.lake.feeds.ordering.canal.outlines import Outlines, after, before
 
 # The search for the order of one batch's statements ends at these limits, and the order is then unknown.
 _MAX_STATEMENTS, _MAX_STEPS = 100, 5_000

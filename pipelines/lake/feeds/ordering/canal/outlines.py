@@ -3,9 +3,10 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from commitlake.pipelines.lake.feeds.column_types import ColumnType
-from commitlake.pipelines.lake.feeds.events import Shape, StatementEvent
-from commitlake.pipelines.lake.feeds.mysql_ddl import (
+from commitlake.pipelines.lake.feeds.model.column_types import ColumnType
+from commitlake.pipelines.lake.feeds.model.events import Shape, StatementEvent
+from commitlake.pipelines.lake.feeds.model.source_table import SourceTable
+from commitlake.pipelines.lake.feeds.model.statements import (
     AlterTable,
     CreateTable,
     DropTable,
@@ -13,8 +14,7 @@ from commitlake.pipelines.lake.feeds.mysql_ddl import (
     RenameTable,
     Statement,
 )
-from commitlake.pipelines.lake.feeds.source_table import SourceTable
-from commitlake.pipelines.lake.targets.feed_state import TableName
+from commitlake.pipelines.lake.targets.feed_directory import TableName
 
 # The parts of a type on which a statement and Canal's spelling of it agree.
 _Kind = tuple[str, tuple[str, ...]]

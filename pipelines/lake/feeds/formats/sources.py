@@ -9,10 +9,11 @@ from fnmatch import fnmatchcase
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import listed
-from commitlake.pipelines.lake.feeds.events import RowEvent, TableEvent
-from commitlake.pipelines.lake.feeds.evolution import TablePlan
+from commitlake.pipelines.lake.feeds.model.events import RowEvent, TableEvent
+from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
+from commitlake.pipelines.lake.feeds.planning.evolution import TablePlan
 from commitlake.pipelines.lake.targets.definition import Definition
-from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC, TableName
+from commitlake.pipelines.lake.targets.feed_directory import TableName
 
 # The name of the source whose databases have no prefix. Its messages may join any table.
 DEFAULT = "default"

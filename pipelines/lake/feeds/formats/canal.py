@@ -5,10 +5,8 @@ from collections.abc import Sequence
 
 from pyspark.sql import DataFrame
 
-from commitlake.pipelines.lake.feeds import problems
-from commitlake.pipelines.lake.feeds.column_types import BINARY, UNBOUNDED_DECIMAL
-from commitlake.pipelines.lake.feeds.events import Shape, ShapeField
-from commitlake.pipelines.lake.feeds.formats import (
+from commitlake.pipelines.lake.feeds.formats.mysql_types import parse_type
+from commitlake.pipelines.lake.feeds.formats.reader import (
     IMAGE,
     LOAD,
     ROWS,
@@ -16,10 +14,12 @@ from commitlake.pipelines.lake.feeds.formats import (
     UNREADABLE,
     DecodedValue,
 )
-from commitlake.pipelines.lake.feeds.mysql_types import parse_type
-from commitlake.pipelines.lake.feeds.source_table import SourceColumn
-from commitlake.pipelines.lake.feeds.stamps import STAMP_SQL
-from commitlake.pipelines.lake.targets.feed_state import LOADS_TOPIC
+from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model.column_types import BINARY, UNBOUNDED_DECIMAL
+from commitlake.pipelines.lake.feeds.model.events import Shape, ShapeField
+from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
+from commitlake.pipelines.lake.feeds.model.source_table import SourceColumn
+from commitlake.pipelines.lake.feeds.model.stamps import STAMP_SQL
 from commitlake.pipelines.storage.store.sql_text import text_literal
 
 _HEADER = (

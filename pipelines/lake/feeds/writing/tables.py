@@ -11,10 +11,13 @@ from pyspark.sql import types as t
 
 from commitlake.pipelines.engine.runtime.query_size import SMALL_ROWS, has_one_partition
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
-from commitlake.pipelines.lake.feeds import problems, table_json
-from commitlake.pipelines.lake.feeds.changes import KEEPS_NULLS, typed_changes
-from commitlake.pipelines.lake.feeds.evolution import TablePlan
-from commitlake.pipelines.lake.feeds.merging import (
+from commitlake.pipelines.lake.feeds.model import problems, table_json
+from commitlake.pipelines.lake.feeds.model.feed_state import ROUND, Problem, Round
+from commitlake.pipelines.lake.feeds.model.source_table import NEVER, SourceTable, Watermark
+from commitlake.pipelines.lake.feeds.planning.evolution import TablePlan
+from commitlake.pipelines.lake.feeds.summaries import FORMATS
+from commitlake.pipelines.lake.feeds.writing.changes import KEEPS_NULLS, typed_changes
+from commitlake.pipelines.lake.feeds.writing.merging import (
     EARLY_MOVE,
     ORIGINS_TYPE,
     UNLINKED,
@@ -24,11 +27,9 @@ from commitlake.pipelines.lake.feeds.merging import (
     unmerged,
     value_columns,
 )
-from commitlake.pipelines.lake.feeds.source_table import NEVER, SourceTable, Watermark
-from commitlake.pipelines.lake.feeds.summaries import FORMATS
 from commitlake.pipelines.lake.targets.columns import OFFSET, ORIGINAL_NAME, ORIGINS
 from commitlake.pipelines.lake.targets.definition import Definition
-from commitlake.pipelines.lake.targets.feed_state import BASE_VERSION, ROUND, Problem, Round, TableName
+from commitlake.pipelines.lake.targets.feed_directory import BASE_VERSION, TableName
 from commitlake.pipelines.lake.targets.locations import make_directory
 from commitlake.pipelines.lake.targets.rewriting import (
     MAX_BROADCAST_KEYS,

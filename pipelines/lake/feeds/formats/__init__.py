@@ -1,0 +1,1 @@
+"""Parse the messages of each format, including MySQL's statements and types."""

@@ -1,0 +1,1 @@
+"""The values that all steps share: events, statements, table plans, problems and the stored state."""

@@ -1,0 +1,1 @@
+"""Follow each table's name, columns and key through ordered events. Nothing here uses Spark."""

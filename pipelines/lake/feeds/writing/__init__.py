@@ -1,0 +1,1 @@
+"""Turn a table's plan into typed rows, merge them with its stored rows, and commit the result."""
