@@ -37,7 +37,8 @@ _LAKE_MODULES = {
 _FEED_MODULES = {
     "model": ("column_types", "events", "problems", "source_table", "stamps", "table_json"),
     "formats": (
-        "canal", "debezium", "debezium_values", "loads", "mysql_ddl", "mysql_tokens", "mysql_types", "recognition", "sources",
+        "canal", "debezium", "debezium_values", "loads", "mysql_ddl", "mysql_tokens", "mysql_types", "recognition",
+        "sources",
     ),
     "writing": ("changes", "merging", "tables"),
 }  # fmt: skip

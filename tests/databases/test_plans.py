@@ -7,7 +7,7 @@ from functools import cache
 import pytest
 
 from commitlake.pipelines.lake.feeds.model import table_json
-from commitlake.pipelines.lake.feeds.planning.evolution import TablePlan
+from commitlake.pipelines.lake.feeds.model.plan import TablePlan
 from commitlake.pipelines.lake.feeds.planning.names import resolved
 from commitlake.pipelines.lake.feeds.planning.round_plan import plan_round
 from tests.databases.delivery import cut_into_rounds, stored_order

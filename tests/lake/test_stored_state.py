@@ -2,7 +2,7 @@
 
 import json
 import tarfile
-from dataclasses import fields
+from dataclasses import fields, is_dataclass
 from functools import cache
 
 import pytest
@@ -73,4 +73,9 @@ def test_every_attribute_is_stored(release):
         SourceTable: table.keys() - {"version"},
         SourceColumn: table["columns"][0],
     }
-    assert {cls: len(keys) for cls, keys in stored.items()} == {cls: len(fields(cls)) for cls in stored}
+    assert {cls: len(keys) for cls, keys in stored.items()} == {cls: attribute_count(cls) for cls in stored}
+
+
+def attribute_count(cls):
+    """The attributes of a table's parts are stored as its own."""
+    return sum(len(fields(each.type)) if is_dataclass(each.type) else 1 for each in fields(cls))

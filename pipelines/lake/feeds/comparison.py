@@ -7,11 +7,13 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import Command, StoreError
+from commitlake.pipelines.lake.feeds.feed_log import FeedLog, replay_plan
+from commitlake.pipelines.lake.feeds.known_formats import FORMATS
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, Round, is_selected
-from commitlake.pipelines.lake.feeds.planning.evolution import TablePlan
+from commitlake.pipelines.lake.feeds.model.plan import TablePlan
+from commitlake.pipelines.lake.feeds.model.units import LOG_START
 from commitlake.pipelines.lake.feeds.planning.names import linked, resolved
 from commitlake.pipelines.lake.feeds.planning.round_plan import plan_round
-from commitlake.pipelines.lake.feeds.rounds import FeedLog, replay_plan
 from commitlake.pipelines.lake.feeds.survey import surveyed
 from commitlake.pipelines.lake.feeds.writing.merging import as_current, merged
 from commitlake.pipelines.lake.feeds.writing.tables import changes_of, stored_plan
@@ -85,7 +87,7 @@ def _compare(
     with surveyed(log.snapshot, spark, definition, {start}, max(start, end)) as survey:
         events, stored = (
             resolved(survey.events, tables),
-            {n: stored_plan(n, each, 0) for n, each in tables.items()},
+            {n: stored_plan(n, each, LOG_START) for n, each in tables.items()},
         )
         plans = {}
         for name, plan in stored.items():
@@ -100,9 +102,12 @@ def _compare(
             rows = chosen[name].rows
             found = rows.select(OFFSET, F.lit(0).alias("expected"), F.lit(1).alias("found"))
             if (changes := changes_of(survey.messages_for(plan.rows), plan, definition)) is not None:
-                kept = merged(changes, None if plan.base is None else as_current(rows, plan), plan).where(
-                    "is_kept"
-                )
+                kept = merged(
+                    changes,
+                    None if plan.base is None else as_current(rows, plan),
+                    plan,
+                    FORMATS[definition.changes].change_order,
+                ).where("is_kept")
                 found = found.union(kept.select("offset", F.lit(1), F.lit(0)))
             counts = found.where(F.col(OFFSET) >= plan.start).groupBy(OFFSET).sum("expected", "found")
             # Erasing a row's last change also removes the row, although an earlier change remains.

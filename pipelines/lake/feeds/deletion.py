@@ -5,12 +5,15 @@ from pyspark.sql import functions as F
 from pyspark.sql import types as t
 
 from commitlake.pipelines.engine.spark_internals.sessions import moved
+from commitlake.pipelines.lake.feeds.known_formats import FORMATS
 from commitlake.pipelines.lake.feeds.model import table_json
 from commitlake.pipelines.lake.feeds.model.events import RowEvent
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, Problem
+from commitlake.pipelines.lake.feeds.model.plan import TablePlan
 from commitlake.pipelines.lake.feeds.model.problems import UNSPLIT
-from commitlake.pipelines.lake.feeds.planning.evolution import TablePlan
-from commitlake.pipelines.lake.feeds.summaries import FORMATS, as_events
+from commitlake.pipelines.lake.feeds.model.traits import TRAITS
+from commitlake.pipelines.lake.feeds.model.units import Offset
+from commitlake.pipelines.lake.feeds.summaries import as_events
 from commitlake.pipelines.lake.feeds.survey import parse, summarize
 from commitlake.pipelines.lake.feeds.writing.changes import typed_changes
 from commitlake.pipelines.lake.feeds.writing.merging import as_current, identity
@@ -55,7 +58,7 @@ def mark_unsplit(feed_uri: str, table: Target, offset: int) -> None:
     def in_table(change: TargetChange) -> list[Problem]:
         state = stored_state(change.target)
         assert state is not None
-        state.report(Problem(UNSPLIT, offset))
+        state.report(Problem(UNSPLIT, Offset(offset)))
         set_property(change, TABLE_PROPERTY, table_json.to_json(state))
         return state.problems
 
@@ -84,7 +87,7 @@ def with_heirs(table: Target, offsets: DataFrame) -> DataFrame:
 def remaining_rows(table: Target, remainders: DataFrame, deleted: DataFrame) -> DataFrame | None:
     """Return those of the `deleted` rows that the remainders of their messages still have."""
     state, definition = stored_state(table), table.definition
-    if state is None or definition is None or definition.changes != "canal":
+    if state is None or definition is None or not TRAITS[definition.changes].batches_rows:
         return None
     messages = moved(remainder_messages(remainders), deleted.sparkSession).selectExpr(
         "physical_offset AS offset", "topic", "body_text AS text", "false AS may_be_copy", "'' AS queue"

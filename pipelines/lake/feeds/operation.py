@@ -12,6 +12,7 @@ from commitlake.pipelines.engine.runtime.query_size import tune_for_small_data
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.errors import BadInput, CommitConflictError, StoreError, describe_failure
 from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.lake.feeds.feed_log import FeedLog, round_starts
 from commitlake.pipelines.lake.feeds.formats.sources import unmatched_warnings
 from commitlake.pipelines.lake.feeds.model import problems
 from commitlake.pipelines.lake.feeds.model.events import RowEvent
@@ -22,6 +23,8 @@ from commitlake.pipelines.lake.feeds.model.feed_state import (
     TableEntry,
     is_selected,
 )
+from commitlake.pipelines.lake.feeds.model.traits import TRAITS
+from commitlake.pipelines.lake.feeds.model.units import Offset
 from commitlake.pipelines.lake.feeds.replays import (
     decide_for_feed,
     furthest_position,
@@ -31,7 +34,7 @@ from commitlake.pipelines.lake.feeds.replays import (
     plan_replay,
 )
 from commitlake.pipelines.lake.feeds.request import FeedRequest, feed_location
-from commitlake.pipelines.lake.feeds.rounds import FeedLog, FeedRound, round_starts
+from commitlake.pipelines.lake.feeds.rounds import FeedRound
 from commitlake.pipelines.lake.feeds.survey import surveyed
 from commitlake.pipelines.lake.targets.columns import OFFSET
 from commitlake.pipelines.lake.targets.definition import Definition
@@ -290,7 +293,7 @@ def _step(context: JobContext, uri: str, progress: _Progress) -> tuple[Definitio
     if _reconfigure(context, change, log, state, progress.request):
         progress.request = replace(progress.request, rebuild=False)
         return None
-    definition, position = log.definition, feed.position.offset
+    definition, position = log.definition, Offset(feed.position.offset)
     starts = round_starts(state, log, position)
     end = unfinished.end.offset if unfinished else max(*starts, confirm_offset(snapshot, offsets.next_offset))
     if starts == {end} == {position} and not (unfinished or state.awaits_replay):
@@ -370,7 +373,7 @@ def _reconfigure(
         return False
     else:
         mark_new_tables(change.spark, log, state, stored, feed.position.offset)
-    note_left_out(state, definition, feed.position.offset)
+    note_left_out(state, definition, Offset(feed.position.offset))
     state.topic_patterns = patterns
     _register(context, uri, definition)
     _commit_state(change, definition, state, position)
@@ -423,7 +426,7 @@ def _result(
         context.info(f"no problems remain in {problems.labels(solved)}")
     new = sorted(name for name in progress.written if name not in progress.before.tables)
     unseen = [name for name in new if not state.tables[name].has_start]
-    if changes == "canal" and unseen and LOADS_TOPIC not in definition.topics:
+    if not TRAITS[changes].sends_snapshots and unseen and LOADS_TOPIC not in definition.topics:
         context.info(
             f"any rows that predate the feed are missing from {problems.labels(unseen)}; `sync --snapshot` loads them"
         )

@@ -7,11 +7,12 @@ from itertools import takewhile
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.lake.feeds.feed_log import FeedLog
 from commitlake.pipelines.lake.feeds.formats import sources
 from commitlake.pipelines.lake.feeds.model import problems
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, Round, TableEntry, is_selected
+from commitlake.pipelines.lake.feeds.model.units import LOG_START, NEVER, Offset
 from commitlake.pipelines.lake.feeds.planning.names import resolved
-from commitlake.pipelines.lake.feeds.rounds import FeedLog
 from commitlake.pipelines.lake.feeds.survey import surveyed
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.position import ABSENT, Position, continues, last_continued
@@ -31,7 +32,7 @@ def furthest_position(feed: Target) -> Position:
 
 def decide_for_feed(
     feed: Target, log: FeedLog, state: FeedState, rebuild: bool
-) -> tuple[Resumption, dict[str, int]]:
+) -> tuple[Resumption, dict[str, Offset]]:
     """Return how a feed resumes, and by topic the offset up to which it has missed messages. Raises a refusal."""
     gaps = _gaps(feed, log, state)
     found = find_in_log(log.snapshot, log.offsets, feed, furthest_position(feed))
@@ -43,17 +44,17 @@ def decide_for_feed(
 
 
 def plan_replay(
-    feed: Target, log: FeedLog, state: FeedState, decision: Resumption, gaps: dict[str, int]
+    feed: Target, log: FeedLog, state: FeedState, decision: Resumption, gaps: dict[str, Offset]
 ) -> Position:
     """Change the state so that the next round derives every table again. Return the position at which it starts."""
     assert feed.definition is not None
-    lost_from = decision.rewinds_to
+    lost_from = None if decision.rewinds_to is None else Offset(decision.rewinds_to)
     if decision.findings.has_diverged:
         common = _common_end(feed, log)
         gaps = gaps | {topic: end for topic in feed.topics if (end := log.retained_from(topic, 0)) > common}
         lost_from = max([common, *gaps.values()])  # nothing could replace the rows of expired messages
     gaps = gaps | _gaps_of_moved_tables(feed.definition, log, state)
-    state.skipped |= {topic: end - 1 for topic, end in gaps.items()}
+    state.skipped |= {topic: Offset(end - 1) for topic, end in gaps.items()}
     if lost_from is not None:  # other messages will have those offsets
         state.ignored = {topic: last for topic, last in state.ignored.items() if last < lost_from}
         state.ignored_doubts = {kind: last for kind, last in state.ignored_doubts.items() if last < lost_from}
@@ -69,7 +70,7 @@ def plan_replay(
     return Position(log.offsets.min_offset, append_seq=log.offsets.append_seq)
 
 
-def _gaps(feed: Target, log: FeedLog, state: FeedState) -> dict[str, int]:
+def _gaps(feed: Target, log: FeedLog, state: FeedState) -> dict[str, Offset]:
     """Return, by topic, the offset up to which messages have expired before the feed applied them."""
     offset = feed.position.offset
     if not feed.position.has_started or state.must_replay:
@@ -80,7 +81,7 @@ def _gaps(feed: Target, log: FeedLog, state: FeedState) -> dict[str, int]:
     return {topic: end for topic, start in needed.items() if (end := log.retained_from(topic, start)) > start}
 
 
-def _gaps_of_moved_tables(stored: Definition, log: FeedLog, state: FeedState) -> dict[str, int]:
+def _gaps_of_moved_tables(stored: Definition, log: FeedLog, state: FeedState) -> dict[str, Offset]:
     """Return `_gaps` for the tables to which --source gives another name. Their expired messages cannot follow them."""
 
     def has_moved(source: str) -> bool:
@@ -94,11 +95,11 @@ def _gaps_of_moved_tables(stored: Definition, log: FeedLog, state: FeedState) ->
     return {topic: end for each in moved for topic in each.topics if (end := log.retained_from(topic, 0)) > 0}
 
 
-def _common_end(feed: Target, log: FeedLog) -> int:
+def _common_end(feed: Target, log: FeedLog) -> Offset:
     """Return the last position of a diverged feed that this log may continue, or 0."""
     # A replay begins without a fingerprint, and the positions before it may be in yet another log.
     positions = takewhile(lambda each: each.fingerprint != ABSENT, feed.position_history())
-    return last_continued(positions, partial(continues, log.snapshot, log.offsets))
+    return Offset(last_continued(positions, partial(continues, log.snapshot, log.offsets)))
 
 
 def mark_new_tables(
@@ -123,11 +124,11 @@ def mark_new_tables(
                     if event.topic in new_topics or not is_selected(name, stored.tables)
                 }
     for name in (each for each in marked if is_selected(each, definition.tables)):
-        new = TableEntry(left_out_at=None if is_selected(name, stored.tables) else 0)
+        new = TableEntry(left_out_at=None if is_selected(name, stored.tables) else LOG_START)
         state.tables.setdefault(name, new).must_replay = True
 
 
-def note_left_out(state: FeedState, definition: Definition, position: int) -> None:
+def note_left_out(state: FeedState, definition: Definition, position: Offset) -> None:
     """Release the tables that are not selected, so that neither rounds nor retention wait for them."""
     for name, entry in state.tables.items():
         if not is_selected(name, definition.tables):
@@ -143,6 +144,6 @@ def note_losses(snapshot: Snapshot, state: FeedState, definition: Definition, en
         if known is None and count:  # these may be much older than the round
             later = snapshot.read(COMMITLOG, between("store_timestamp", noticed_ms))
             first = later.agg(F.min("physical_offset")).collect()[0][0]
-            state.losses[topic] = count, end - 1 if first is None else min(end - 1, first)
+            state.losses[topic] = count, Offset(end - 1 if first is None else min(end - 1, first))
         elif known is None or count not in (0, known[0]):
-            state.losses[topic] = count, end - 1 if count else -1
+            state.losses[topic] = count, Offset(end - 1) if count else NEVER

@@ -6,8 +6,8 @@ from dataclasses import dataclass, replace
 from commitlake.pipelines import times
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.lake.feeds.formats.sources import combined, expect_rules
+from commitlake.pipelines.lake.feeds.known_formats import FORMATS
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState
-from commitlake.pipelines.lake.feeds.summaries import FORMATS
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.locations import is_table_name, resolve
 from commitlake.pipelines.lake.targets.resumption import expect_owner

@@ -5,17 +5,14 @@ that it has applied, so a run that continues an interrupted or concurrent round 
 """
 
 import re
-from collections.abc import Callable, Collection, Mapping
-from copy import deepcopy
-from dataclasses import dataclass, field, replace
-from functools import cached_property
+from collections.abc import Callable, Mapping
+from dataclasses import replace
 
 from pyspark.sql import SparkSession
-from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
 from commitlake.pipelines.errors import CommitConflictError, StoreError, describe_failure
-from commitlake.pipelines.lake.feeds.formats import sources
+from commitlake.pipelines.lake.feeds.feed_log import FeedLog, can_resume, replay_plan
 from commitlake.pipelines.lake.feeds.model import problems
 from commitlake.pipelines.lake.feeds.model.events import RowEvent, StatementEvent, UnreadableEvent
 from commitlake.pipelines.lake.feeds.model.feed_state import (
@@ -26,8 +23,10 @@ from commitlake.pipelines.lake.feeds.model.feed_state import (
     TableEntry,
     is_selected,
 )
-from commitlake.pipelines.lake.feeds.model.source_table import NEVER, SourceTable
-from commitlake.pipelines.lake.feeds.planning.evolution import TablePlan
+from commitlake.pipelines.lake.feeds.model.plan import TablePlan
+from commitlake.pipelines.lake.feeds.model.source_table import SourceTable
+from commitlake.pipelines.lake.feeds.model.traits import TRAITS
+from commitlake.pipelines.lake.feeds.model.units import LOG_START, Offset
 from commitlake.pipelines.lake.feeds.planning.names import linked, resolved
 from commitlake.pipelines.lake.feeds.planning.round_plan import plan_round, write_order
 from commitlake.pipelines.lake.feeds.survey import Survey
@@ -38,112 +37,11 @@ from commitlake.pipelines.lake.feeds.writing.tables import (
     stored_state,
     write_table,
 )
-from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_directory import TableName, table_uri
-from commitlake.pipelines.lake.targets.position import for_topic, retained_from
 from commitlake.pipelines.lake.targets.rewriting import is_cheap_to_change
 from commitlake.pipelines.lake.targets.target import Target, TargetChange
-from commitlake.pipelines.storage.log.redactions import may_have_redactions
-from commitlake.pipelines.storage.store.holes import holes_of_log
-from commitlake.pipelines.storage.store.log_offsets import LogOffsets
 from commitlake.pipelines.storage.store.old_files import data_files
-from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.threads import spark_thread_pool, table_threads
-from commitlake.schemas import ERASURES
-
-# Problems that a replay finds again if they still exist.
-_OF_MESSAGES = (
-    problems.NO_TYPES,
-    problems.NO_IMAGE,
-    problems.VALUE,
-    problems.CLOCK,
-    problems.SIGN,
-    problems.NO_SIZE,
-)
-
-
-@dataclass
-class FeedLog:
-    """One snapshot of the log, as a feed sees it.
-
-    Attributes:
-        retries_failed: Without it, a table whose refresh failed stays stopped.
-        waiting: The tables whose next rewrite is not due. Their changes are deferred.
-    """
-
-    snapshot: Snapshot
-    offsets: LogOffsets
-    definition: Definition
-    retries_failed: bool = True
-    waiting: Collection[TableName] = ()
-    _starts: dict[str, int] = field(default_factory=dict)
-
-    def complete_from(self, topics: Collection[str]) -> int:
-        """Return the offset from which the log has every message of some topics."""
-        for topic in {*topics} - self._starts.keys():
-            self._starts[topic] = for_topic(self.snapshot, self.offsets, topic).min_offset
-        lost = (hole.to_offset for hole in holes_of_log(self.snapshot))
-        return max([self.offsets.min_offset, *lost, *(self._starts[topic] for topic in topics)])
-
-    def has_all_of(self, state: SourceTable) -> bool:
-        topics = self.definition.topics if state.loaded else state.topics  # as a survey requires of a load
-        return state.first_offset == NEVER or state.first_offset >= self.complete_from(topics)
-
-    def retained_from(self, topic: str, offset: int) -> int:
-        return retained_from(self.snapshot, self.offsets, topic, offset)
-
-    @cached_property
-    def has_erasures(self) -> bool:
-        if not may_have_redactions(self.snapshot) or self.snapshot.is_empty(ERASURES):
-            return False
-        return not self.snapshot.read(ERASURES).where(F.col("topic").isin(*self.definition.topics)).isEmpty()
-
-
-def can_resume(name: TableName, entry: TableEntry, log: FeedLog) -> bool:
-    """Return whether the cause that stopped a table may be gone."""
-    kind = entry.stop.kind if entry.stop else None
-    if kind == problems.DEFERRED:
-        return name not in log.waiting
-    if kind == problems.FAILED:
-        return log.retries_failed
-    return kind == problems.NO_ZONE and bool(log.definition.time_zone)
-
-
-def round_starts(state: FeedState, log: FeedLog, position: int) -> set[int]:
-    """Return the offsets from which the tables need messages in the next round."""
-    resumed = {
-        entry.stop.offset
-        for name, entry in state.tables.items()
-        if entry.stop and can_resume(name, entry, log)
-    }
-    replays = state.must_replay or any(
-        entry.must_replay and (not entry.stop or can_resume(name, entry, log))
-        for name, entry in state.tables.items()
-    )
-    return {max(log.offsets.min_offset, each) for each in (position, *resumed, *([0] if replays else []))}
-
-
-def replay_plan(plan: TablePlan, table: Target, log: FeedLog, lost_from: int | None) -> TablePlan:
-    """Change a plan so that it derives the retained messages again, and keeps the rows of the expired ones."""
-    state = deepcopy(plan.state)
-    start = max(log.complete_from(state.topics), state.barrier_offset)
-    state.problems = [each for each in state.problems if each.kind not in _OF_MESSAGES or each.offset < start]
-    rules = log.definition.source
-    for each in [one for one in state.problems if one.kind == problems.MIXED]:
-        if any(not sources.named(name, rules)[0] for name in each.subject.split(" and ")):
-            state.retract(each.kind, each.subject)  # the user has declared them to be one source
-    state.source = "" if rules else state.source
-    replayed_to = table.position.offset
-    if lost_from is None or lost_from >= replayed_to:
-        return replace(plan, state=state, start=min(start, replayed_to), replayed_to=replayed_to)
-    state.report(Problem(problems.LOST_MESSAGES, lost_from))
-    if log.definition.changes == "canal":  # its positions follow offsets, which other messages now have
-        state.rewind(lost_from)
-    elif state.barrier_offset >= lost_from:
-        state.snapshot_at = NEVER
-    state.restarts = [each for each in state.restarts if each.offset < lost_from]
-    # It has no watermark, by which the messages that follow would count as late or repeated.
-    return TablePlan(state, plan.base, min(start, lost_from), replayed_to=lost_from, lost_from=lost_from)
 
 
 class FeedRound:
@@ -163,7 +61,7 @@ class FeedRound:
         uri: str,
         log: FeedLog,
         state: FeedState,
-        position: int,
+        position: Offset,
         this: Round,
         survey: Survey,
     ) -> None:
@@ -194,7 +92,7 @@ class FeedRound:
                 stops[name] = stop
             elif not (plan.state.columns or plan.state.problems or name in self.state.tables):
                 del self._plans[name]  # only statements name it, such as DROP TABLE IF EXISTS
-            elif not plan.state.topics and self._log.definition.source:
+            elif not plan.state.extent.topics and self._log.definition.source:
                 plan.state.is_dropped = True  # its messages now belong to a table with a prefix
         self._stop_linked(stops, names)
         for name in self._plans:
@@ -221,7 +119,7 @@ class FeedRound:
     def _deferrals(self, names: set[TableName]) -> dict[TableName, Problem]:
         """Stop the tables that must wait, unless they are stopped already or derived again."""
         return {
-            name: Problem(problems.DEFERRED, 0)
+            name: Problem(problems.DEFERRED, LOG_START)
             for name in names.intersection(self._log.waiting) - self._replayed
             if self.state.tables[name].stop is None
         }
@@ -239,12 +137,16 @@ class FeedRound:
 
     def _planned_stop(self, plan: TablePlan) -> Problem | None:
         if plan.rival is not None:
-            return Problem(problems.RIVAL, 0, f"{plan.state.source} and {plan.rival}")
-        if self._log.definition.changes != "canal" or self._log.definition.time_zone:
+            return Problem(problems.RIVAL, LOG_START, f"{plan.state.source} and {plan.rival}")
+        if not TRAITS[self._log.definition.changes].needs_time_zone or self._log.definition.time_zone:
             return None
         fields = (each for event in plan.rows if event.shape for each in event.shape.fields)
         return next(
-            (Problem(problems.NO_ZONE, 0, each.name) for each in fields if each.type.family == "instant"),
+            (
+                Problem(problems.NO_ZONE, LOG_START, each.name)
+                for each in fields
+                if each.type.family == "instant"
+            ),
             None,
         )
 
@@ -262,9 +164,11 @@ class FeedRound:
         entry = self.state.tables.get(name, TableEntry())
         return entry.stop is None or self.state.must_replay or can_resume(name, entry, self._log)
 
-    def _start_of(self, name: TableName) -> int:
+    def _start_of(self, name: TableName) -> Offset:
         stop = self.state.tables.get(name, TableEntry()).stop
-        return 0 if name in self._replayed else stop.offset if stop and self._is_due(name) else self._position
+        if name in self._replayed:
+            return LOG_START
+        return stop.offset if stop and self._is_due(name) else self._position
 
     def _note_feed_events(self) -> None:
         state = self.state
@@ -293,9 +197,9 @@ class FeedRound:
             )
             is_taken = overlaps or table.version.exists or data_files(self._spark, table.uri)
             # A concurrent run lists a table before it creates it, so this round's own commit to the feed will conflict.
-            return Problem(problems.FOREIGN, 0) if is_taken else None
+            return Problem(problems.FOREIGN, LOG_START) if is_taken else None
         if table.version.exists and (table.definition is None or not table.definition.changes):
-            return Problem(problems.FOREIGN, 0)
+            return Problem(problems.FOREIGN, LOG_START)
         if table.version.exists and not table.belongs_to(self._log.snapshot.store.uri):
             raise StoreError(
                 f"{table.uri} belongs to the store at {table.owner}.", code="TARGET_OF_ANOTHER_STORE"
@@ -303,9 +207,9 @@ class FeedRound:
         if self.state.must_replay:
             return None
         if entry.is_written and not table.version.exists:
-            return Problem(problems.MODIFIED, 0, "it was deleted")
+            return Problem(problems.MODIFIED, LOG_START, "it was deleted")
         operations = table.foreign_changes() if table.version.exists else []
-        return Problem(problems.MODIFIED, 0, operations[-1]) if operations else None
+        return Problem(problems.MODIFIED, LOG_START, operations[-1]) if operations else None
 
     def _is_applied(self, name: TableName) -> bool:
         return self._changes[name].target.version.transaction_version(ROUND) == self._this.number
@@ -321,7 +225,7 @@ class FeedRound:
             return TablePlan(start=self._start_of(name))
         self._bases[name] = table
         if name not in self._replayed:
-            return stored_plan(name, table, max(self._start_of(name), table.position.offset))
+            return stored_plan(name, table, max(self._start_of(name), Offset(table.position.offset)))
         entry = self.state.tables.get(name, TableEntry())
         related = (self._before(each) for each in linked(self._events, [name]) & self._changes.keys())
         states = (stored_state(each) for each in related if each is not None)
@@ -331,11 +235,11 @@ class FeedRound:
             plan = TablePlan()
             is_deleted = entry.is_written and not table.version.exists
             if is_deleted and self._log.complete_from(entry.topics) > max(0, entry.start_offset):
-                plan.state.report(Problem(problems.LOST_MESSAGES, 0))
+                plan.state.report(Problem(problems.LOST_MESSAGES, LOG_START))
             return plan if table.version.exists else self._with_gap(plan, entry)
-        plan = replay_plan(stored_plan(name, table, 0), table, self._log, entry.lost_from)
+        plan = replay_plan(stored_plan(name, table, LOG_START), table, self._log, entry.lost_from)
         if entry.has_new_zone and any(each.type.family == "instant" for each in plan.state.columns):
-            plan.state.report(Problem(problems.NEW_ZONE, 0))
+            plan.state.report(Problem(problems.NEW_ZONE, LOG_START))
         return self._with_gap(plan, entry)
 
     def _with_gap(self, plan: TablePlan, entry: TableEntry) -> TablePlan:
@@ -351,7 +255,7 @@ class FeedRound:
 
     def _stop(self, name: TableName, cause: Problem) -> None:
         """Leave a table as it is. It needs the log from where this round would have started it."""
-        start = max(self._start_of(name), self._log.offsets.min_offset)
+        start = max(self._start_of(name), Offset(self._log.offsets.min_offset))
         entry = self.state.tables.setdefault(name, TableEntry())
         entry.stop = replace(cause, offset=min(start, entry.stop.offset) if entry.stop else start)
         entry.must_replay = entry.must_replay or name in self._replayed
@@ -363,7 +267,7 @@ class FeedRound:
         for name in [name for name, plan in self._plans.items() if plan.is_disordered]:
             group = linked(self._events, [name]) & states.keys()
             # The messages may belong to the table that had this name before a rename.
-            heirs = {states[name].heir or name} & self.state.tables.keys() - states.keys()
+            heirs = {states[name].history.heir or name} & self.state.tables.keys() - states.keys()
             related = [*(states[each] for each in group), *filter(None, map(self._template, heirs))]
             if name not in self._replayed and all(map(self._log.has_all_of, related)):
                 for each in group:
@@ -373,7 +277,7 @@ class FeedRound:
                 self._doubt_heir(states[name])
 
     def _doubt_heir(self, state: SourceTable) -> None:
-        name, found = state.heir, [each for each in state.problems if each.kind == problems.DISORDER]
+        name, found = state.history.heir, [each for each in state.problems if each.kind == problems.DISORDER]
         if (
             name is None
             or name not in self.state.tables
@@ -438,19 +342,19 @@ class FeedRound:
                 if is_shared or isinstance(failure, CommitConflictError) or is_interruption(failure):
                     raise failure
                 self.failures[name] = failure
-                self._stop(name, Problem(problems.FAILED, 0, _kind_of(failure)))
+                self._stop(name, Problem(problems.FAILED, LOG_START, _kind_of(failure)))
 
     def _note_table(self, name: TableName, state: SourceTable) -> None:
         self.state.tables[name] = TableEntry(
-            state.topics,
+            state.extent.topics,
             True,
             state.is_dropped,
-            state.has_start,
-            state.start_offset,
+            state.extent.has_start,
+            state.extent.start_offset,
             list(state.problems),
             source=state.source,
-            rows_from=state.rows_from,
-            loaded=state.loaded,
+            rows_from=state.canal.rows_from,
+            loaded=state.extent.loaded,
         )
 
 

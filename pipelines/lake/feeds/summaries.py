@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from functools import cache, partial
 from typing import Any
 
-from commitlake.pipelines.lake.feeds.formats import canal, debezium, sources
+from commitlake.pipelines.lake.feeds.formats import sources
 from commitlake.pipelines.lake.feeds.formats.loads import load_event
 from commitlake.pipelines.lake.feeds.formats.mysql_ddl import parse_ddl
 from commitlake.pipelines.lake.feeds.formats.mysql_tokens import MysqlSyntaxError
@@ -17,8 +17,9 @@ from commitlake.pipelines.lake.feeds.formats.reader import (
     TRUNCATE,
     UNATTRIBUTED,
     UNREADABLE,
-    FeedFormat,
+    FormatReader,
 )
+from commitlake.pipelines.lake.feeds.known_formats import FORMATS
 from commitlake.pipelines.lake.feeds.model.events import (
     Event,
     RowEvent,
@@ -36,16 +37,19 @@ from commitlake.pipelines.lake.feeds.model.statements import (
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_directory import TableName
 
-FORMATS: Mapping[str, FeedFormat] = {"canal": canal, "debezium": debezium}
 # The columns whose least and greatest values make a Span.
 BOUNDED = ("offset", "place", "time_ms", "stamp")
 
 
 def as_events(groups: Sequence[Mapping[str, Any]], definition: Definition) -> list[Event]:
     """Convert the result of `summarize`."""
-    shape, events = cache(FORMATS[definition.changes].shape), list[Event]()
+    reader = FORMATS[definition.changes].reader
+    shape, events = cache(reader.shape), list[Event]()
     for group in groups:
-        span = Span(*(int(group[f"{name}_{column}"] or 0) for column in BOUNDED for name in ("min", "max")))
+        bounds: list[Any] = [
+            int(group[f"{name}_{column}"] or 0) for column in BOUNDED for name in ("min", "max")
+        ]
+        span = Span(*bounds)
         source, prefix = sources.named(group["origin"], definition.source)
         topic, kind = group["topic"], group["kind"]
         common = {"lane": group["lane"], "source": source, "has_positions": group["has_positions"]}
@@ -56,9 +60,13 @@ def as_events(groups: Sequence[Mapping[str, Any]], definition: Definition) -> li
             loaded = load_event(group["statement"], span.last_offset)
             events.append(loaded or UnreadableEvent(topic, span, UNREADABLE))
         elif kind == STATEMENT:
-            statements = tuple(with_names(each, partial(_prefixed, prefix)) for each in _statements(group))
+            statements = tuple(
+                with_names(each, partial(_prefixed, prefix)) for each in _statements(group, reader)
+            )
             database = prefix + group["database"] if group["database"] else UNQUALIFIED
-            digest = _digest(group, span)
+            digest = hashlib.sha256(
+                f"{reader.statement_id(group, span)} {group['statement']}".encode()
+            ).hexdigest()[:16]
             events.append(
                 StatementEvent(topic, span, statements, database, group["is_read"], digest=digest, **common)
             )
@@ -77,7 +85,7 @@ def _prefixed(prefix: str, name: TableName) -> TableName:
     return name if name[0] == UNQUALIFIED else (prefix + name[0], *name[1:])
 
 
-def _statements(group: Mapping[str, Any]) -> list[Statement]:
+def _statements(group: Mapping[str, Any], reader: FormatReader) -> list[Statement]:
     sql, database, table = group["statement"], group["database"], group["table"]
     try:
         statements = parse_ddl(sql)
@@ -87,14 +95,8 @@ def _statements(group: Mapping[str, Any]) -> list[Statement]:
             return [OpaqueChange((database, each), clause) for each in (table or "").split(",") if each]
         words = dict.fromkeys(quoted or bare for quoted, bare in re.findall(r"`([^`]+)`|([\w$]+)", sql))
         return [OpaqueChange((UNQUALIFIED, word), clause) for word in words]
-    if database or group["source"] != "canal":
+    if not reader.has_skipped_statement(database):
         return statements
     # Canal's own history of the table has missed it too, so later rows may have the wrong columns.
     names = (name for each in statements for name in each.names if len(name) > 1)
     return [OpaqueChange(name, "a statement that Canal could not parse") for name in names]
-
-
-def _digest(group: Mapping[str, Any], span: Span) -> str:
-    """A transaction id stays the same in a failover, and a position does not. Canal has neither."""
-    identity = (group["transaction"] or span.first_position) if group["has_positions"] else span.first_ms
-    return hashlib.sha256(f"{identity} {group['statement']}".encode()).hexdigest()[:16]

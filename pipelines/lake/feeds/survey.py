@@ -1,6 +1,6 @@
 """Parse a range of a feed's messages once, and summarize it as events."""
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import reduce
@@ -14,6 +14,7 @@ from commitlake.pipelines.engine.runtime.query_size import has_one_partition, tu
 from commitlake.pipelines.engine.spark_internals.sessions import moved
 from commitlake.pipelines.lake.feeds.formats.loads import ROWS_QUEUE, loaded_rows
 from commitlake.pipelines.lake.feeds.formats.reader import LOAD, SNAPSHOT, STATEMENT, TRUNCATE, UNREADABLE
+from commitlake.pipelines.lake.feeds.known_formats import FORMATS
 from commitlake.pipelines.lake.feeds.model.events import (
     Event,
     RowEvent,
@@ -23,7 +24,9 @@ from commitlake.pipelines.lake.feeds.model.events import (
 )
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
 from commitlake.pipelines.lake.feeds.model.stamps import may_share_batch_sql
-from commitlake.pipelines.lake.feeds.summaries import BOUNDED, FORMATS, as_events
+from commitlake.pipelines.lake.feeds.model.units import Offset
+from commitlake.pipelines.lake.feeds.ordering.protocols import ANY_TABLE
+from commitlake.pipelines.lake.feeds.summaries import BOUNDED, as_events
 from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.originals import VERSION_SQL, with_original_versions
@@ -55,9 +58,8 @@ _MAY_BE_COPY = f"purpose <=> 'redrive' OR {_RESENT} IS NOT NULL"
 _QUEUE = f"""CASE WHEN {IS_ARCHIVED_SQL} THEN concat({upstream_sql("queue_id")}, ' ', {upstream_sql("broker_name")})
     WHEN startswith(append_id, '{IMPORT_PREFIX}') THEN string(queue_id) ELSE '' END"""
 _IS_LOADED_ROW = f"topic = '{LOADS_TOPIC}' AND queue_id = {ROWS_QUEUE}"
-# Values at which to divide messages, by the lowercase name of their table or else _ANY_TABLE.
-Bounds = dict[str, set[int]]
-_ANY_TABLE = ""
+# Values at which to divide messages, by the lowercase name of their table or else ANY_TABLE.
+Bounds = Mapping[str, Set[int]]
 
 
 @dataclass(frozen=True)
@@ -157,13 +159,15 @@ def _survey(
 ) -> Survey:
     events = as_events(groups, definition)
     offsets, positions = dividers(events)
-    contested = contested_stamps(events) if definition.changes == "canal" else {}
+    contested = FORMATS[definition.changes].event_order.contested_stamps(events)
     if offsets or positions or contested:
         events = as_events(summarize(parsed, {*starts, *offsets}, positions, contested), definition)
     for hole in holes_of_log(snapshot):
         if min(starts) <= hole.from_offset < end:
             events += [
-                UnreadableEvent(topic, Span(*[hole.from_offset] * 4), UNREADABLE)
+                UnreadableEvent(
+                    topic, Span.of_offsets(Offset(hole.from_offset), Offset(hole.from_offset)), UNREADABLE
+                )
                 for topic in definition.topics
             ]
     return Survey(parsed, events, snapshot)
@@ -215,7 +219,7 @@ def _cached(spark: SparkSession, changes: str, messages: DataFrame) -> Iterator[
 
 def parse(texts: DataFrame, changes: str) -> DataFrame:
     """Parse messages in a format, and add `shape_id`."""
-    return FORMATS[changes].parse(texts).selectExpr("*", "xxhash64(source, shape, key) AS shape_id")
+    return FORMATS[changes].reader.parse(texts).selectExpr("*", "xxhash64(source, shape, key) AS shape_id")
 
 
 def summarize(
@@ -238,7 +242,7 @@ def summarize(
         WHEN kind = '{SNAPSHOT}' THEN place END"""
     parts = (
         single,
-        interval("offset", {_ANY_TABLE: {*sorted(offsets)[1:]}} if len(offsets) > 1 else None, "L"),
+        interval("offset", {ANY_TABLE: {*sorted(offsets)[1:]}} if len(offsets) > 1 else None, "L"),
         interval("place", positions, "BD"),
         interval("stamp", stamps, "L"),
     )
@@ -258,10 +262,10 @@ def summarize(
 def _own_bounds(bounds: Bounds, suffix: str) -> str:
     """Return SQL for the array of the bounds that apply to a message."""
 
-    def array(values: set[int]) -> str:
+    def array(values: Set[int]) -> str:
         return f"array({', '.join(f'{each}{suffix}' for each in sorted(values))})"
 
-    common = bounds.get(_ANY_TABLE, {-1})
+    common = bounds.get(ANY_TABLE, {-1})
     cases = " ".join(f"WHEN {text_literal(name)} THEN {array(own | common)}" for name, own in bounds.items())
     return f"CASE lower(`table`) {cases} ELSE {array(common)} END"
 
@@ -272,7 +276,7 @@ def dividers(events: Sequence[Event]) -> tuple[set[int], Bounds]:
     for event in events:
         if isinstance(event, RowEvent) and not event.is_snapshot:
             spans.setdefault(event.table[-1].lower(), []).append(event.span)
-    offsets, positions = set(), Bounds()
+    offsets, positions = set[int](), dict[str, set[int]]()
     for event in events:
         at, names = event.span, list[str]()
         if isinstance(event, StatementEvent):
@@ -292,18 +296,3 @@ def dividers(events: Sequence[Event]) -> tuple[set[int], Bounds]:
             ):
                 positions.setdefault(name, set()).add(at.first_position)
     return offsets, positions
-
-
-def contested_stamps(events: Sequence[Event]) -> Bounds:
-    """Return the stamps of Canal's statements on tables that have rows in another lane."""
-    lanes, found = dict[str, set[str]](), Bounds()
-    for event in events:
-        if isinstance(event, RowEvent) and event.load is None:
-            for name in (event.table[-1].lower(), _ANY_TABLE):
-                lanes.setdefault(name, set()).add(event.lane)
-    for event in events:
-        if isinstance(event, StatementEvent) and event.mark.stamp > 0:
-            for name in (each[-1].lower() if len(each) > 1 else _ANY_TABLE for each in event.names):
-                if lanes.get(name, set()) - {event.lane}:
-                    found.setdefault(name, set()).add(event.mark.stamp)
-    return found

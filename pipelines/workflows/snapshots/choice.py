@@ -65,7 +65,7 @@ def as_canal_sends_it(table: LoadedTable, known: SourceTable | None) -> LoadedTa
     """Leave out the columns that Canal's messages lack, as they do if it filters out sensitive ones."""
     sent = (
         {each.name.lower() for each in known.columns if not each.is_retired}
-        if known and known.lanes
+        if known and known.canal.lanes
         else set()
     )
     if not {name.lower() for name in table.key} <= sent < {name.lower() for name in table.columns}:

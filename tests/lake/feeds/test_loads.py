@@ -5,10 +5,10 @@ import json
 import pytest
 
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.lake.feeds.feed_log import FeedLog
 from commitlake.pipelines.lake.feeds.formats.loads import MARKERS_QUEUE, ROWS_QUEUE, LoadedTable
 from commitlake.pipelines.lake.feeds.model.events import Load
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
-from commitlake.pipelines.lake.feeds.rounds import FeedLog
 from commitlake.pipelines.lake.feeds.writing import tables
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from tests.lake.feeds.messages import Feed, canal_ddl, canal_rows, person

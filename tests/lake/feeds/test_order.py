@@ -4,7 +4,7 @@ import pytest
 
 from commitlake.pipelines.lake.feeds.formats.recognition import unsupported_format
 from commitlake.pipelines.lake.feeds.model import problems, table_json
-from commitlake.pipelines.lake.feeds.planning.evolution import TablePlan
+from commitlake.pipelines.lake.feeds.model.plan import TablePlan
 from commitlake.pipelines.lake.feeds.planning.names import resolved
 from commitlake.pipelines.lake.feeds.planning.round_plan import plan_round
 from tests.lake.feeds.messages import canal_ddl, canal_rows, person
@@ -151,14 +151,14 @@ def test_failover_keeps_every_change(later, restarts):
     ]
     for rounds in ([first, later], [first + later]):
         plan = planned(*rounds, changes="debezium")["shop.t"]
-        assert (len(plan.state.restarts), plan.state.problems) == (restarts, [])
+        assert (len(plan.state.debezium.restarts), plan.state.problems) == (restarts, [])
         assert {each[0] for each in later} <= {*outcome(plan)[0]}
         assert outcome(plan)[0][-1] == later[-1][0]
 
 
 def test_long_alter_across_a_new_binlog_file_is_no_failover():
     messages = [mysql(1, 1, 10, 5), mysql(2, 2, 10, 10, "ALTER TABLE t MODIFY id int"), mysql(3, 1, 20, 900)]
-    assert planned(messages, changes="debezium")["shop.t"].state.restarts == []
+    assert planned(messages, changes="debezium")["shop.t"].state.debezium.restarts == []
 
 
 def test_only_rows_make_a_connector_the_source_of_a_table():

@@ -9,8 +9,8 @@ from commitlake.pipelines.lake.feeds.formats import debezium
 from commitlake.pipelines.lake.feeds.formats.mysql_ddl import parse_ddl
 from commitlake.pipelines.lake.feeds.formats.recognition import recognize
 from commitlake.pipelines.lake.feeds.model import problems, table_json
-from commitlake.pipelines.lake.feeds.model.source_table import SourceTable
-from commitlake.pipelines.lake.feeds.planning.evolution import TablePlan
+from commitlake.pipelines.lake.feeds.model.plan import TablePlan
+from commitlake.pipelines.lake.feeds.model.source_table import LogExtent, SourceTable
 from commitlake.pipelines.lake.feeds.planning.names import resolved
 from commitlake.pipelines.lake.feeds.planning.round_plan import plan_round, write_order
 from tests.lake.feeds.messages import canal_ddl, canal_rows
@@ -134,7 +134,10 @@ def test_statements_without_an_effect(sql):
 )
 def test_renamed_rows_are_committed_before_their_table_is_emptied(renames, order):
     events = resolved(events_of([canal_ddl(f"RENAME TABLE {renames}")]), ())
-    stored = {("shop", name): TablePlan(SourceTable(has_start=True), ("shop", name)) for name in "abc"}
+    stored = {
+        ("shop", name): TablePlan(SourceTable(extent=LogExtent(has_start=True)), ("shop", name))
+        for name in "abc"
+    }
     plans = plan_round(events, stored | {("shop", "x"): TablePlan()}, "canal")
     del plans["shop", "x"]
     assert ["".join(name for _, name in group) for group in write_order(plans)] == order

@@ -69,7 +69,7 @@ def test_columns_that_canal_filters_out_are_not_read():
 
     def read(*names, lanes=("Binlog 0",)):
         columns = [SourceColumn(name.lstrip("-"), TEXT, is_retired=name.startswith("-")) for name in names]
-        return list(as_canal_sends_it(table, SourceTable(columns, lanes=list(lanes))).columns)
+        return list(as_canal_sends_it(table, SourceTable(columns, canal=CanalOrder(list(lanes)))).columns)
 
     assert read("id", "name") == read("id", "name", "-phone") == ["id", "Name"]
     assert read("id", "renamed") == read("name") == read("id", lanes=()) == list(table.columns)

@@ -1,7 +1,8 @@
 """Read Canal's flat messages, which have several rows of one table and every value as a string."""
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from pyspark.sql import DataFrame
 
@@ -16,7 +17,7 @@ from commitlake.pipelines.lake.feeds.formats.reader import (
 )
 from commitlake.pipelines.lake.feeds.model import problems
 from commitlake.pipelines.lake.feeds.model.column_types import BINARY, UNBOUNDED_DECIMAL
-from commitlake.pipelines.lake.feeds.model.events import Shape, ShapeField
+from commitlake.pipelines.lake.feeds.model.events import Shape, ShapeField, Span
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
 from commitlake.pipelines.lake.feeds.model.source_table import SourceColumn
 from commitlake.pipelines.lake.feeds.model.stamps import STAMP_SQL
@@ -89,6 +90,14 @@ def _field(name: str, text: str) -> ShapeField:
     if "(" in text or not (kind.family == "decimal" or (kind.family == "binary" and kind.scale)):
         return ShapeField(name, kind)
     return ShapeField(name, UNBOUNDED_DECIMAL if kind.family == "decimal" else BINARY, is_sized=False)
+
+
+def statement_id(group: Mapping[str, Any], span: Span) -> object:
+    return span.first_ms
+
+
+def has_skipped_statement(database: str | None) -> bool:
+    return not database
 
 
 def images(parsed: DataFrame, key: Sequence[str], kept: Sequence[str], shapes: Sequence[Shape]) -> DataFrame:

@@ -1,8 +1,9 @@
 """Read Debezium's JSON records with their schemas. Each has one row, a truncation or a MySQL statement."""
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from typing import Any
 
 from pyspark.sql import DataFrame
 
@@ -20,10 +21,10 @@ from commitlake.pipelines.lake.feeds.formats.reader import (
     TRUNCATE,
     UNREADABLE,
 )
-from commitlake.pipelines.lake.feeds.model.events import Shape, ShapeField
+from commitlake.pipelines.lake.feeds.model.events import Shape, ShapeField, Span
 from commitlake.pipelines.storage.store.sql_text import text_literal
 
-__all__ = ["decode", "images", "parse", "shape"]
+__all__ = ["decode", "has_skipped_statement", "images", "parse", "shape", "statement_id"]
 
 _SOURCE = (
     "connector string, db string, schema string, table string, snapshot string, ts_ms bigint, server_id string, "
@@ -131,6 +132,15 @@ def shape(shape_id: int, source: str, text: str | None, key: str | None) -> Shap
         if fields:
             return Shape(shape_id, "mysql" if source == "mysql" else "other", fields, names)
     return None
+
+
+def statement_id(group: Mapping[str, Any], span: Span) -> object:
+    """A transaction id stays the same in a failover, and a position does not."""
+    return (group["transaction"] or span.first_position) if group["has_positions"] else span.first_ms
+
+
+def has_skipped_statement(database: str | None) -> bool:
+    return False
 
 
 def images(parsed: DataFrame, key: Sequence[str], kept: Sequence[str], shapes: Sequence[Shape]) -> DataFrame:

@@ -88,7 +88,7 @@ def field_type(schema: Schema) -> ColumnType:
 
 
 def decode(text: str, shown: ShapeField, column: SourceColumn, shape: Shape, zone: str) -> DecodedValue:
-    schema, kind, is_mysql = json.loads(shown.encoding), shown.type, shape.source == "mysql"
+    schema, kind, is_mysql = json.loads(shown.encoding), shown.type, shape.is_mysql
     is_unsigned = is_mysql and column.is_unsigned and kind.family == "integer" and kind.sql == "bigint"
     is_optional, is_null, doubts = schema.get("optional", True), "false", {}
 

@@ -19,6 +19,7 @@ from commitlake.pipelines.lake.feeds.formats import canal
 from commitlake.pipelines.lake.feeds.formats.reader import SNAPSHOT
 from commitlake.pipelines.lake.feeds.model.events import Load, RowEvent, Span
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
+from commitlake.pipelines.lake.feeds.model.units import Offset, SourceMs
 
 ROWS_QUEUE, MARKERS_QUEUE = 0, 1
 # No message of Canal has this shape id, unless its hash is 0.
@@ -45,18 +46,20 @@ class LoadedTable:
         return json.dumps(self.envelope(load.id) | own)
 
 
-def load_event(marker: str, offset: int) -> RowEvent | None:
+def load_event(marker: str, offset: Offset) -> RowEvent | None:
     """Return the event for the marker at an offset, or None if it cannot be read. It spans the log from the barrier on."""
     try:
         body = json.loads(marker)
-        load = Load(*(int(body[name]) for name in ("id", "barrier", "es", "rows")))
+        load = Load(
+            int(body["id"]), Offset(int(body["barrier"])), SourceMs(int(body["es"])), int(body["rows"])
+        )
         name = (str(body["database"]), str(body["table"]))
         shape = canal.shape(_SHAPE_ID, "canal", json.dumps(body["mysqlType"]), json.dumps(body["pkNames"]))
     except (ValueError, TypeError, KeyError):
         return None
     if shape is None or not shape.key or not 0 <= load.barrier <= offset:
         return None
-    span = Span(load.barrier, offset, load.barrier, load.barrier)
+    span = Span.of_offsets(load.barrier, offset)
     return RowEvent(LOADS_TOPIC, span, name, (LOADS_TOPIC, name), shape, is_snapshot=True, load=load)
 
 

@@ -1,13 +1,13 @@
 """What the code for one feed format provides, and the columns in which it does so."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Any, Protocol
 
 from pyspark.sql import DataFrame
 
 from commitlake.pipelines.lake.feeds.model import problems
-from commitlake.pipelines.lake.feeds.model.events import Shape, ShapeField
+from commitlake.pipelines.lake.feeds.model.events import Shape, ShapeField, Span
 from commitlake.pipelines.lake.feeds.model.source_table import SourceColumn
 
 # The values of the column `kind`. Messages that change nothing, such as heartbeats, have NULL.
@@ -45,7 +45,7 @@ class DecodedValue:
     default: str | None = None
 
 
-class FeedFormat(Protocol):
+class FormatReader(Protocol):
     """A module that reads one format."""
 
     def parse(self, messages: DataFrame) -> DataFrame:
@@ -58,6 +58,12 @@ class FeedFormat(Protocol):
 
     def shape(self, shape_id: int, source: str, text: str | None, key: str | None) -> Shape | None:
         """Read the columns `source`, `shape` and `key`. None if they do not describe a table."""
+
+    def statement_id(self, group: Mapping[str, Any], span: Span) -> object:
+        """Return a value that, with the statement's text, is the same in each repeat of a summarized statement."""
+
+    def has_skipped_statement(self, database: str | None) -> bool:
+        """Return whether the tool itself could not parse a statement that it sent with this database."""
 
     def images(
         self, parsed: DataFrame, key: Sequence[str], kept: Sequence[str], shapes: Sequence[Shape]

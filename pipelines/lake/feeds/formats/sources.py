@@ -4,16 +4,14 @@ A message's source is Debezium's `source.name` or, for Canal, which names no ser
 """
 
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from fnmatch import fnmatchcase
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import listed
-from commitlake.pipelines.lake.feeds.model.events import RowEvent, TableEvent
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
-from commitlake.pipelines.lake.feeds.planning.evolution import TablePlan
+from commitlake.pipelines.lake.feeds.model.traits import TRAITS
 from commitlake.pipelines.lake.targets.definition import Definition
-from commitlake.pipelines.lake.targets.feed_directory import TableName
 
 # The name of the source whose databases have no prefix. Its messages may join any table.
 DEFAULT = "default"
@@ -60,7 +58,7 @@ def unmatched_warnings(
     rules: Sequence[str], definition: Definition, connectors: Collection[str]
 ) -> list[str]:
     """Describe the rules that match no source. `connectors` are those of a Debezium feed, and empty if unknown."""
-    if definition.changes == "canal":
+    if not TRAITS[definition.changes].names_its_server:
         kind, known = "topic of the feed", {*definition.topics} - {LOADS_TOPIC}
     else:
         kind, known = "connector with rows in the retained messages", {*connectors} - {""}
@@ -69,31 +67,3 @@ def unmatched_warnings(
         for rule in rules
         if known and not any(fnmatchcase(each, rule.partition("=")[2]) for each in known)
     ]
-
-
-def of_owners(events: Sequence[TableEvent], plans: Mapping[TableName, TablePlan]) -> list[TableEvent]:
-    """Return Debezium's events that are from the source of their tables. The plan of a table notes a second one's rows.
-
-    A connector also sends the statements on tables that another one captures, so only rows make it a table's source.
-    """
-    in_order = sorted(events, key=lambda each: (not isinstance(each, RowEvent), each.span.first_offset))
-    settled = {name for name, plan in plans.items() if plan.state.source and plan.state.has_had_rows}
-    for event in (each for each in in_order if each.source):
-        for name in plans.keys() & {*event.names}:
-            plan, is_rows = plans[name], isinstance(event, RowEvent)
-            if plan.state.source not in ("", event.source) and is_rows:
-                if name in settled:
-                    plan.rival = plan.rival or event.source
-                    continue
-                plan.restart()  # a replay finds the statements of this source
-            if not plan.state.source and (is_rows or not plan.state.has_had_rows):
-                plan.state.source = event.source
-            settled |= {name} if is_rows else set()
-
-    def is_own(event: TableEvent) -> bool:
-        names = event.names if isinstance(event, RowEvent) else [each.table for each in event.statements]
-        return not event.source or all(
-            plans[name].state.source in ("", event.source) for name in names if name in plans
-        )
-
-    return list(filter(is_own, events))

@@ -1,12 +1,19 @@
 """What a range of a feed contains, summarized so that the driver can plan without seeing a row."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Literal
 
 from commitlake.pipelines.lake.feeds.model.column_types import ColumnType
-from commitlake.pipelines.lake.feeds.model.stamps import Mark
 from commitlake.pipelines.lake.feeds.model.statements import Statement
+from commitlake.pipelines.lake.feeds.model.units import (
+    NO_STAMP,
+    NO_TIME,
+    Offset,
+    SourceMs,
+    SourcePosition,
+    Stamp,
+)
 from commitlake.pipelines.lake.targets.feed_directory import TableName
 
 # How a source reveals schema changes. Canal and Debezium's MySQL connector send statements, and `other` sends none.
@@ -39,6 +46,20 @@ class Shape:
     fields: tuple[ShapeField, ...]
     key: tuple[str, ...] = ()
 
+    @property
+    def is_mysql(self) -> bool:
+        return self.source != "other"
+
+    @property
+    def has_declared_types(self) -> bool:
+        """Whether its types are spelled as in the table's definition."""
+        return self.source == "canal"
+
+    @property
+    def is_converted_mysql(self) -> bool:
+        """Whether a connector has mapped MySQL's types and key to its own, so that statements are more reliable."""
+        return self.is_mysql and not self.has_declared_types
+
 
 @dataclass(frozen=True)
 class Span:
@@ -47,14 +68,23 @@ class Span:
     A position orders changes as the source made them. Canal has none, so there it is derived from the offset.
     """
 
-    first_offset: int
-    last_offset: int
-    first_position: int
-    last_position: int
-    first_ms: int = 0
-    last_ms: int = 0
-    first_stamp: int = 0
-    last_stamp: int = 0
+    first_offset: Offset
+    last_offset: Offset
+    first_position: SourcePosition
+    last_position: SourcePosition
+    first_ms: SourceMs = NO_TIME
+    last_ms: SourceMs = NO_TIME
+    first_stamp: Stamp = NO_STAMP
+    last_stamp: Stamp = NO_STAMP
+
+    @classmethod
+    def of_offsets(cls, first: Offset, last: Offset) -> "Span":
+        """Return a range of the log that stands for one moment, at the position of its first offset."""
+        return cls(first, last, SourcePosition(first), SourcePosition(first))
+
+    def at(self, first: int, last: int) -> "Span":
+        """Return the same messages with other source positions."""
+        return replace(self, first_position=SourcePosition(first), last_position=SourcePosition(last))
 
 
 @dataclass(frozen=True)
@@ -68,8 +98,8 @@ class Load:
     """
 
     id: int
-    barrier: int
-    ended_ms: int
+    barrier: Offset
+    ended_ms: SourceMs
     rows: int
 
 
@@ -80,7 +110,7 @@ class _Messages:
     Attributes:
         lane: For Canal, the topic and queue. For Debezium, the server id, binlog file and day.
         source: The identity of the database server, as `sources.named` gives it.
-        has_positions: Whether the source gave them positions, by which repeated ones can be recognized.
+        has_positions: Whether they have their place in the database's log, which some of Debezium's connectors omit.
     """
 
     topic: str
@@ -88,10 +118,6 @@ class _Messages:
     lane: str = field(default="", kw_only=True)
     source: str = field(default="", kw_only=True)
     has_positions: bool = field(default=False, kw_only=True)
-
-    @property
-    def mark(self) -> Mark:
-        return Mark(self.lane, self.span.first_stamp, self.span.first_offset)
 
 
 @dataclass(frozen=True)
@@ -116,7 +142,7 @@ class RowEvent(_Messages):
     is_read: bool = False
     has_placeholders: bool = False
     last_digest: int = 0
-    floor: int | None = None
+    floor: SourcePosition | None = None
     load: Load | None = None
 
     @property

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
+from commitlake.pipelines.lake.feeds.model.units import NEVER, NO_STAMP, Offset, SourceMs, Stamp
 from commitlake.pipelines.lake.targets import stored_json
 from commitlake.pipelines.lake.targets.feed_directory import FEED_PROPERTY, TableName
 from commitlake.pipelines.lake.targets.position import Position
@@ -32,7 +33,7 @@ class Problem:
     """
 
     kind: str
-    offset: int
+    offset: Offset
     subject: str = ""
 
     def to_stored(self) -> dict[str, Any]:
@@ -53,15 +54,15 @@ class Loaded:
         repeats: How many snapshots preceded it, each shortly before the next.
     """
 
-    offset: int
-    ended_ms: int
+    offset: Offset
+    ended_ms: SourceMs
     repeats: int = 0
 
     def to_stored(self) -> list[int]:
         return [self.offset, self.ended_ms, self.repeats]
 
     @classmethod
-    def from_stored(cls, stored: Sequence[int] | None) -> "Loaded | None":
+    def from_stored(cls, stored: Sequence[Any] | None) -> "Loaded | None":
         return None if stored is None else cls(*stored)
 
 
@@ -85,16 +86,16 @@ class TableEntry:
     is_written: bool = False
     is_dropped: bool = False
     has_start: bool = False
-    start_offset: int = -1
+    start_offset: Offset = NEVER
     problems: list[Problem] = field(default_factory=list)
     stop: Problem | None = None
     must_replay: bool = False
-    lost_from: int | None = None
+    lost_from: Offset | None = None
     has_new_zone: bool = False
     source: str = ""
-    rows_from: int = -1
+    rows_from: Stamp | Offset = NEVER
     loaded: Loaded | None = None
-    left_out_at: int | None = None
+    left_out_at: Offset | None = None
 
     def to_stored(self) -> dict[str, Any]:
         return {
@@ -154,13 +155,13 @@ class FeedState:
 
     tables: dict[TableName, TableEntry] = field(default_factory=dict)
     topic_patterns: list[str] = field(default_factory=list)
-    unreadable: dict[str, int] = field(default_factory=dict)
+    unreadable: dict[str, Offset] = field(default_factory=dict)
     unreadable_counts: dict[str, int] = field(default_factory=dict)
-    ignored: dict[str, int] = field(default_factory=dict)
-    skipped: dict[str, int] = field(default_factory=dict)
-    losses: dict[str, tuple[int, int]] = field(default_factory=dict)
-    doubts: dict[str, tuple[int, int]] = field(default_factory=dict)
-    ignored_doubts: dict[str, int] = field(default_factory=dict)
+    ignored: dict[str, Offset] = field(default_factory=dict)
+    skipped: dict[str, Offset] = field(default_factory=dict)
+    losses: dict[str, tuple[int, Offset]] = field(default_factory=dict)
+    doubts: dict[str, tuple[Offset, Stamp]] = field(default_factory=dict)
+    ignored_doubts: dict[str, Offset] = field(default_factory=dict)
     needs_repair: bool = False
     has_snapshot: bool = False
     must_replay: bool = False
@@ -211,15 +212,15 @@ class FeedState:
         """Whether a table that is not stopped has to be derived again."""
         return self.must_replay or any(each.must_replay and not each.stop for each in self.tables.values())
 
-    def note_unreadable(self, topic: str, last_offset: int, count: int) -> None:
+    def note_unreadable(self, topic: str, last_offset: Offset, count: int) -> None:
         """Record unreadable messages in the order of their last offsets, unless they are known or ignored."""
         if last_offset > max(self.unreadable.get(topic, -1), self.ignored.get(topic, -1)):
             earlier = self.unreadable_counts.get(topic, 1) if topic in self.unreadable else 0
             self.unreadable[topic], self.unreadable_counts[topic] = last_offset, earlier + count
 
-    def note_doubt(self, kind: str, offset: int, stamp: int) -> None:
+    def note_doubt(self, kind: str, offset: Offset, stamp: Stamp) -> None:
         """Record a message that may concern any table, unless it is known or ignored."""
-        last_offset, last_stamp = self.doubts.get(kind, (-1, 0))
+        last_offset, last_stamp = self.doubts.get(kind, (NEVER, NO_STAMP))
         if offset > self.ignored_doubts.get(kind, -1):
             self.doubts[kind] = max(offset, last_offset), max(stamp, last_stamp)
 

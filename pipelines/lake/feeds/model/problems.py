@@ -14,6 +14,8 @@ from commitlake.pipelines.lake.feeds.model.feed_state import (
     is_selected,
 )
 from commitlake.pipelines.lake.feeds.model.stamps import may_share_batch
+from commitlake.pipelines.lake.feeds.model.traits import TRAITS
+from commitlake.pipelines.lake.feeds.model.units import LOG_START, Offset, Stamp
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_directory import TableName
 
@@ -44,11 +46,6 @@ NO_ZONE, FAILED, MODIFIED, FOREIGN, RIVAL = "no_zone", "failed", "modified", "fo
 DEFERRED = "deferred"
 
 Status = Literal["ok", "inexact", "stopped", "dropped"]
-
-_RELOAD = {
-    "canal": "keep `sync` running with --snapshot, which reloads such a table by itself",
-    "debezium": "take a blocking snapshot of the table with Debezium",
-}
 
 
 @dataclass(frozen=True)
@@ -243,10 +240,10 @@ def problems_of(feed: FeedState, entry: TableEntry, definition: Definition) -> l
     found = [*([entry.stop] if entry.stop and is_stopped(entry) else []), *entry.problems]
     if entry.is_dropped:
         return found
-    if definition.changes == "debezium" and not (entry.has_start or feed.has_snapshot):
-        found.append(Problem(NO_SNAPSHOT, 0))
+    if TRAITS[definition.changes].sends_snapshots and not (entry.has_start or feed.has_snapshot):
+        found.append(Problem(NO_SNAPSHOT, LOG_START))
     if LOADS_TOPIC in definition.topics and entry.is_written and not entry.has_start:
-        found.append(Problem(NOT_LOADED, 0))
+        found.append(Problem(NOT_LOADED, LOG_START))
     # Until Canal mentions a table that was loaded, any of its topics may be the table's.
     topics = definition.topics if entry.topics == [LOADS_TOPIC] else entry.topics
     losses = {topic: offset for topic, (_, offset) in feed.losses.items()}
@@ -262,11 +259,11 @@ def problems_of(feed: FeedState, entry: TableEntry, definition: Definition) -> l
     return [*found, *doubts]
 
 
-def _may_concern(entry: TableEntry, kind: str, offset: int, stamp: int) -> bool:
+def _may_concern(entry: TableEntry, kind: str, offset: Offset, stamp: Stamp) -> bool:
     if kind != ROLLBACK:
         return offset > entry.start_offset
     return 0 <= entry.rows_from <= (stamp or offset) or (
-        stamp > 0 and may_share_batch(entry.rows_from, stamp)
+        stamp > 0 and may_share_batch(Stamp(entry.rows_from), stamp)
     )
 
 
@@ -347,7 +344,9 @@ def new_problem_warnings(
 
 def awaits_load(found: Sequence[Problem]) -> bool:
     """Return whether a table's first load will resolve its problems, or say why it cannot. They get no warning."""
-    return Problem(NOT_LOADED, 0) in found and all(each.kind in (NOT_LOADED, UNKNOWN_ROW) for each in found)
+    return Problem(NOT_LOADED, LOG_START) in found and all(
+        each.kind in (NOT_LOADED, UNKNOWN_ROW) for each in found
+    )
 
 
 def load_notices(before: FeedState, after: FeedState, definition: Definition) -> Iterator[str]:
@@ -382,7 +381,9 @@ def describe(found: list[Problem], changes: str, at: FeedLocation) -> str:
     by_remedy: dict[str, list[str]] = {}
     for each in found:
         cause = CAUSES[each.kind]
-        remedy = cause.remedy.format(reload=_RELOAD[changes], command=remedy_of(each, at), **_words(each))
+        remedy = cause.remedy.format(
+            reload=TRAITS[changes].reload, command=remedy_of(each, at), **_words(each)
+        )
         by_remedy.setdefault(remedy, []).append(cause.text.format(offset=each.offset, subject=each.subject))
     return " ".join(f"{sentence}." for remedy, causes in by_remedy.items() for sentence in (*causes, remedy))
 

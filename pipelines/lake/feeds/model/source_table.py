@@ -6,12 +6,10 @@ from dataclasses import dataclass, field
 from commitlake.pipelines.lake.feeds.model.column_types import ColumnType
 from commitlake.pipelines.lake.feeds.model.events import Span
 from commitlake.pipelines.lake.feeds.model.feed_state import Loaded, Problem
+from commitlake.pipelines.lake.feeds.model.units import NEVER, Offset, SourceMs, SourcePosition, Stamp
 from commitlake.pipelines.lake.targets.columns import OFFSET, ORIGINS
 from commitlake.pipelines.lake.targets.feed_directory import TableName
 
-NEVER = -1
-# Added to the positions after each restart of the source's numbering. They have up to 36 digits.
-ERA = 10**36
 # Delta allows these in names only with column mapping, which not all engines read.
 _FORBIDDEN = re.compile(r"[ ,;{}()\n\t=]")
 
@@ -36,9 +34,9 @@ class SourceColumn:
     is_confirmed: bool = True
     is_unsigned: bool = False
     is_retired: bool = False
-    since: int = NEVER
+    since: SourcePosition = NEVER
     fill: str | None = None
-    former_names: list[tuple[int, str]] = field(default_factory=list)
+    former_names: list[tuple[SourcePosition, str]] = field(default_factory=list)
     stored_as: str | None = None
 
 
@@ -46,9 +44,9 @@ class SourceColumn:
 class Watermark:
     """The greatest position, source time and stamp of the changes that a table has applied, and the last one's digest."""
 
-    position: int = NEVER
-    time_ms: int = NEVER
-    stamp: int = NEVER
+    position: SourcePosition = NEVER
+    time_ms: SourceMs = NEVER
+    stamp: Stamp = NEVER
     digest: int = NEVER
 
     def advanced(self, span: Span) -> "Watermark":
@@ -65,74 +63,135 @@ class Restart:
     """
 
     topic: str
-    offset: int
+    offset: Offset
     lane: str
-    since_ms: int
-    until_ms: int
+    since_ms: SourceMs
+    until_ms: SourceMs
+
+
+@dataclass
+class TableHistory:
+    """The events that later ones are compared with. Planning changes it.
+
+    Attributes:
+        has_rows: Whether the table may have rows.
+        has_had_rows: Whether it ever had rows.
+        cleared_at: The position of its last creation, truncation or drop.
+        changed_at: The position of the last change of its columns.
+        snapshot_at: The position of its last snapshot.
+        renamed_at: The position at which a table last got or lost this name.
+        heir: The table that got the rows when one last lost this name.
+        statement_at: The position of the last statement, other than Debezium's truncations.
+        statement_ms: The latest source time up to that statement.
+        statements: The digest and stamp of the last few statements, oldest first.
+        latent: Problems that apply only if rows up to a position still arrive, each after that position.
+    """
+
+    has_rows: bool = False
+    has_had_rows: bool = False
+    cleared_at: SourcePosition = NEVER
+    changed_at: SourcePosition = NEVER
+    snapshot_at: SourcePosition = NEVER
+    renamed_at: SourcePosition = NEVER
+    heir: TableName | None = None
+    statement_at: SourcePosition = NEVER
+    statement_ms: SourceMs = NEVER
+    statements: list[tuple[str, Stamp]] = field(default_factory=list)
+    latent: list[tuple[SourcePosition, Problem]] = field(default_factory=list)
+
+
+@dataclass
+class LogExtent:
+    """Where a table's messages are in the log, which decides how much of it a replay can derive.
+
+    Attributes:
+        has_start: Whether the feed showed its creation, a truncation or a snapshot. `start_offset` is the last of those.
+        first_offset: The offset of its first message. While the log has that, it can be derived from nothing.
+        barrier_offset: Its earlier messages have another name or precede a snapshot, so they cannot be applied again.
+        loaded: The snapshot that Canal's table began with, unless it has been emptied since.
+    """
+
+    topics: list[str] = field(default_factory=list)
+    has_start: bool = False
+    start_offset: Offset = NEVER
+    first_offset: Offset = NEVER
+    barrier_offset: Offset = NEVER
+    loaded: Loaded | None = None
+
+    def bar_replays_through(self, offset: Offset) -> None:
+        """Keep a replay on top of stored rows from applying the messages up to and including an offset."""
+        self.barrier_offset = max(self.barrier_offset, Offset(offset + 1))
+
+
+@dataclass
+class CanalOrder:
+    """The state of `ordering/canal`.
+
+    Attributes:
+        lanes: The lanes in which Canal has sent the table's rows.
+        statement_lane: The lane of its last statement.
+        rows_from: The stamp, or else the offset, of its first row since it was last empty.
+        early_move_stamp: Changes up to this stamp may precede a key update that has been applied.
+        is_loading: Whether its last rows were read from the table, rather than from its log.
+    """
+
+    lanes: list[str] = field(default_factory=list)
+    statement_lane: str = ""
+    rows_from: Stamp | Offset = NEVER
+    early_move_stamp: Stamp = NEVER
+    is_loading: bool = False
+
+    @property
+    def has_several_queues(self) -> bool:
+        """Whether its rows are spread over queues, so that the changes of a key can be in more than one."""
+        return len({lane.partition(" ")[2] for lane in self.lanes}) > 1
+
+
+@dataclass
+class DebeziumOrder:
+    """The state of `ordering/debezium`.
+
+    Attributes:
+        restarts: Where the positions started anew, as after a failover of the database.
+        server: MySQL's id of the current master.
+    """
+
+    restarts: list[Restart] = field(default_factory=list)
+    server: str = ""
+
+
+@dataclass
+class ValueHandling:
+    """What writing has to know about a table's values.
+
+    Attributes:
+        has_origins: Whether it has the column ORIGINS.
+        nulls_from: The offset from which Debezium is known to send NULL instead of a column's default.
+    """
+
+    has_origins: bool = False
+    nulls_from: Offset | None = None
 
 
 @dataclass
 class SourceTable:
-    """A source table as of the last round. It changes only with the table's structure or problems.
+    """A source table as of the last round, with a part for each step. It changes only with its structure or problems.
 
     Attributes:
         key: The names of the primary key's columns.
-        has_rows: Whether it may have rows.
-        has_origins: Whether it has the column ORIGINS.
-        has_start: Whether the feed showed its creation, a truncation or a snapshot. `start_offset` is the last of those.
-        first_offset: The offset of its first message. While the log has that, it can be derived from nothing.
-        barrier_offset: Its earlier messages have another name or precede a snapshot, so they cannot be applied again.
-        cleared_at: The position of its last creation, truncation or drop.
-        changed_at: The position of the last change of its columns.
-        statement_at: The position of the last statement, other than Debezium's truncations.
-        renamed_at: The position at which a table last got or lost this name.
-        heir: The table that got the rows when one last lost this name.
-        snapshot_at: The position of its last snapshot.
-        statement_ms: The latest source time up to that statement, and `statement_lane` its lane.
-        statements: The digest and stamp of the last few statements, oldest first.
-        restarts: Where Debezium's positions started anew, as after a failover of the database.
-        source: The identity of the server that it comes from, and `server` MySQL's id of the current master.
-        has_had_rows: Whether it ever had rows.
-        rows_from: The stamp, or else the offset, of Canal's first row since the table was last empty.
-        lanes: The lanes in which Canal has sent its rows.
-        early_move_stamp: Canal's changes up to this stamp may precede a key update that has been applied.
-        loaded: The snapshot that Canal's table began with, unless it has been emptied since.
-        is_loading: Whether its last rows were read from the table, rather than from its log.
-        nulls_from: The offset from which Debezium is known to send NULL instead of a column's default.
-        latent: Problems that apply only if rows up to a position still arrive, each after that position.
+        source: The identity of the server that it comes from.
     """
 
     columns: list[SourceColumn] = field(default_factory=list)
     key: list[str] = field(default_factory=list)
-    topics: list[str] = field(default_factory=list)
-    problems: list[Problem] = field(default_factory=list)
     is_dropped: bool = False
-    has_rows: bool = False
-    has_origins: bool = False
-    has_start: bool = False
-    start_offset: int = NEVER
-    first_offset: int = NEVER
-    barrier_offset: int = NEVER
-    cleared_at: int = NEVER
-    changed_at: int = NEVER
-    statement_at: int = NEVER
-    renamed_at: int = NEVER
-    heir: TableName | None = None
-    snapshot_at: int = NEVER
-    statement_ms: int = NEVER
-    statement_lane: str = ""
-    statements: list[tuple[str, int]] = field(default_factory=list)
-    restarts: list[Restart] = field(default_factory=list)
     source: str = ""
-    server: str = ""
-    has_had_rows: bool = False
-    rows_from: int = NEVER
-    lanes: list[str] = field(default_factory=list)
-    early_move_stamp: int = NEVER
-    loaded: Loaded | None = None
-    is_loading: bool = False
-    nulls_from: int | None = None
-    latent: list[tuple[int, Problem]] = field(default_factory=list)
+    problems: list[Problem] = field(default_factory=list)
+    history: TableHistory = field(default_factory=TableHistory)
+    extent: LogExtent = field(default_factory=LogExtent)
+    canal: CanalOrder = field(default_factory=CanalOrder)
+    debezium: DebeziumOrder = field(default_factory=DebeziumOrder)
+    values: ValueHandling = field(default_factory=ValueHandling)
 
     def column(self, name: str, ignores_case: bool = True) -> SourceColumn | None:
         """Find a column. MySQL ignores the case of column names, and PostgreSQL does not."""
@@ -146,23 +205,6 @@ class SourceTable:
 
     def retract(self, kind: str, subject: str) -> None:
         self.problems = [each for each in self.problems if (each.kind, each.subject) != (kind, subject)]
-
-    def rewind(self, position: int) -> None:
-        """Undo the statements from a position on, as far as the rows before it allow, so that they can be applied again."""
-        keys = [self.column(name) for name in self.key]
-        self.columns = [each for each in self.columns if each.since < position]
-        for column in self.columns:
-            while column.former_names and column.former_names[-1][0] >= position:
-                _, column.name = column.former_names.pop()
-        self.key = [each.name for each in keys if each is not None and each in self.columns]
-        for name in ("cleared_at", "changed_at", "statement_at", "renamed_at"):
-            setattr(self, name, min(getattr(self, name), position - 1))
-        self.statements = []
-
-    @property
-    def has_several_queues(self) -> bool:
-        """Whether Canal spreads its rows over queues, so that a key update leaves the queue of the former key."""
-        return len({lane.partition(" ")[2] for lane in self.lanes}) > 1
 
     def stored_names(self) -> list[str]:
         """Return each column's name in the Delta table: its own, unless Delta forbids that or it is taken.

@@ -1,4 +1,4 @@
-"""Resolve the tables that events name, and find those that have to be planned together."""
+"""Resolve the tables that events name, and find those that exchange rows."""
 
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
@@ -103,24 +103,3 @@ def linked(events: Iterable[TableEvent], names: Iterable[TableName]) -> set[Tabl
     while more := {name for pair in pairs if pair & found for name in pair} - found:
         found |= more
     return found
-
-
-def connected(events: Iterable[TableEvent]) -> list[list[TableEvent]]:
-    """Group the events so that no table, nor a template that CREATE TABLE LIKE copies, is in two groups."""
-    named = [each for each in events if each.names]
-    parents: dict[TableName, TableName] = {}
-
-    def root(name: TableName) -> TableName:
-        while (parent := parents.get(name, name)) != name:
-            name = parent
-        return name
-
-    for event in named:
-        statements = event.statements if isinstance(event, StatementEvent) else ()
-        templates = (each.like for each in statements if isinstance(each, CreateTable) and each.like)
-        for name in (*event.names, *templates):
-            parents[root(name)] = root(event.names[0])
-    groups: dict[TableName, list[TableEvent]] = {}
-    for event in named:
-        groups.setdefault(root(event.names[0]), []).append(event)
-    return list(groups.values())

@@ -5,18 +5,18 @@ Columns are called `c0`, `c1` and so on until they are written, so that no name 
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import groupby
 
 from pyspark.sql import DataFrame
 
-from commitlake.pipelines.lake.feeds.formats.reader import ROWS, SNAPSHOT, DecodedValue, FeedFormat
+from commitlake.pipelines.lake.feeds.formats.reader import ROWS, SNAPSHOT, DecodedValue, FormatReader
+from commitlake.pipelines.lake.feeds.known_formats import FeedFormat
 from commitlake.pipelines.lake.feeds.model import problems
 from commitlake.pipelines.lake.feeds.model.column_types import converted
 from commitlake.pipelines.lake.feeds.model.events import Shape, ShapeField
+from commitlake.pipelines.lake.feeds.model.plan import TablePlan
 from commitlake.pipelines.lake.feeds.model.source_table import SourceColumn
-from commitlake.pipelines.lake.feeds.ordering.debezium.restarts import era_sql
-from commitlake.pipelines.lake.feeds.planning.evolution import TablePlan
-from commitlake.pipelines.lake.targets.feed_directory import TableName
+from commitlake.pipelines.lake.feeds.model.units import SourcePosition
+from commitlake.pipelines.lake.feeds.ordering.change_sql import position_literal
 from commitlake.pipelines.storage.store.sql_text import text_literal
 
 # Not a problem, but a finding: the row has NULL in a column with a default.
@@ -32,10 +32,6 @@ class _Reading:
     value: DecodedValue
 
 
-def position_literal(position: int) -> str:
-    return f"{position}L" if position < 2**63 else f"{position}BD"
-
-
 def fill_of(column: SourceColumn) -> str:
     """Return SQL for the value of the rows that predate a column."""
     return f"try_cast({'NULL' if column.fill is None else text_literal(column.fill)} AS {column.type.sql})"
@@ -45,22 +41,24 @@ def key_indexes(plan: TablePlan) -> list[int]:
     return [index for index, column in enumerate(plan.state.columns) if column.name in plan.state.key]
 
 
-def typed_changes(parsed: DataFrame, plan: TablePlan, reader: FeedFormat, zone: str) -> DataFrame:
+def typed_changes(parsed: DataFrame, plan: TablePlan, feed: FeedFormat, zone: str) -> DataFrame:
     """Return a plan's changes.
 
     Besides the table's columns they have `offset`, `position`, `sequence`, `is_snapshot`, `is_deletion`, `is_move`,
-    `expects_row`, the `ordering_columns`, `is_skipped` and `findings`, which lists problems as `KIND:COLUMN_INDEX`. With
+    `expects_row`, the `columns` of its order, `is_skipped` and `findings`, which lists problems as `KIND:COLUMN_INDEX`. With
     origins, `kept0` and so on tell whether the value is a placeholder.
     """
-    state, keys = plan.state, key_indexes(plan)
+    state, keys, reader, order = plan.state, key_indexes(plan), feed.reader, feed.change_order
     shapes = list({event.shape.id: event.shape for event in plan.rows if event.shape}.values())
-    position = _position(plan)
+    position = order.position_sql(plan)
     rows = parsed.selectExpr("*", f"{position} AS position", f"kind = '{SNAPSHOT}' AS is_snapshot")
-    details = ordering_columns(plan)
+    details = order.columns(plan)
     kept = ["offset", "position", "is_snapshot", "shape_id", *details]
     names = {state.columns[index].name for index in keys}
     names |= {name for index in keys for _, name in state.columns[index].former_names}
-    rows = reader.images(rows.where(_selection(plan, shapes)), sorted(names), kept, shapes)
+    rows = reader.images(
+        rows.where(_selection(plan, shapes, order.selection(plan))), sorted(names), kept, shapes
+    )
 
     texts: dict[str, str] = {}
 
@@ -93,7 +91,7 @@ def typed_changes(parsed: DataFrame, plan: TablePlan, reader: FeedFormat, zone: 
     ]
     is_skipped = " OR ".join([f"NOT is_whole AND NOT (is_deletion AND {bool(keys)})", *no_key])
     placeholders = (
-        _any(each, lambda one: one.value.is_placeholder) for each in readings if state.has_origins
+        _any(each, lambda one: one.value.is_placeholder) for each in readings if state.values.has_origins
     )
     return rows.selectExpr(
         *common,
@@ -101,75 +99,24 @@ def typed_changes(parsed: DataFrame, plan: TablePlan, reader: FeedFormat, zone: 
         *(f"{condition} AS kept{index}" for index, condition in enumerate(placeholders)),
         f"{is_skipped} AS is_skipped",
         f"""CASE WHEN {is_skipped} THEN '{problems.NO_IMAGE}:' WHEN is_deletion THEN ''
-            ELSE {_findings(readings, state.has_origins)} END AS findings""",
+            ELSE {_findings(readings, state.values.has_origins)} END AS findings""",
     )
 
 
-def ordering_columns(plan: TablePlan) -> list[str]:
-    """Name the further columns of the messages that ordering this table's changes, or telling repeats, needs."""
-    sources = {event.shape.source for event in plan.rows if event.shape}
-    if "mysql" in sources:
-        return ["row", *["time_ms"] * bool(plan.state.restarts)] if plan.state.key else ["row", "stamp"]
-    times = [] if plan.overlap_ms is None else ["time_ms"]
-    if "canal" not in sources or plan.watermark.stamp <= 0:
-        return times
-    return times + (
-        ["stamp", "digest"] if not plan.state.key else ["stamp", "lane"] * plan.state.has_several_queues
-    )
-
-
-def _sent_as(origin: str, name: TableName) -> str:
-    namespace = f"= {text_literal(name[1])}" if len(name) > 2 else "IS NULL"
-    return (
-        f"`table` = {text_literal(name[-1])} AND database = {text_literal(name[0])} AND namespace {namespace} "
-        f"AND origin = {text_literal(origin)}"
-    )
-
-
-def _reordered(plan: TablePlan) -> dict[str, int]:
-    """If Canal's messages were reordered, return the condition and the lowest position of each run of them."""
-    runs: dict[tuple[str, int], list[int]] = {}
-    for event in plan.rows:
-        if event.floor is not None:
-            condition = f"{_sent_as(*event.sent_as)} AND lane = {text_literal(event.lane)}"
-            runs.setdefault((condition, event.floor), []).extend(
-                (event.span.first_offset, event.span.last_offset)
-            )
-    return {
-        f"{condition} AND offset BETWEEN {min(offsets)} AND {max(offsets)}": floor
-        for (condition, floor), offsets in runs.items()
-    }
-
-
-def _position(plan: TablePlan) -> str:
-    floors = " ".join(f"WHEN {condition} THEN {floor}L" for condition, floor in _reordered(plan).items())
-    return f"greatest(place, CASE {floors} END)" if floors else f"place{era_sql(plan.state.restarts)}"
-
-
-def _selection(plan: TablePlan, shapes: Sequence[Shape]) -> str:
-    """Match the plan's messages. A table that was renamed has some under each name."""
-    ranges = [f"{each} AND offset >= {plan.start}" for each in _reordered(plan)]
-    for _, run in groupby((each for each in plan.rows if each.floor is None), lambda event: event.table):
-        events = list(run)
-        spans = [event.span for event in events]
-        first, last = min(each.first_position for each in spans), max(each.last_position for each in spans)
-        ranges += [
-            f"{_sent_as(*sent_as)} AND offset >= {max(plan.start, min(each.first_offset for each in spans))} "
-            f"AND position BETWEEN {position_literal(first)} AND {position_literal(last)}"
-            for sent_as in sorted({event.sent_as for event in events})
-        ]
+def _selection(plan: TablePlan, shapes: Sequence[Shape], ranges: Sequence[str]) -> str:
+    """Match the plan's messages."""
     return (
         f"({' OR '.join(ranges)}) AND kind IN ('{ROWS}', '{SNAPSHOT}') AND shape_id IN "
-        f"({', '.join(f'{shape.id}L' for shape in shapes)}) AND position > {position_literal(plan.state.cleared_at)}"
+        f"({', '.join(f'{shape.id}L' for shape in shapes)}) AND position > {position_literal(plan.state.history.cleared_at)}"
     )
 
 
 def _readings(
     column: SourceColumn,
     shapes: Sequence[Shape],
-    first_position: int,
+    first_position: SourcePosition,
     text_of: Callable[[str], str],
-    reader: FeedFormat,
+    reader: FormatReader,
     zone: str,
 ) -> Iterator[_Reading]:
     """Yield mutually exclusive readings: one per name that the column had in the round, and encoding."""
@@ -195,11 +142,11 @@ def _readings(
 
 
 def _field_named(shape: Shape, name: str) -> ShapeField | None:
-    similar = (each for each in shape.fields if shape.source != "other" and each.name.lower() == name.lower())
+    similar = (each for each in shape.fields if shape.is_mysql and each.name.lower() == name.lower())
     return next((each for each in shape.fields if each.name == name), next(similar, None))
 
 
-def _value(column: SourceColumn, readings: Sequence[_Reading], first_position: int) -> str:
+def _value(column: SourceColumn, readings: Sequence[_Reading], first_position: SourcePosition) -> str:
     cases = [
         (each.condition, converted(each.value.sql, each.value.type, column.type.sql)) for each in readings
     ]

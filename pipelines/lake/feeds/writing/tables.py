@@ -11,14 +11,16 @@ from pyspark.sql import types as t
 
 from commitlake.pipelines.engine.runtime.query_size import SMALL_ROWS, has_one_partition
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
+from commitlake.pipelines.lake.feeds.known_formats import FORMATS
 from commitlake.pipelines.lake.feeds.model import problems, table_json
 from commitlake.pipelines.lake.feeds.model.feed_state import ROUND, Problem, Round
-from commitlake.pipelines.lake.feeds.model.source_table import NEVER, SourceTable, Watermark
-from commitlake.pipelines.lake.feeds.planning.evolution import TablePlan
-from commitlake.pipelines.lake.feeds.summaries import FORMATS
+from commitlake.pipelines.lake.feeds.model.plan import TablePlan
+from commitlake.pipelines.lake.feeds.model.source_table import SourceTable, Watermark
+from commitlake.pipelines.lake.feeds.model.units import NEVER, Offset, SourceMs, SourcePosition, Stamp
+from commitlake.pipelines.lake.feeds.ordering.change_sql import EARLY_MOVE
+from commitlake.pipelines.lake.feeds.ordering.protocols import ChangeOrder
 from commitlake.pipelines.lake.feeds.writing.changes import KEEPS_NULLS, typed_changes
 from commitlake.pipelines.lake.feeds.writing.merging import (
-    EARLY_MOVE,
     ORIGINS_TYPE,
     UNLINKED,
     as_current,
@@ -66,12 +68,13 @@ def stored_state(table: Target) -> SourceTable | None:
     return None if text is None else table_json.from_json(text, table.uri)
 
 
-def stored_plan(name: TableName, table: Target, start: int) -> TablePlan:
+def stored_plan(name: TableName, table: Target, start: Offset) -> TablePlan:
     """Return a plan that continues from a table's stored rows."""
     if (state := stored_state(table)) is None:
         return TablePlan(start=start)
     high, low, time_ms, stamp, digest = map(table.version.transaction_version, _WATERMARK)
-    applied = Watermark((high << 63) + low - 1, time_ms - 1, max(stamp - 1, NEVER), max(digest - 1, NEVER))
+    position = SourcePosition((high << 63) + low - 1)
+    applied = Watermark(position, SourceMs(time_ms - 1), Stamp(max(stamp - 1, NEVER)), max(digest - 1, NEVER))
     return TablePlan(state, name, start, applied, applied)
 
 
@@ -112,7 +115,7 @@ def write_table(
         old = _stored_rows(change, plan, base, changes, cache)
         rows = None
         if changes is not None:
-            rows = _merged(changes, old.concerned, plan, cache)
+            rows = _merged(changes, old.concerned, plan, FORMATS[definition.changes].change_order, cache)
             outcome = _note_findings(rows, plan, ignores_unknown_rows)
             rows = rows.where("is_kept").select(*value_columns(plan))
         schema = _define(change, plan.state, definition, owner)
@@ -130,18 +133,18 @@ def write_table(
 
 
 def _merged(
-    changes: DataFrame, stored: DataFrame | None, plan: TablePlan, cache: list[DataFrame]
+    changes: DataFrame, stored: DataFrame | None, plan: TablePlan, order: ChangeOrder, cache: list[DataFrame]
 ) -> DataFrame:
     """Return the cached result of `merged`. Most rows of a large load have no change, and so need not be sorted."""
     is_small = has_one_partition(changes.sparkSession)
     if not any(each.load and each.load.rows > SMALL_ROWS for each in plan.rows):
-        return _kept(cache, merged(changes, stored, plan, is_small))
+        return _kept(cache, merged(changes, stored, plan, order, is_small))
     loaded, later = _kept(cache, changes).where("is_snapshot"), changes.where("NOT is_snapshot")
     keys, matches = _keys_of(later, plan)
     keys = F.broadcast(keys) if keys.count() <= MAX_BROADCAST_KEYS else keys
     touched = later.unionByName(loaded.join(keys, matches, "left_semi"))
     untouched = unmerged(loaded.join(keys, matches, "left_anti"), plan)
-    return _kept(cache, merged(touched, stored, plan, is_small)).unionByName(untouched)
+    return _kept(cache, merged(touched, stored, plan, order, is_small)).unionByName(untouched)
 
 
 def _keys_of(changes: DataFrame, plan: TablePlan) -> tuple[DataFrame, Column]:
@@ -198,7 +201,7 @@ def _define(change: TargetChange, state: SourceTable, definition: Definition, ow
     keys = tuple(
         name.lower() for name, each in zip(names, state.columns, strict=True) if each.name in state.key
     )
-    own = replace(definition, topic=",".join(state.topics), upsert_key=keys, tables=(), source=())
+    own = replace(definition, topic=",".join(state.extent.topics), upsert_key=keys, tables=(), source=())
     properties = {TABLE_PROPERTY: table_json.to_json(state)}
     make_directory(table.uri)
     is_new = (own, properties[TABLE_PROPERTY]) != (
@@ -239,7 +242,7 @@ def _kept(cache: list[DataFrame], rows: DataFrame) -> DataFrame:
 
 
 def _schema(state: SourceTable) -> t.StructType:
-    kinds = [*(each.type.sql for each in state.columns), "bigint", *[ORIGINS_TYPE] * state.has_origins]
+    kinds = [*(each.type.sql for each in state.columns), "bigint", *[ORIGINS_TYPE] * state.values.has_origins]
     parsed = t.DataType.fromDDL(", ".join(f"c{index} {kind}" for index, kind in enumerate(kinds)))
     assert isinstance(parsed, t.StructType)
     names, own = (
@@ -312,16 +315,18 @@ def _note_findings(rows: DataFrame, plan: TablePlan, ignores_unknown_rows: bool)
     for findings, offset, is_snapshot, _, _ in groups:
         for kind, _, index in (each.partition(":") for each in findings.split(",") if each):
             if kind == KEEPS_NULLS:  # a snapshot is sent with one setting throughout
-                since = min(state.start_offset, offset) if is_snapshot else offset
-                state.nulls_from = since if state.nulls_from is None else min(since, state.nulls_from)
+                since = min(state.extent.start_offset, offset) if is_snapshot else offset
+                state.values.nulls_from = (
+                    since if state.values.nulls_from is None else min(since, state.values.nulls_from)
+                )
             elif kind == UNLINKED:
                 needs_replay = True
             elif kind == EARLY_MOVE:
-                state.early_move_stamp = plan.watermark.stamp
+                state.canal.early_move_stamp = plan.watermark.stamp
             elif kind != problems.UNKNOWN_ROW or not ignores_unknown_rows:
                 state.report(Problem(kind, offset, state.columns[int(index)].name if index else ""))
                 needs_replay |= kind == problems.DISORDER
-    if (since_offset := state.nulls_from) is not None:
+    if (since_offset := state.values.nulls_from) is not None:
         state.problems = [
             each
             for each in state.problems

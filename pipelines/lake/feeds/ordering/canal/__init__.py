@@ -1,1 +1,1 @@
-"""Order Canal's messages, which have no position in the binlog. Start with `rules.py`."""
+"""Order Canal's messages, which have no position in the binlog. Start with `event_order.py`."""

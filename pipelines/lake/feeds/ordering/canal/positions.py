@@ -12,12 +12,13 @@ from itertools import pairwise
 from commitlake.pipelines.lake.feeds.model import problems, stamps
 from commitlake.pipelines.lake.feeds.model.events import RowEvent, StatementEvent, TableEvent
 from commitlake.pipelines.lake.feeds.model.feed_state import Problem
+from commitlake.pipelines.lake.feeds.model.plan import TablePlan
 from commitlake.pipelines.lake.feeds.model.source_table import SourceTable
-from commitlake.pipelines.lake.feeds.model.stamps import Mark
 from commitlake.pipelines.lake.feeds.model.statements import CreateTable, OpaqueChange
+from commitlake.pipelines.lake.feeds.model.units import NEVER, Offset, SourcePosition, Stamp
+from commitlake.pipelines.lake.feeds.ordering.canal.marks import Mark, follows_restart, precedes
 from commitlake.pipelines.lake.feeds.ordering.canal.outlines import Outline, can_precede, has_same_effect
 from commitlake.pipelines.lake.feeds.ordering.canal.statement_order import EARLIER_ROUND, Step, ordered_steps
-from commitlake.pipelines.lake.feeds.planning.evolution import Moment, TablePlan
 from commitlake.pipelines.lake.targets.feed_directory import TableName
 
 # As the index of the step that some rows follow: they precede all of their table's.
@@ -46,9 +47,11 @@ def in_binlog_order(events: Sequence[TableEvent], plans: Mapping[TableName, Tabl
         return list(rows)
 
     applied = dict(
-        sorted((each for plan in plans.values() for each in plan.state.statements), key=lambda x: x[1])
+        sorted(
+            (each for plan in plans.values() for each in plan.state.history.statements), key=lambda x: x[1]
+        )
     )
-    replayed = {each.mark.offset for each in statements if _is_replayed(each, plans)}
+    replayed = {each.span.first_offset for each in statements if _is_replayed(each, plans)}
     steps = ordered_steps(statements, _outlines(rows, statements, plans), applied, replayed)
     _date_repeats(steps, rows, plans)
     placed = [
@@ -66,27 +69,38 @@ def in_binlog_order(events: Sequence[TableEvent], plans: Mapping[TableName, Tabl
 
 def _is_replayed(event: StatementEvent, plans: Mapping[TableName, TablePlan]) -> bool:
     """Return whether the stored rows on top of which a replay runs already reflect a statement."""
-    return any(event.mark.offset < (plans[name].replayed_to or 0) for name in event.names if name in plans)
+    return any(
+        event.span.first_offset < (plans[name].replayed_to or 0) for name in event.names if name in plans
+    )
 
 
 def _check_late_rows(plan: TablePlan, event: RowEvent) -> None:
     """Rows must follow the statements of earlier rounds, and any key update that arrived before the row that it moved."""
-    state, mark = plan.state, event.mark
+    state, mark = plan.state, Mark.of(event)
     if plan.replayed_to is not None or event.span.last_offset < plan.checked_to:
         return
-    last = Mark(state.statement_lane, state.statements[-1][1], -1) if state.statements else None
-    is_before_move = 0 < mark.stamp <= state.early_move_stamp and len({*state.lanes, mark.lane}) > 1
-    is_after = last is None or stamps.precedes(last, mark)
+    last = (
+        Mark(state.canal.statement_lane, state.history.statements[-1][1], NEVER)
+        if state.history.statements
+        else None
+    )
+    is_before_move = (
+        0 < mark.stamp <= state.canal.early_move_stamp and len({*state.canal.lanes, mark.lane}) > 1
+    )
+    is_after = last is None or precedes(last, mark)
     if is_after is None and _shows_last_statement(state, event):
-        is_after, state.barrier_offset = True, max(state.barrier_offset, event.span.last_offset + 1)
+        is_after = True
+        state.extent.bar_replays_through(event.span.last_offset)
     if is_before_move or not is_after:
-        plan.disorder(Moment(mark.offset, mark.offset))
+        plan.disorder(mark.offset)
 
 
 def _shows_last_statement(state: SourceTable, event: RowEvent) -> bool:
     """Return whether rows have a column that the last statement introduced, which is the only one of their batch."""
-    of_batch = [each for _, each in state.statements if stamps.may_share_batch(each, event.mark.stamp)]
-    has_new_column = any(each.since == state.statement_at for each in state.columns)
+    of_batch = [
+        each for _, each in state.history.statements if stamps.may_share_batch(each, event.span.first_stamp)
+    ]
+    has_new_column = any(each.since == state.history.statement_at for each in state.columns)
     return len(of_batch) == 1 and has_new_column and Outline.of_table(state).admits(event.shape)
 
 
@@ -94,8 +108,8 @@ def _flagged_if_late(event: StatementEvent, plans: Mapping[TableName, TablePlan]
     """Flag a statement that may precede what an earlier round has applied."""
 
     def is_late_for(plan: TablePlan) -> bool:
-        lanes = filter(None, (*plan.state.lanes, plan.state.statement_lane))
-        return not all(stamps.precedes(Mark(lane, plan.applied.stamp, -1), event.mark) for lane in lanes)
+        lanes = filter(None, (*plan.state.canal.lanes, plan.state.canal.statement_lane))
+        return not all(precedes(Mark(lane, plan.applied.stamp, NEVER), Mark.of(event)) for lane in lanes)
 
     if _is_replayed(event, plans):
         return event
@@ -103,19 +117,21 @@ def _flagged_if_late(event: StatementEvent, plans: Mapping[TableName, TablePlan]
     creates = any(isinstance(each, CreateTable) and not each.may_exist for each in event.statements)
     for plan in late:
         if creates or any(each.kind in _OF_MISSING_STATEMENTS for each in plan.state.problems):
-            plan.disorder(Moment(event.mark.offset, event.mark.offset))
+            plan.disorder(event.span.first_offset)
     return replace(event, is_late=bool(late))
 
 
-def _check_late_repeat(event: StatementEvent, first_stamp: int, plans: Mapping[TableName, TablePlan]) -> None:
+def _check_late_repeat(
+    event: StatementEvent, first_stamp: Stamp, plans: Mapping[TableName, TablePlan]
+) -> None:
     """An earlier round may have applied repeats of rows that precede the statement, if it got that far into the repeats."""
     for plan in (plans[name] for name in event.names if name in plans):
         newest = plan.applied.stamp
-        is_first_delivery = stamps.may_share_batch(first_stamp, newest) or stamps.follows_restart(
-            newest, event.mark.stamp
+        is_first_delivery = stamps.may_share_batch(first_stamp, newest) or follows_restart(
+            newest, event.span.first_stamp
         )
         if newest > first_stamp > 0 and not is_first_delivery:
-            plan.disorder(Moment(event.mark.offset, event.mark.offset))
+            plan.disorder(event.span.first_offset)
 
 
 def _outlines(
@@ -140,7 +156,8 @@ def _date_repeats(
             continue
         own = [plans[name] for name in step.event.names if name in plans]
         times = [
-            each.state.statement_ms if step.repeats == EARLIER_ROUND else each.applied.time_ms for each in own
+            each.state.history.statement_ms if step.repeats == EARLIER_ROUND else each.applied.time_ms
+            for each in own
         ]
         if step.repeats != EARLIER_ROUND:
             first = steps[step.repeats].event
@@ -151,7 +168,7 @@ def _date_repeats(
 
 def _precedes(rows: RowEvent, statement: StatementEvent) -> bool | None:
     last = Mark(rows.lane, rows.span.last_stamp, rows.span.last_offset)
-    verdicts = {stamps.precedes(each, statement.mark) for each in (rows.mark, last)}
+    verdicts = {precedes(each, Mark.of(statement)) for each in (Mark.of(rows), last)}
     return verdicts.pop() if len(verdicts) == 1 else None
 
 
@@ -222,11 +239,7 @@ def _positioned(steps: Sequence[Step], placed: Collection[_Rows]) -> list[TableE
     def add_rows(place: int, floor: int) -> None:
         for event in following.get(place, ()):
             first, last = max(event.span.first_offset, floor), max(event.span.last_offset, floor)
-            result.append(
-                replace(
-                    event, floor=floor, span=replace(event.span, first_position=first, last_position=last)
-                )
-            )
+            result.append(replace(event, floor=SourcePosition(floor), span=event.span.at(first, last)))
             reached[event.table] = max(reached.get(event.table, 0), last)
             if first > event.span.first_offset:
                 steps[place].is_contested = True
@@ -249,7 +262,7 @@ def _at(step: Step, position: int) -> StatementEvent:
     doubts = (
         tuple(OpaqueChange(name, "", problems.UNORDERED) for name in remaining) if step.is_doubtful else ()
     )
-    span = replace(event.span, first_position=position, last_position=position)
+    span = event.span.at(position, position)
     return replace(event, span=span, statements=(*event.statements, *doubts))
 
 
@@ -257,14 +270,12 @@ def _bar_replays(
     steps: Sequence[Step],
     events: Sequence[TableEvent],
     plans: Mapping[TableName, TablePlan],
-    replayed: Collection[int],
+    replayed: Collection[Offset],
 ) -> None:
     """Keep a replay on top of expired messages' rows from reading these events again, since it could not place them."""
     for plan in plans.values():
-        plan.state.barrier_offset = max(
-            plan.state.barrier_offset, *(each.span.last_offset + 1 for each in events)
-        )
+        plan.state.extent.bar_replays_through(max(each.span.last_offset for each in events))
     for step in steps:  # such a replay finds these only in tables that release 0.4.0 wrote
-        if step.is_contested and step.event.mark.offset in replayed:
+        if step.is_contested and step.event.span.first_offset in replayed:
             for name in plans.keys() & {*step.event.names}:
                 plans[name].state.report(Problem(problems.UNORDERED, step.event.span.first_offset))

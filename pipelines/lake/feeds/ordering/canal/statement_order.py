@@ -8,6 +8,8 @@ from itertools import count
 from commitlake.pipelines.lake.feeds.model import stamps
 from commitlake.pipelines.lake.feeds.model.events import StatementEvent
 from commitlake.pipelines.lake.feeds.model.statements import AlterTable, RenameTable
+from commitlake.pipelines.lake.feeds.model.units import Offset, SourceMs, Stamp
+from commitlake.pipelines.lake.feeds.ordering.canal.marks import Mark, follows_restart, precedes
 from commitlake.pipelines.lake.feeds.ordering.canal.outlines import Outlines, after, before
 
 # The search for the order of one batch's statements ends at these limits, and the order is then unknown.
@@ -33,13 +35,16 @@ class Step:
     before: Outlines
     after: Outlines
     repeats: int | None = None
-    latest_ms: int | None = None
+    latest_ms: SourceMs | None = None
     is_doubtful: bool = False
     is_contested: bool = False
 
 
 def ordered_steps(
-    events: Sequence[StatementEvent], tables: Outlines, applied: Mapping[str, int], replayed: Collection[int]
+    events: Sequence[StatementEvent],
+    tables: Outlines,
+    applied: Mapping[str, Stamp],
+    replayed: Collection[Offset],
 ) -> list[Step]:
     """Order statements, starting from `tables`.
 
@@ -52,7 +57,7 @@ def ordered_steps(
         orders = _possible_orders(batch, tables) if len({each.lane for each in batch}) > 1 else [batch]
         for event in orders[0] if orders else batch:
             step = Step(event, tables, tables)
-            if event.mark.offset not in replayed:
+            if event.span.first_offset not in replayed:
                 step = _next_step(steps, event, tables, applied)
             step.before = before(step.before, event)
             step.is_doubtful |= len(orders) != 1
@@ -65,12 +70,16 @@ def ordered_steps(
 def _batches(events: Sequence[StatementEvent]) -> list[list[StatementEvent]]:
     """Merge the lanes, and group the statements that may have been sent in one batch."""
     lanes: dict[str, list[StatementEvent]] = {}
-    is_stamped = all(each.mark.stamp > 0 for each in events)
+    is_stamped = all(each.span.first_stamp > 0 for each in events)
     for event in sorted(events, key=lambda each: each.span.first_offset):
         lanes.setdefault(event.lane if is_stamped else "", []).append(event)
     batches: list[list[StatementEvent]] = []
-    for event in heapq.merge(*lanes.values(), key=lambda each: each.mark.stamp):
-        if is_stamped and batches and stamps.may_share_batch(batches[-1][-1].mark.stamp, event.mark.stamp):
+    for event in heapq.merge(*lanes.values(), key=lambda each: each.span.first_stamp):
+        if (
+            is_stamped
+            and batches
+            and stamps.may_share_batch(batches[-1][-1].span.first_stamp, event.span.first_stamp)
+        ):
             batches[-1].append(event)
         else:
             batches.append([event])
@@ -87,7 +96,7 @@ def _possible_orders(batch: list[StatementEvent], tables: Outlines) -> list[list
         for event in rest:
             others = [each for each in rest if each is not event]
             if next(tried) < _MAX_STEPS and not any(
-                stamps.precedes(each.mark, event.mark) for each in others
+                precedes(Mark.of(each), Mark.of(event)) for each in others
             ):
                 later, is_possible = after(now, event)
                 if is_possible:
@@ -103,7 +112,7 @@ def _possible_orders(batch: list[StatementEvent], tables: Outlines) -> list[list
 
 
 def _next_step(
-    steps: Sequence[Step], event: StatementEvent, tables: Outlines, applied: Mapping[str, int]
+    steps: Sequence[Step], event: StatementEvent, tables: Outlines, applied: Mapping[str, Stamp]
 ) -> Step:
     """Canal repeats everything from some point on, so applying a repeat does no harm if the database would accept it.
 
@@ -112,7 +121,7 @@ def _next_step(
     later, is_possible = after(tables, event)
     related = [n for n, each in enumerate(steps) if not {*each.event.names}.isdisjoint(event.names)]
     first = next((n for n in reversed(related) if steps[n].event.digest == event.digest), EARLIER_ROUND)
-    first_stamp = applied.get(event.digest) if first == EARLIER_ROUND else steps[first].event.mark.stamp
+    first_stamp = applied.get(event.digest) if first == EARLIER_ROUND else steps[first].event.span.first_stamp
     if first_stamp is None or not any(
         isinstance(each, AlterTable | RenameTable) for each in event.statements
     ):
@@ -122,11 +131,11 @@ def _next_step(
         if (
             last != event.digest
             or not _renames(event)
-            or stamps.may_share_batch(first_stamp, event.mark.stamp)
+            or stamps.may_share_batch(first_stamp, event.span.first_stamp)
         ):
             return Step(event, tables, later)
-        is_much_later = stamps.sent_ms(event.mark.stamp) - stamps.sent_ms(first_stamp) > _REPEAT_MS
-        if not (is_much_later or stamps.follows_restart(first_stamp, event.mark.stamp)):
+        is_much_later = stamps.sent_ms(event.span.first_stamp) - stamps.sent_ms(first_stamp) > _REPEAT_MS
+        if not (is_much_later or follows_restart(first_stamp, event.span.first_stamp)):
             return Step(event, tables, later, is_doubtful=True)
     if first == EARLIER_ROUND:
         return Step(event, {}, tables, first)

@@ -1,1 +1,1 @@
-"""Order Debezium's records by their positions in the database's log. Start with `rules.py`."""
+"""Order Debezium's records by their positions in the database's log. Start with `event_order.py`."""

@@ -9,12 +9,15 @@ from dataclasses import dataclass, replace
 
 from commitlake.pipelines.lake.feeds.model import problems
 from commitlake.pipelines.lake.feeds.model.events import RowEvent, StatementEvent, TableEvent
-from commitlake.pipelines.lake.feeds.model.source_table import ERA, NEVER, Restart
+from commitlake.pipelines.lake.feeds.model.plan import Moment, TablePlan
+from commitlake.pipelines.lake.feeds.model.source_table import Restart
 from commitlake.pipelines.lake.feeds.model.statements import AlterTable
-from commitlake.pipelines.lake.feeds.planning.evolution import Moment, TablePlan
+from commitlake.pipelines.lake.feeds.model.units import NEVER, Offset, SourceMs, SourcePosition
 from commitlake.pipelines.lake.targets.feed_directory import TableName
 from commitlake.pipelines.storage.store.sql_text import text_literal
 
+# Added to the positions after each restart of the source's numbering. They have up to 36 digits.
+ERA = 10**36
 # The digits of a MySQL position below this are the offset in the binlog file and the row.
 _FILE = 10**24
 # How long a statement and a change may have waited for each other's locks.
@@ -25,11 +28,11 @@ _LOCK_MS = 60_000
 class _Seen:
     """The greatest positions and times so far, and the event with the greatest position if it is of this round."""
 
-    rows: int = NEVER
-    rows_ms: int = NEVER
-    cleared: int = NEVER
-    top: int = NEVER
-    top_ms: int = NEVER
+    rows: SourcePosition = NEVER
+    rows_ms: SourceMs = NEVER
+    cleared: SourcePosition = NEVER
+    top: SourcePosition = NEVER
+    top_ms: SourceMs = NEVER
     server: str = ""
     event: TableEvent | None = None
 
@@ -74,7 +77,7 @@ class _Seen:
 
 def with_eras(events: Sequence[TableEvent], plans: Mapping[TableName, TablePlan]) -> list[TableEvent]:
     """Add eras to the events of tables that statements connect, and note the restarts in their plans."""
-    restarts = max((list(plan.state.restarts) for plan in plans.values()), key=len)
+    restarts = max((list(plan.state.debezium.restarts) for plan in plans.values()), key=len)
     seen = _applied(plans)
     for event in sorted(
         filter(_is_evidence, events), key=lambda each: (each.span.last_ms, each.span.first_offset)
@@ -87,10 +90,10 @@ def with_eras(events: Sequence[TableEvent], plans: Mapping[TableName, TablePlan]
             restarts.append(Restart(topic, span.first_offset, event.lane, span.first_ms, until_ms))
             for plan in plans.values():
                 if plan.state.columns and not plan.state.key and isinstance(event, RowEvent):
-                    plan.doubt(problems.RESTART, Moment(span.first_position, span.first_offset))
+                    plan.doubt(problems.RESTART, Moment.of(event))
         seen.add(_in_era(event, restarts))
     for plan in plans.values():
-        plan.state.restarts, plan.state.server = list(restarts), seen.server
+        plan.state.debezium.restarts, plan.state.debezium.server = list(restarts), seen.server
     return [_in_era(event, restarts) for event in events]
 
 
@@ -105,7 +108,7 @@ def era_sql(restarts: Sequence[Restart]) -> str:
 
 
 def _in_era(event: TableEvent, restarts: Sequence[Restart]) -> TableEvent:
-    def era(offset: int, time_ms: int) -> int:
+    def era(offset: Offset, time_ms: SourceMs) -> int:
         return ERA * sum(
             offset >= each.offset
             if event.topic == each.topic
@@ -116,7 +119,7 @@ def _in_era(event: TableEvent, restarts: Sequence[Restart]) -> TableEvent:
     span = event.span
     first = span.first_position + era(span.first_offset, span.first_ms)
     last = span.last_position + era(span.last_offset, span.last_ms)
-    return replace(event, span=replace(span, first_position=first, last_position=last))
+    return replace(event, span=span.at(first, last))
 
 
 def _applied(plans: Mapping[TableName, TablePlan]) -> _Seen:
@@ -125,12 +128,12 @@ def _applied(plans: Mapping[TableName, TablePlan]) -> _Seen:
         state, mark = plan.state, plan.applied
         if plan.replayed_to is not None:
             continue  # it meets its messages again, and knows their restarts
-        if (top := max(mark.position, state.statement_at)) > seen.top:
-            seen.top, seen.server = top, state.server
+        if (top := max(mark.position, state.history.statement_at)) > seen.top:
+            seen.top, seen.server = top, state.debezium.server
         seen.rows, seen.rows_ms = max(seen.rows, mark.position), max(seen.rows_ms, mark.time_ms)
         seen.cleared, seen.top_ms = (
-            max(seen.cleared, state.cleared_at),
-            max(seen.top_ms, mark.time_ms, state.statement_ms),
+            max(seen.cleared, state.history.cleared_at),
+            max(seen.top_ms, mark.time_ms, state.history.statement_ms),
         )
     return seen
 
