@@ -17,7 +17,7 @@ from commitlake.pipelines.lake.feeds.model.feed_state import (
 )
 from commitlake.pipelines.lake.feeds.model.plan import TablePlan
 from commitlake.pipelines.lake.feeds.model.source_table import SourceTable
-from commitlake.pipelines.lake.feeds.model.units import NEVER
+from commitlake.pipelines.lake.feeds.model.units import NEVER, Offset
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_directory import TableName
 from commitlake.pipelines.lake.targets.position import for_topic, retained_from

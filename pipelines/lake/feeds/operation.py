@@ -1,7 +1,6 @@
 """Create a change feed, and bring its tables up to date."""
 
 import time
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -10,20 +9,17 @@ from pyspark.sql import types as t
 
 from commitlake.pipelines.engine.runtime.query_size import tune_for_small_data
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
-from commitlake.pipelines.errors import BadInput, CommitConflictError, StoreError, describe_failure
-from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.errors import BadInput, CommitConflictError, describe_failure
 from commitlake.pipelines.lake.feeds.feed_log import FeedLog, round_starts
 from commitlake.pipelines.lake.feeds.formats.sources import unmatched_warnings
 from commitlake.pipelines.lake.feeds.model import problems
 from commitlake.pipelines.lake.feeds.model.events import RowEvent
 from commitlake.pipelines.lake.feeds.model.feed_state import (
-    LOADS_TOPIC,
     FeedState,
     Round,
     TableEntry,
     is_selected,
 )
-from commitlake.pipelines.lake.feeds.model.traits import TRAITS
 from commitlake.pipelines.lake.feeds.model.units import Offset
 from commitlake.pipelines.lake.feeds.replays import (
     decide_for_feed,
@@ -34,6 +30,7 @@ from commitlake.pipelines.lake.feeds.replays import (
     plan_replay,
 )
 from commitlake.pipelines.lake.feeds.request import FeedRequest, feed_location
+from commitlake.pipelines.lake.feeds.results import RefreshTotals, feed_result
 from commitlake.pipelines.lake.feeds.rounds import FeedRound
 from commitlake.pipelines.lake.feeds.survey import surveyed
 from commitlake.pipelines.lake.targets.columns import OFFSET
@@ -52,7 +49,7 @@ from commitlake.pipelines.lake.targets.position import (
     fingerprint_before,
 )
 from commitlake.pipelines.lake.targets.registry import Registration, own_registrations, plan_register
-from commitlake.pipelines.lake.targets.result import FeedTable, MaterializeResult, describe_rows
+from commitlake.pipelines.lake.targets.result import MaterializeResult
 from commitlake.pipelines.lake.targets.resumption import (
     decide,
     expect_accepted,
@@ -85,9 +82,7 @@ class _Progress:
     retries_failed: bool = True
     spacing: RewriteSpacing | None = None
     may_defer: bool = True
-    written: Counter[TableName] = field(default_factory=Counter)
-    deleted: Counter[TableName] = field(default_factory=Counter)
-    failures: dict[TableName, Exception] = field(default_factory=dict)
+    totals: RefreshTotals = field(default_factory=RefreshTotals)
     sources: set[str] = field(default_factory=set)
 
     def write(self, work: FeedRound, context: JobContext) -> None:
@@ -95,9 +90,9 @@ class _Progress:
         try:
             work.write(context.is_interruption)
         finally:
-            self.written.update({name: each.written for name, each in work.outcomes.items()})
-            self.deleted.update({name: each.deleted for name, each in work.outcomes.items()})
-            self.failures |= work.failures
+            self.totals.written.update({name: each.written for name, each in work.outcomes.items()})
+            self.totals.deleted.update({name: each.deleted for name, each in work.outcomes.items()})
+            self.totals.failures |= work.failures
 
     def waiting(self, uri: str, state: FeedState) -> set[TableName]:
         """Return the tables whose changes a new round defers."""
@@ -160,7 +155,9 @@ def materialize_feed(
     for warning in unmatched_warnings(request.source, definition, connectors):
         context.warn(warning)
     deferred = _deferred_tables(uri, definition, state, spacing)
-    return _result(context, uri, progress, definition, state, min([offset, *deferred]))
+    return feed_result(
+        context, uri, definition, progress.before, state, progress.totals, min([offset, *deferred])
+    )
 
 
 def _deferred_tables(
@@ -169,7 +166,7 @@ def _deferred_tables(
     """Return the offsets at which the deferred tables resume, and tell `spacing` which those are."""
     if spacing is None:
         return []
-    offsets = []
+    offsets: list[int] = []
     for name, entry in state.tables.items():
         if entry.stop and entry.stop.kind == problems.DEFERRED and is_selected(name, definition.tables):
             offsets.append(entry.stop.offset)
@@ -389,58 +386,3 @@ def _left_out(state: FeedState, definition: Definition) -> list[TableName]:
     """Return the existing tables that the definition does not select."""
     written = (name for name, entry in state.tables.items() if entry.is_written)
     return sorted(name for name in written if not is_selected(name, definition.tables))
-
-
-def _result(
-    context: JobContext, uri: str, progress: _Progress, definition: Definition, state: FeedState, offset: int
-) -> MaterializeResult:
-    """List the tables that changed or have a problem, and warn about the problems that are new."""
-    tables, errors, changes = [], [], definition.changes
-    at = problems.FeedLocation(context.store.uri, uri)
-    for warning in problems.new_problem_warnings(progress.before, state, definition, at):
-        context.warn(warning)
-    for warning in problems.unattributed_warnings(progress.before, state, definition, at):
-        context.warn(warning)
-    affected = problems.problems_by_table(state, definition)
-    for name, entry in sorted(state.tables.items()):
-        found = affected.get(name, [])
-        if not is_selected(name, definition.tables) or not (found or name in progress.written):
-            continue
-        table = FeedTable(".".join(name), table_uri(uri, name), problems.status_of(entry, found))
-        table = replace(table, written=progress.written[name], deleted=progress.deleted[name])
-        text = problems.describe(found, changes, at)
-        if found:
-            table = replace(table, code=problems.CAUSES[found[0].kind].code, problem=text)
-        if entry.stop and problems.is_stopped(entry):
-            remedy = problems.remedy_of(entry.stop, at)
-            errors.append(StoreError(problems.summary([name], True, text), code=table.code, remedy=remedy))
-            if (failure := progress.failures.get(name)) is not None:
-                errors[-1].__cause__ = failure
-                # Only this has the exception's text, which can differ in each attempt.
-                context.warn_once(
-                    f"{table.uri}: {describe_failure(failure)}", key=f"{table.uri} {entry.stop}"
-                )
-        tables.append(table)
-    earlier = problems.problems_by_table(progress.before, definition)
-    if solved := [name for name in earlier if not (name in affected or problems.awaits_load(earlier[name]))]:
-        context.info(f"no problems remain in {problems.labels(solved)}")
-    new = sorted(name for name in progress.written if name not in progress.before.tables)
-    unseen = [name for name in new if not state.tables[name].has_start]
-    if not TRAITS[changes].sends_snapshots and unseen and LOADS_TOPIC not in definition.topics:
-        context.info(
-            f"any rows that predate the feed are missing from {problems.labels(unseen)}; `sync --snapshot` loads them"
-        )
-    written, deleted = progress.written.total(), progress.deleted.total()
-    if progress.written:
-        context.info(f"{uri}: {describe_rows(written, deleted)} in {plural(len(progress.written), 'table')}")
-    for notice in problems.load_notices(progress.before, state, definition):
-        context.info(notice)
-    return MaterializeResult(
-        1,
-        written,
-        deleted,
-        next_offset=offset,
-        failed_targets=len(errors),
-        errors=tuple(errors),
-        tables=tuple(tables),
-    )

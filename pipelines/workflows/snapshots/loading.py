@@ -20,6 +20,7 @@ from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.lake.feeds.formats.loads import MARKERS_QUEUE, LoadedTable
 from commitlake.pipelines.lake.feeds.model.events import Load
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
+from commitlake.pipelines.lake.feeds.model.units import Offset, SourceMs
 from commitlake.pipelines.lake.targets.sessions import target_session
 from commitlake.pipelines.messaging.inputs.files import InputListing
 from commitlake.pipelines.messaging.inputs.options import InputOptions
@@ -78,7 +79,7 @@ class Loader:
                 raise StoreError(
                     "Its columns changed during the read. It is safe to retry.", code="FEED_SCHEMA_CHANGED"
                 )
-            load = Load(load_id, barrier, int(now or 0), sum(rows for _, rows in parts))
+            load = Load(load_id, Offset(barrier), SourceMs(int(now or 0)), sum(rows for _, rows in parts))
             marker = context.spark.range(1, numPartitions=1).select(
                 F.lit(LOADS_TOPIC).alias("topic"),
                 F.lit(MARKERS_QUEUE).alias("queue_id"),

@@ -15,6 +15,7 @@ from commitlake.pipelines.lake.feeds.formats import sources
 from commitlake.pipelines.lake.feeds.formats.loads import MARKERS_QUEUE
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState, Loaded, Problem
 from commitlake.pipelines.lake.feeds.model.problems import problems_of
+from commitlake.pipelines.lake.feeds.model.units import LOG_START, Offset, SourceMs
 from commitlake.pipelines.lake.feeds.writing.tables import stored_plan
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_directory import TableName, open_feed, table_uri
@@ -215,7 +216,7 @@ class Snapshots:
         if (whole := describe(loader.connection, name)) is None:
             self._refused[name] = time.monotonic(), found
             return False
-        known = stored_plan(name, Target(context.spark, table_uri(self._uri, name)), 0)
+        known = stored_plan(name, Target(context.spark, table_uri(self._uri, name)), LOG_START)
         table = as_canal_sends_it(whole, known.state)
         left_out = listed([each for each in whole.columns if each not in table.columns])
         refusal = None
@@ -244,7 +245,7 @@ class Snapshots:
             rows, self._settled_at = loader.load(table, whole, barrier)
         earlier = self._unapplied.get(name)
         self._unapplied[name] = Loaded(
-            self._settled_at, context.now_ms, 0 if earlier is None else earlier.repeats + 1
+            Offset(self._settled_at), SourceMs(context.now_ms), 0 if earlier is None else earlier.repeats + 1
         )
         context.info(f"{label}: stored a snapshot of {plural(rows, 'row')}")
         if rows and not context.store.snapshot().is_empty(ERASURES):

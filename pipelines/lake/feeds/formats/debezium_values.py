@@ -152,14 +152,18 @@ def _value(text: str, schema: Schema, depth: int = 0) -> str:
         case "boolean" if schema["type"] == "bytes":
             return f"{_hex(text)} RLIKE '[^0]'"
     if schema["type"] == "array":
-        item = f"item{depth}"
-        items, decoded = f"from_json({text}, 'array<string>')", _value(item, schema["items"], depth + 1)
-        if _logical_name(schema["items"]) == "Decimal":
-            numbers = f"regexp_replace({text}, '(-?[0-9][-+.0-9E]*)', concat('\"{_NUMBER}', '$', '1\"'))"
-            items = f"""from_json(IF(contains({text}, '"'), {text}, {numbers}), 'array<string>')"""
-        is_unfit = f"exists({items}, {item} -> {item} IS NOT NULL AND ({decoded}) IS NULL)"
-        return f"IF({is_unfit}, NULL, transform({items}, {item} -> {decoded}))"
+        return _array(text, schema, depth)
     return text if kind.sql == "string" else f"try_cast({text} AS {kind.sql})"
+
+
+def _array(text: str, schema: Schema, depth: int) -> str:
+    item = f"item{depth}"
+    items, decoded = f"from_json({text}, 'array<string>')", _value(item, schema["items"], depth + 1)
+    if _logical_name(schema["items"]) == "Decimal":
+        numbers = f"regexp_replace({text}, '(-?[0-9][-+.0-9E]*)', concat('\"{_NUMBER}', '$', '1\"'))"
+        items = f"""from_json(IF(contains({text}, '"'), {text}, {numbers}), 'array<string>')"""
+    is_unfit = f"exists({items}, {item} -> {item} IS NOT NULL AND ({decoded}) IS NULL)"
+    return f"IF({is_unfit}, NULL, transform({items}, {item} -> {decoded}))"
 
 
 def _let(name: str, value: str, body: str) -> str:

@@ -71,11 +71,7 @@ def _statement(tokens: TokenReader, database: str) -> Iterator[Statement]:
         yield from _alter(tokens, table, database)
     elif tokens.accept("RENAME TABLE", "RENAME TABLES"):
         tokens.accept("IF EXISTS")
-        for pair in tokens.split():
-            old = _table(pair, database)
-            if not pair.accept("TO"):
-                raise MysqlSyntaxError("TO is missing")
-            yield RenameTable(old, _table(pair, database))
+        yield from (_rename(pair, database) for pair in tokens.split())
     elif tokens.accept("DROP TABLE", "DROP TABLES"):
         tokens.accept("IF EXISTS")
         yield from (DropTable(_table(each, database)) for each in tokens.split())
@@ -93,6 +89,13 @@ def _table(tokens: TokenReader, database: str) -> TableName:
     if tokens.accept("."):
         return first, tokens.name()
     return database, first
+
+
+def _rename(pair: TokenReader, database: str) -> RenameTable:
+    old = _table(pair, database)
+    if not pair.accept("TO"):
+        raise MysqlSyntaxError("TO is missing")
+    return RenameTable(old, _table(pair, database))
 
 
 def _create(tokens: TokenReader, database: str) -> CreateTable:

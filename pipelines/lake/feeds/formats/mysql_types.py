@@ -21,6 +21,10 @@ _INTEGERS = {
     }.items()
     for name in names.split()
 }
+_UNSIZED = dict.fromkeys(("DOUBLE", "REAL", "FLOAT8"), types.DOUBLE) | {
+    "DATE": types.DATE,
+    "JSON": ColumnType("string", "json"),
+}
 _BYTES = re.compile(
     "VARBINARY|.*BLOB|GEOMETRY|GEOM(ETRY)?COLLECTION|(MULTI)?(POINT|LINESTRING|POLYGON)|VECTOR"
 )
@@ -81,23 +85,17 @@ def _other_type(name: str, sizes: list[int]) -> ColumnType:
             return types.decimal_type(size or 10, sizes[1] if len(sizes) > 1 else 0)
         case "FLOAT" | "FLOAT4":
             return types.DOUBLE if len(sizes) == 1 and size > 24 else types.FLOAT
-        case "DOUBLE" | "REAL" | "FLOAT8":
-            return types.DOUBLE
         case "BIT":
             return types.bits_type(size or 1)
         case "BINARY":
             return replace(types.BINARY, scale=size or 1)
-        case "DATE":
-            return types.DATE
         case "DATETIME":
             return ColumnType("timestamp_ntz", "datetime", size)
         case "TIMESTAMP":
             return ColumnType("timestamp", "instant", size)
         case "TIME":
             return ColumnType("string", "time", size)
-        case "JSON":
-            return ColumnType("string", "json")
-    return types.BINARY if _BYTES.fullmatch(name) else ColumnType("string", "other")
+    return types.BINARY if _BYTES.fullmatch(name) else _UNSIZED.get(name, ColumnType("string", "other"))
 
 
 def read_column(tokens: TokenReader) -> ColumnDefinition:

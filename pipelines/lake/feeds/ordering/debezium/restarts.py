@@ -83,7 +83,7 @@ def with_eras(events: Sequence[TableEvent], plans: Mapping[TableName, TablePlan]
         filter(_is_evidence, events), key=lambda each: (each.span.last_ms, each.span.first_offset)
     ):
         span = event.span
-        if seen.is_restart(_in_era(event, restarts)):
+        if seen.is_restart(in_era(event, restarts)):
             until_ms = max(seen.top_ms, span.first_ms)
             # If a broker was down, the log has the eras mixed, and only the time and lane tell them apart.
             topic = "" if seen.is_interleaved(event) else event.topic
@@ -91,10 +91,10 @@ def with_eras(events: Sequence[TableEvent], plans: Mapping[TableName, TablePlan]
             for plan in plans.values():
                 if plan.state.columns and not plan.state.key and isinstance(event, RowEvent):
                     plan.doubt(problems.RESTART, Moment.of(event))
-        seen.add(_in_era(event, restarts))
+        seen.add(in_era(event, restarts))
     for plan in plans.values():
         plan.state.debezium.restarts, plan.state.debezium.server = list(restarts), seen.server
-    return [_in_era(event, restarts) for event in events]
+    return [in_era(event, restarts) for event in events]
 
 
 def era_sql(restarts: Sequence[Restart]) -> str:
@@ -107,7 +107,7 @@ def era_sql(restarts: Sequence[Restart]) -> str:
     return "".join(f" + IF({each}, {ERA}BD, 0)" for each in conditions)
 
 
-def _in_era(event: TableEvent, restarts: Sequence[Restart]) -> TableEvent:
+def in_era(event: TableEvent, restarts: Sequence[Restart]) -> TableEvent:
     def era(offset: Offset, time_ms: SourceMs) -> int:
         return ERA * sum(
             offset >= each.offset

@@ -1,0 +1,98 @@
+"""Describe what a refresh of a feed has done, and warn of the problems that it has found."""
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+
+from commitlake.pipelines.errors import StoreError, describe_failure
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState, Problem, is_selected
+from commitlake.pipelines.lake.feeds.model.traits import TRAITS
+from commitlake.pipelines.lake.targets.definition import Definition
+from commitlake.pipelines.lake.targets.feed_directory import TableName, table_uri
+from commitlake.pipelines.lake.targets.result import FeedTable, MaterializeResult, describe_rows
+from commitlake.pipelines.storage.store.context import JobContext
+
+
+@dataclass
+class RefreshTotals:
+    """By table, the rows that a refresh has written and deleted, and the exception that stopped it."""
+
+    written: Counter[TableName] = field(default_factory=Counter)
+    deleted: Counter[TableName] = field(default_factory=Counter)
+    failures: dict[TableName, Exception] = field(default_factory=dict)
+
+
+def feed_result(
+    context: JobContext,
+    uri: str,
+    definition: Definition,
+    before: FeedState,
+    state: FeedState,
+    totals: RefreshTotals,
+    offset: int,
+) -> MaterializeResult:
+    """List the tables that changed or have a problem, and warn about the problems that are new."""
+    tables, errors, at = [], [], problems.FeedLocation(context.store.uri, uri)
+    for warning in problems.new_problem_warnings(before, state, definition, at):
+        context.warn(warning)
+    for warning in problems.unattributed_warnings(before, state, definition, at):
+        context.warn(warning)
+    affected = problems.problems_by_table(state, definition)
+    for name, entry in sorted(state.tables.items()):
+        found = affected.get(name, [])
+        if not is_selected(name, definition.tables) or not (found or name in totals.written):
+            continue
+        table = FeedTable(".".join(name), table_uri(uri, name), problems.status_of(entry, found))
+        table = replace(table, written=totals.written[name], deleted=totals.deleted[name])
+        if found:
+            text = problems.describe(found, definition.changes, at)
+            table = replace(table, code=problems.CAUSES[found[0].kind].code, problem=text)
+        if entry.stop and problems.is_stopped(entry):
+            errors.append(_stop_error(context, name, table, entry.stop, at, totals.failures.get(name)))
+        tables.append(table)
+    for notice in _notices(uri, definition, before, state, totals):
+        context.info(notice)
+    return MaterializeResult(
+        1,
+        totals.written.total(),
+        totals.deleted.total(),
+        next_offset=offset,
+        failed_targets=len(errors),
+        errors=tuple(errors),
+        tables=tuple(tables),
+    )
+
+
+def _stop_error(
+    context: JobContext,
+    name: TableName,
+    table: FeedTable,
+    stop: Problem,
+    at: problems.FeedLocation,
+    failure: Exception | None,
+) -> StoreError:
+    text = problems.summary([name], True, table.problem or "")
+    error = StoreError(text, code=table.code, remedy=problems.remedy_of(stop, at))
+    if failure is not None:
+        error.__cause__ = failure
+        # Only this has the exception's text, which can differ in each attempt.
+        context.warn_once(f"{table.uri}: {describe_failure(failure)}", key=f"{table.uri} {stop}")
+    return error
+
+
+def _notices(
+    uri: str, definition: Definition, before: FeedState, state: FeedState, totals: RefreshTotals
+) -> Iterator[str]:
+    earlier, affected = (problems.problems_by_table(each, definition) for each in (before, state))
+    if solved := [name for name in earlier if not (name in affected or problems.awaits_load(earlier[name]))]:
+        yield f"no problems remain in {problems.labels(solved)}"
+    new = sorted(name for name in totals.written if name not in before.tables)
+    unseen = [name for name in new if not state.tables[name].has_start]
+    if unseen and not TRAITS[definition.changes].sends_snapshots and LOADS_TOPIC not in definition.topics:
+        yield f"any rows that predate the feed are missing from {problems.labels(unseen)}; `sync --snapshot` loads them"
+    if totals.written:
+        rows = describe_rows(totals.written.total(), totals.deleted.total())
+        yield f"{uri}: {rows} in {plural(len(totals.written), 'table')}"
+    yield from problems.load_notices(before, state, definition)
