@@ -16,6 +16,7 @@ from commitlake.pipelines.lake.targets.position import ABSENT
 from commitlake.pipelines.lake.targets.registry import own_registrations
 from commitlake.pipelines.lake.targets.target import Target, row_count
 from commitlake.pipelines.lake.topics.inferred_schema import first_fields
+from commitlake.pipelines.lake.topics.rows import stored_messages
 from commitlake.pipelines.storage.body_schemas.proposal import detected_options, has_only_data_keys
 from commitlake.pipelines.storage.body_schemas.sampling import SAMPLE_SIZE, newest_bodies, summarize_rows
 from commitlake.pipelines.storage.body_schemas.shapes import Sample, Shape, summarize

@@ -6,6 +6,14 @@ from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.lake.feeds.formats.loads import LoadedTable
 from commitlake.pipelines.lake.feeds.model import problems
 from commitlake.pipelines.lake.feeds.model.column_types import TEXT
+from commitlake.pipelines.lake.feeds.model.feed_state import (
+    LOADS_TOPIC,
+    FeedState,
+    Loaded,
+    Problem,
+    TableEntry,
+)
+from commitlake.pipelines.lake.feeds.model.source_table import CanalOrder, SourceColumn, SourceTable
 from commitlake.pipelines.lake.feeds.replays import note_left_out
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.workflows.snapshots.choice import (
