@@ -62,6 +62,13 @@ def test_newer_state_is_refused(name, release):
     assert raised.value.code == "TARGET_FORMAT_TOO_NEW"
 
 
+def test_released_feed_has_no_proofs_and_keeps_new_ones(release):
+    state = FeedState.from_json(released("commitlake.feed", release)[-1], "lake")
+    assert state.proved_ms == {}
+    state.proved_ms["shop", "a.b"] = 1_700_000_000_000
+    assert FeedState.from_json(state.to_json(), "lake").proved_ms == {("shop", "a.b"): 1_700_000_000_000}
+
+
 def test_every_attribute_is_stored(release):
     feed = json.loads(FeedState.from_json(released("commitlake.feed", release)[-1], "lake").to_json())
     table = json.loads(

@@ -151,6 +151,7 @@ class FeedState:
         needs_repair: Whether release 0.4.0 derived the tables, and the user has not been told to rebuild them.
         has_snapshot: Whether any table has had a snapshot.
         must_replay: Whether the next round derives every table again, including those that are not listed yet.
+        proved_ms: By table, the system time at which it was last found to equal its database.
     """
 
     tables: dict[TableName, TableEntry] = field(default_factory=dict)
@@ -165,6 +166,7 @@ class FeedState:
     needs_repair: bool = False
     has_snapshot: bool = False
     must_replay: bool = False
+    proved_ms: dict[TableName, int] = field(default_factory=dict)
 
     @classmethod
     def of(cls, feed: Target) -> "FeedState":
@@ -187,6 +189,7 @@ class FeedState:
             needs_repair=stored.get("needs_repair", True),
             has_snapshot=stored["has_snapshot"],
             must_replay=stored["must_replay"],
+            proved_ms={tuple(name): time_ms for name, time_ms in stored.get("proved_ms", ())},
         )
 
     def to_json(self) -> str:
@@ -204,6 +207,7 @@ class FeedState:
                 "needs_repair": self.needs_repair,
                 "has_snapshot": self.has_snapshot,
                 "must_replay": self.must_replay,
+                "proved_ms": sorted(self.proved_ms.items()),
             }
         )
 
