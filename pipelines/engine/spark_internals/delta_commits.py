@@ -58,6 +58,10 @@ class DeltaCommit:
         )
 
     @property
+    def is_by_spark(self) -> bool:
+        return str(self._commit_info.get("engineInfo")).startswith("Apache-Spark")
+
+    @property
     def changes_rows(self) -> bool:
         """Whether the commit changes the table's data. OPTIMIZE, VACUUM and property changes do not."""
         files = (action.get("add") or action.get("remove") or {} for action in self.actions)

@@ -102,6 +102,12 @@ class DeltaSnapshot:
         return found
 
     @property
+    def removed_file_retention_ms(self) -> int:
+        """The value of `delta.deletedFileRetentionDuration`, or its default."""
+        delta = jvm(self._table.spark).org.apache.spark.sql.delta
+        return int(delta.DeltaLog.tombstoneRetentionMillis(self.java.metadata()))
+
+    @property
     def identity(self) -> tuple[str, int, int]:
         """A key for this table version that stays unique even if the table is deleted and recreated at the same path."""
         return (self.table_id, self.version, self.last_commit_written_ms) if self.exists else ("", -1, 0)
@@ -185,6 +191,12 @@ class DeltaSnapshot:
             return self._transactions.get(app_id, -1)
         stored = self.java.transactions().get(app_id)
         return int(stored.get()) if stored.isDefined() else -1
+
+    def transaction_versions(self) -> Mapping[str, int]:
+        """Return the latest transaction version of each application, with a Spark query if necessary."""
+        if self._transactions is not None:
+            return self._transactions
+        return dict(_as_json(self._table.spark, self.java.transactions()))
 
     def has_other_changes(self, app_id: str, since: int) -> bool:
         """Return whether a writer other than `app_id` changed rows after version `since`, as RESTORE or UPDATE do."""

@@ -46,7 +46,11 @@ class TableChange:
         versions: The transaction versions to set, by application id.
         metadata: The new `metaData` action, if it changes.
         removed_ms: The deletion timestamp of the `removed` files. Default: the time of the commit.
-        marked: Some of the `removed` files, which stay in the table with a new deletion vector.
+        marked: Files that were committed before, and are added again. Usually they are also `removed`, and return with
+            a new deletion vector.
+        change_data: The `cdc` actions, whose files the change data feed reads in place of the data files.
+        vector_files: The paths, within the table, of the new files with deletion vectors.
+        begun_ms: A system time before any of its files was written, if one is known.
     """
 
     base: DeltaSnapshot
@@ -57,6 +61,14 @@ class TableChange:
     metadata: Mapping[str, Any] | None = None
     removed_ms: int | None = None
     marked: Sequence[AddAction] = ()
+    change_data: Sequence[AddAction] = ()
+    vector_files: Sequence[str] = ()
+    begun_ms: int | None = None
+
+    @property
+    def new_files(self) -> list[str]:
+        """The paths, within the table, of all files that were written for the change."""
+        return [*(file.name for file in (*self.added, *self.change_data)), *self.vector_files]
 
 
 def changed_metadata(
@@ -90,11 +102,13 @@ class DataFiles:
 
     Attributes:
         metadata: The `metaData` action to commit with the written files; None if `set_metadata` was not called.
+        begun_ms: The system time of its creation.
     """
 
     def __init__(self, spark: SparkSession, base: DeltaSnapshot) -> None:
         self._spark, self.base = spark, base
         self.metadata: Mapping[str, Any] | None = None
+        self.begun_ms = time.time_ns() // 1_000_000
 
     @cached_property
     def _transaction(self) -> Any:
@@ -138,14 +152,14 @@ def commit_after(spark: SparkSession, newest: DeltaSnapshot, change: TableChange
             _action(spark, "txn", {"appId": app_id, "version": version, "lastUpdated": now_ms})
             for app_id, version in change.versions.items()
         ),
-        *(
-            _action(spark, "add", {**file.fields, "dataChange": changes_rows})
-            for file in (*change.added, *change.marked)
-        ),
+        *(_action(spark, "add", {**file.fields, "dataChange": changes_rows}) for file in change.added),
         *(
             _action(spark, "add", file.fields).removeWithTimestamp(change.removed_ms or now_ms, changes_rows)
             for file in change.removed
         ),
+        # These follow their removal, because Trino's checkpoints keep only the last action for each path.
+        *(_action(spark, "add", {**file.fields, "dataChange": changes_rows}) for file in change.marked),
+        *(_action(spark, "cdc", file.fields) for file in change.change_data),
     ]
     # Delta takes its settings from the active session. Other writers in the caller's session must keep their retries.
     session = java_session(spark).cloneSession()

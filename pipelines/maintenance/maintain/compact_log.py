@@ -123,7 +123,7 @@ def _rewrite(
             advance(1)
     _expect_same_rows(old, new)
     tagged = [file.updated(tags={SORTED_TAG: ",".join(SORT_COLUMNS)}) for file in new]
-    change = TableChange(files.base, "compact", tagged, old)
+    change = TableChange(files.base, "compact", tagged, old, begun_ms=files.begun_ms)
     try:
         under_lock(store.spark, store.uri, lambda: commit_change(store.delta(COMMITLOG), change))
     except CommitConflictError:

@@ -6,8 +6,12 @@ so each commit carries a unique token by which it can be found.
 
 An erasure deletes old commit files, oldest first. A slow writer can then create a version that was already taken, and that
 no reader replays. A commit therefore counts only if the file of the version before it is still there afterwards.
+
+To VACUUM, the files of a slow writer look abandoned. A change conflicts if it has lost one, or may be about to.
 """
 
+import os
+import time
 import uuid
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -26,10 +30,19 @@ from commitlake.pipelines.engine.spark_internals.delta_transaction import (
     changed_metadata,
     commit_after,
 )
+from commitlake.pipelines.engine.spark_internals.files import length_of
 from commitlake.pipelines.errors import CommitConflictError
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.old_files import delete_files, history_before
 from commitlake.pipelines.storage.store.retries import retry_conflicts
+from commitlake.pipelines.storage.store.threads import map_files
+
+# The VACUUM of `maintain` spares younger files. This is Delta's default retention.
+VACUUM_RETENTION_HOURS = 168
+# An older change is planned again, because that VACUUM may already have chosen its files.
+MAX_CHANGE_AGE_MS = (VACUUM_RETENTION_HOURS - 24) * 3_600_000
+# Looking for a remote file takes a request, which a younger change saves unless it sees a VACUUM.
+UNCHECKED_AGE_MS = 60_000
 
 
 class VersionTakenError(Exception):
@@ -51,7 +64,8 @@ def commit_change(
         numbered_by: An application whose next transaction version the commit takes, whichever that is by then.
 
     Raises:
-        CommitConflictError: If an incompatible commit came first. The added files have then been deleted.
+        CommitConflictError: If an incompatible commit came first, or a VACUUM has deleted a new file. The added files have
+            then been deleted.
     """
     token, base = token or str(uuid.uuid4()), change.base
 
@@ -59,7 +73,7 @@ def commit_change(
         return next((info.version for info in table.commits_since(base.version) if info.token == token), None)
 
     def attempt() -> int:
-        newest = table.newest()
+        newest, winners = table.newest(), []
         if newest.identity != base.identity:
             winners = list(newest.commits_after(base.version))
             if ours := [each.version for each in winners if each.info.token == token]:
@@ -67,6 +81,7 @@ def commit_change(
             if (reason := _conflict_reason(table, change, newest, winners)) is not None:
                 raise CommitConflictError(f"Another writer {reason} {table.path}.")
             check(newest)
+        _expect_new_files(table, change, newest, winners)
         number = {} if numbered_by is None else {numbered_by: newest.transaction_version(numbered_by) + 1}
         try:
             commit_after(table.spark, newest, replace(change, versions={**change.versions, **number}), token)
@@ -83,8 +98,37 @@ def commit_change(
     except CommitConflictError:
         # VACUUM would keep the files for a week, and they may hold messages that the winner has erased.
         with suppress(Exception):
-            _delete_uncommitted(table, change.added)
+            _delete_uncommitted(table, [*change.added, *change.change_data])
         raise
+
+
+def _expect_new_files(
+    table: TableLog, change: TableChange, newest: DeltaSnapshot, winners: Sequence[DeltaCommit]
+) -> None:
+    """Raise CommitConflictError if a file of the change is gone, or old enough for a VACUUM that may be running."""
+    if not (names := change.new_files):
+        return
+    age_ms = None if change.begun_ms is None else time.time_ns() // 1_000_000 - change.begun_ms
+    # Delta logs these on some file systems only, and Trino never does.
+    vacuum = next((each.info.operation for each in winners if each.info.operation.startswith("VACUUM")), None)
+    if age_ms is not None and (
+        age_ms > MAX_CHANGE_AGE_MS or (vacuum == "VACUUM START" and age_ms > newest.removed_file_retention_ms)
+    ):
+        raise CommitConflictError(
+            f"A VACUUM of {table.path} may delete the files of a write that took too long."
+        )
+    if table.local_log is not None:
+        found = [os.path.isfile(f"{os.path.dirname(table.local_log)}/{name}") for name in names]
+    elif vacuum is None and age_ms is not None and age_ms < UNCHECKED_AGE_MS:
+        return
+    else:
+        found = map_files(
+            table.spark, lambda name: length_of(table.spark, f"{table.path}/{name}") is not None, names
+        )
+    if not all(found):
+        raise CommitConflictError(
+            f"{table.path}/{names[found.index(False)]} was deleted before its commit, probably by a VACUUM."
+        )
 
 
 def _confirmed(table: TableLog, change: TableChange, earlier: DeltaSnapshot, version: int) -> int:

@@ -6,6 +6,7 @@ replaced range.
 
 import json
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import pyarrow as pa
@@ -51,9 +52,10 @@ def write_files(table: TableLog, write: Write, base: DeltaSnapshot) -> tuple[Tab
     version = write.transaction_version
     versions = {**write.versions, **({} if version is None else {app_id(write.table, write.key): version})}
     is_append = write.replaces is None
-    return TableChange(
+    change = TableChange(
         base, "append" if is_append else "overwrite", added, removed, versions, files.metadata
-    ), rows
+    )
+    return replace(change, begun_ms=files.begun_ms), rows
 
 
 def _schema(metadata: Mapping[str, Any]) -> StructType:

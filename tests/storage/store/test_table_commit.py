@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -87,6 +88,21 @@ def test_loser_leaves_no_file(store, monkeypatch, winner):
         append_rows(store, 99)
     assert 99 not in [row.append_seq for row in store.snapshot().rows(CUTS)]
     assert data_files(store, CUTS) == {file.name for file in store.snapshot().all_files(CUTS)}
+
+
+@pytest.mark.parametrize("is_deleted", [True, False], ids=["deleted by a VACUUM", "a week old"])
+def test_slow_writer_writes_its_files_again(store, monkeypatch, is_deleted):
+    def delayed(table, change, *arguments):
+        monkeypatch.undo()
+        if is_deleted:
+            Path(table.path, change.added[0].name).unlink()
+        else:
+            change = replace(change, begun_ms=change.begun_ms - 7 * 86_400_000)
+        return table_commit.commit_change(table, change, *arguments)
+
+    monkeypatch.setattr("commitlake.pipelines.storage.store.commit.commit_change", delayed)
+    assert write(store, lambda at: at.append(CUTS, [(7, 0)]), attempts=2).lost_races == 1
+    assert DeltaTable(store.path(CUTS)).to_pyarrow_table()["append_seq"].to_pylist() == [7]
 
 
 def test_writer_conflicts_if_the_winners_history_was_deleted(store, monkeypatch):

@@ -286,6 +286,20 @@ def test_snapshot_transaction_version(sample):
     assert sample.snapshot.transaction_version("app") == 7
 
 
+def test_snapshot_transaction_versions(sample):
+    """Uses Snapshot.transactions."""
+    assert (
+        without_checksum(sample).transaction_versions()
+        == sample.snapshot.transaction_versions()
+        == {"app": 7}
+    )
+
+
+def test_snapshot_removed_file_retention_ms(sample):
+    """Uses DeltaLog.tombstoneRetentionMillis."""
+    assert sample.snapshot.removed_file_retention_ms == 7 * 86_400_000
+
+
 def test_snapshot_schema(sample):
     """Uses `schemaString` of Snapshot.metadata."""
     assert sample.snapshot.schema["id"].dataType.simpleString() == "bigint"
