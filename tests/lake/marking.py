@@ -7,6 +7,7 @@ import pyarrow as pa
 from deltalake import DeltaTable
 
 from commitlake.pipelines.lake.targets import deletion_vectors, rewriting
+from tests.lake.scenario import TOPIC, Scenario
 
 
 @contextmanager
@@ -20,6 +21,34 @@ def marking_small_tables(is_enabled=True):
         patch.object(deletion_vectors, "MAX_MARKED_PART", 0.9),
     ):
         yield
+
+
+def marked_table(harness, to=None, **options):
+    """Return a table with the keys 1 to 19, of which 1 is `paid`. Its first file has two marked rows."""
+    orders = Scenario(harness, "id INT, status STRING", to=to)
+    orders.append(*({"id": key, "status": "new"} for key in range(20)))
+    options = {"select": "id, status", "upsert_key": "id", "delete_where": "status = 'gone'", **options}
+    orders.api.materialize(TOPIC, to=orders.to, **{"deletion_vectors": True, **options})
+    set_statuses(orders, {0: "gone", 1: "paid"})
+    return orders
+
+
+def set_statuses(orders, statuses, **options):
+    orders.append(*({"id": key, "status": status} for key, status in statuses.items()))
+    with marking_small_tables():
+        return orders.api.materialize(to=orders.to, **options)
+
+
+def expected_rows(statuses):
+    """Return the rows of `marked_table` after further changes."""
+    rows = dict.fromkeys(range(1, 20), "new") | {1: "paid"} | statuses
+    return sorted(row for row in rows.items() if row[1] != "gone")
+
+
+def as_released(commit_text):
+    """Reorder a commit as release 0.5 and Spark's DELETE write it, with the additions first."""
+    lines = sorted(commit_text.splitlines(), key=lambda line: line.startswith('{"remove"'))
+    return "".join(f"{line}\n" for line in lines)
 
 
 def scan(path):

@@ -1,7 +1,8 @@
 """Do to a local Delta table what Trino's Delta connector does, as far as it differs from Spark.
 
 Its data files have no suffix, and statistics of every column. It logs a row-level DELETE or UPDATE as MERGE, and writes no
-checksum files. Its VACUUM spares only `_delta_log`. It does not list that directory to find a checkpoint.
+checksum files. Its VACUUM spares only `_delta_log`. It does not list that directory to find a checkpoint. It
+identifies a file by its path alone, and its checkpoints keep the highest transaction version of each application.
 """
 
 import json
@@ -14,8 +15,30 @@ from urllib.parse import unquote
 import pyarrow as pa
 import pyarrow.parquet as pq
 from deltalake import DeltaTable
+from pyspark.sql import SparkSession
+
+from commitlake.pipelines.engine.spark_internals.delta_transaction import DataFiles
 
 QUERY_ID = "20260131_120000_00001_abcde"
+_TEXT, _LONG, _INT = pa.string(), pa.int64(), pa.int32()
+_MAP, _LIST = pa.map_(_TEXT, _TEXT), pa.list_(_TEXT)
+_VECTOR = pa.struct(
+    {"storageType": _TEXT, "pathOrInlineDv": _TEXT, "offset": _INT, "sizeInBytes": _INT, "cardinality": _LONG}
+)
+_CHECKPOINT = pa.schema({
+    "txn": pa.struct({"appId": _TEXT, "version": _LONG, "lastUpdated": _LONG}),
+    "add": pa.struct({
+        "path": _TEXT, "partitionValues": _MAP, "size": _LONG, "modificationTime": _LONG, "dataChange": pa.bool_(),
+        "stats": _TEXT, "tags": _MAP, "deletionVector": _VECTOR,
+    }),
+    "metaData": pa.struct({
+        "id": _TEXT, "format": pa.struct({"provider": _TEXT, "options": _MAP}), "schemaString": _TEXT,
+        "partitionColumns": _LIST, "configuration": _MAP, "createdTime": _LONG,
+    }),
+    "protocol": pa.struct({
+        "minReaderVersion": _INT, "minWriterVersion": _INT, "readerFeatures": _LIST, "writerFeatures": _LIST,
+    }),
+})  # fmt: skip
 
 
 def latest_version(table):
@@ -51,6 +74,33 @@ def optimize(table):
     names = _files(table)
     rows = pa.concat_tables(_read(table, name) for name in names)
     _commit(table, "OPTIMIZE", [*(_remove(name, False) for name in names), _add(table, rows, False)])
+
+
+def optimize_marked(table, version, files):
+    """Compact some files of a snapshot. Its `remove` actions omit their deletion vectors."""
+    spark = SparkSession.getActiveSession()
+    rows = DataFiles(spark, version).read(spark, files).toArrow().replace_schema_metadata()
+    _commit(table, "OPTIMIZE", [*(_remove(file.name, False) for file in files), _add(table, rows, False)])
+
+
+def checkpoint(table):
+    """Commit nothing, and write a checkpoint of that version."""
+    _commit(table, "OPTIMIZE", [])
+    log, version, state = Path(table, "_delta_log"), latest_version(table), {}
+    lines = (line for n in range(version + 1) for line in (log / f"{n:020}.json").read_text().splitlines())
+    for action in map(json.loads, lines):
+        ((kind, fields),) = action.items()
+        if kind == "remove":
+            state.pop(("add", fields["path"]), None)
+        elif kind in _CHECKPOINT.names:
+            key = (kind, fields.get("path") or fields.get("appId"))
+            if kind != "txn" or key not in state or state[key][kind]["version"] <= fields["version"]:
+                state[key] = action
+    pq.write_table(
+        pa.Table.from_pylist([*state.values()], _CHECKPOINT), log / f"{version:020}.checkpoint.parquet"
+    )
+    (log / "._last_checkpoint.crc").unlink(missing_ok=True)
+    (log / "_last_checkpoint").write_text(json.dumps({"version": version, "size": len(state)}))
 
 
 def vacuum(table):

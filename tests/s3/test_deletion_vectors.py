@@ -1,11 +1,13 @@
 """Deletion vectors and the cleanup of replaced files on MinIO."""
 
+from dataclasses import replace
+
 import pytest
 
-from commitlake.pipelines.lake.targets import cleanup, replaced
+from commitlake.pipelines.lake.targets import cleanup, replaced, target
 from commitlake.pipelines.lake.targets.deletion_vectors import marked_rows
-from commitlake.pipelines.storage.store.old_files import list_files
-from tests.lake.marking import marking_small_tables
+from commitlake.pipelines.storage.store.old_files import delete_files, list_files
+from tests.lake.marking import expected_rows, marked_table, marking_small_tables, set_statuses
 from tests.lake.scenario import Scenario
 
 pytestmark = pytest.mark.slow
@@ -30,3 +32,18 @@ def test_vector_grows_and_its_earlier_file_is_deleted(on_s3, bucket, monkeypatch
         "paid",
         "new",
     ]
+
+
+def test_slow_refresh_notices_its_deleted_vector(on_s3, bucket, monkeypatch):
+    orders, commit_change = marked_table(on_s3, f"s3a://{bucket}/lake/orders"), target.commit_change
+
+    def delayed(log, change, **options):
+        monkeypatch.undo()
+        delete_files(log.spark, log.path, change.vector_files)
+        return commit_change(log, replace(change, begun_ms=change.begun_ms - replaced.HOUR_MS), **options)
+
+    monkeypatch.setattr(target, "commit_change", delayed)
+    set_statuses(orders, {2: "paid"})
+    assert sorted(map(tuple, orders.target.rows.select("id", "status").collect())) == expected_rows(
+        {2: "paid"}
+    )

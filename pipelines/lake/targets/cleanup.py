@@ -4,6 +4,7 @@ Unlike VACUUM, this reads the commits that replaced them and lists no directory.
 cannot touch a file that a concurrent writer has yet to commit.
 """
 
+import math
 import time
 from bisect import bisect_left
 from collections.abc import Iterator
@@ -55,16 +56,17 @@ def delete_replaced_files(context: JobContext, *, is_eager: bool = False, dry_ru
     """
     now_ms, settings = time.time_ns() // 1_000_000, context.store.settings
     fixed_hours = settings["replacedFileReservedTime"] if SETTING in settings.given else None
-    histories, table_bytes, freed = dict[Target, History](), 0, 0
+    histories, budgeted, table_bytes, freed = dict[Target, History](), list[History](), 0, 0
     for table in keyed_tables(context):
         with reported(context, table.uri):
             table_bytes += table.size_bytes
             if (totals := Replaced.of(table.version)).held_files:
                 history = History(totals, _replacements(table, totals))
-                release_expired(history, fixed_hours or DEFAULT_HOURS, now_ms, is_eager)
+                hours = users_hours(table) or fixed_hours
+                release_expired(history, hours or DEFAULT_HOURS, now_ms, is_eager)
                 histories[table] = history
-    if fixed_hours is None:
-        release_expensive(list(histories.values()), allowed_bytes(table_bytes), now_ms)
+                budgeted += [history] * (hours is None)
+    release_expensive(budgeted, allowed_bytes(table_bytes), now_ms)
     for table, history in histories.items():
         if dry_run:
             recent = (each for each in history.released if each.time_ms > now_ms - DEFAULT_HOURS * HOUR_MS)
@@ -82,6 +84,13 @@ def own_listed_hours(table: Target) -> int | None:
     if retention is None:
         return DEFAULT_HOURS
     return int(hours) if hours is not None and retention == _interval(int(hours)) else None
+
+
+def users_hours(table: Target) -> int | None:
+    """Return the retention that a user has given the table, if any. Running jobs need at least an hour."""
+    if own_listed_hours(table) is not None:
+        return None
+    return max(1, math.ceil(table.version.removed_file_retention_ms / 3_600_000))
 
 
 def _interval(hours: int) -> str:
@@ -134,7 +143,7 @@ def _replacements(table: Target, totals: Replaced) -> Iterator[Replacement]:
 def _unneeded(commit: DeltaCommit) -> dict[str, int]:
     removed, staying = file_actions(commit, "remove"), {file.name for file in file_actions(commit, "add")}
     sizes = {file.name: file.fields.get("size") or 0 for file in removed if file.name not in staying}
-    sizes |= ended_vector_files(removed)
+    sizes |= ended_vector_files(removed) | {file.name: file.size for file in file_actions(commit, "cdc")}
     return {name: size for name, size in sizes.items() if not EXTERNAL_OR_GLOB.search(name)}
 
 

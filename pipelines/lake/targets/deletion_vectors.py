@@ -2,6 +2,9 @@
 
 A vector is a bitmap of row positions. It is never changed: a commit removes the data file and adds it again with a new one.
 The vectors of one commit share a file, so that file is replaced only with the last of them.
+
+The full vacuum of delta-rs deletes these files even if they are in use. It spares directories that start with `_`, but Trino
+cannot read a vector there. Each file in use therefore has a copy in the Delta log, from which it is restored.
 """
 
 import base64
@@ -9,17 +12,26 @@ import json
 import struct
 import uuid
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from pyroaring import BitMap64
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
-from commitlake.pipelines.engine.spark_internals.files import read_range, write_bytes
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
+from commitlake.pipelines.engine.spark_internals.files import length_of, read_bytes, read_range, write_bytes
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.storage.store.old_files import delete_files, list_files
 from commitlake.pipelines.storage.store.threads import map_files
 
 VECTORS_PROPERTY = "delta.enableDeletionVectors"
+# Set from --no-deletion-vectors until `maintain` turns VECTORS_PROPERTY off. While that is off, Trino ignores the vectors
+# in a checkpoint.
+ENDING_PROPERTY = "commitlake.endsDeletionVectors"
+# The name sorts before the commits, so that listing those on S3 skips it.
+COPIES_DIRECTORY = "_delta_log/.deletion_vectors"
+# A copy that is not in use may belong to a running refresh for this long.
+_UNCOMMITTED_MS = 24 * 3_600_000
 # A file is rewritten instead once this part of its rows is marked, because readers still scan those.
 MAX_MARKED_PART = 0.25
 # The driver holds this many vectors at a time.
@@ -95,11 +107,60 @@ def write_vectors(
                 "cardinality": len(bitmap),
             }
             content += _framed(data)
-            # The statistics still describe all the file's rows.
-            stats = json.dumps({**file.stats, "tightBounds": False}, separators=(",", ":"))
-            marked.append(file.updated(deletionVector=vector, stats=stats))
-        write_bytes(spark, f"{uri}/{_file_name(file_id)}", bytes(content))
+            marked.append(with_wide_bounds(file.updated(deletionVector=vector)))
+        for directory in (uri, f"{uri}/{COPIES_DIRECTORY}"):
+            write_bytes(spark, f"{directory}/{_file_name(file_id)}", bytes(content))
     return marked
+
+
+def with_wide_bounds(file: AddAction) -> AddAction:
+    """Declare that a file's statistics also describe its marked rows, if it has any."""
+    if not marked_rows(file):
+        return file
+    return file.updated(stats=json.dumps({**file.stats, "tightBounds": False}, separators=(",", ":")))
+
+
+def vector_files(files: Sequence[AddAction]) -> list[str]:
+    """Return the paths, within the table, of the files that hold the vectors of some data files."""
+    return sorted({name for file in files if (name := vector_file(file))})
+
+
+def restore_vector_files(spark: SparkSession, uri: str, names: Sequence[str]) -> dict[str, bool]:
+    """Restore the missing ones of some vector files from their copies. Return for each of those whether it had a copy."""
+    lengths = map_files(spark, lambda name: length_of(spark, f"{uri}/{name}"), names)
+    return {
+        name: _copy(spark, f"{uri}/{COPIES_DIRECTORY}/{name}", f"{uri}/{name}")
+        for name, length in zip(names, lengths, strict=True)
+        if not length  # an interrupted copy can leave an empty file
+    }
+
+
+def _copy(spark: SparkSession, source: str, target: str) -> bool:
+    if not (length := length_of(spark, source)):
+        return False
+    write_bytes(spark, target, read_bytes(spark, source, length))
+    return True
+
+
+def update_copies(spark: SparkSession, uri: str, used: Collection[str], now_ms: int) -> None:
+    """Copy the `used` vector files that another tool or an earlier release wrote, and delete the abandoned copies."""
+    directory = f"{uri}/{COPIES_DIRECTORY}"
+    copies = {file.name: file for file in list_files(spark, directory) if file.size_bytes}
+    for name in set(used) - copies.keys():
+        _copy(spark, f"{uri}/{name}", f"{directory}/{name}")
+    unused = copies.keys() - set(used)
+    delete_files(
+        spark, directory, (name for name in unused if copies[name].modified_ms < now_ms - _UNCOMMITTED_MS)
+    )
+
+
+def has_vectors_after_checkpoint(version: DeltaSnapshot) -> bool:
+    """Return whether a commit since the latest checkpoint adds or removes a vector."""
+    return any(
+        (action.get("add") or action.get("remove") or {}).get("deletionVector")
+        for commit in version.commits_after(version.checkpoint()[0])
+        for action in commit.actions
+    )
 
 
 def _framed(data: bytes) -> bytes:

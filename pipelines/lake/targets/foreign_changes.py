@@ -7,7 +7,6 @@ from collections.abc import Iterator, Sequence
 from itertools import takewhile
 
 from pyspark.sql import DataFrame
-from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.delta_checkpoints import LogFiles
 from commitlake.pipelines.engine.spark_internals.delta_commits import DeltaCommit, commit_file
@@ -18,26 +17,26 @@ from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnap
 from commitlake.pipelines.engine.spark_internals.delta_transaction import DataFiles, TableChange
 from commitlake.pipelines.engine.spark_internals.files import length_of
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
+from commitlake.pipelines.lake.targets.change_data import row_hash
 from commitlake.pipelines.lake.targets.columns import OFFSET
+from commitlake.pipelines.lake.targets.foreign_damage import APP_PREFIX, INEXACT_REPAIR, SEQUENCE, find_repair
 from commitlake.pipelines.storage.store.old_files import delete_files
 from commitlake.pipelines.storage.store.table_commit import commit_change
 
-# Delta application ids. Each field of Position has one, such as `commitlake.offset`.
-APP_PREFIX = "commitlake."
-SEQUENCE = f"{APP_PREFIX}sequence"
 # Set by the commit that records the loss of a commit file, to the lost version.
 _LOST_VERSION = f"{APP_PREFIX}lost_version"
 LOST_COMMIT, LOST_COLUMNS = "a commit file was lost", "column mapping has hidden rows"
+DAMAGED = "its maintenance lost or duplicated rows"
 
-_EXACT_TIMES = dict.fromkeys(("timestampFormat", "timestampNTZFormat"), "yyyy-MM-dd HH:mm:ss.SSSSSS")
 # By table path, the last version that was examined, its changes, and the first of its checksum files that is stale.
 _examined: dict[str, tuple[tuple[str, int, int], list[str], int | None]] = {}
 
 
 def changes_since_refresh(log: TableLog, version: DeltaSnapshot) -> list[str]:
-    """Name the changes that make a rebuild necessary, newest first."""
+    """Name the changes that make a rebuild necessary, newest first. Damage counts until the next change repairs it."""
     is_lost = first_lost_version(log, version) is not None
-    return [*_examine(log, version)[0], *[LOST_COMMIT] * is_lost]
+    is_damaged = find_repair(log, version) is not None
+    return [*[DAMAGED] * is_damaged, *_examine(log, version)[0], *[LOST_COMMIT] * is_lost]
 
 
 def first_lost_version(log: TableLog, version: DeltaSnapshot) -> int | None:
@@ -115,6 +114,8 @@ def _row_changes(log: TableLog, commits: Sequence[DeltaCommit]) -> Iterator[str]
         operation = commit.info.operation or "a commit"
         if commit.transaction_version(_LOST_VERSION) is not None:
             yield LOST_COMMIT
+        if commit.transaction_version(INEXACT_REPAIR) is not None:
+            yield DAMAGED
         if (
             not commit.changes_rows
             or commit.transaction_version(SEQUENCE) is not None
@@ -148,7 +149,7 @@ def _only_deletes(log: TableLog, commit: DeltaCommit) -> bool:
 def _row_hashes(log: TableLog, version: DeltaSnapshot, files: Sequence[AddAction]) -> DataFrame:
     make_active(log.spark)
     rows = DataFiles(log.spark, version).read(log.spark, files)
-    return rows.select(F.sha2(F.to_json(F.struct("*"), _EXACT_TIMES), 256))  # maps cannot be compared
+    return rows.select(row_hash())
 
 
 def _schema_changes(log: TableLog, version: DeltaSnapshot, commits: Sequence[DeltaCommit]) -> Iterator[str]:

@@ -97,7 +97,7 @@ def displaced_bytes(removed: Sequence[AddAction], added: Sequence[AddAction]) ->
 
 
 def file_actions(commit: DeltaCommit, kind: str) -> list[AddAction]:
-    """Return a commit's `add` or `remove` actions."""
+    """Return a commit's `add`, `remove` or `cdc` actions."""
     return [AddAction(action[kind]) for action in commit.actions if kind in action]
 
 

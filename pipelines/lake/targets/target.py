@@ -8,6 +8,7 @@ Every commit also increments one transaction version, so any two changes based o
 import json
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, fields, replace
 from functools import cached_property
 from typing import TypeVar
@@ -27,24 +28,35 @@ from commitlake.pipelines.engine.spark_internals.delta_transaction import (
     changed_metadata,
 )
 from commitlake.pipelines.engine.spark_internals.sessions import cloned, make_active, moved
-from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.errors import CommitConflictError, StoreError
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.lake.targets.change_data import CHANGE_FEED_PROPERTY, changed_rows
 from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION, named_columns
 from commitlake.pipelines.lake.targets.definition import Definition
-from commitlake.pipelines.lake.targets.deletion_vectors import VECTORS_PROPERTY, with_last_uses, write_vectors
-from commitlake.pipelines.lake.targets.foreign_changes import APP_PREFIX as APP_PREFIX
+from commitlake.pipelines.lake.targets.deletion_vectors import (
+    COPIES_DIRECTORY,
+    ENDING_PROPERTY,
+    VECTORS_PROPERTY,
+    ended_vector_files,
+    vector_files,
+    with_last_uses,
+    write_vectors,
+)
 from commitlake.pipelines.lake.targets.foreign_changes import (
-    SEQUENCE,
     changes_since_refresh,
     first_lost_version,
     has_hidden_rows,
     record_lost_commit,
 )
+from commitlake.pipelines.lake.targets.foreign_damage import APP_PREFIX as APP_PREFIX
+from commitlake.pipelines.lake.targets.foreign_damage import SEQUENCE, commit_repair, find_repair
 from commitlake.pipelines.lake.targets.position import Position
 from commitlake.pipelines.lake.targets.replaced import Replaced, displaced_bytes
 from commitlake.pipelines.lake.targets.sessions import target_session
 from commitlake.pipelines.storage.store.commit_safety import expect_safe_commits
 from commitlake.pipelines.storage.store.format_version import FORMAT_VERSION
 from commitlake.pipelines.storage.store.lock import is_same_directory, under_lock
+from commitlake.pipelines.storage.store.old_files import delete_files
 from commitlake.pipelines.storage.store.retries import retry_conflicts
 from commitlake.pipelines.storage.store.s3 import enable_s3
 from commitlake.pipelines.storage.store.table_commit import commit_change
@@ -182,7 +194,7 @@ class TargetChange:
     def __init__(self, spark: SparkSession, uri: str) -> None:
         self.spark = spark
         make_active(spark)
-        self.target = _open_for_change(spark, uri)
+        self.target, self._lost_files = _repaired(_open_for_change(spark, uri))
         self.versions: dict[str, int] = {}
         self._files = DataFiles(spark, self.target.version)
         self._added: list[AddAction] = []
@@ -212,6 +224,7 @@ class TargetChange:
 
     def read(self, files: Sequence[AddAction]) -> DataFrame:
         """Return the rows of some of `files()`."""
+        _expect_no_lost_files(self.target.uri, self._lost_files)
         make_active(self.spark)
         return self._files.read(self.spark, files)
 
@@ -232,7 +245,7 @@ class TargetChange:
         """Set the definition, owner, schema and `more` properties. Call it before `add`."""
         # Statistics of body fields would keep their values in the Delta log after an erasure.
         statistics = [OFFSET, *([VERSION] if definition.upsert_key and not definition.changes else [])]
-        properties = {
+        properties: dict[str, str | None] = {
             **({} if self.target.version.exists else PLAIN_DELTA | CHECKPOINTS),
             "delta.dataSkippingStatsColumns": ",".join(statistics),
             DEFINITION_PROPERTY: definition.to_json(),
@@ -241,8 +254,9 @@ class TargetChange:
         }
         if definition.deletion_vectors:
             properties |= {VECTORS_PROPERTY: "true", "delta.feature.deletionVectors": "supported"}
+            properties[ENDING_PROPERTY] = None
         elif self.target.definition is not None and self.target.definition.deletion_vectors:
-            properties[VECTORS_PROPERTY] = "false"
+            properties[ENDING_PROPERTY] = "true"
         self._defined = definition
         partitions = named_columns(schema, "--partition-by", definition.partition_columns)
         self._files.set_metadata(changed_metadata(self.target.version, properties, schema, partitions))
@@ -299,6 +313,7 @@ class TargetChange:
         if target.version.exists:
             expect_no_retention(target.uri, target.version)
         expect_safe_commits(self.spark, target.uri, FORMAT_VERSION)
+        change_data = None if operation == "compact" else self._write_change_data()
         now_ms = self.committed_ms = time.time_ns() // 1_000_000
         versions = self.versions | {SEQUENCE: target.version.transaction_version(SEQUENCE) + 1}
         if self._is_unsearched:
@@ -309,18 +324,52 @@ class TargetChange:
         removed = [file.updated(stats=None, tags=None) for file in self._removed]
         if removed and self.definition is not None and self.definition.is_keyed:
             size_bytes, number = displaced_bytes(removed, self._marked), target.version.version + 1
+            size_bytes += sum(file.size for file in change_data or ())  # they are deleted together
             versions |= Replaced.of(target.version).adding(
                 size_bytes, len(removed), number, now_ms, operation == "compact"
             )
         if any(file.fields.get("deletionVector") for file in removed):
             removed = with_last_uses(removed, self.resulting_files())
-        metadata = self._files.metadata
         change = TableChange(
-            target.version, operation, self._added, removed, versions, metadata, now_ms, self._marked
+            target.version,
+            "compact" if change_data == [] else operation,  # no row differs
+            self._added,
+            removed,
+            versions,
+            self._files.metadata,
+            now_ms,
+            self._marked,
+            change_data or (),
+            vector_files(self._marked),
+            self._files.begun_ms,
         )
-        under_lock(self.spark, target.uri, lambda: commit_change(target.log, change))
+        under_lock(
+            self.spark,
+            target.uri,
+            lambda: commit_change(target.log, change, check=self._expect_no_foreign_change),
+        )
+        with suppress(Exception):  # `maintain` deletes the copies that are left
+            delete_files(self.spark, f"{target.uri}/{COPIES_DIRECTORY}", ended_vector_files(removed))
+
+    def _write_change_data(self) -> list[AddAction] | None:
+        """Write the changed rows for Delta's change data feed. None if that is off, or takes them from the data files."""
+        base, metadata, definition = self.target.version, self._files.metadata, self.definition
+        if not self._removed or (base.table_property(CHANGE_FEED_PROPERTY) or "").lower() != "true":
+            return None
+        if metadata and any(
+            metadata[name] != base.metadata[name] for name in ("schemaString", "partitionColumns")
+        ):
+            return None  # old and new rows cannot be compared
+        before, after = self.read(self._removed), self.read([*self._added, *self._marked])
+        return self._files.write(changed_rows(before, after, definition.upsert_key if definition else ()))
+
+    def _expect_no_foreign_change(self, newest: DeltaSnapshot) -> None:
+        """Raise CommitConflictError if another tool has meanwhile done something that this commit would hide."""
+        if {*changes_since_refresh(self.target.log, newest)} - {*self.target.foreign_changes()}:
+            raise CommitConflictError(f"Another tool changed {self.target.uri}.")
 
     def _expect_readable_rows(self) -> None:
+        _expect_no_lost_files(self.target.uri, self._lost_files)
         if has_hidden_rows(self.target.version):
             raise StoreError(
                 f"Earlier rows of {self.target.uri} read as NULL, because release 0.4 changed its schema after another "
@@ -348,6 +397,33 @@ def _open_for_change(spark: SparkSession, uri: str) -> Target:
         return target
     under_lock(spark, uri, record_loss)
     return Target(spark, uri)
+
+
+def intact_target(spark: SparkSession, uri: str) -> Target:
+    """Open a target whose unused files are about to be deleted. If it was damaged, the files that it dropped look unused."""
+    target, lost = retry_conflicts(lambda: _repaired(Target(spark, uri)))
+    _expect_no_lost_files(uri, lost)
+    return target
+
+
+def _repaired(target: Target) -> tuple[Target, list[str]]:
+    """Undo any damage that another engine has done to a target. Return its latest version, and the files that are lost."""
+    if target.definition is None or (repair := find_repair(target.log, target.version)) is None:
+        return target, []
+    spark, uri = target.spark, target.uri
+    expect_safe_commits(spark, uri, FORMAT_VERSION)
+    lost = under_lock(spark, uri, lambda: commit_repair(target.log, target.version, repair))
+    return (target if lost else Target(spark, uri)), lost
+
+
+def _expect_no_lost_files(uri: str, lost: Sequence[str]) -> None:
+    if lost:
+        raise StoreError(
+            f"Another tool has deleted {plural(len(lost), 'file')} that {uri} needs, such as {lost[0]}. Restore the files "
+            "from a backup. Otherwise move the table's directory away, and run `materialize` with its options and "
+            "--rebuild, which starts a new table from the retained messages.",
+            code="TARGET_MODIFIED",
+        )
 
 
 def change_target(spark: SparkSession, uri: str, apply: Callable[[TargetChange], T]) -> T:

@@ -105,7 +105,7 @@ def _needs_cleanup(has_fixed_period: bool, change: TargetChange) -> bool:
         has_fixed_period
         or held.held_bytes > max(CHEAP_BYTES, table.size_bytes // 2)
         or held.held_files > MAX_HELD_FILES
-        or own_listed_hours(table) not in (None, DEFAULT_HOURS)
+        or own_listed_hours(table) != DEFAULT_HOURS
     )
 
 

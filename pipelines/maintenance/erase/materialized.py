@@ -18,7 +18,7 @@ from commitlake.pipelines.lake.targets.feed_directory import is_feed, open_regis
 from commitlake.pipelines.lake.targets.position import continues
 from commitlake.pipelines.lake.targets.registry import own_registrations
 from commitlake.pipelines.lake.targets.resumption import rebuild_command, unapplied_truncation
-from commitlake.pipelines.lake.targets.target import Target
+from commitlake.pipelines.lake.targets.target import Target, intact_target
 from commitlake.pipelines.maintenance.erase.erased_rows import ErasedRows
 from commitlake.pipelines.maintenance.erase.file_search import FILE_NAME, files_holding
 from commitlake.pipelines.maintenance.erase.incoming import IMPORTED_REASON
@@ -123,7 +123,7 @@ def purge_targets(store: StoreTables, erased: ErasedRows, in_use_from_ms: int | 
 def _purge(
     store: StoreTables, erased: ErasedRows, in_use_from_ms: int | None, opened: Target
 ) -> Iterator[str]:
-    spark, target = store.spark, Target(store.spark, opened.uri)
+    spark, target = store.spark, intact_target(store.spark, opened.uri)
     named = f"the materialized table {target.uri}"
     # The predicate saw no row that had already been replaced, and offsets do not identify those of another log.
     unsearched_ms = max(erased.system_ms, target.unsearched_ms)

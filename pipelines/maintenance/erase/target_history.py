@@ -97,7 +97,10 @@ def delete_empty_folders(target: Target) -> None:
         return False
 
     def is_partition(status: Any) -> bool:
-        return bool(status.isDirectory()) and "=" in status.getPath().getName()
+        name = status.getPath().getName()
+        return bool(status.isDirectory()) and (
+            "=" in name or name == "_change_data"
+        )  # which is partitioned too
 
     if {*target.version.metadata["partitionColumns"]} != {DATE}:
         is_deleted(root)

@@ -1,19 +1,31 @@
 """Compact, vacuum and checkpoint the store's materialized tables."""
 
+import time
 from collections.abc import Iterator
+from dataclasses import replace
 
 from pyspark.sql.types import StructType
 
+from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.errors import describe_failure
 from commitlake.pipelines.lake.status import target_statuses
-from commitlake.pipelines.lake.targets.cleanup import delete_replaced_files, own_listed_hours
+from commitlake.pipelines.lake.targets.cleanup import delete_replaced_files
+from commitlake.pipelines.lake.targets.deletion_vectors import (
+    ENDING_PROPERTY,
+    VECTORS_PROPERTY,
+    has_vectors_after_checkpoint,
+    marked_rows,
+    restore_vector_files,
+    update_copies,
+    vector_files,
+)
 from commitlake.pipelines.lake.targets.feed_directory import open_registered, table_uris
 from commitlake.pipelines.lake.targets.foreign_changes import LOST_COMMIT
 from commitlake.pipelines.lake.targets.layout import Layout
-from commitlake.pipelines.lake.targets.replaced import DEFAULT_HOURS
 from commitlake.pipelines.lake.targets.resumption import rebuild_command
 from commitlake.pipelines.lake.targets.sessions import target_session
-from commitlake.pipelines.lake.targets.target import Target, change_target
+from commitlake.pipelines.lake.targets.target import Target, change_target, intact_target
 from commitlake.pipelines.lake.targets.upkeep import compact
 from commitlake.pipelines.lake.topics.deleted_keys import has_exposed_tombstones, secure_tombstones
 from commitlake.pipelines.maintenance.maintain.upkeep import checkpoint, compact_table, vacuum
@@ -21,6 +33,7 @@ from commitlake.pipelines.storage.store.commit_safety import expect_safe_commits
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.format_version import FORMAT_VERSION
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.storage.store.table_commit import set_properties
 from commitlake.schemas import Table
 
 _TARGET = Table("target", "A materialized table.", StructType(), key=())
@@ -80,6 +93,8 @@ def _maintain_table(
         remedy = rebuild_command(context.store.uri, registered_uri)
         context.warn(f"{uri} was not maintained: {LOST_COMMIT}. Run {remedy}")
         return 0, 0
+    if not dry_run:
+        target = intact_target(context.spark, uri)
     directory = TargetDirectory(target_session(context.spark), uri)
     if only_compact:  # refreshes merge the small files of a keyed table
         return 0 if target.is_keyed else compact_table(directory, _TARGET, dry_run, TINY_FILE_BYTES), 0
@@ -89,14 +104,43 @@ def _maintain_table(
 def _compact(context: JobContext, target: Target, directory: TargetDirectory, dry_run: bool) -> int:
     if not target.is_keyed:
         return compact_table(directory, _TARGET, dry_run)
-    return 0 if target.foreign_changes() else compact(context.spark, target.uri, Layout.untidy, dry_run)
+
+    def untidy(layout: Layout) -> list[AddAction]:
+        if target.version.table_property(VECTORS_PROPERTY) != "true":  # a user may have turned it off
+            layout = replace(layout, definition=replace(layout.definition, deletion_vectors=False))
+        return layout.untidy()
+
+    return 0 if target.foreign_changes() else compact(context.spark, target.uri, untidy, dry_run)
 
 
 def _clean_up(context: JobContext, target: Target, directory: TargetDirectory, dry_run: bool) -> int:
-    hours = max(DEFAULT_HOURS, own_listed_hours(target) or 0)
-    freed = vacuum(directory, _TARGET, dry_run, context.now_ms, hours)
+    freed = vacuum(directory, _TARGET, dry_run, context.now_ms)
     if not dry_run:
         if has_exposed_tombstones(target):
             change_target(context.spark, target.uri, secure_tombstones)
         checkpoint(directory, _TARGET)
+        if target.is_keyed:
+            _secure_vectors(Target(context.spark, target.uri), directory)
     return freed
+
+
+def _secure_vectors(target: Target, directory: TargetDirectory) -> None:
+    """Make a table's deletion vectors safe for other engines, and turn the property off once the last one is gone."""
+    spark, uri = target.spark, target.uri
+    used = vector_files(target.files)
+    restore_vector_files(spark, uri, used)  # a vacuum may have left no commit that shows it
+    update_copies(spark, uri, used, time.time_ns() // 1_000_000)
+    # Trino would misread the commits of release 0.5, and a checkpoint with vectors once the property is off.
+    if has_vectors_after_checkpoint(target.version):
+        checkpoint(directory, _TARGET, min_commits=1)
+
+    def has_ended(newest: DeltaSnapshot) -> bool:
+        return (
+            newest.table_property(ENDING_PROPERTY) is not None
+            and not any(map(marked_rows, newest.all_files()))
+            and not has_vectors_after_checkpoint(newest)
+        )
+
+    if has_ended(target.log.update()):
+        directory.expect_writable()
+        set_properties(spark, uri, uri, {VECTORS_PROPERTY: "false", ENDING_PROPERTY: None}, has_ended)

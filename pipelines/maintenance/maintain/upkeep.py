@@ -1,5 +1,6 @@
 """Compact, checkpoint and vacuum a Delta table without changing its rows."""
 
+import math
 import os
 import time
 from contextlib import suppress
@@ -15,6 +16,7 @@ from commitlake.pipelines.maintenance.maintain.old_checkpoints import thin_log
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.storage.store.table_commit import VACUUM_RETENTION_HOURS
 from commitlake.schemas import Table
 
 # Files below the first size are compacted into files of up to the second. Delta's defaults of 1 GB exceed the compressed
@@ -25,8 +27,8 @@ COMPACTED_FILE_BYTES = 256 * 1024**2
 # Minimum number of commits since the last checkpoint to write a new one. Fewer are cheap to replay.
 MIN_COMMITS_PER_CHECKPOINT = 10
 
-# Delta's default retention, which allows seven days of time travel.
-VACUUM_RETENTION_HOURS = 168
+# From Delta 4.1, VACUUM would otherwise ignore RETAIN and follow the table's property, which can be as short as two hours.
+_IGNORES_RETAIN = "spark.databricks.delta.vacuum.retentionWindowIgnore.enabled"
 
 
 def small_files(store: StoreTables, table: Table, below_bytes: int = SMALL_FILE_BYTES) -> int:
@@ -66,18 +68,18 @@ def _optimize(store: StoreTables, table: Table, session: SparkSession) -> Row | 
     return done.select("metrics.numFilesRemoved").first()
 
 
-def checkpoint(store: StoreTables, table: Table) -> bool:
+def checkpoint(store: StoreTables, table: Table, min_commits: int = MIN_COMMITS_PER_CHECKPOINT) -> bool:
     """Write a Delta checkpoint if enough commits have accumulated, and thin out the log. Return whether it wrote one."""
-    is_written = under_lock(store.spark, store.uri, lambda: _checkpoint(store, table))
+    is_written = under_lock(store.spark, store.uri, lambda: _checkpoint(store, table, min_commits))
     log = store.delta(table)
     thin_log(log, log.newest(), time.time_ns() // 1_000_000)
     return is_written
 
 
-def _checkpoint(store: StoreTables, table: Table) -> bool:
+def _checkpoint(store: StoreTables, table: Table, min_commits: int) -> bool:
     """Write a checkpoint if one is due. In any case, `_last_checkpoint` then names the latest one."""
     newest = store.delta(table).update()
-    is_due = newest.version - max(newest.checkpoint()[0], 0) >= MIN_COMMITS_PER_CHECKPOINT
+    is_due = newest.version - max(newest.checkpoint()[0], 0) >= min_commits
     if is_due:
         store.expect_writable()
         newest.write_checkpoint()
@@ -89,26 +91,27 @@ def _checkpoint(store: StoreTables, table: Table) -> bool:
     return is_due
 
 
-def vacuum(
-    store: StoreTables, table: Table, dry_run: bool, now_ms: int, hours: int = VACUUM_RETENTION_HOURS
-) -> int:
-    """Delete files that no version of the last `hours` references, and return their size in bytes.
+def vacuum(store: StoreTables, table: Table, dry_run: bool, now_ms: int) -> int:
+    """Delete files that no version of the last week, or of the table's longer retention, references. Return their bytes.
 
     A dry run only measures them. Tables younger than that at `now_ms` are skipped, and so are those whose directory has only
     current files: VACUUM takes seconds even then.
     """
     log = store.delta(table)
+    hours = max(VACUUM_RETENTION_HOURS, math.ceil(log.newest().removed_file_retention_ms / 3_600_000))
     if now_ms - log.first_commit_ms() < hours * 3_600_000:
         return 0
     before = _data_length(store, table)
     if before == log.newest().size_bytes:
         return 0
     statement = f"VACUUM {delta_table(store.path(table))} RETAIN {hours} HOURS"
+    session = cloned(store.spark)
+    session.conf.set(_IGNORES_RETAIN, "false")
     if dry_run:
-        leftovers = store.spark.sql(f"{statement} DRY RUN").collect()
+        leftovers = session.sql(f"{statement} DRY RUN").collect()
         return sum(_length(store, row[0]) for row in leftovers)
     store.expect_writable()
-    under_lock(store.spark, store.uri, lambda: store.spark.sql(statement))
+    under_lock(store.spark, store.uri, lambda: session.sql(statement))
     return max(0, before - _data_length(store, table))
 
 
