@@ -92,6 +92,13 @@ def materialize(
             help="Declare a feed's unreadable message harmless, with the earlier ones of its topic.",
         ),
     ] = None,
+    reload: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="PATTERN",
+            help="Have `sync --snapshot` read these tables of a Canal feed again, such as 'shop.order*'. Repeatable.",
+        ),
+    ] = None,
     source: Annotated[
         list[str] | None,
         typer.Option(
@@ -139,7 +146,7 @@ def materialize(
         "select": select, "upsert_key": upsert_key, "delete_where": delete_where, "order_by": order_by,
         "partition_by": partition_by, "changes": changes, "time_zone": time_zone, "tables": tables,
         "rebuild": rebuild, "take_over": take_over, "unregister": unregister, "ignore_unreadable": ignore_unreadable,
-        "source": source or None, "deletion_vectors": deletion_vectors,
+        "source": source or None, "reload": reload or None, "deletion_vectors": deletion_vectors,
     }  # fmt: skip
     if every is None:
         return workflow.materialize(run, topic, to=to, database=database, **options)

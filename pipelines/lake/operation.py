@@ -63,6 +63,7 @@ def materialize(
     source: str | Sequence[str] | None = None,
     deletion_vectors: bool | None = None,
     database: str | None = None,
+    reload: str | Sequence[str] | None = None,
 ) -> MaterializeResult:
     """Write a topic's new messages to a plain Delta table with typed columns, creating and registering it if needed.
 
@@ -89,7 +90,8 @@ def materialize(
             The store's earlier erasures are then applied to it.
         unregister: Remove the target from the store's registry instead of refreshing it. Its files remain.
         ignore_unreadable: The offset of a feed's unreadable message, from its warning. That message and the earlier
-            ones of its topic are harmless, so they no longer make tables `inexact`.
+            ones of its topic are harmless, so they no longer make tables `inexact`. It also settles a warning about
+            damaged text that names this offset.
         source: Rules such as `west=cdc_west*` for a feed from several servers. The databases of the Debezium connectors
             or Canal topics that match get the prefix `west_`. The name `default` declares them to be the feed's main
             server instead. Adding a rule needs `rebuild`.
@@ -97,6 +99,8 @@ def materialize(
             readers then refuse the tables. Changing it needs no rebuild. Default: as before, or off for a new target.
         database: Register the tables of the change feed, or without `to` of all feeds, in this database of the session's
             catalog. It is not remembered, so give it to every run.
+        reload: Patterns such as `shop.order*` for the tables of a Canal feed that `sync` with `snapshot` is to read from
+            MySQL again. They are `inexact` until it has. That `sync` may already be running.
 
     Raises:
         BadInput: If an option is invalid, or `to` holds other data or belongs to another store.
@@ -110,7 +114,7 @@ def materialize(
         "order_by": order_by,
         "partition_by": partition_by,
     }
-    feed_options = (changes, time_zone, tables, ignore_unreadable, source)
+    feed_options = (changes, time_zone, tables, ignore_unreadable, source, reload)
     has_options, has_feed_options = _has_any(options.values()), _has_any(feed_options)
     has_any = has_options or has_feed_options or deletion_vectors is not None
     _expect_location(to, unregister, changes_target=rebuild or take_over or has_any)
@@ -134,6 +138,7 @@ def materialize(
             rebuild=rebuild,
             take_over=take_over,
             ignore_unreadable=ignore_unreadable,
+            reload=reload,
             source=source,
             deletion_vectors=deletion_vectors,
         )
@@ -171,7 +176,7 @@ def _single_topic(
         topic = topic[-1] if topic else None
     if has_feed_options or len(split_list(topic or ())) > 1:
         raise BadInput(
-            "--time-zone, --tables, --source, --ignore-unreadable and several topics need --changes.",
+            "--time-zone, --tables, --source, --reload, --ignore-unreadable and several topics need --changes.",
             code="MISSING_OPTION",
         )
     return topic

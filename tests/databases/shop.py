@@ -54,6 +54,7 @@ class LiveShop:
             "SET sql_mode = ''",
             f"CREATE USER IF NOT EXISTS reader@'127.0.0.1' IDENTIFIED BY '{ACCOUNT['MYSQL_PASSWORD']}'",
             "GRANT SELECT ON shop.* TO reader@'127.0.0.1'",
+            "GRANT REPLICATION CLIENT ON *.* TO reader@'127.0.0.1'",
         )
 
     def add_orders(self):

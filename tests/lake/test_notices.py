@@ -7,7 +7,8 @@ from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.lake.feeds.formats.sources import unmatched_warnings
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, TableEntry
-from commitlake.pipelines.lake.feeds.model.problems import FeedLocation, new_problem_warnings, problems_of
+from commitlake.pipelines.lake.feeds.model.notices import new_problem_warnings
+from commitlake.pipelines.lake.feeds.model.problems import FeedLocation, problems_of
 from commitlake.pipelines.lake.targets.columns import RESERVED, portable_schema
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.result import FailureWarnings, MaterializeResult
@@ -32,12 +33,12 @@ def test_renamed_fields_get_a_comment_and_one_notice():
 
 
 def test_ignoring_unreadable_messages_hides_no_others():
-    state, table = FeedState(), TableEntry(["A", "B"])
+    state = FeedState({("shop", "t"): TableEntry(["A", "B"])})
 
     def reported():
         return [
             (each.offset, each.subject)
-            for each in problems_of(state, table, Definition("A,B", changes="canal"))
+            for each in problems_of(state, ("shop", "t"), Definition("A,B", changes="canal"))
         ]
 
     for topic, last_offset, count in [("B", 0, 1), ("A", 100, 2), ("A", 200, 1), ("A", 200, 3)]:

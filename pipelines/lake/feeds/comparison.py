@@ -77,16 +77,16 @@ def _compare_by_position(
     for bound, part in ((end, False), (unfinished.end.offset if unfinished else None, True)):
         chosen = {name: table for name, table in tables.items() if is_ahead[name] == part}
         if bound is not None and chosen and all(table.position.offset <= bound for table in chosen.values()):
-            yield from _compare(log, chosen, tables, bound)
+            yield from _compare(log, FeedState.of(feed), chosen, tables, bound)
 
 
 def _compare(
-    log: FeedLog, chosen: dict[TableName, Target], tables: dict[TableName, Target], end: int
+    log: FeedLog, state: FeedState, chosen: dict[TableName, Target], tables: dict[TableName, Target], end: int
 ) -> Iterator[TableComparison]:
     definition, spark, start = log.definition, next(iter(chosen.values())).spark, log.offsets.min_offset
-    with surveyed(log.snapshot, spark, definition, {start}, max(start, end)) as survey:
+    with surveyed(log.snapshot, spark, definition, {start}, max(start, end), state.ids) as survey:
         events, stored = (
-            resolved(survey.events, tables),
+            resolved(survey.events, tables, state.exact_names),
             {n: stored_plan(n, each, LOG_START) for n, each in tables.items()},
         )
         plans = {}

@@ -36,6 +36,7 @@ _OF_MESSAGES = (
     problems.CLOCK,
     problems.SIGN,
     problems.NO_SIZE,
+    *problems.DAMAGE,
 )
 
 

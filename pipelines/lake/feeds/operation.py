@@ -5,11 +5,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from pyspark.sql import types as t
-
 from commitlake.pipelines.engine.runtime.query_size import tune_for_small_data
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
-from commitlake.pipelines.errors import BadInput, CommitConflictError, describe_failure
+from commitlake.pipelines.errors import CommitConflictError, describe_failure
 from commitlake.pipelines.lake.feeds.feed_log import FeedLog, round_starts
 from commitlake.pipelines.lake.feeds.formats.sources import unmatched_warnings
 from commitlake.pipelines.lake.feeds.model import problems
@@ -21,6 +19,7 @@ from commitlake.pipelines.lake.feeds.model.feed_state import (
     is_selected,
 )
 from commitlake.pipelines.lake.feeds.model.units import Offset
+from commitlake.pipelines.lake.feeds.observations import STATE_SCHEMA, apply_requests, commit_state
 from commitlake.pipelines.lake.feeds.replays import (
     decide_for_feed,
     furthest_position,
@@ -29,11 +28,10 @@ from commitlake.pipelines.lake.feeds.replays import (
     note_losses,
     plan_replay,
 )
-from commitlake.pipelines.lake.feeds.request import FeedRequest, feed_location
+from commitlake.pipelines.lake.feeds.request import FeedRequest, feed_location, split_list
 from commitlake.pipelines.lake.feeds.results import RefreshTotals, feed_result
 from commitlake.pipelines.lake.feeds.rounds import FeedRound
 from commitlake.pipelines.lake.feeds.survey import surveyed
-from commitlake.pipelines.lake.targets.columns import OFFSET
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_directory import (
     FEED_PROPERTY,
@@ -69,8 +67,6 @@ from commitlake.pipelines.storage.store.retries import retry_conflicts
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.stray_spaces import warn_of_stray_space
 from commitlake.schemas import ERASURES
-
-_STATE_SCHEMA = t.StructType([t.StructField(OFFSET, t.LongType())])
 
 
 @dataclass
@@ -111,6 +107,7 @@ def materialize_feed(
     rebuild: bool = False,
     take_over: bool = False,
     ignore_unreadable: int | None = None,
+    reload: str | Sequence[str] | None = None,
     source: str | Sequence[str] | None = None,
     deletion_vectors: bool | None = None,
     retries_failed: bool = True,
@@ -137,8 +134,9 @@ def materialize_feed(
     if deletion_vectors is not None and deletion_vectors != definition.deletion_vectors:
         for each in (*table_uris(feed), feed.uri):  # the feed comes last, so an interrupted run is repeated
             set_deletion_vectors(spark, each, deletion_vectors)
-    if ignore_unreadable is not None:
-        change_target(spark, feed.uri, partial(_ignore_unreadable, context, ignore_unreadable))
+    apply_requests(
+        context, uri, definition, None if reload is None else split_list(reload), ignore_unreadable
+    )
     progress = _Progress(request, FeedState.of(feed), retries_failed, spacing)
     if progress.before.needs_repair:
         change_target(spark, feed.uri, partial(_advise_repair, context, rebuild))
@@ -176,21 +174,6 @@ def _deferred_tables(
     return offsets
 
 
-def _ignore_unreadable(context: JobContext, offset: int, change: TargetChange) -> None:
-    state, definition = FeedState.of(change.target), change.target.definition
-    assert definition is not None
-    if not state.ignore_unreadable(offset):
-        places = (f"{last} in topic {topic}" for topic, last in sorted(state.unreadable.items()))
-        reported = ", ".join([*places, *(str(last) for last, _ in state.doubts.values())])
-        raise BadInput(
-            f"--ignore-unreadable is {offset!r}; expected the offset of a topic's last unreadable message: "
-            f"{reported or 'the feed has none'}.",
-            code="INVALID_OPTION",
-        )
-    _commit_state(change, definition, state)
-    context.wrote = True
-
-
 def _advise_repair(context: JobContext, is_rebuild: bool, change: TargetChange) -> None:
     """Tell the user once that an earlier release may have derived tables wrongly."""
     state, feed = FeedState.of(change.target), change.target
@@ -202,7 +185,7 @@ def _advise_repair(context: JobContext, is_rebuild: bool, change: TargetChange) 
             f"and some decimals. To derive them again, run {rebuild_command(context.store.uri, uri)}"
         )
     state.needs_repair = False
-    _commit_state(change, feed.definition, state)
+    commit_state(change, feed.definition, state)
 
 
 def _finish_round(context: JobContext, uri: str, before: FeedState) -> None:
@@ -234,7 +217,8 @@ def _create(context: JobContext, uri: str, request: FeedRequest) -> Target:
         if not change.target.version.exists:
             make_directory(change.target.uri)
             state = FeedState(topic_patterns=request.topic_patterns)
-            change.define(definition, context.store.uri, _STATE_SCHEMA, {FEED_PROPERTY: state.to_json()})
+            state.identify()
+            change.define(definition, context.store.uri, STATE_SCHEMA, {FEED_PROPERTY: state.to_json()})
             change.commit()
             context.wrote = True
 
@@ -267,15 +251,6 @@ def _adopt(context: JobContext, uri: str, request: FeedRequest) -> None:
         change_target(context.spark, each, adopt)
 
 
-def _commit_state(
-    change: TargetChange, definition: Definition, state: FeedState, at: Position | None = None
-) -> None:
-    feed, text = change.target, state.to_json()
-    if (definition, text) != (feed.definition, feed.version.table_property(FEED_PROPERTY)):
-        change.define(definition, feed.owner or "", _STATE_SCHEMA, {FEED_PROPERTY: text})
-    change.commit(at)
-
-
 def _step(context: JobContext, uri: str, progress: _Progress) -> tuple[Definition, FeedState, int] | None:
     """Change the feed's definition, or run one round. Return its definition, state and offset if it is up to date."""
     spark = target_session(context.spark)
@@ -302,7 +277,7 @@ def _step(context: JobContext, uri: str, progress: _Progress) -> tuple[Definitio
         tune_for_small_data(spark)
     if unfinished is None:  # a later loss may be above the end of an unfinished round
         note_losses(snapshot, state, definition, end)
-    with surveyed(snapshot, spark, definition, starts, end) as survey:
+    with surveyed(snapshot, spark, definition, starts, end, state.ids) as survey:
         progress.sources |= {each.sent_as[0] for each in survey.events if isinstance(each, RowEvent)}
         work = FeedRound(spark, uri, log, state, position, this, survey)
         has_tables = work.plan()
@@ -316,7 +291,7 @@ def _step(context: JobContext, uri: str, progress: _Progress) -> tuple[Definitio
             progress.write(work, context)
     state.must_replay = False
     change.versions |= this.finished
-    _commit_state(change, definition, state, this.end)
+    commit_state(change, definition, state, this.end)
     context.wrote = True
     if progress.spacing is not None:
         for written in work.committed:
@@ -331,9 +306,11 @@ def _begin(change: TargetChange, definition: Definition, this: Round, planned: F
     new = (name for name, entry in planned.tables.items() if name not in state.tables and not entry.stop)
     state.tables |= {name: TableEntry() for name in new}
     change.versions |= this.begun
-    _commit_state(change, definition, state)
+    commit_state(change, definition, state)
     final_change = TargetChange(change.spark, change.target.uri)
-    if Round.unfinished(final_change.target) != this:
+    # The round's last commit would undo an edit of the state that came in between.
+    is_edited = final_change.target.version.table_property(FEED_PROPERTY) != state.to_json()
+    if is_edited or Round.unfinished(final_change.target) != this:
         raise CommitConflictError(f"Another run has advanced {change.target.uri}.")
     return final_change
 
@@ -373,7 +350,7 @@ def _reconfigure(
     note_left_out(state, definition, Offset(feed.position.offset))
     state.topic_patterns = patterns
     _register(context, uri, definition)
-    _commit_state(change, definition, state, position)
+    commit_state(change, definition, state, position)
     context.wrote = True
     if definition.tables != stored.tables and (left_out := _left_out(state, definition)):
         context.warn(

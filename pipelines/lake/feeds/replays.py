@@ -58,6 +58,8 @@ def plan_replay(
     if lost_from is not None:  # other messages will have those offsets
         state.ignored = {topic: last for topic, last in state.ignored.items() if last < lost_from}
         state.ignored_doubts = {kind: last for kind, last in state.ignored_doubts.items() if last < lost_from}
+        for found in state.observed.values():  # so that a load in the new log can reach them
+            found[:] = [replace(each, offset=min(each.offset, Offset(lost_from - 1))) for each in found]
     state.must_replay = True
     for name, entry in list(state.tables.items()):
         if entry.stop and entry.stop.kind == problems.FOREIGN and not entry.is_written:
@@ -116,8 +118,8 @@ def mark_new_tables(
     marked = {name for name in state.tables if not is_selected(name, stored.tables)}
     if topics and log.offsets.min_offset < end:
         own = replace(definition, topic=",".join(sorted(topics)))
-        with surveyed(log.snapshot, spark, own, {log.offsets.min_offset}, end) as survey:
-            for event in resolved(survey.events, state.tables):
+        with surveyed(log.snapshot, spark, own, {log.offsets.min_offset}, end, state.ids) as survey:
+            for event in resolved(survey.events, state.tables, state.exact_names):
                 marked |= {
                     name
                     for name in event.names

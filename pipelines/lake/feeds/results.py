@@ -8,6 +8,12 @@ from commitlake.pipelines.errors import StoreError, describe_failure
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.feeds.model import problems
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState, Problem, is_selected
+from commitlake.pipelines.lake.feeds.model.notices import (
+    awaits_load,
+    load_notices,
+    new_problem_warnings,
+    unattributed_warnings,
+)
 from commitlake.pipelines.lake.feeds.model.traits import TRAITS
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_directory import TableName, table_uri
@@ -35,9 +41,9 @@ def feed_result(
 ) -> MaterializeResult:
     """List the tables that changed or have a problem, and warn about the problems that are new."""
     tables, errors, at = [], [], problems.FeedLocation(context.store.uri, uri)
-    for warning in problems.new_problem_warnings(before, state, definition, at):
+    for warning in new_problem_warnings(before, state, definition, at):
         context.warn(warning)
-    for warning in problems.unattributed_warnings(before, state, definition, at):
+    for warning in unattributed_warnings(before, state, definition, at):
         context.warn(warning)
     affected = problems.problems_by_table(state, definition)
     for name, entry in sorted(state.tables.items()):
@@ -86,7 +92,7 @@ def _notices(
     uri: str, definition: Definition, before: FeedState, state: FeedState, totals: RefreshTotals
 ) -> Iterator[str]:
     earlier, affected = (problems.problems_by_table(each, definition) for each in (before, state))
-    if solved := [name for name in earlier if not (name in affected or problems.awaits_load(earlier[name]))]:
+    if solved := [name for name in earlier if not (name in affected or awaits_load(earlier[name]))]:
         yield f"no problems remain in {problems.labels(solved)}"
     new = sorted(name for name in totals.written if name not in before.tables)
     unseen = [name for name in new if not state.tables[name].has_start]
@@ -95,4 +101,4 @@ def _notices(
     if totals.written:
         rows = describe_rows(totals.written.total(), totals.deleted.total())
         yield f"{uri}: {rows} in {plural(len(totals.written), 'table')}"
-    yield from problems.load_notices(before, state, definition)
+    yield from load_notices(before, state, definition)

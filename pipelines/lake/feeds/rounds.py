@@ -69,7 +69,8 @@ class FeedRound:
         self.failures: dict[TableName, Exception] = {}
         self._spark, self._uri, self._log, self._position = spark, uri, log, position
         self._this, self._survey = this, survey
-        self._events = resolved(survey.events, state.tables)
+        self._events = resolved(survey.events, state.tables, state.exact_names)
+        self._observed = {name: problems.observed_problems(state, name) for name in state.observed}
         self._changes: dict[TableName, TargetChange] = {}
         self._bases: dict[TableName, Target] = {}
         self._plans: dict[TableName, TablePlan] = {}
@@ -345,6 +346,9 @@ class FeedRound:
                 self._stop(name, Problem(problems.FAILED, LOG_START, _kind_of(failure)))
 
     def _note_table(self, name: TableName, state: SourceTable) -> None:
+        if (base := self._plans[name].base) not in (None, name):  # the rows have taken their problems along
+            for problem in self._observed.get(base or name, ()):
+                self.state.observe(name, problem)
         self.state.tables[name] = TableEntry(
             state.extent.topics,
             True,

@@ -86,24 +86,30 @@ def surveyed(
     definition: Definition,
     starts: Collection[int],
     end: int,
+    feed_ids: Collection[str],
 ) -> Iterator[Survey]:
     """Survey the messages from the least of `starts` up to `end`. No event spans one of `starts`.
 
-    If a load ends in that range, its barrier is one more start. One whose later changes have expired is left out.
+    If a load ends in that range, its barrier is one more start. One whose later changes have expired is left out, and so
+    is one that names none of `feed_ids`.
     """
     with _surveyed(snapshot, spark, definition, starts, end) as survey:
-        barriers = _barriers(survey, definition)
+        barriers = _barriers(survey, definition, feed_ids)
         if barriers <= {*starts}:
-            yield _with_loads(survey, barriers)
+            yield _with_loads(survey, barriers, feed_ids)
             return
     if end - min(barriers) > SMALL_RANGE_BYTES:
         tune_for_large_data(spark)
     with _surveyed(snapshot, spark, definition, {*starts, *barriers}, end) as survey:
-        yield _with_loads(survey, barriers)
+        yield _with_loads(survey, barriers, feed_ids)
 
 
-def _barriers(survey: Survey, definition: Definition) -> set[int]:
-    loads = [each for each in survey.events if isinstance(each, RowEvent) and each.load is not None]
+def _barriers(survey: Survey, definition: Definition, feed_ids: Collection[str]) -> set[int]:
+    loads = [
+        each
+        for each in survey.events
+        if isinstance(each, RowEvent) and each.load and each.load.feed in feed_ids
+    ]
     if not loads:
         return set()
     offsets = read_unverified_log_offsets(survey.snapshot)
@@ -111,9 +117,10 @@ def _barriers(survey: Survey, definition: Definition) -> set[int]:
     return {each.span.first_offset for each in loads if each.span.first_offset >= retained}
 
 
-def _with_loads(survey: Survey, barriers: Collection[int]) -> Survey:
+def _with_loads(survey: Survey, barriers: Collection[int], feed_ids: Collection[str]) -> Survey:
     def is_kept(event: Event) -> bool:
-        return not isinstance(event, RowEvent) or event.load is None or event.load.barrier in barriers
+        load = event.load if isinstance(event, RowEvent) else None
+        return load is None or (load.barrier in barriers and load.feed in feed_ids)
 
     return replace(survey, events=list(filter(is_kept, survey.events)))
 

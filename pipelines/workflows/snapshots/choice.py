@@ -1,12 +1,11 @@
 """Decide which tables of a Canal feed need a snapshot, and with which columns. Nothing here uses Spark."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from dataclasses import replace
 
 from commitlake.pipelines.lake.feeds.formats.loads import LoadedTable
 from commitlake.pipelines.lake.feeds.model import problems
 from commitlake.pipelines.lake.feeds.model.feed_state import (
-    LOADS_TOPIC,
     FeedState,
     Loaded,
     Problem,
@@ -17,8 +16,6 @@ from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_directory import TableName
 
 _MINUTE_MS, _DAY_MS = 60_000, 86_400_000
-# Canal may be this far behind without a warning.
-_CANAL_DELAY_MS = 5 * _MINUTE_MS
 _GAPS = (problems.OPAQUE, problems.UNREADABLE, problems.UNARCHIVED, problems.SKIPPED, problems.LOST_MESSAGES)
 
 
@@ -35,21 +32,35 @@ def tables_to_load(
     def needs_load(name: TableName) -> bool:
         if (entry := feed.tables.get(name)) is None:
             return True
-        found = problems.problems_of(feed, entry, definition)
+        found, observed = problems.problems_of(feed, name, definition), problems.observed_problems(feed, name)
         if (
-            entry.is_dropped
-            or problems.is_stopped(entry)
+            problems.is_stopped(entry)
             or entry.must_replay
             or any(each.kind == problems.MIXED for each in found)
         ):
             return False
+        if entry.is_dropped:  # MySQL may have it nevertheless
+            return _is_curable(observed, None)
         if (loaded := entry.loaded) is None:
-            return bool(found) or not entry.has_start
-        # A value that the last snapshot could not convert would come back.
-        is_curable = any(each.kind != problems.VALUE or each.offset > loaded.offset for each in found)
-        return is_curable and (now_ms is None or now_ms >= next_load_ms(loaded))
+            return _is_curable(found, None) or not entry.has_start
+        is_requested = any(each.kind == problems.RELOAD for each in observed)
+        return _is_curable(found, loaded) and (
+            is_requested or now_ms is None or now_ms >= next_load_ms(loaded)
+        )
 
     return sorted(name for name in existing if is_selected(name, definition.tables) and needs_load(name))
+
+
+def _is_curable(found: Collection[Problem], loaded: Loaded | None) -> bool:
+    """Return whether a load would end any of a table's problems for good."""
+    returning = {kind for each in found for kind in problems.CAUSES[each.kind].symptoms}
+    return any(
+        problems.CAUSES[each.kind].is_curable
+        and each.kind not in returning
+        # A value that the last snapshot could not convert would come back.
+        and not (each.kind == problems.VALUE and loaded and each.offset <= loaded.offset)
+        for each in found
+    )
 
 
 def next_load_ms(loaded: Loaded) -> int:
@@ -80,19 +91,11 @@ def may_have_missed_a_statement(found: Collection[Problem], last_position: int) 
     return any(each.kind in _GAPS and each.offset >= last_position for each in found)
 
 
-def uncaptured_tables(
-    feed: FeedState, definition: Definition, changed_ms: Mapping[TableName, int], listed_ms: int
-) -> list[TableName]:
-    """Return the tables that have changed since their snapshot, but of which Canal has sent nothing.
+def may_be_partial_image(table: LoadedTable, whole: LoadedTable, known: SourceTable | None) -> bool:
+    """Return whether the columns that Canal's last row lacked may be missing from the binlog, rather than filtered out.
 
-    Args:
-        changed_ms: The last change of each table, as the database gave it at `listed_ms`.
+    A filter never lets its columns through. A MINIMAL image of a deletion has just the key.
     """
-    return [
-        name
-        for name, entry in sorted(feed.tables.items())
-        if is_selected(name, definition.tables)
-        and entry.topics == [LOADS_TOPIC]
-        and entry.loaded is not None
-        and entry.loaded.ended_ms < min(changed_ms.get(name, 0), listed_ms - _CANAL_DELAY_MS)
-    ]
+    left_out = [name for name in whole.columns if name not in table.columns]
+    was_sent = known is not None and any(known.column(name) for name in left_out)
+    return bool(left_out) and (was_sent or len(table.columns) == len(table.key))

@@ -50,6 +50,7 @@ class Loader:
     Attributes:
         connections: How many ranges are read at once.
         appending: Held during each put, so that this process's `archive` does not make it start again.
+        feed_id: The feed that is to apply the loads. Other lakes of the store ignore them.
     """
 
     context: JobContext
@@ -57,8 +58,11 @@ class Loader:
     source: MysqlSource
     connections: int
     appending: Callable[[], AbstractContextManager[object]]
+    feed_id: str
 
-    def load(self, table: LoadedTable, described: LoadedTable, barrier: int) -> tuple[int, int]:
+    def load(
+        self, table: LoadedTable, described: LoadedTable, barrier: int, legacy_text: tuple[str, ...] | None
+    ) -> tuple[int, int]:
         """Return the number of rows, and the offset after the end marker.
 
         Nothing is put until all rows are read, so a table that keeps failing does not fill the log.
@@ -66,6 +70,7 @@ class Loader:
         Args:
             described: The table with all its columns, as it was after the barrier.
             barrier: An offset of the log. Readers must already see every change before it.
+            legacy_text: The columns whose character set is not UTF-8, if that is known.
 
         Raises:
             StoreError: If the table's columns changed during the read.
@@ -79,7 +84,14 @@ class Loader:
                 raise StoreError(
                     "Its columns changed during the read. It is safe to retry.", code="FEED_SCHEMA_CHANGED"
                 )
-            load = Load(load_id, Offset(barrier), SourceMs(int(now or 0)), sum(rows for _, rows in parts))
+            load = Load(
+                load_id,
+                Offset(barrier),
+                SourceMs(int(now or 0)),
+                sum(rows for _, rows in parts),
+                self.feed_id,
+                legacy_text,
+            )
             marker = context.spark.range(1, numPartitions=1).select(
                 F.lit(LOADS_TOPIC).alias("topic"),
                 F.lit(MARKERS_QUEUE).alias("queue_id"),
@@ -101,7 +113,7 @@ class Loader:
         """Yield a directory for a load's messages, after deleting the copies of the table that killed loads have left."""
         store, name = (
             self.context.store,
-            hashlib.sha256(repr((table.database, table.table)).encode()).hexdigest(),
+            hashlib.sha256(repr((self.feed_id, table.database, table.table)).encode()).hexdigest(),
         )
         directory = f"{store.path_of('_staging')}/snapshot-{name[:32]}"
         store.remove(directory)

@@ -12,10 +12,12 @@ from itertools import takewhile
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.formatting import duration, listed, plural
 from commitlake.pipelines.lake.feeds.formats import sources
-from commitlake.pipelines.lake.feeds.formats.loads import MARKERS_QUEUE
+from commitlake.pipelines.lake.feeds.formats.loads import MARKERS_QUEUE, LoadedTable
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState, Loaded, Problem
+from commitlake.pipelines.lake.feeds.model.plan import TablePlan
 from commitlake.pipelines.lake.feeds.model.problems import problems_of
 from commitlake.pipelines.lake.feeds.model.units import LOG_START, Offset, SourceMs
+from commitlake.pipelines.lake.feeds.observations import edit_state
 from commitlake.pipelines.lake.feeds.writing.tables import stored_plan
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_directory import TableName, open_feed, table_uri
@@ -25,24 +27,25 @@ from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_make_
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.workflows.backoff import Backoff
-from commitlake.pipelines.workflows.mysql.catalog import describe, garbled_label_column, list_tables
+from commitlake.pipelines.workflows.mysql.catalog import describe, garbled_label_column
+from commitlake.pipelines.workflows.mysql.risks import ServerRisks, TableRisks
 from commitlake.pipelines.workflows.mysql.source import MysqlSource, connected, query_errors
-from commitlake.pipelines.workflows.mysql.visibility import await_visibility
+from commitlake.pipelines.workflows.mysql.visibility import GRANT_ADVICE, await_visibility, can_read_lag
+from commitlake.pipelines.workflows.snapshots.checks import lacks_columns
 from commitlake.pipelines.workflows.snapshots.choice import (
     as_canal_sends_it,
+    may_be_partial_image,
     may_have_missed_a_statement,
     next_load_ms,
     tables_to_load,
-    uncaptured_tables,
 )
 from commitlake.pipelines.workflows.snapshots.loading import Loader
+from commitlake.pipelines.workflows.snapshots.watching import RECHECK_SECONDS, DatabaseWatch
 from commitlake.schemas import ERASURES
 
 DEFAULT_CONNECTIONS = 4
 # Tables share a barrier for this long, which saves waiting for the database each time. The feed reads from there again.
 _BARRIER_SECONDS = 30.0
-# How often the tables are listed, and those that were refused are checked again.
-_RECHECK_SECONDS = 600.0
 
 
 @dataclass(frozen=True)
@@ -77,11 +80,10 @@ class Snapshots:
     def __init__(
         self, context: JobContext, uri: str, databases: Sequence[MysqlSource], connections: int
     ) -> None:
-        self._context, self._uri, self._sources, self._connections = context, uri, databases, connections
+        self._context, self._uri, self._connections = context, uri, connections
+        self._watches = [DatabaseWatch(context, uri, each) for each in databases]
         self._backoff, self.is_repeating, self.is_ending = Backoff(context), False, False
         self._turnstile, self._append_lock = threading.Lock(), threading.Lock()
-        # By database, the last change of each table, and when they were listed. Canal announces later tables.
-        self._listed: dict[str, tuple[dict[TableName, int], float]] = {}
         # The tables that cannot be loaded, when that was found, and their problems then. A new key adds a problem.
         self._refused: dict[TableName, tuple[float, Sequence[Problem]]] = {}
         # Each table's last load, until the feed shows that the table needs no other.
@@ -91,8 +93,9 @@ class Snapshots:
 
     def expect_databases(self) -> None:
         """Raise StoreError unless each database can be read. It needs no store."""
-        for source in filter(self._needs_listing, self._sources):
-            self._list(source)
+        for watch in self._watches:
+            if watch.is_stale:
+                watch.ask()
 
     def prepare(self) -> None:
         """Create the topic, before the first round. From then on, a table that awaits its snapshot is not `ok`.
@@ -104,6 +107,8 @@ class Snapshots:
             self.expect_databases()
             queues = MARKERS_QUEUE + 1
             self._context.commit(lambda at: plan_make_topics(at, [TopicConfig(LOADS_TOPIC, queues, queues)]))
+        # Before the first round archives, so that the feed then has the changes which the server has shown.
+        self._ask_if_stale()
         self._settled_at = self._log_end()
 
     @contextmanager
@@ -122,27 +127,46 @@ class Snapshots:
         return self._backoff.errors
 
     def run(self, lacks_canal_topic: bool) -> SnapshotResult | None:
-        """Load the tables that need it, one after the other. If none does, it connects only once in _RECHECK_SECONDS."""
+        """Load the tables that need it, one after the other. If none does, it connects only once in RECHECK_SECONDS."""
         if lacks_canal_topic:
             self._context.warn_once(
                 "--snapshot waits for Canal's first message, because changes made before Canal starts would be missed. "
                 "If Canal is running, change any row"
             )
-        for source in filter(self._needs_listing, self._sources):
-            self._backoff.attempt(_name_of(source), partial(self._list, source))
-        if (feed := self._open_feed()) is None or feed.definition is None:
+        began = time.monotonic()
+        self._ask_if_stale()
+        if (feed := self._open_feed()) is None or (definition := feed.definition) is None:
             return None
         state, loaded, needed = FeedState.of(feed), 0, set[str]()
-        for source in self._sources:
-            due = self._due(source, state, feed.definition)
+        for watch in self._watches:
+            state = watch.record(state, definition, has_archived=not self.is_repeating)
+            due, has_new_tables = self._due(watch, state, definition), watch.meets_new_tables(state)
             needed |= {*map(_name_of, due)}
-            if due or self._needs_listing(source):
-                needed.add(_name_of(source))
-            if due := [name for name in due if not self._backoff.is_paused(_name_of(name))]:
-                load_all = partial(self._load_all, source, due, state, feed.definition)
-                loaded += self._backoff.attempt(_name_of(source), load_all) or 0
+            if due or has_new_tables or watch.is_stale:
+                needed.add(_name_of(watch.source))
+            if has_new_tables or self._unpaused(due):
+                step = partial(self._ask_and_load, watch, state, definition, began)
+                loaded += self._backoff.attempt(_name_of(watch.source), step) or 0
         self._backoff.keep_errors(needed)
         return SnapshotResult(loaded) if loaded else None
+
+    def _ask_and_load(
+        self, watch: DatabaseWatch, state: FeedState, definition: Definition, began: float
+    ) -> int:
+        """Whether a load can help depends on the server as it is now."""
+        if watch.listed_at < began:
+            watch.ask()
+            state = watch.record(state, definition, has_archived=False)
+        due = self._unpaused(self._due(watch, state, definition))
+        return self._load_all(watch, due, state, definition) if due else 0
+
+    def _ask_if_stale(self) -> None:
+        for watch in self._watches:
+            if watch.is_stale:
+                self._backoff.attempt(_name_of(watch.source), watch.ask)
+
+    def _unpaused(self, names: Sequence[TableName]) -> list[TableName]:
+        return [name for name in names if not self._backoff.is_paused(_name_of(name))]
 
     def _open_feed(self) -> Target | None:
         """Return the feed if it can take loads, and has applied the earlier ones."""
@@ -155,27 +179,12 @@ class Snapshots:
             )
             return None
         is_ready = feed.position.offset >= self._settled_at and LOADS_TOPIC in feed.topics
-        return feed if is_ready and not self.is_ending else None
+        return feed if is_ready and feed.belongs_to(self._context.store.uri) and not self.is_ending else None
 
-    def _needs_listing(self, source: MysqlSource) -> bool:
-        return source.database not in self._listed or _is_old(self._listed[source.database][1])
-
-    def _list(self, source: MysqlSource) -> None:
-        with connected(self._context.spark, source) as (connection, _):
-            self._listed[source.database] = list_tables(connection, source), time.monotonic()
-
-    def _due(self, source: MysqlSource, state: FeedState, definition: Definition) -> list[TableName]:
-        if source.database not in self._listed:
+    def _due(self, watch: DatabaseWatch, state: FeedState, definition: Definition) -> list[TableName]:
+        if watch.risks is None:
             return []
-        context, (changed_ms, listed_at) = self._context, self._listed[source.database]
-        listed_ms = context.now_ms - round(1000 * (time.monotonic() - listed_at))
-        for name in uncaptured_tables(state, definition, changed_ms, listed_ms):
-            context.warn_once(
-                f"{'.'.join(name)} has changed in MySQL since its snapshot, but Canal has sent nothing of it. Check "
-                "canal.instance.filter.regex and --topic, or leave the table out with --tables"
-            )
-        databases = {source.database, *(name[0] for name in changed_ms)}  # MySQL may spell it in another case
-        names = {*changed_ms, *(name for name in state.tables if name[0] in databases)}
+        context, names = self._context, watch.names(state)
         now_ms = context.now_ms if self.is_repeating else None
         due = tables_to_load(state, definition, names, now_ms)
         for name in names.intersection(self._unapplied).difference(due):
@@ -194,23 +203,34 @@ class Snapshots:
         return now_ms is None or now_ms >= next_load_ms(last)
 
     def _load_all(
-        self, source: MysqlSource, names: Sequence[TableName], state: FeedState, definition: Definition
+        self, watch: DatabaseWatch, names: Sequence[TableName], state: FeedState, definition: Definition
     ) -> int:
-        loaded, barrier, since = 0, 0, -math.inf
-        with connected(self._context.spark, source) as (connection, secured):
-            loader = Loader(self._context, connection, secured, self._connections, self.appending)
+        context, loaded, barrier, since = self._context, 0, 0, -math.inf
+        assert watch.risks is not None
+        ids = (
+            state.ids if any(state.ids) else edit_state(context, self._uri, lambda old, _: old.identify()).ids
+        )
+        with connected(context.spark, watch.source) as (connection, secured):
+            loader = Loader(context, connection, secured, self._connections, self.appending, ids[-1])
             for name in takewhile(lambda _: not self.is_ending, names):
                 if time.monotonic() - since > _BARRIER_SECONDS:
                     barrier = self._log_end()
                     await_visibility(connection.rows)
                     since = time.monotonic()
-                found = _problems(state, definition, name)
-                loaded += bool(
-                    self._backoff.attempt(_name_of(name), partial(self._load, loader, name, barrier, found))
+                load = partial(
+                    self._load, loader, name, barrier, _problems(state, definition, name), watch.risks
+                )
+                loaded += bool(self._backoff.attempt(_name_of(name), load))
+            if loaded and not can_read_lag(connection.rows):
+                context.warn_once(
+                    f"MySQL at {secured.host} shows no sign of being a replica, but the account may not check that, and a "
+                    f"replica's lag would lose changes. {GRANT_ADVICE}"
                 )
         return loaded
 
-    def _load(self, loader: Loader, name: TableName, barrier: int, found: Sequence[Problem]) -> bool:
+    def _load(
+        self, loader: Loader, name: TableName, barrier: int, found: Sequence[Problem], server: ServerRisks
+    ) -> bool:
         """Return False if the table does not exist or is refused."""
         context, label = self._context, ".".join(name)
         if (whole := describe(loader.connection, name)) is None:
@@ -219,30 +239,20 @@ class Snapshots:
         known = stored_plan(name, Target(context.spark, table_uri(self._uri, name)), LOG_START)
         table = as_canal_sends_it(whole, known.state)
         left_out = listed([each for each in whole.columns if each not in table.columns])
-        refusal = None
-        if not table.key:
-            refusal = (
-                "it has no primary key or NOT NULL UNIQUE key to match its rows with Canal's changes. Add one, "
-                "or leave it out with --tables"
-            )
-        elif left_out and may_have_missed_a_statement(found, known.applied.position):
-            refusal = (
-                f"only Canal's next row of it can show whether Canal filters out {left_out}. Change any row"
-            )
-        elif (column := garbled_label_column(loader.connection, table)) is not None:
-            refusal = f"MySQL's description of {column} garbles one of its labels"
-        if refusal is not None:
+        has_partial_images = lacks_columns(server, server.tables.get(name, TableRisks()))
+        if (refusal := _refusal(loader, table, whole, known, found, has_partial_images)) is not None:
             context.warn_once(
                 f"{label} is not loaded, so it gets only Canal's changes and is inexact: {refusal}. It is checked again "
-                f"within {duration(1000 * _RECHECK_SECONDS)}"
+                f"within {duration(1000 * RECHECK_SECONDS)}"
             )
             self._refused[name] = time.monotonic(), found
             return False
         if left_out:
             context.warn_once(f"the snapshot of {label} leaves out {left_out}, as Canal's messages do")
+        legacy_text = tuple(server.tables[name].charsets) if name in server.tables else None
         context.info(f"{label}: reading a snapshot")
         with query_errors(loader.source):
-            rows, self._settled_at = loader.load(table, whole, barrier)
+            rows, self._settled_at = loader.load(table, whole, barrier, legacy_text)
         earlier = self._unapplied.get(name)
         self._unapplied[name] = Loaded(
             Offset(self._settled_at), SourceMs(context.now_ms), 0 if earlier is None else earlier.repeats + 1
@@ -259,13 +269,39 @@ class Snapshots:
         return read_log_offsets(self._context.store.snapshot()).next_offset
 
 
+def _refusal(
+    loader: Loader,
+    table: LoadedTable,
+    whole: LoadedTable,
+    known: TablePlan,
+    found: Sequence[Problem],
+    has_partial_images: bool,
+) -> str | None:
+    """Say why a table cannot be loaded. `table` has those columns of `whole` that Canal sends."""
+    left_out = listed([each for each in whole.columns if each not in table.columns])
+    if not table.key:
+        return (
+            "it has no primary key or NOT NULL UNIQUE key to match its rows with Canal's changes. Add one, or leave it "
+            "out with --tables"
+        )
+    if left_out and (has_partial_images or may_be_partial_image(table, whole, known.state)):
+        return (
+            f"Canal's last row of it lacks {left_out}. Set binlog_row_image=FULL for every session, and change any row. "
+            "Or, if Canal filters that out, grant the account SELECT on the other columns only"
+        )
+    if left_out and may_have_missed_a_statement(found, known.applied.position):
+        return f"only Canal's next row of it can show whether Canal filters out {left_out}. Change any row"
+    column = garbled_label_column(loader.connection, table)
+    return None if column is None else f"MySQL's description of {column} garbles one of its labels"
+
+
 def _name_of(step: MysqlSource | TableName) -> str:
     return f"the snapshot of {step if isinstance(step, MysqlSource) else '.'.join(step)}"
 
 
 def _problems(state: FeedState, definition: Definition, name: TableName) -> list[Problem]:
-    return problems_of(state, state.tables[name], definition) if name in state.tables else []
+    return problems_of(state, name, definition) if name in state.tables else []
 
 
 def _is_old(checked_at: float) -> bool:
-    return time.monotonic() - checked_at > _RECHECK_SECONDS
+    return time.monotonic() - checked_at > RECHECK_SECONDS

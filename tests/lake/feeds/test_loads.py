@@ -1,6 +1,7 @@
 """A feed applies a snapshot of Canal's table at its barrier, and the later changes on top."""
 
 import json
+import shutil
 
 import pytest
 
@@ -8,8 +9,9 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.lake.feeds.feed_log import FeedLog
 from commitlake.pipelines.lake.feeds.formats.loads import MARKERS_QUEUE, ROWS_QUEUE, LoadedTable
 from commitlake.pipelines.lake.feeds.model.events import Load
-from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
+from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState
 from commitlake.pipelines.lake.feeds.writing import tables
+from commitlake.pipelines.lake.targets.feed_directory import open_feed
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from tests.lake.feeds.messages import Feed, canal_ddl, canal_rows, person
 from tests.lake.feeds.recordings import log_row
@@ -17,6 +19,12 @@ from tests.lake.feeds.test_operations import differences
 
 pytestmark = pytest.mark.slow
 ENDED_MS, LATER = 5000, {"es": 6000}
+
+
+@pytest.fixture(autouse=True)
+def known_feed_id(monkeypatch):
+    """A load names its feed, which most of these tests create only afterwards."""
+    monkeypatch.setattr(FeedState, "identify", lambda state: state.ids.append("own"))
 
 
 class Reading:
@@ -34,8 +42,8 @@ class Reading:
         body = json.dumps(self.table.envelope(self.id) | {"data": data}, separators=(",", ":"))
         return log_row(LOADS_TOPIC, body) | {"queue_id": ROWS_QUEUE}
 
-    def end(self):
-        marker = self.table.marker(Load(self.id, self.barrier, ENDED_MS, self.rows))
+    def end(self, feed_id="own", legacy_text=None):
+        marker = self.table.marker(Load(self.id, self.barrier, ENDED_MS, self.rows, feed_id, legacy_text))
         return log_row(LOADS_TOPIC, marker) | {"queue_id": MARKERS_QUEUE}
 
 
@@ -137,3 +145,61 @@ def test_table_that_is_selected_too_late_is_reported(harness, monkeypatch):
     monkeypatch.setattr(FeedLog, "complete_from", lambda *_: retained)
     found = {each.table: each.code for each in feed.refresh(tables="*").tables}
     assert found == dict.fromkeys(("shop.once", "shop.never"), "FEED_ROWS_MISSING")
+
+
+def test_feed_applies_only_its_own_loads_and_reloads_on_request(harness):
+    feed = Feed(harness())
+    feed.append(person("INSERT", (1, "a")))
+    own, foreign, unnamed = Reading(feed), Reading(feed, "other"), Reading(feed, "old")
+    feed.append(own.part((1, "a"), (2, "b")), own.end(), foreign.end("another lake"), unnamed.end(""))
+    assert refresh(feed) == {"shop.t": "ok"}
+
+    early = Reading(feed)
+    feed.append(early.part((1, "read before the request")))
+    assert refresh(feed, reload="shop.*") == {"shop.t": "FEED_RELOAD_PENDING"}
+    feed.append(early.end())
+    assert refresh(feed) == {"shop.t": "FEED_RELOAD_PENDING"}
+    later = Reading(feed)
+    feed.append(later.part((3, "c")), later.end())
+
+    feed.store.materialize(to=feed.to, unregister=True)
+    feed.to = shutil.move(feed.to, f"{feed.to}-moved")
+    assert (refresh(feed, rebuild=True), feed.rows()) == ({"shop.t": "ok"}, [(3, "c")])
+
+
+def test_damaged_values_are_reported(harness):
+    def row(table, kind, *values, op="INSERT", key=("id",)):
+        data = [{"id": str(n), "v": each} for n, each in enumerate(values)]
+        return canal_rows(op, data, table=table, key=key, id="int", v=kind) | LATER
+
+    feed = Feed(harness())
+    loads = [Reading(feed, name, id="int", v="text") for name in ("unicode", "gbk")]
+    loads[1].id += 1
+    sound = {
+        "id": ("int", "1"), "a": ("json", '{"a": [1, "JSON_SET("]}'), "b": ("json", "null"), "c": ("json", '"doc"'),
+        "d": ("date", "0000-00-00"), "e": ("datetime(3)", "0000-00-00 00:00:00.000"), "f": ("text", "王芳 ?"),
+        "g": ("UUID", "f47ac10b-58cc-4372-a567-0e02b2c3d479"), "h": ("inet6", "::1"), "i": ("json", "-1.5"),
+    }  # fmt: skip
+    feed.append(
+        loads[0].part((1, "\ufffd")),
+        loads[0].end(legacy_text=()),
+        loads[1].end(legacy_text=("v",)),
+        row("unicode", "text", "\ufffd"),
+        row("gbk", "text", "Z\ufffdrich"),
+        row("gbk_key", "text", "\ufffd", op="DELETE", key=("v",)),
+        row("partial", "json", "JSON_REPLACE(v, '$.price', 2)"),
+        row("quoted", "json", '{"a"b": 1}'),
+        row("months", "date", "2026-01-00", "2026-02-00", key=("v",)),
+        row("packed", "uuid", "\x01\x02"),
+        canal_rows(
+            "INSERT", [{name: each[1] for name, each in sound.items()}], table="sound",
+            **{name: each[0] for name, each in sound.items()},
+        ),
+    )  # fmt: skip
+    refresh(feed)
+    state = FeedState.of(open_feed(feed.harness.store.spark, feed.to))
+    assert {name[1]: entry.problems[0].kind for name, entry in state.tables.items() if entry.problems} == {
+        "gbk": "garbled", "gbk_key": "garbled", "partial": "json", "quoted": "json", "months": "partial_date",
+        "packed": "packed",
+    }  # fmt: skip
+    assert "shop.gbk" not in refresh(feed, ignore_unreadable=state.tables["shop", "gbk"].problems[0].offset)

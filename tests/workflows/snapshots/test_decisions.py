@@ -13,14 +13,17 @@ from commitlake.pipelines.lake.feeds.model.feed_state import (
     Problem,
     TableEntry,
 )
+from commitlake.pipelines.lake.feeds.model.notices import (
+    load_notices,
+)
 from commitlake.pipelines.lake.feeds.model.source_table import CanalOrder, SourceColumn, SourceTable
 from commitlake.pipelines.lake.feeds.replays import note_left_out
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.workflows.snapshots.choice import (
     as_canal_sends_it,
+    may_be_partial_image,
     may_have_missed_a_statement,
     tables_to_load,
-    uncaptured_tables,
 )
 from commitlake.pipelines.workflows.snapshots.loading import read_completely
 
@@ -61,7 +64,7 @@ def test_first_load_is_announced_once_and_only_if_it_completes_the_table():
         states = (
             FeedState({("shop", name): entry for name, entry in each.items()}) for each in (before, after)
         )
-        return list(problems.load_notices(*states, FEED))
+        return list(load_notices(*states, FEED))
 
     partial, loaded = TableEntry(["Binlog"], True), complete(loaded=Loaded(100, 0, 0))
     overlapped = complete(Problem(problems.OVERLAP, 70), loaded=loaded.loaded)
@@ -83,14 +86,18 @@ def test_columns_that_canal_filters_out_are_not_read():
     assert read("id", "renamed") == read("name") == read("id", lanes=()) == list(table.columns)
 
 
-def test_table_that_canal_does_not_capture_is_noticed():
-    loaded = Loaded(100, ended_ms=1_000)
-    entries = {name: TableEntry([LOADS_TOPIC], loaded=loaded) for name in ("changed", "quiet", "left_out")}
-    entries["captured"] = TableEntry(["Binlog", LOADS_TOPIC], loaded=loaded)
-    state = FeedState({("shop", name): entry for name, entry in entries.items()})
-    changed_ms = dict.fromkeys(state.tables, 2_000) | {("shop", "quiet"): 0}
-    found = [uncaptured_tables(state, FEED, changed_ms, listed_ms) for listed_ms in (3_000, 3_600_000)]
-    assert found == [[], [("shop", "changed")]]
+def test_partial_row_image_is_not_taken_for_a_filter():
+    whole = LoadedTable("shop", "users", dict.fromkeys(("id", "name", "phone"), "text"), ("id",))
+
+    def is_partial(*names):
+        columns = [SourceColumn(name.lstrip("-"), TEXT, is_retired=name.startswith("-")) for name in names]
+        known = SourceTable(columns, canal=CanalOrder(["Binlog 0"]))
+        return may_be_partial_image(as_canal_sends_it(whole, known), whole, known)
+
+    assert [is_partial("id", "name", "-phone"), is_partial("id", "-name", "-phone"), is_partial("id")] == [
+        True
+    ] * 3
+    assert [is_partial("id", "name"), is_partial("id", "name", "phone")] == [False] * 2
 
 
 def test_only_a_later_row_shows_the_columns_after_a_gap():

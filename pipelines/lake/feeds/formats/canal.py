@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from pyspark.sql import DataFrame
@@ -23,6 +24,12 @@ from commitlake.pipelines.lake.feeds.model.source_table import SourceColumn
 from commitlake.pipelines.lake.feeds.model.stamps import STAMP_SQL
 from commitlake.pipelines.storage.store.sql_text import text_literal
 
+# MariaDB's types whose bytes Canal sends as if they were text, and how their real text looks.
+_PACKED = {
+    "uuid": "^[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}$",
+    "inet4": "^[0-9]{1,3}([.][0-9]{1,3}){3}$",
+    "inet6": "^[0-9a-fA-F]*:[0-9a-fA-F]*:[0-9a-fA-F:.]*$",
+}
 _HEADER = (
     "database string, table string, type string, isDdl boolean, sql string, es bigint, mysqlType string, "
     "id string, ts string, pkNames string, corrupt string"
@@ -87,6 +94,8 @@ def shape(shape_id: int, source: str, text: str | None, key: str | None) -> Shap
 def _field(name: str, text: str) -> ShapeField:
     """Canal leaves out a size only if the statement did, but other producers of its format always do."""
     kind = parse_type(text)
+    if text.lower() in _PACKED:
+        return ShapeField(name, kind, text.lower())
     if "(" in text or not (kind.family == "decimal" or (kind.family == "binary" and kind.scale)):
         return ShapeField(name, kind)
     return ShapeField(name, UNBOUNDED_DECIMAL if kind.family == "decimal" else BINARY, is_sized=False)
@@ -125,6 +134,26 @@ def images(parsed: DataFrame, key: Sequence[str], kept: Sequence[str], shapes: S
 
 
 def decode(text: str, shown: ShapeField, column: SourceColumn, shape: Shape, zone: str) -> DecodedValue:
+    value = _converted(text, shown, column, zone)
+    return replace(value, doubts=value.doubts | _damage(text, shown, column, value.is_null))
+
+
+def _damage(text: str, shown: ShapeField, column: SourceColumn, is_null: str) -> dict[str, str]:
+    """Return the conditions under which a text does not give the source's value. A load has its texts from the server."""
+    if shown.encoding:
+        return {problems.PACKED: f"NOT {text} RLIKE '{_PACKED[shown.encoding]}'"}
+    match shown.type.family:
+        case "text" if not column.is_unicode:
+            return {problems.GARBLED: f"NOT is_snapshot AND contains({text}, '\\uFFFD')"}
+        case "json":  # a partial update is a call such as JSON_REPLACE(doc, ...), or only the column's name
+            is_invalid = f"{text} NOT IN ('', 'null') AND get_json_object({text}, '$') IS NULL"
+            return {problems.BAD_JSON: f"NOT is_snapshot AND {is_invalid}"}
+        case "date" | "datetime":
+            return {problems.PARTIAL_DATE: f"({is_null}) AND {text} RLIKE '[1-9]'"}
+    return {}
+
+
+def _converted(text: str, shown: ShapeField, column: SourceColumn, zone: str) -> DecodedValue:
     kind = column.type if not shown.is_sized and column.type.family == shown.type.family else shown.type
     labels = list(map(text_literal, kind.labels))
     is_zero = f"startswith({text}, '0000') OR contains(left({text}, 10), '-00')"

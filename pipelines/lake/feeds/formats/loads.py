@@ -43,19 +43,25 @@ class LoadedTable:
     def marker(self, load: Load) -> str:
         """Return the body of the end marker."""
         own = {"type": canal.LOAD_END, "barrier": load.barrier, "es": load.ended_ms, "rows": load.rows}
-        return json.dumps(self.envelope(load.id) | own)
+        return json.dumps(self.envelope(load.id) | own | {"feed": load.feed, "legacyText": load.legacy_text})
 
 
 def load_event(marker: str, offset: Offset) -> RowEvent | None:
     """Return the event for the marker at an offset, or None if it cannot be read. It spans the log from the barrier on."""
     try:
         body = json.loads(marker)
+        legacy_text = None if body.get("legacyText") is None else tuple(map(str, body["legacyText"]))
         load = Load(
-            int(body["id"]), Offset(int(body["barrier"])), SourceMs(int(body["es"])), int(body["rows"])
+            int(body["id"]),
+            Offset(int(body["barrier"])),
+            SourceMs(int(body["es"])),
+            int(body["rows"]),
+            str(body.get("feed", "")),
+            legacy_text,
         )
         name = (str(body["database"]), str(body["table"]))
         shape = canal.shape(_SHAPE_ID, "canal", json.dumps(body["mysqlType"]), json.dumps(body["pkNames"]))
-    except (ValueError, TypeError, KeyError):
+    except (ValueError, TypeError, KeyError, AttributeError):
         return None
     if shape is None or not shape.key or not 0 <= load.barrier <= offset:
         return None

@@ -33,7 +33,7 @@ class DecodedValue:
         sql: The value, or NULL if the text does not fit `type`.
         is_null: Matches texts that stand for NULL, such as zero dates.
         is_placeholder: Matches texts that stand for an unchanged value.
-        doubts: Conditions under which the value may be wrong, by kind of problem.
+        doubts: Conditions under which the value may be wrong, by kind of problem. They may use `is_snapshot`.
         default: The value that the message may have in place of NULL.
     """
 

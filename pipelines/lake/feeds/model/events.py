@@ -25,7 +25,7 @@ class ShapeField:
     """A column as a message describes it.
 
     Attributes:
-        encoding: Debezium's schema of the field, as JSON.
+        encoding: Debezium's schema of the field, as JSON. For Canal, the name of a type that it cannot decode.
         may_have_default: Whether existing rows may have got a value other than NULL when it was added.
         is_sized: False for a DECIMAL or BINARY whose size the message leaves out.
     """
@@ -95,12 +95,16 @@ class Load:
         id: The `id` of its messages.
         barrier: The log's end offset before the table was read.
         ended_ms: The database's time after it was read.
+        feed: The id of the feed that made it. Empty in release 0.5.0.
+        legacy_text: The columns whose character set is not UTF-8, or None if that is unknown.
     """
 
     id: int
     barrier: Offset
     ended_ms: SourceMs
     rows: int
+    feed: str = ""
+    legacy_text: tuple[str, ...] | None = None
 
 
 @dataclass(frozen=True)

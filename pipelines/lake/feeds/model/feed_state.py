@@ -3,7 +3,8 @@
 It has the feed's position and a summary of each table, so a table that a round does not change needs no commit.
 """
 
-from collections.abc import Mapping, Sequence
+import uuid
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
@@ -152,6 +153,12 @@ class FeedState:
         has_snapshot: Whether any table has had a snapshot.
         must_replay: Whether the next round derives every table again, including those that are not listed yet.
         proved_ms: By table, the system time at which it was last found to equal its database.
+        observed: By table, the problems that were learned outside the messages. One that a load cures lapses once the
+            table's `start_offset` reaches its offset. The others last until they are withdrawn.
+        ignored_text: By table, the columns in which the user has declared U+FFFD to be real.
+        exact_names: The databases whose server is known to tell table names apart by their case.
+        ids: The feed applies the loads that name one of these, and its new loads name the last. The empty id is that
+            of release 0.5.0's loads, which only a feed of that age has.
     """
 
     tables: dict[TableName, TableEntry] = field(default_factory=dict)
@@ -167,6 +174,10 @@ class FeedState:
     has_snapshot: bool = False
     must_replay: bool = False
     proved_ms: dict[TableName, int] = field(default_factory=dict)
+    observed: dict[TableName, list[Problem]] = field(default_factory=dict)
+    ignored_text: dict[TableName, list[str]] = field(default_factory=dict)
+    exact_names: list[str] = field(default_factory=list)
+    ids: list[str] = field(default_factory=list)
 
     @classmethod
     def of(cls, feed: Target) -> "FeedState":
@@ -189,6 +200,12 @@ class FeedState:
             needs_repair=stored.get("needs_repair", True),
             has_snapshot=stored["has_snapshot"],
             must_replay=stored["must_replay"],
+            observed={
+                tuple(name): [*map(Problem.from_stored, found)] for name, found in stored.get("observed", ())
+            },
+            ignored_text={tuple(name): columns for name, columns in stored.get("ignored_text", ())},
+            exact_names=stored.get("exact_names", []),
+            ids=stored.get("ids", [""]),
             proved_ms={tuple(name): time_ms for name, time_ms in stored.get("proved_ms", ())},
         )
 
@@ -208,8 +225,32 @@ class FeedState:
                 "has_snapshot": self.has_snapshot,
                 "must_replay": self.must_replay,
                 "proved_ms": sorted(self.proved_ms.items()),
+                "observed": [
+                    (name, [each.to_stored() for each in found])
+                    for name, found in sorted(self.observed.items())
+                ],
+                "ignored_text": sorted(self.ignored_text.items()),
+                "exact_names": self.exact_names,
+                "ids": self.ids,
             }
         )
+
+    def identify(self) -> None:
+        """Give the feed an id of its own, unless it has one. Its location and its owner can change."""
+        if not any(self.ids):
+            self.ids.append(uuid.uuid4().hex)
+
+    def observe(self, name: TableName, problem: Problem) -> None:
+        """Record a problem of a table, in place of an earlier one of its kind and subject."""
+        key = problem.kind, problem.subject
+        self.observed[name] = [
+            *(each for each in self.observed.get(name, ()) if (each.kind, each.subject) != key),
+            problem,
+        ]
+
+    def withdraw(self, name: TableName, gone: Collection[Problem]) -> None:
+        if kept := [each for each in self.observed.pop(name, ()) if each not in gone]:
+            self.observed[name] = kept
 
     @property
     def awaits_replay(self) -> bool:

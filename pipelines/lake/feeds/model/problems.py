@@ -1,6 +1,6 @@
 """Why a table may differ from its source, and what the user can do about it."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -40,6 +40,17 @@ SKIPPED, UNSPLIT, UNORDERED, RESTART, MIXED = "skipped", "unsplit", "unordered",
 ROLLBACK, AS_SQL = "rollback", "sql"
 VALUE, NULL_OR_DEFAULT, ZERO_DATE, SIGN, TOAST, CLOCK = "value", "null", "zero_date", "sign", "toast", "clock"
 NO_SIZE, NOT_LOADED, OVERLAP, UNARCHIVED = "size", "not_loaded", "overlap", "unarchived"
+# Values that Canal has damaged, or that a Delta table cannot hold.
+GARBLED, BAD_JSON, PACKED, PARTIAL_DATE = DAMAGE = "garbled", "json", "packed", "partial_date"
+# These are learned outside the messages, and kept in `FeedState.observed`.
+RELOAD, WAS_AT_RISK, UNCAPTURED, CASCADE, CHARSET = (
+    "reload",
+    "was_at_risk",
+    "uncaptured",
+    "cascade",
+    "charset",
+)
+BINLOG_FORMAT, ROW_IMAGE, PARTIAL_JSON = "binlog_format", "row_image", "partial_json"
 # These stop a table.
 NO_ZONE, FAILED, MODIFIED, FOREIGN, RIVAL = "no_zone", "failed", "modified", "foreign", "rival"
 # This stops a table too, but is no problem: a repeating run has left its rewrite to a later round.
@@ -55,16 +66,22 @@ class Cause:
     Attributes:
         remedy: It can name the format's way to `{reload}` a table, and the `{command}`.
         options: The options with which `materialize` for the feed is that command.
+        is_curable: Whether a load ends it. If not, it would come back with the next change, so it causes no load.
+        symptoms: The kinds of problem that it keeps producing, which therefore cause no load either.
     """
 
     code: str
     text: str
     remedy: str = "To repair it, {reload}"
     options: tuple[str, ...] = ()
+    is_curable: bool = True
+    symptoms: tuple[str, ...] = ()
 
 
 _MISSING, _SCHEMA, _MESSAGE = "FEED_ROWS_MISSING", "FEED_SCHEMA_CHANGED", "FEED_MESSAGE_UNREADABLE"
 _VALUE, _ORDER = "FEED_VALUE_UNKNOWN", "FEED_OUT_OF_ORDER"
+_RELOAD, _SETTING = "FEED_RELOAD_PENDING", "FEED_SOURCE_UNSUPPORTED"
+_REQUEST = ("--reload", "DATABASE.TABLE")
 _IGNORE = ("--ignore-unreadable", "{offset}")
 _SEPARATE = ("--source", "{last}={last}", "--rebuild")
 _SOURCES = (
@@ -108,7 +125,7 @@ CAUSES = {
     NOT_LOADED: Cause(
         _MISSING,
         "It has not been loaded yet, so rows that predate the feed are missing",
-        "`sync --snapshot` loads the tables of its databases that have a primary key",
+        "`sync --snapshot` loads the tables of its databases that have a primary key or a NOT NULL UNIQUE key",
     ),
     OVERLAP: Cause(
         _SCHEMA, "The statement at store offset {offset} may have run before its snapshot was read"
@@ -167,6 +184,7 @@ CAUSES = {
     LOST_COLUMN: Cause(
         _SCHEMA,
         "Column {subject} was renamed, replaced or left out at store offset {offset}, and the feed does not say which",
+        "With MySQL, check that every session has binlog_row_image=FULL. To repair the table, {reload}",
     ),
     NEW_TYPE: Cause(
         _SCHEMA, "Column {subject} got a type at store offset {offset} that may have changed its values"
@@ -211,6 +229,82 @@ CAUSES = {
         "Run Canal in a zone without daylight saving time, then {reload}",
     ),
     NEW_ZONE: Cause(_VALUE, "Its rows of expired messages were read in another time zone"),
+    GARBLED: Cause(
+        _VALUE,
+        "The value of {subject} at store offset {offset} has U+FFFD, which Canal writes for text in another character set "
+        "than its own",
+        "If MySQL really has that character, run {command}. Otherwise convert the column to utf8mb4 or set "
+        "canal.instance.connectionCharset, and {reload}",
+        _IGNORE,
+    ),
+    CHARSET: Cause(
+        _SETTING,
+        "Canal damages the text of {subject}, because it reads all columns in one character set",
+        "Convert the column to utf8mb4. Or, if all text has that character set, make it Canal's "
+        "canal.instance.connectionCharset and run {command}",
+        _IGNORE,
+        is_curable=False,
+        symptoms=(GARBLED, UNKNOWN_ROW),
+    ),
+    BAD_JSON: Cause(
+        _VALUE,
+        "The value of {subject} at store offset {offset} is not JSON, as after a partial update or with a quote in a key",
+        "Set binlog_row_value_options='' for every session, or avoid such keys. Then run {command}",
+        _REQUEST,
+        is_curable=False,
+    ),
+    PACKED: Cause(
+        _SETTING,
+        "Canal damages the values of {subject}, because it reads MariaDB's UUID, INET4 and INET6 as text",
+        "Change the column to CHAR or BINARY, then {reload}",
+        is_curable=False,
+        symptoms=(UNKNOWN_ROW,),
+    ),
+    PARTIAL_DATE: Cause(
+        _VALUE,
+        "The value of {subject} at store offset {offset} is a date with a zero year, month or day, and became NULL. In a "
+        "key, that merges rows",
+        "Correct such dates, prevent them with NO_ZERO_IN_DATE in sql_mode, and run {command}",
+        _REQUEST,
+        is_curable=False,
+        symptoms=(UNKNOWN_ROW,),
+    ),
+    RELOAD: Cause(_RELOAD, "A reload was requested", "To carry it out, {reload}"),
+    WAS_AT_RISK: Cause(_RELOAD, "An earlier problem of its source is resolved, but may have left wrong rows"),
+    UNCAPTURED: Cause(
+        _MISSING,
+        "It has changed in MySQL since its snapshot, but Canal has sent nothing of it",
+        "Correct canal.instance.filter.regex or --topic and run {command}, or leave the table out with --tables",
+        _REQUEST,
+        is_curable=False,
+    ),
+    CASCADE: Cause(
+        _SETTING,
+        "MySQL does not log the rows that the foreign key {subject} deletes or updates",
+        "Change such rows explicitly, and make the key RESTRICT. Until then, {command} catches up",
+        _REQUEST,
+        is_curable=False,
+    ),
+    BINLOG_FORMAT: Cause(
+        _SETTING,
+        "MySQL has binlog_format={subject}, so it may log statements instead of rows",
+        "Set binlog_format=ROW, and reconnect the applications",
+        is_curable=False,
+        symptoms=(AS_SQL, UNKNOWN_ROW),
+    ),
+    ROW_IMAGE: Cause(
+        _SETTING,
+        "MySQL has binlog_row_image={subject}, so its changes lack columns",
+        "Set binlog_row_image=FULL, and reconnect the applications",
+        is_curable=False,
+        symptoms=(NO_IMAGE, LOST_COLUMN, NEW_COLUMN, NEW_KEY, UNKNOWN_ROW),
+    ),
+    PARTIAL_JSON: Cause(
+        _SETTING,
+        "MySQL has binlog_row_value_options=PARTIAL_JSON, so Canal sends edits instead of JSON documents",
+        "Set binlog_row_value_options='', and reconnect the applications",
+        is_curable=False,
+    ),
     NO_ZONE: Cause(
         "TIME_ZONE_REQUIRED",
         "Canal writes the TIMESTAMP column {subject} in the time zone of its JVM, without naming that",
@@ -235,9 +329,26 @@ def is_stopped(entry: TableEntry) -> bool:
     return entry.stop is not None and entry.stop.kind != DEFERRED
 
 
-def problems_of(feed: FeedState, entry: TableEntry, definition: Definition) -> list[Problem]:
-    """Return a table's own problems, and those of the feed that concern it."""
-    found = [*([entry.stop] if entry.stop and is_stopped(entry) else []), *entry.problems]
+def observed_problems(feed: FeedState, name: TableName) -> list[Problem]:
+    """Return the problems of a table that were learned outside the messages, and have not lapsed."""
+    start = feed.tables.get(name, TableEntry()).start_offset
+    return [
+        each
+        for each in feed.observed.get(name, ())
+        if each.offset > start or not CAUSES[each.kind].is_curable
+    ]
+
+
+def problems_of(feed: FeedState, name: TableName, definition: Definition) -> list[Problem]:
+    """Return a listed table's own problems, the observed ones, and those of the feed that concern it."""
+    entry = feed.tables[name]
+    observed = [] if entry.is_dropped else observed_problems(feed, name)
+    # The server's answer, or the user's, replaces what the messages only suggest.
+    settled = {(each.kind, each.subject) for each in observed}
+    settled |= {(GARBLED, each.subject.rpartition(" ")[0]) for each in observed if each.kind == CHARSET}
+    settled |= {(GARBLED, column) for column in feed.ignored_text.get(name, ())}
+    own = (each for each in entry.problems if (each.kind, each.subject) not in settled)
+    found = [*([entry.stop] if entry.stop and is_stopped(entry) else []), *own, *observed]
     if entry.is_dropped:
         return found
     if TRAITS[definition.changes].sends_snapshots and not (entry.has_start or feed.has_snapshot):
@@ -267,29 +378,6 @@ def _may_concern(entry: TableEntry, kind: str, offset: Offset, stamp: Stamp) -> 
     )
 
 
-def unattributed_warnings(
-    before: FeedState, after: FeedState, definition: Definition, at: "FeedLocation"
-) -> list[str]:
-    """Describe the new problems of the feed that no table reports, for example because it has none yet."""
-    shown = {
-        (each.kind, each.offset)
-        for entry in after.tables.values()
-        for each in problems_of(after, entry, definition)
-    }
-    found = [
-        Problem(UNREADABLE, offset, topic)
-        for topic, offset in after.unreadable.items() - before.unreadable.items()
-    ]
-    found += [
-        Problem(kind, last[0])
-        for kind, last in after.doubts.items() - before.doubts.items()
-        if kind != ROLLBACK
-    ]
-    return [
-        describe([each], definition.changes, at) for each in found if (each.kind, each.offset) not in shown
-    ]
-
-
 @dataclass(frozen=True)
 class FeedLocation:
     """The store and the directory of a feed, for the commands in remedies."""
@@ -312,8 +400,8 @@ def problems_by_table(feed: FeedState, definition: Definition) -> dict[TableName
     """Return the problems of each selected table that has any."""
     return {
         name: found
-        for name, entry in sorted(feed.tables.items())
-        if is_selected(name, definition.tables) and (found := problems_of(feed, entry, definition))
+        for name in sorted(feed.tables)
+        if is_selected(name, definition.tables) and (found := problems_of(feed, name, definition))
     }
 
 
@@ -325,39 +413,6 @@ def table_problems(feed: FeedState, definition: Definition, at: FeedLocation) ->
         text = summary([name], is_stopped(entry), text)
         described.append(TableProblems(".".join(name), status_of(entry, found), len(found), text))
     return tuple(described)
-
-
-def new_problem_warnings(
-    before: FeedState, after: FeedState, definition: Definition, at: FeedLocation
-) -> Iterator[str]:
-    """Describe the tables that have gained a problem. Those with the same problems share one warning.
-
-    Stopped tables are left out, because the refresh returns an error for each.
-    """
-    earlier = problems_by_table(before, definition)
-    groups: dict[str, list[TableName]] = {}
-    for name, found in problems_by_table(after, definition).items():
-        if not (awaits_load(found) or is_stopped(after.tables[name]) or {*found} <= {*earlier.get(name, ())}):
-            groups.setdefault(describe(found, definition.changes, at), []).append(name)
-    return (summary(names, False, text) for text, names in groups.items())
-
-
-def awaits_load(found: Sequence[Problem]) -> bool:
-    """Return whether a table's first load will resolve its problems, or say why it cannot. They get no warning."""
-    return Problem(NOT_LOADED, LOG_START) in found and all(
-        each.kind in (NOT_LOADED, UNKNOWN_ROW) for each in found
-    )
-
-
-def load_notices(before: FeedState, after: FeedState, definition: Definition) -> Iterator[str]:
-    """Name the tables that now await their first load, and those that it has made complete."""
-    earlier, affected = problems_by_table(before, definition), problems_by_table(after, definition)
-    if waiting := [name for name, found in affected.items() if awaits_load(found) and name not in earlier]:
-        yield f"{labels(waiting)}: incomplete until a snapshot is loaded"
-    had_start = {name for name, entry in before.tables.items() if entry.has_start or entry.loaded}
-    loaded = {name for name, entry in after.tables.items() if entry.loaded and not entry.is_dropped}
-    if complete := sorted(loaded - had_start - affected.keys()):
-        yield f"{labels(complete)}: loaded and complete"
 
 
 def labels(names: Sequence[TableName]) -> str:

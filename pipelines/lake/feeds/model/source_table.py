@@ -26,6 +26,7 @@ class SourceColumn:
         since: Rows up to this position predate it, and have the value `fill`.
         former_names: Each earlier name, after the position at which it ended.
         stored_as: Its name in the Delta table, if that has it yet.
+        is_unicode: Whether a load has shown its text to be UTF-8, so that a U+FFFD in it is real.
     """
 
     name: str
@@ -38,6 +39,7 @@ class SourceColumn:
     fill: str | None = None
     former_names: list[tuple[SourcePosition, str]] = field(default_factory=list)
     stored_as: str | None = None
+    is_unicode: bool = False
 
 
 @dataclass

@@ -85,6 +85,8 @@ def add_load(plan: TablePlan, event: RowEvent, order: EventOrder) -> None:
     history.changed_at, extent.first_offset = at.position, at.offset
     extent.start_offset = Offset(at.offset - 1)  # the message at the barrier follows it
     observe(plan, event.shape, at)
+    for column in state.columns:
+        column.is_unicode = load.legacy_text is not None and column.name not in load.legacy_text
     is_repeat = earlier is not None and load.ended_ms - earlier.ended_ms < _REPEAT_MS
     extent.loaded = Loaded(end, load.ended_ms, earlier.repeats + 1 if earlier and is_repeat else 0)
     extent.bar_replays_through(end)

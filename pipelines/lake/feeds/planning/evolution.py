@@ -154,7 +154,7 @@ def _redefine(plan: TablePlan, column: SourceColumn, definition: ColumnDefinitio
     if column.type.sql == old.sql and not plan.is_late(at):
         column.type, column.is_confirmed = new, False
     column.is_unsigned = new == UNSIGNED_BIGINT or (column.is_unsigned and new.family != "integer")
-    column.declared = new
+    column.declared, column.is_unicode = new, False
 
 
 def _defined(definition: ColumnDefinition) -> SourceColumn:

@@ -16,8 +16,13 @@ from commitlake.pipelines.lake.feeds.model.statements import (
 from commitlake.pipelines.lake.targets.feed_directory import TableName
 
 
-def resolved(events: Iterable[Event], known: Collection[TableName]) -> list[TableEvent]:
-    """Qualify the names in statements, spell them as the rows do, and expand DROP DATABASE. MySQL may ignore their case."""
+def resolved(
+    events: Iterable[Event], known: Collection[TableName], exact: Collection[str] = ()
+) -> list[TableEvent]:
+    """Qualify the names in statements, spell them as the rows do, and expand DROP DATABASE.
+
+    MySQL may ignore the case of table names, except in the databases `exact`.
+    """
     relevant = [each for each in events if isinstance(each, RowEvent | StatementEvent)]
     shown = {*known, *(each.table for each in relevant if isinstance(each, RowEvent))}
     statements = (each for each in relevant if isinstance(each, StatementEvent))
@@ -28,7 +33,7 @@ def resolved(events: Iterable[Event], known: Collection[TableName]) -> list[Tabl
 
     def spelled(name: TableName) -> TableName:
         lower = tuple(part.lower() for part in name)
-        return lower if name not in shown and lower in shown else name
+        return lower if name not in shown and lower in shown and lower[0] not in exact else name
 
     def expanded(statement: Statement) -> Iterator[Statement]:
         if len(statement.table) == 1:

@@ -98,7 +98,7 @@ def typed_changes(parsed: DataFrame, plan: TablePlan, feed: FeedFormat, zone: st
         *(f"c{index}" for index in range(len(readings))),
         *(f"{condition} AS kept{index}" for index, condition in enumerate(placeholders)),
         f"{is_skipped} AS is_skipped",
-        f"""CASE WHEN {is_skipped} THEN '{problems.NO_IMAGE}:' WHEN is_deletion THEN ''
+        f"""CASE WHEN {is_skipped} THEN '{problems.NO_IMAGE}:' WHEN is_deletion THEN {_damaged_keys(readings, keys)}
             ELSE {_findings(readings, state.values.has_origins)} END AS findings""",
     )
 
@@ -160,6 +160,18 @@ def _value(column: SourceColumn, readings: Sequence[_Reading], first_position: S
 def _any(readings: Sequence[_Reading], condition: Callable[[_Reading], str]) -> str:
     cases = [f"{each.condition} AND ({sql})" for each in readings if (sql := condition(each)) != "false"]
     return f"coalesce({' OR '.join(cases)}, false)" if cases else "false"
+
+
+def _damaged_keys(readings: Sequence[Sequence[_Reading]], keys: Sequence[int]) -> str:
+    """Return SQL for the finding of a deletion that may miss its row, or hit another. Without a key, all columns find it."""
+    cases = [
+        f"WHEN {reading.condition} AND ({condition}) THEN '{kind}:{index}'"
+        for index in keys or range(len(readings))
+        for reading in readings[index]
+        for kind, condition in reading.value.doubts.items()
+        if kind in problems.DAMAGE
+    ]
+    return f"CASE {' '.join(cases)} ELSE '' END" if cases else "''"
 
 
 def _findings(readings: Sequence[Sequence[_Reading]], has_origins: bool) -> str:

@@ -1,0 +1,108 @@
+"""Keep asking the server about one database, and record the answers in the feed."""
+
+import math
+import time
+from collections.abc import Mapping
+from copy import deepcopy
+from functools import partial
+
+from commitlake.pipelines.lake.feeds.model.feed_state import FeedState
+from commitlake.pipelines.lake.feeds.model.units import LOG_START
+from commitlake.pipelines.lake.feeds.observations import edit_state
+from commitlake.pipelines.lake.feeds.writing.tables import stored_state
+from commitlake.pipelines.lake.targets.definition import Definition
+from commitlake.pipelines.lake.targets.feed_directory import TableName, table_uri
+from commitlake.pipelines.lake.targets.target import Target
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.workflows.mysql.catalog import list_tables, unique_keys
+from commitlake.pipelines.workflows.mysql.risks import ServerRisks, read_risks
+from commitlake.pipelines.workflows.mysql.source import MysqlSource, connected
+from commitlake.pipelines.workflows.snapshots.checks import DatabaseCheck, apply_check, charset_warnings
+
+# How often the server is asked, and the tables that were refused are checked again.
+RECHECK_SECONDS = 600.0
+# In a repeating run, Canal may be this far behind before a table counts as one that it does not capture.
+_CANAL_DELAY_SECONDS = 300.0
+
+
+class DatabaseWatch:
+    """The last answers about the database of `source`, whose tables are in the feed at `uri`.
+
+    Attributes:
+        risks: None until the server has answered.
+        listed_at: When it last did, on the monotonic clock.
+    """
+
+    def __init__(self, context: JobContext, uri: str, source: MysqlSource) -> None:
+        self._context, self._uri, self.source = context, uri, source
+        self.risks: ServerRisks | None = None
+        self.listed_at = -math.inf
+        # The tables' last changes: those that Canal has had time to send, and later ones with the time of their listing.
+        self._changed_ms: Mapping[TableName, int] = {}
+        self._recent: tuple[Mapping[TableName, int], float] | None = None
+        # The unique keys of the tables without a primary key, until they have been compared with the feed's.
+        self._other_keys: dict[TableName, list[tuple[str, ...]]] = {}
+        # The feed's tables that the server has been asked about.
+        self._asked: set[TableName] = set()
+
+    @property
+    def is_stale(self) -> bool:
+        return time.monotonic() - self.listed_at > RECHECK_SECONDS
+
+    def ask(self) -> None:
+        """Ask the server. Raises StoreError if the database cannot be read."""
+        with connected(self._context.spark, self.source) as (connection, _):
+            changed_ms = list_tables(connection, self.source)
+            risks = read_risks(connection, self.source.database, [*changed_ms])
+            keyless = (name for name, table in risks.tables.items() if not table.has_primary_key)
+            self._other_keys = {name: unique_keys(connection, name) for name in keyless}
+        self.risks, self.listed_at = risks, time.monotonic()
+        self._recent = self._recent or (changed_ms, self.listed_at)
+
+    def names(self, state: FeedState) -> set[TableName]:
+        """Return the tables that the database may have. Canal announces those that are newer than the listing."""
+        databases = self._databases()
+        return {
+            *(self.risks.tables if self.risks else ()),
+            *(name for name in state.tables if name[0] in databases),
+        }
+
+    def meets_new_tables(self, state: FeedState) -> bool:
+        """Return whether the feed has gained a table that the listing lacks. That is true once for each."""
+        new = {name for name in self.names(state) - self._asked if name in state.tables}
+        self._asked |= new
+        return self.risks is not None and any(
+            name not in self.risks.tables and not state.tables[name].is_dropped for name in new
+        )
+
+    def record(self, state: FeedState, definition: Definition, has_archived: bool) -> FeedState:
+        """Return the feed's state with the problems that the server has shown, after committing any that are new.
+
+        Args:
+            has_archived: Whether the feed has applied all that the cluster had when the server was asked.
+        """
+        if self.risks is None:
+            return state
+        if self._recent and (has_archived or time.monotonic() - self._recent[1] > _CANAL_DELAY_SECONDS):
+            self._changed_ms, self._recent = self._recent[0], None
+        check = DatabaseCheck(self._databases(), self.risks, self._changed_ms, self._lost_keys(state))
+        apply_check(check, definition, trial := deepcopy(state), LOG_START)
+        if trial != state:
+            state = edit_state(self._context, self._uri, partial(apply_check, check, definition))
+        self._other_keys = {}
+        for warning in charset_warnings(self.risks, state, definition):
+            self._context.warn_once(warning)
+        return state
+
+    def _databases(self) -> set[str]:
+        return {self.source.database, *(name[0] for name in (self.risks.tables if self.risks else ()))}
+
+    def _lost_keys(self, state: FeedState) -> set[TableName]:
+        """Canal's statements show the loss of a primary key, but not that of a unique index which a load took as the key."""
+        lost = set()
+        for name in self._other_keys.keys() & state.tables.keys():
+            known = stored_state(Target(self._context.spark, table_uri(self._uri, name)))
+            key = {each.lower() for each in known.key} if known and not known.is_dropped else set()
+            if key and not any({column.lower() for column in each} <= key for each in self._other_keys[name]):
+                lost.add(name)
+        return lost
