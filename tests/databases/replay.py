@@ -2,7 +2,7 @@
 
 import zlib
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from unittest.mock import patch
 
 from commitlake import PartialFailureError, Store
@@ -70,7 +70,7 @@ def replay(spark, directory, recording, routing, seed, rounds=ROUNDS, rebuild=Tr
     with fake_cluster() as cluster, marking_small_tables(deletion_vectors):
         for messages in cut_into_rounds(stored_order(recording.routings[routing], seed), seed, rounds):
             for each in messages:
-                _store(cluster, each, 4 if routing.endswith(("by-key", "by-table")) else 1)
+                _store(cluster, each, _queue_count(routing))
             _despite_stopped_tables(
                 store.sync,
                 cluster.address,
@@ -86,8 +86,47 @@ def replay(spark, directory, recording, routing, seed, rounds=ROUNDS, rebuild=Tr
     for stage in ("rounds", "rebuild")[: 1 + rebuild]:
         result = _despite_stopped_tables(store.materialize, to=str(feed), rebuild=stage == "rebuild")
         verdicts[stage] = judge(recording, routing, feed, result.tables or ())
+    return Outcome(verdicts, _store_errors(store))
+
+
+@patch("commitlake.api.run.record_run", lambda *_: None)
+def replay_together(spark, directory, recordings, routing, seed, rounds):
+    """Replay short recordings with one store, and one `archive` per round. Each has its own topics and feed.
+
+    The verdicts are by recording.
+    """
+    store, results = Store.create(spark, str(directory / "store")), {}
+    schedules = [
+        cut_into_rounds(stored_order(each.routings[routing], seed), seed, rounds) for each in recordings
+    ]
+    with fake_cluster() as cluster:
+        for parts in zip(*schedules, strict=True):
+            for number, messages in enumerate(parts):
+                for each in messages:
+                    _store(cluster, replace(each, topic=f"r{number}-{each.topic}"), _queue_count(routing))
+            store.archive(cluster.address, all_topics=True)
+            for number, each in enumerate(recordings):
+                results[each.name] = _despite_stopped_tables(
+                    store.materialize,
+                    f"r{number}-*",
+                    to=str(directory / each.name),
+                    changes=each.tool,
+                    time_zone=TIME_ZONE,
+                )
+    verdicts = {
+        each.name: judge(each, routing, directory / each.name, results[each.name].tables or ())
+        for each in recordings
+    }
+    return Outcome(verdicts, _store_errors(store))
+
+
+def _store_errors(store):
     failure = store.validate(fail_on="critical").failure
-    return Outcome(verdicts, [f"validate: {failure}"] if failure else [])
+    return [f"validate: {failure}"] if failure else []
+
+
+def _queue_count(routing):
+    return 4 if routing.endswith(("by-key", "by-table")) else 1
 
 
 def _despite_stopped_tables(operation, *arguments, **options):
