@@ -22,7 +22,7 @@ from commitlake.pipelines.maintenance.recovery.truncation import truncate_damage
 from commitlake.pipelines.reading.query.replicas import open_replica
 from commitlake.pipelines.replication.replicate.acks import demotion_writes
 from commitlake.pipelines.replication.replicate.fence import plan_verified_fence
-from commitlake.pipelines.replication.replicate.join import expect_compared, joining_point
+from commitlake.pipelines.replication.replicate.join import compare_logs, joining_point
 from commitlake.pipelines.replication.replicate.master import Master
 from commitlake.pipelines.replication.replicate.truncate import finish_truncation
 from commitlake.pipelines.storage.log.one_row import diverging_record, last_row
@@ -292,7 +292,7 @@ def _expect_one_log(context: JobContext, new: Master, old: StoreTables) -> None:
 def _expect_would_follow(old: Snapshot, new: Master) -> None:
     """Raise BadInput if the store given as --old-master has a log unrelated to that of the store being promoted."""
     try:
-        expect_compared(old, joining_point(old, new), new)
+        compare_logs(old, new).expect_related(joining_point(old, new))
     except BadInput as error:
         raise BadInput(
             f"--old-master is {old.store.uri}, but its log is unrelated to that of {new.uri}, so it never was its master. "

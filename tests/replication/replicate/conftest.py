@@ -52,6 +52,17 @@ def prebuilt_pair(
 
 
 @pytest.fixture
+def pair(prebuilt_pair: MadeAgain) -> Split:
+    """A master with a message, and its slave."""
+
+    def make(master: StoreHarness, directory: Path) -> StoreHarness:
+        master.put(START_MS, {"topic": "T"})
+        return slave_of(master, directory)
+
+    return prebuilt_pair("pair", make)
+
+
+@pytest.fixture
 def split(prebuilt_pair: MadeAgain) -> Split:
     """An old master with two messages of its own, and the slave that was promoted meanwhile, with three."""
 

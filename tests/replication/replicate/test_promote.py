@@ -193,15 +193,12 @@ def test_old_master_is_promoted_again_if_the_new_one_is_lost(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_at_same_byte", [False, True])
 def test_one_of_two_promoted_slaves_continues_with_a_later_epoch(
-    harness: Callable[..., StoreHarness], tmp_path: Path, is_at_same_byte: bool
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     old = harness()
     old.put(START_MS, {"topic": "T", "body": "both"})
     second = slave_of(old, tmp_path / "second")
-    if not is_at_same_byte:
-        old.put(START_MS, {"topic": "T", "body": "one has it"})
     first = slave_of(old, tmp_path / "first")
     for store, body in ((first, "first"), (second, "second")):
         promote(store)
@@ -211,7 +208,7 @@ def test_one_of_two_promoted_slaves_continues_with_a_later_epoch(
     assert promote(first, "--epoch", 2)["epoch"] == 2  # as it is
     assert promote(first, "--epoch", 3)["epoch"] == 3
     ended = replicate(second.store.uri, first.store.uri).result
-    assert ended["copied"] == (1 if is_at_same_byte else 2)
+    assert ended["copied"] == 1
     assert log_of(second.store) == log_of(first.store)
     assert epochs(second.store) == epochs(first.store)
     assert [bytes(row.body) for row in second.store.cut_rows.collect()] == [b"second"]

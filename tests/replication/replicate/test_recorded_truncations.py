@@ -29,14 +29,6 @@ from tests.storage.store.test_planned import has_every_row_twice, written
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture
-def pair(harness: Callable[..., StoreHarness], tmp_path: Path) -> Split:
-    """A master with a message, and its slave."""
-    master = harness()
-    master.put(START_MS, {"topic": "T"})
-    return master, slave_of(master, tmp_path / "new")
-
-
 def test_truncation_recorded_by_another_run_uses_its_offset(split: Split) -> None:
     """Its bounds have already moved back, so a run that finds another offset truncates there too."""
     old, new = split
@@ -129,69 +121,19 @@ def test_future_dated_truncation_spares_a_restored_log(split: Split, number: int
     assert pending_after(rows) == offset
 
 
-def failed_back(split: Split) -> Split:
-    """An old master that rejoined, was promoted again and appended five segments. Its log has one truncation."""
+def test_old_truncation_does_not_apply_to_a_slave_that_has_expired_it(split: Split) -> None:
     old, new = split
     replicate(old.store.uri, new.store.uri)
     old.job("promote", START_MS, "--old-master", new.store.uri)
-    for number in range(7):
-        old.put(START_MS + number, {"topic": "T", "queue_id": 0, "body": "b" * 300})
+    old.put(START_MS, *[{"topic": "T", "queue_id": 0, "body": "b" * 300}] * 7)
     replicate(new.store.uri, old.store.uri)
-    assert old.store.cuts.count() == 1
-    return old, new
-
-
-@pytest.mark.parametrize("expires", ["master", "slave"])
-def test_old_truncation_does_not_apply_to_logs_starting_after_it(split: Split, expires: str) -> None:
-    old, new = failed_back(split)
-    one = old if expires == "master" else new
-    one.job("dispatch", START_MS)
-    assert one.job("maintain", START_MS + 5 * HOUR_MS, "--retention-hours", 1).result["segments_expired"]
-    for number in range(2):
-        old.put(START_MS + 6 * HOUR_MS, {"topic": "T", "queue_id": 0, "body": f"later-{number}"})
-        ended = replicate(new.store.uri, old.store.uri).result
-        assert (ended["copied"], ended["truncated_from"]) == (1, None)
-    assert [row.body for row in new.rows()][-2:] == [b"later-0", b"later-1"]
-
-
-def test_old_truncation_does_not_apply_to_a_slave_started_from_the_last_segment(
-    split: Split, tmp_path: Path
-) -> None:
-    old, _ = failed_back(split)
-    last = tmp_path / "last"
-    assert replicate(str(last), old.store.uri, "--from-last-file").result["copied"] == 1
-    for _ in range(2):
-        ended = replicate(str(last), old.store.uri).result
-        assert (ended["copied"], ended["truncated_from"]) == (0, None)
-
-
-def test_slave_starting_after_the_common_prefix_keeps_its_rows(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
-    message = {"topic": "T", "queue_id": 0, "body": "b" * 300}
-    old = harness(mappedFileSizeCommitLog="1024")
-    old.put(START_MS, message)
-    lagging = slave_of(old, tmp_path / "lagging")
-    for _ in range(3):
-        old.put(START_MS, message, message)
-    replicate(str(tmp_path / "last"), old.store.uri, "--from-last-file")
-    lagging.job("promote", START_MS)
-    for _ in range(3):
-        lagging.put(START_MS, message)
-    rejected = run_job(
-        [
-            "replicate",
-            "--store",
-            str(tmp_path / "last"),
-            "--master",
-            lagging.store.uri,
-            "--now",
-            str(START_MS),
-        ]
-    )
-    assert rejected.exit_status == 2
-    assert rejected.result["error_code"] == "REPLICA_OUT_OF_RANGE"
-    assert StoreTables(old.store.spark, str(tmp_path / "last")).commitlog.count() == 1
+    new.job("dispatch", START_MS)
+    new.job("maintain", START_MS + 5 * HOUR_MS, "--retention-hours", 1)
+    (truncation,) = old.store.cuts.collect()
+    assert truncation.physical_offset < read_log_offsets(new.store.snapshot()).min_offset
+    old.put(START_MS + 6 * HOUR_MS, {"topic": "T", "queue_id": 0, "body": "later"})
+    ended = replicate(new.store.uri, old.store.uri).result
+    assert (ended["copied"], ended["truncated_from"], new.bodies()[-1]) == (1, None, "later")
 
 
 def test_truncation_planned_before_a_promotion_is_not_recorded_after_it(

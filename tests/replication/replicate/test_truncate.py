@@ -32,14 +32,6 @@ from tests.storage.store.test_planned import has_every_row_twice, written
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture
-def pair(harness: Callable[..., StoreHarness], tmp_path: Path) -> Split:
-    """A master with a message, and its slave."""
-    master = harness()
-    master.put(START_MS, {"topic": "T"})
-    return master, slave_of(master, tmp_path / "new")
-
-
 def cut_rows(store: StoreHarness) -> list[str]:
     return sorted(bytes(row.body).decode() for row in store.store.cut_rows.collect())
 
