@@ -101,7 +101,7 @@ prepare-slow: setup-dev airflow package minio ## Install or update the servers a
 	@scripts/test_jars.sh cluster48 tests/brokers/remoting/cluster48/pom.xml
 	@scripts/test_jars.sh cluster5 tests/brokers/remoting/cluster5/pom.xml
 
-soak: setup-dev $(if $(filter calendar combined sync,$(ARGS)),,databases) ## Run the soak test; pass options in ARGS
+soak: setup-dev $(if $(filter calendar combined models sync,$(ARGS)),,databases) ## Run the soak test; pass options in ARGS
 	$(VENV)/python -m tests.soak $(ARGS)
 
 bench: setup ## Run the benchmarks and chart the results (one to three hours)

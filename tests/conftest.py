@@ -55,6 +55,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--changed-since", metavar="COMMIT", help="run only the tests of the packages that differ from COMMIT"
     )
     parser.addoption(
+        "--model-seed", type=int, help="run the delay and consumer models for longer, with this seed"
+    )
+    parser.addoption(
         "--record-seconds",
         action="store_true",
         help="with --shard, update the durations that balance the shards",
@@ -141,6 +144,13 @@ def production_settings(spark: SparkSession) -> Iterator[None]:
     assert {name: spark.conf.get(name) for name in engine} == engine, "jobs leave the session as it is"
     for name, value in before.items():
         spark.conf.set(name, value)
+
+
+@pytest.fixture
+def seed_and_steps(request: pytest.FixtureRequest) -> tuple[int, int]:
+    """The random history of the delay and consumer models: a short one, or the soak's."""
+    seed = request.config.getoption("--model-seed")
+    return (1, 10) if seed is None else (seed, 60)
 
 
 MadeOnce = Callable[[str, Callable[[Path], object]], Path]

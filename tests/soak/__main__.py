@@ -1,10 +1,12 @@
-"""Run four long seeded tests: live databases, all features combined, a calendar of unattended operation, and sync.
+"""Run five long seeded tests: live databases, all features combined, two models, an unattended calendar, and sync.
 
 The databases run records the change feeds of real MySQL and PostgreSQL servers, and replays them under every routing
 (tests/databases). A recording that fails is saved in tests/data/databases, where the slow tests replay it.
 
 The combined run is the test in tests/combined with --steps random operations. It is always on a local disk, cannot be
 resumed, and stops at the first step after which the stores differ from the model.
+
+The models run is a longer random history for the tests that compare delayed delivery and consumer groups with their models.
 
 The calendar verifies that no message was lost, duplicated or delivered early.
 A file of about 20 plain, delayed and transactional messages arrives on most simulated days. To save time the jobs do not
@@ -23,6 +25,7 @@ then for --rounds real rounds in one process. It is always on a local disk and c
 import argparse
 import json
 import os
+import subprocess
 import sys
 import tempfile
 from collections import Counter
@@ -45,6 +48,10 @@ from tests.soak.sync_soak import SyncSoakOptions, soak_sync
 from tests.soak.workload import SoakOptions
 
 COMBINED_STEPS = 200
+MODEL_TESTS = (
+    "tests/messaging/delay/test_lifecycle_agrees_with_the_model.py",
+    "tests/messaging/consume/test_group_agrees_with_the_model.py",
+)
 NUMBERS = {
     "seed": "seed of the workload and the crashes",
     "days": "simulated days",
@@ -83,6 +90,8 @@ def main() -> int:
         status |= _print(_databases(directory / "databases", options))
     if only in (None, "combined"):
         status |= _print(_combined(directory / "combined", options, steps))
+    if only in (None, "models"):
+        status |= _print(_models(options.seed))
     if only in (None, "calendar"):
         status |= _print(_calendar(Journal.create(directory, options)))
     if only in (None, "sync"):
@@ -131,6 +140,12 @@ def _combined(directory: Path, options: SoakOptions, steps: int) -> dict[str, An
     }
 
 
+def _models(seed: int) -> dict[str, Any]:
+    command = [sys.executable, "-m", "pytest", f"--model-seed={seed}", *MODEL_TESTS]
+    status = subprocess.run(command, cwd=PROJECT, stdout=sys.stderr).returncode
+    return {"seed": seed, "violations": [f"pytest exited with status {status}"] if status else []}
+
+
 def _print(report: dict[str, Any]) -> int:
     """Print a report, and return its exit status."""
     print(json.dumps(report, indent=2), flush=True)
@@ -148,7 +163,11 @@ def _parser() -> argparse.ArgumentParser:
         )
     add("--steps", type=int, help=f"steps of the combined run (default: {COMBINED_STEPS})")
     add("--rounds", type=int, help=f"real rounds of the sync run (default: {SyncSoakOptions.rounds})")
-    add("--only", choices=("calendar", "combined", "databases", "sync"), help="run one of the four tests")
+    add(
+        "--only",
+        choices=("calendar", "combined", "databases", "models", "sync"),
+        help="run one of the five tests",
+    )
     add("--store", metavar="URI", help="location of a new store; its slave is created at URI-replica")
     add("--conf", metavar="NAME=VALUE", action="append", help="a Spark setting; repeatable")
     add("--directory", type=Path, help="new directory for inputs, logs and measurements")

@@ -22,7 +22,6 @@ from tests.messaging.consume.listeners import Listeners
 from tests.model.group import LADDER_MS, RETRY, GroupModel, fails
 
 QUEUES = [("T", number) for number in range(4)]
-STEPS = 30
 
 # When others come first: before a reader's failures are in the log, and before its offsets are recorded.
 FAILURES, OFFSETS = "send_back_failures", "commit"
@@ -185,17 +184,13 @@ def overtaken(meanwhile: Callable[[str], None]) -> Iterator[set[str]]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("seed", "steps"),
-    [(1, STEPS // 3), *(pytest.param(seed, STEPS, marks=pytest.mark.nightly) for seed in (2, 3))],
-)
 def test_random_groups_match_the_model(
     harness: Callable[..., StoreHarness],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
-    seed: int,
-    steps: int,
+    seed_and_steps: tuple[int, int],
 ) -> None:
+    seed, steps = seed_and_steps
     # Of this table, by which retries do not wait, the third level is the last.
     store = harness(messageDelayLevel="1s 2s 3s")
     assert list(store.store.settings.retry_levels_ms[: len(LADDER_MS)]) == LADDER_MS

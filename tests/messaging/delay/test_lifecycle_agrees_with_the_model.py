@@ -20,7 +20,7 @@ from tests.harness import START_MS, StoreHarness
 from tests.model.lifecycle import HALF_TOPIC, StoreModel
 from tests.model.log import Log, read_properties
 
-STEPS, STEPS_BETWEEN_LOOKS = 30, 5
+STEPS_BETWEEN_LOOKS = 5
 
 ANSWERS = """
 from commitlake.pipelines.messaging.transaction import TransactionState
@@ -190,17 +190,13 @@ def answer(key: str) -> list[tuple[str, str]]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("seed", "steps"),
-    [(1, STEPS // 3), *(pytest.param(seed, STEPS, marks=pytest.mark.nightly) for seed in (2, 3))],
-)
 def test_random_histories_match_the_model(
     harness: Callable[..., StoreHarness],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
-    seed: int,
-    steps: int,
+    seed_and_steps: tuple[int, int],
 ) -> None:
+    seed, steps = seed_and_steps
     (tmp_path / "answers_of_random.py").write_text(ANSWERS)
     monkeypatch.syspath_prepend(str(tmp_path))
     history = History(harness(mappedFileSizeCommitLog="6000"), seed)
