@@ -177,10 +177,11 @@ def test_failure_shows_the_job_error(airflow: Airflow) -> None:
 
 
 @pytest.mark.nightly
-def test_job_of_each_dag_runs(
+def test_jobs_that_the_demo_does_not_run(
     airflow: Airflow, new_store: Callable[..., StoreTables], commitlake: Callable[..., JobRun], tmp_path: Path
 ) -> None:
-    store = new_store(messageDelayLevel="1s 5s")
+    """The demo's test runs `ingest`, `deliver` and `quality`, and the `dispatch` runs that they trigger."""
+    store = new_store()
     half = {"topic": "T", "body": "half", "transaction": True, "producer_group": "p"}
     halves = write_jsonl(
         tmp_path / "halves.jsonl", [half | {"born_timestamp": 1_000 * int(time.time()) - 60_000}] * 2
@@ -189,40 +190,24 @@ def test_job_of_each_dag_runs(
     ends = write_jsonl(
         tmp_path / "ends.jsonl", [{"producer_group": "p", "physical_offset": 0, "state": "COMMIT"}]
     )
-    rows = [
-        {"topic": "T", "body": "now", "keys": "a"},
-        {"topic": "T", "body": "fails"},
-        {"topic": "T", "body": "later", "keys": "b", "delay_level": 1},
-    ]
-    put = write_jsonl(tmp_path / "in.jsonl", rows)
+    rows = [{"topic": "T", "body": "now"}, {"topic": "T", "body": "fails"}]
+    commitlake("put_messages", "--store", store.uri, "--input", write_jsonl(tmp_path / "in.jsonl", rows))
     given = {"store": store.uri, "profile": "spark-conf/test.conf"}
     asked = [
-        ["ingest", given | {"input": str(put)}],
         ["dispatch", given],
-        ["deliver", given],
         ["transactions", given],
         ["transactions", given | {"ends": str(ends), "checker": "code_of_a_dag:check"}],
         ["consume", given | {"group": "g", "topic": "T", "listener": "code_of_a_dag:listen"}],
         # First without params: in one process Airflow keeps those of a DAG's run before.
         ["maintain", {}],
         ["maintain", given],
-        ["quality", given | {"out": str(tmp_path / "page.html"), "more": "--suite parked"}],
     ]
     runs, said = airflow.ask("run", str(PROJECT / "dags"), json.dumps(asked))
-    ingest, dispatch, deliver, idle, transactions, consume, without_store, maintain, quality = runs
+    dispatch, idle, transactions, consume, without_store, maintain = runs
 
     where = {"store": store.uri, "profile": "spark-conf/test.conf", "connection": "spark_default"}
-    assert ingest["tasks"] == {"source": "success", "put_messages": "success", "import_store": "skipped"}
-    result = ingest["results"]["put_messages"]
-    assert (result["job"], result["status"], result["store"]) == ("put_messages", "ok", store.uri)
-    assert result["appended"] == 3
-    assert ingest["told"] == [["commitlake-log", where]]
-
-    assert dispatch["results"]["dispatch"]["queue_entries"] == 5
+    assert dispatch["results"]["dispatch"]["queue_entries"] == 4
     assert dispatch["told"] == [["commitlake-queues", where]]
-
-    assert deliver["results"]["deliver"]["delivered"] == 1
-    assert deliver["told"] == [["commitlake-log", where]]
 
     assert set(idle["tasks"].values()) == {"skipped"}, "neither ends nor anyone to ask"
     ended, checked = (transactions["results"][job] for job in ("end_transactions", "check_transactions"))
@@ -233,14 +218,8 @@ def test_job_of_each_dag_runs(
     assert consume["told"] == [["commitlake-log", where]]
     assert maintain["results"]["maintain"]["files_compacted"] > 0
     assert maintain["told"] == [], "nothing was appended, so nothing is there to dispatch"
-    checks = quality["results"]["validate"]
-    assert (quality["state"], checks["checked"], checks["broken"]) == ("success", 4, 0)
-    assert "<html" in (tmp_path / "page.html").read_text(encoding="utf-8")
     assert (without_store["state"], without_store["told"]) == ("failed", [])
     assert "no store; set the param `store`" in said
-
-    found = commitlake("query", "--store", store.uri, "by-key", "--topic", "T", "--key", "b", "--quiet")
-    assert found.result["found"] == 1
 
 
 def test_bad_input_fails_the_task_without_retries(
@@ -278,7 +257,16 @@ def test_installed_ingest_dag_puts_only_new_files(
         b"old",
         b"new",
     ]
-    assert run["told"][0][1]["profile"] == "spark-conf/ticks.conf"
+    assert run["tasks"] == {"source": "success", "put_messages": "success", "import_store": "skipped"}
+    result = run["results"]["put_messages"]
+    assert (result["job"], result["status"], result["store"], result["appended"]) == (
+        "put_messages",
+        "ok",
+        store.uri,
+        1,
+    )
+    where = {"store": store.uri, "profile": "spark-conf/ticks.conf", "connection": "spark_default"}
+    assert run["told"] == [["commitlake-log", where]]
 
 
 @pytest.mark.nightly
