@@ -86,7 +86,7 @@ def main():
     add("cases", nargs="+", help=CASE)
     add("--rounds", type=int, default=5, help="rounds of sync (default: 5)")
     add("--no-rebuild", dest="rebuild", action="store_false", help="skip the rebuild at the end")
-    add = command("record", record, "run scenarios live; needs scripts/databases.sh")
+    add = command("record", record, "run scenarios live")
     add("names", nargs="+", help="a probe, or mysql-SEED or postgres-SEED")
     add("--to", type=Path, default=DIRECTORY, help="directory for the recordings")
     options = parser.parse_args()
