@@ -25,6 +25,7 @@ OTHER_TESTS = {
         "tests/s3/test_materialize.py",
         "tests/s3/test_sync.py",
         "tests/storage/store/test_formats.py",
+        "tests/storage/store/test_older_releases.py",
         "tests/workflows/",
     ),
     "pipelines/workflows/cycle/": ("tests/jobs/test_run_cycle.py",),
@@ -48,6 +49,28 @@ OTHER_TESTS = {
     "tests/soak/": ("tests/s3/test_soak.py",),
 }
 
+FEEDS = "pipelines/lake/feeds/"
+_REPLAYS, _RELEASED = "tests/databases/test_replays.py", "tests/storage/store/test_formats.py"
+# Instead of all the lake's tests, a part of the feeds has tests/lake/feeds and those that depend most on that step.
+# The empty name stands for the rounds, in the modules outside these folders.
+FEED_PARTS = {
+    "model/": (f"{_REPLAYS}::test_seed", _RELEASED),
+    "formats/": (
+        f"{_REPLAYS}::test_mixed_probe",
+        f"{_REPLAYS}::test_probes",
+        "tests/databases/test_snapshots.py::test_loaded_values",
+        "tests/workflows/sync/test_changes.py",
+    ),
+    "ordering/": (_REPLAYS,),
+    "planning/": (_REPLAYS,),
+    "writing/": (
+        f"{_REPLAYS}::test_seed",
+        "tests/lake/test_large_tables.py",
+        "tests/lake/test_table_features.py",
+    ),
+    "": (f"{_REPLAYS}::test_seed", _RELEASED, "tests/workflows/sync/test_kills.py"),
+}
+
 
 def files_since(commit):
     """List the files that differ between a commit and the working tree, including untracked ones."""
@@ -66,6 +89,10 @@ def covering_tests(files):
     """Return the prefixes of the test ids that cover these files."""
     prefixes = set()
     for file in map(PurePosixPath, files):
+        if str(file).startswith(FEEDS):
+            part = next(name for name in FEED_PARTS if str(file).startswith(FEEDS + name))
+            prefixes.update(("tests/lake/feeds/", *FEED_PARTS[part]))
+            continue
         prefixes.update(*(tests for folder, tests in OTHER_TESTS.items() if str(file).startswith(folder)))
         if file.parts[0] == "pipelines":
             folders = (PurePosixPath("tests", *parent.parts[1:]) for parent in file.parents)

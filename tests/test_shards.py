@@ -145,6 +145,19 @@ def test_scenario_is_in_the_core_set_even_if_nightly():
         ),
         ("pipelines/storage/provisioning/create.py", ("tests/storage/",)),
         ("pipelines/storage/store/commit.py", ("tests/s3/", "tests/scenarios/", "tests/storage/store/")),
+        (
+            "pipelines/lake/feeds/ordering/canal/event_order.py",
+            ("tests/databases/test_replays.py", "tests/lake/feeds/"),
+        ),
+        (
+            "pipelines/lake/feeds/rounds.py",
+            (
+                "tests/databases/test_replays.py::test_seed",
+                "tests/lake/feeds/",
+                "tests/storage/store/test_formats.py",
+                "tests/workflows/sync/test_kills.py",
+            ),
+        ),
         ("pipelines/errors.py", ("tests/",)),
         ("jobs/launch/cli.py", ("tests/jobs/",)),
         ("tests/s3/test_erase.py", ("tests/s3/test_erase.py",)),
@@ -157,9 +170,7 @@ def test_changed_file_selects_its_tests(file, tests):
     assert changed.covering_tests([file]) == tests
 
 
-@pytest.mark.parametrize(
-    "part", ["operation.py", "targets/target.py", "topics/refresh.py", "feeds/rounds.py"]
-)
+@pytest.mark.parametrize("part", ["operation.py", "targets/target.py", "topics/refresh.py"])
 @pytest.mark.parametrize(
     "test",
     [
@@ -173,6 +184,13 @@ def test_changed_file_selects_its_tests(file, tests):
 def test_lake_selects_the_sync_erasure_and_upgrade_tests(part, test):
     assert (PROJECT / test).exists()
     assert test.startswith(changed.covering_tests([f"pipelines/lake/{part}"]))
+
+
+@pytest.mark.parametrize("part", changed.FEED_PARTS)
+def test_feed_part_and_its_tests_exist(part):
+    assert (PROJECT / changed.FEEDS / part).is_dir()
+    for path, _, test in (prefix.partition("::") for prefix in changed.FEED_PARTS[part]):
+        assert f"def {test}" in (PROJECT / path).read_text()
 
 
 def test_other_tests_exist():
