@@ -51,10 +51,13 @@ OTHER_TESTS = {
 
 FEEDS = "pipelines/lake/feeds/"
 _REPLAYS, _RELEASED = "tests/databases/test_replays.py", "tests/storage/store/test_formats.py"
+_FIRST_SEED = tuple(
+    f"{_REPLAYS}::test_seed{case}" for case in ("[mysql-1.", "[postgres-1.", "_with_deletion_vectors")
+)
 # Instead of all the lake's tests, a part of the feeds has tests/lake/feeds and those that depend most on that step.
 # The empty name stands for the rounds, in the modules outside these folders.
 FEED_PARTS = {
-    "model/": (f"{_REPLAYS}::test_seed", _RELEASED),
+    "model/": (*_FIRST_SEED, _RELEASED),
     "formats/": (
         f"{_REPLAYS}::test_mixed_probe",
         f"{_REPLAYS}::test_probes",
@@ -64,11 +67,11 @@ FEED_PARTS = {
     "ordering/": (_REPLAYS,),
     "planning/": (_REPLAYS,),
     "writing/": (
-        f"{_REPLAYS}::test_seed",
+        *_FIRST_SEED,
         "tests/lake/test_large_tables.py",
         "tests/lake/test_table_features.py",
     ),
-    "": (f"{_REPLAYS}::test_seed", _RELEASED, "tests/workflows/sync/test_kills.py"),
+    "": (*_FIRST_SEED, _RELEASED, "tests/workflows/sync/test_kills.py"),
 }
 
 

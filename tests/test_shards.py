@@ -152,7 +152,9 @@ def test_scenario_is_in_the_core_set_even_if_nightly():
         (
             "pipelines/lake/feeds/rounds.py",
             (
-                "tests/databases/test_replays.py::test_seed",
+                "tests/databases/test_replays.py::test_seed[mysql-1.",
+                "tests/databases/test_replays.py::test_seed[postgres-1.",
+                "tests/databases/test_replays.py::test_seed_with_deletion_vectors",
                 "tests/lake/feeds/",
                 "tests/storage/store/test_formats.py",
                 "tests/workflows/sync/test_kills.py",
@@ -190,7 +192,7 @@ def test_lake_selects_the_sync_erasure_and_upgrade_tests(part, test):
 def test_feed_part_and_its_tests_exist(part):
     assert (PROJECT / changed.FEEDS / part).is_dir()
     for path, _, test in (prefix.partition("::") for prefix in changed.FEED_PARTS[part]):
-        assert f"def {test}" in (PROJECT / path).read_text()
+        assert f"def {test.partition('[')[0]}" in (PROJECT / path).read_text()
 
 
 def test_other_tests_exist():
