@@ -1,6 +1,7 @@
 """Compare the files with the model. Each check yields a subject and how it differs."""
 
 import json
+import re
 from collections import Counter
 from collections.abc import Iterator
 from itertools import zip_longest
@@ -12,12 +13,13 @@ from tests.combined.rows import columns_of, event_fields, fields_of
 from tests.combined.system import Report
 from tests.model.deployment import EVENTS, SEGMENT_RECORDS, Deployment, Replica
 from tests.model.events import EVENTS_TABLE, widened_types
-from tests.model.feed import DATABASE, TABLES, Feed, changes_in
+from tests.model.feed import DATABASE, TABLES, VISITS, Feed, changes_in
 from tests.model.operations import Publish
 from tests.model.operations.base import Operation, Outcome
 
 Violations = Iterator[tuple[str, str]]
 BLANK, COMPLETE = "blank", {"complete"}
+_REQUEST = re.compile(r"A reload was requested\. [^.]*\.")
 
 
 def logs(model: Deployment, directory: Path) -> Violations:
@@ -120,12 +122,15 @@ def inferred_types(model: Deployment, directory: Path) -> Violations:
 
 
 def feed_problems(model: Deployment, report: Report) -> Violations:
-    """A refresh reports each table that differs from the database, and none unless messages were lost."""
+    """A refresh reports each table that differs from the database, and none unless messages were lost or a reload waits."""
     for name, inexact in report.inexact.items():
         feed = model.targets[name]
         if unreported := feed.differing_tables(model.master) - inexact.keys():
             yield f"unreported differences in {name}", str(sorted(unreported))
-        if inexact and not feed.has_lost_messages:
+        requested = {table for table, text in inexact.items() if _REQUEST.search(text)}
+        if requested != ({VISITS} if feed.awaits_reload else set()):
+            yield f"reloads that wait in {name}", str(sorted(requested))
+        if not (feed.has_lost_messages or all(map(_REQUEST.fullmatch, inexact.values()))):
             yield f"false alarms in {name}", str(inexact)
 
 

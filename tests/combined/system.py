@@ -22,7 +22,7 @@ from tests.combined.rows import buyer
 from tests.combined.upstream import QUEUES, Upstream
 from tests.model import operations as steps
 from tests.model.deployment import BINLOG, GROUP, ORDERS, SYNCED, UPSTREAM_DEAD_LETTERS, Deployment, Schema
-from tests.model.feed import DATABASE, DEBEZIUM_FEED, FEED
+from tests.model.feed import DATABASE, DEBEZIUM_FEED, FEED, VISITS
 from tests.model.operations.base import Operation
 from tests.model.operations.recovery import Recovery
 from tests.model.operations.targets import Refresh
@@ -200,8 +200,8 @@ class System:
             step.name, rebuild=step.rebuild, upsert_key="id", delete_where="is_deletion", **self._marking
         )
 
-    def feed(self, step: Refresh) -> None:
-        self._materialize(FEED, rebuild=step.rebuild)
+    def feed(self, step: steps.RefreshFeed) -> None:
+        self._materialize(FEED, rebuild=step.rebuild, reload=f"*.{VISITS}" if step.reload else None)
 
     def take_over(self, step: steps.TakeOver) -> None:
         store = self.model.master

@@ -51,6 +51,7 @@ SITUATIONS = {
     "a rebuild of the Canal feed keeps rows of an erased message",
     "a rebuild of the Canal feed keeps rows of expired messages",
     "a Canal feed follows a truncation",
+    "a Canal feed that awaits a reload follows another log",
     "a Canal feed from another log keeps rows of messages that expired before their segment",
     "an inferred schema gains a field",
     "an inferred schema widens amount",

@@ -91,12 +91,14 @@ class Feed(Target):
         has_gap: Whether messages have expired before it applied them, so that it may have missed a statement.
         has_lost_messages: Whether it has had a gap, or has followed another log or applied an erasure after messages
             had expired.
+        awaits_reload: Whether a reload of VISITS has been requested.
     """
 
     topic: ClassVar[str] = BINLOG
     label: ClassVar[str] = "Canal feed"
     has_gap: bool = False
     has_lost_messages: bool = False
+    awaits_reload: bool = False
 
     def extras(self, table: str) -> int:
         return added_columns(changes_in(self.log, self.topic), table)
@@ -155,6 +157,7 @@ class Feed(Target):
             "a rebuild of the feed keeps rows of expired messages": is_rebuild
             and not has_diverged
             and expired,
+            "a feed that awaits a reload follows another log": self.awaits_reload and has_diverged,
             "a feed follows a truncation": has_diverged and not is_rebuild and expired,
             "a feed from another log keeps rows of messages that expired before their segment": (
                 has_diverged

@@ -1,6 +1,6 @@
 """The operations on schemas and materialized tables."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar
 
 from tests.model.deployment import LOST_ROWS, ORDERS, Deployment, Schema, Target
@@ -110,12 +110,21 @@ class RefreshUpsert(Refresh):
     name, writes = "upsert", {"upsert"}
 
 
+@dataclass(frozen=True)
 class RefreshFeed(Refresh):
+    """With `reload`, it also requests a reload of VISITS. The model has no MySQL to load from, so the request stays."""
+
     name, reads, writes = FEED, {"binlog", "erasures"}, {FEED}
+    reload: bool = False
 
     @classmethod
     def choose(cls, model, chance):
-        return super().choose(model, chance) if FEED in model.targets else None
+        step = super().choose(model, chance) if FEED in model.targets else None
+        return step and replace(step, reload=len(model.master.log) % 2 == 0)
+
+    def apply(self, model, observed):
+        model.targets[FEED].awaits_reload |= self.reload
+        super().apply(model, observed)
 
 
 @dataclass(frozen=True)
