@@ -93,7 +93,7 @@ def test_loaded_values_equal_those_of_canal(shop, cluster, spark, commitlake, tm
     refused = [line.split()[1] for line in run.stderr.splitlines() if "is not loaded" in line]
     assert (refused, problems(store, lake)) == (
         ["shop.moods", "shop.visits"],
-        {"shop.visits": "FEED_ROWS_MISSING"},
+        {"shop.twins": "FEED_SOURCE_UNSUPPORTED", "shop.visits": "FEED_ROWS_MISSING"},
     )
     assert sorted(each.name for each in (lake / "canal/shop").iterdir()) == [
         "kinds",
@@ -111,9 +111,11 @@ def test_loaded_values_equal_those_of_canal(shop, cluster, spark, commitlake, tm
     ):
         for row in (one, other):
             row["doc"] = row["doc"] and [json.loads(row["doc"])]  # Canal has other spaces
-        # Canal decodes latin1 as UTF-8.
-        assert one.pop("western") == {1: "café", 2: "", 3: None}[one["id"]]
-        assert one == {name: value for name, value in other.items() if name != "western"}
+        # Canal decodes latin1 as UTF-8, which is why `twins` is reported.
+        assert (one.pop("western"), other.pop("western")) == [("café", "caf\ufffd"), ("", ""), (None, None)][
+            one["id"] - 1
+        ]
+        assert one == other
     assert commitlake(*arguments).result["loaded_tables"] == 0
 
     shop.run.sql("ALTER TABLE visits ADD id INT AUTO_INCREMENT PRIMARY KEY")
@@ -182,12 +184,16 @@ loading.Loader._put = lambda *arguments: (put(*arguments), pathlib.Path({str(tmp
         monkeypatch.setattr(ranges, "RANGE_ROWS", 1_000)
         monkeypatch.setattr(choice, "_MINUTE_MS", 0)
         job = SyncJob(Run("sync", store.uri, at_end=stack), cluster.address, str(lake), snapshot=shop.url)
+        requests = ["shop.orders"]  # made while the job runs
         with job.repeating(1):
             for _ in range(100):
                 with suppress(PartialFailureError):
                     job.run_round()
                 if job.is_idle() and not statements and not problems(store, lake):
-                    break
+                    if not requests:
+                        break
+                    (table,) = store.materialize(to=str(lake / "canal"), reload=requests.pop()).tables
+                    assert table.code == "FEED_RELOAD_PENDING"
                 time.sleep(0.2)
             else:
                 pytest.fail(capfd.readouterr().err)
