@@ -15,7 +15,7 @@ from commitlake.pipelines.lake.feeds.formats import sources
 from commitlake.pipelines.lake.feeds.formats.loads import MARKERS_QUEUE, LoadedTable
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState, Loaded, Problem
 from commitlake.pipelines.lake.feeds.model.plan import TablePlan
-from commitlake.pipelines.lake.feeds.model.problems import problems_of
+from commitlake.pipelines.lake.feeds.model.problems import RELOAD, problems_of
 from commitlake.pipelines.lake.feeds.model.units import LOG_START, Offset, SourceMs
 from commitlake.pipelines.lake.feeds.observations import edit_state
 from commitlake.pipelines.lake.feeds.writing.tables import stored_plan
@@ -195,7 +195,8 @@ class Snapshots:
         refused_at, found_then = self._refused.get(name, (-math.inf, ()))
         if not _is_old(refused_at) and found == found_then:
             return False
-        if (last := self._unapplied.get(name)) is None:
+        last = self._unapplied.get(name)
+        if last is None or any(each.kind == RELOAD and each.offset >= last.offset - 1 for each in found):
             return True
         self._context.warn_once(
             f"{'.'.join(name)} needs another snapshot, because a statement changed it during the last"
