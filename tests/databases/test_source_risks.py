@@ -69,4 +69,3 @@ def test_tables_at_risk_are_equal_or_reported(shop, cluster, spark, commitlake, 
     )
     assert (repaired.result["loaded_tables"], differing()) == (4, []), repaired
     assert problems(store, lake) == {"shop.items": UNSUPPORTED, "shop.codes": "FEED_SCHEMA_CHANGED"}
-    print(first.stderr, damaged.stderr, request.stderr, repaired.stderr, sep="\n-----\n")

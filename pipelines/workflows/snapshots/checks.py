@@ -111,6 +111,8 @@ def _of_capture(check: DatabaseCheck, state: FeedState, name: TableName, offset:
     entry = state.tables.get(name)
     if entry is None or entry.loaded is None or entry.topics != [LOADS_TOPIC]:
         return
+    if check.risks.tables[name].cascades:  # those explain such a change, and the table is reported for them
+        return
     kinds = {each.kind for each in problems.observed_problems(state, name)}
     has_changed = check.changed_ms.get(name, 0) > entry.loaded.ended_ms
     if problems.UNCAPTURED in kinds or (has_changed and entry.stop is None and problems.RELOAD not in kinds):

@@ -92,7 +92,7 @@ def test_user_can_declare_that_canal_has_the_character_set():
     table, gbk = Table(Problem(problems.GARBLED, 50, "v")), TableRisks({"v": "gbk"})
     table.check(gbk)
     table.edit(ignore_message, 50)
-    assert table.check(gbk) == ([problems.GARBLED, problems.WAS_AT_RISK], True)
+    assert table.check(gbk) == ([problems.WAS_AT_RISK], True)
     table.load()
     assert table.check(gbk) == ([], False)
     table.state.tables[NAME].problems.append(Problem(problems.GARBLED, table.offset, "v"))
@@ -111,6 +111,10 @@ def test_table_that_canal_does_not_capture_is_inexact(is_requested):
     assert table.check(changed_ms=2000) == ([problems.RELOAD if is_requested else problems.WAS_AT_RISK], True)
     table.load()
     assert table.check(changed_ms=2000) == ([], False)
+
+
+def test_cascade_is_not_blamed_on_canals_filter():
+    assert Table(topics=[LOADS_TOPIC]).check(TableRisks(cascades=["a"]), 2000) == ([problems.CASCADE], False)
 
 
 def test_table_that_a_statement_on_its_twin_has_dropped_is_loaded():

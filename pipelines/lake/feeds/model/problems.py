@@ -347,6 +347,12 @@ def problems_of(feed: FeedState, name: TableName, definition: Definition) -> lis
     settled = {(each.kind, each.subject) for each in observed}
     settled |= {(GARBLED, each.subject.rpartition(" ")[0]) for each in observed if each.kind == CHARSET}
     settled |= {(GARBLED, column) for column in feed.ignored_text.get(name, ())}
+    resolved_at = max((each.offset for each in observed if each.kind == WAS_AT_RISK), default=-1)
+    settled |= {
+        (GARBLED, each.subject)
+        for each in entry.problems
+        if each.kind == GARBLED and each.offset <= resolved_at
+    }
     own = (each for each in entry.problems if (each.kind, each.subject) not in settled)
     found = [*([entry.stop] if entry.stop and is_stopped(entry) else []), *own, *observed]
     if entry.is_dropped:
