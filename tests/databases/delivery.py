@@ -1,7 +1,8 @@
-"""Decide in which order brokers store a recording's messages, and where the rounds of `sync` cut them."""
+"""Decide in which order brokers store messages, where the rounds of `sync` cut them, and when a broker is down."""
 
 import random
-from dataclasses import replace
+import zlib
+from dataclasses import dataclass, replace
 from itertools import groupby, pairwise
 
 
@@ -38,3 +39,37 @@ def cut_into_rounds(stored, seed, rounds):
     cuts |= set(chance.sample(others, min(rounds - 1 - len(cuts), len(others))))
     bounds = [0, *sorted(cuts), len(stored)]
     return [stored[start:end] for start, end in pairwise(bounds)]
+
+
+@dataclass(frozen=True)
+class Outage:
+    """A broker stops with messages that have not been archived, and the producer uses the other one until it returns.
+
+    Attributes:
+        rounds: The rounds that cannot reach it.
+        batches: The batches that the producer sends without it.
+    """
+
+    broker: str = ""
+    rounds: range = range(0)
+    batches: range = range(0)
+
+    @classmethod
+    def during(cls, rounds, seed):
+        """Choose two rounds. The broker stops before the first has archived anything, and the last round follows them."""
+        chance = random.Random(f"outage {seed}")
+        first = chance.randrange(min(1, len(rounds) - 3), len(rounds) - 2)
+        stuck, later = (rounds[number][-1] for number in (first, first + 1))
+        broker = "ab"[(zlib.crc32(stuck.topic.encode()) + stuck.queue) % 2]
+        return cls(broker, range(first, first + 2), range(stuck.batch + 1, later.batch + 1))
+
+    def place(self, message, queues):
+        """Return a message's broker and queue. A producer chooses by position among the queues that are available."""
+        first = zlib.crc32(message.topic.encode()) % 2
+        if message.batch in self.batches:
+            return "ab".replace(self.broker, ""), message.queue % max(queues // 2, 1)
+        return "ab"[(first + message.queue) % 2], message.queue // 2
+
+
+def queue_count(routing):
+    return 4 if routing.endswith(("by-key", "by-table")) else 1

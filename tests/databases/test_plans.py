@@ -6,11 +6,13 @@ from functools import cache
 
 import pytest
 
+from commitlake.pipelines.lake.feeds.known_formats import FORMATS
 from commitlake.pipelines.lake.feeds.model import table_json
 from commitlake.pipelines.lake.feeds.model.plan import TablePlan
 from commitlake.pipelines.lake.feeds.planning.names import resolved
 from commitlake.pipelines.lake.feeds.planning.round_plan import plan_round
-from tests.databases.delivery import cut_into_rounds, stored_order
+from commitlake.pipelines.lake.feeds.writing.overtaken import late_rank
+from tests.databases.delivery import Outage, cut_into_rounds, queue_count, stored_order
 from tests.databases.doubts import unprovable_tables
 from tests.databases.recording import Recording, recorded_names
 from tests.lake.feeds.summaries import events_from, group_of
@@ -24,16 +26,17 @@ load = cache(Recording.load)
 class Lake:
     """Applies plans as `write_table` does, keeping each value as its text and each row once."""
 
-    def __init__(self, changes):
-        self.changes, self.events, self.messages, self.tables = changes, [], {}, {}
+    def __init__(self, changes, has_outage):
+        self.changes, self.has_outage = changes, has_outage
+        self.events, self.messages, self.tables = [], {}, {}
 
     def archive(self, messages):
-        """Within a round, `archive` appends one topic after the other."""
+        """Within a round, `archive` appends one topic after the other. Each message comes with its broker and queue."""
         groups = []
-        for each in sorted(messages, key=lambda each: each.topic):
+        for each, (broker, queue) in sorted(messages, key=lambda each: each[0].topic):
             offset = 1000 * (len(self.messages) + 1)
             self.messages[offset] = each
-            groups.append(group_of(offset, json.loads(each.body), each.key, each.topic, each.queue))
+            groups.append(group_of(offset, json.loads(each.body), each.key, each.topic, f"{queue} {broker}"))
         self.events += (events := events_from(groups, self.changes))
         if not self.apply(events):
             self.tables = {}
@@ -45,10 +48,15 @@ class Lake:
         plans = plan_round(
             events, before, self.changes, lambda name: name in self.tables and self.tables[name][0].state
         )
-        if not is_replay and any(each.is_disordered for each in plans.values()):
+        if not is_replay and any(map(self.needs_replay, plans.values())):
             return False
         self.tables |= {name: self.written(name, plan) for name, plan in plans.items()}
         return True
+
+    def needs_replay(self, plan):
+        """Spark skips the changes that earlier rounds have overtaken, which gives the rows of a replay."""
+        order = FORMATS[self.changes].event_order
+        return plan.is_disordered or (self.has_outage and late_rank(plan, order, plan.applied) is not None)
 
     def written(self, name, plan):
         columns = plan.state.columns
@@ -90,15 +98,19 @@ def read(image, columns, position):
     return {each.name: value(each) for each in columns}
 
 
-def delivered(recording, routing, seed):
+def delivered(recording, routing, seed, has_outage):
     sent = recording.routings[routing]
-    lake = Lake(recording.tool)
+    lake = Lake(recording.tool, has_outage)
     rounds = cut_into_rounds(stored_order(sent, seed), seed, ROUNDS)
     numbers = {(each.batch, each.body): number for number, each in enumerate(sent)}
-    for messages in rounds:
+    outage, stored = Outage.during(rounds, seed) if has_outage else Outage(), []
+    for number, messages in enumerate(rounds):
         for each in messages:
             vars(each)["number"] = numbers[each.batch, each.body]
-        lake.archive([each for each in messages if each.body])
+        stored += [(each, outage.place(each, queue_count(routing))) for each in messages if each.body]
+        down = outage.broker if number in outage.rounds else None
+        lake.archive([each for each in stored if each[1][0] != down])
+        stored = [each for each in stored if each[1][0] == down]
     return {".".join(name): table for name, table in lake.tables.items()}
 
 
@@ -106,14 +118,15 @@ def keys_of(rows, key):
     return Counter(tuple(str(row[name]) for name in key) for row in rows)
 
 
+@pytest.mark.parametrize("has_outage", [False, True], ids=["steady", "outage"])
 @pytest.mark.parametrize("name", NAMES)
-def test_plans_give_the_keys_of_the_database(name):
+def test_plans_give_the_keys_of_the_database(name, has_outage):
     recording, wrong = load(name), []
     for routing in recording.routings:
         unprovable = unprovable_tables(recording, routing)
         rolled_back = {table for table, reason in unprovable.items() if "XA ROLLBACK" in reason}  # so is this
         for seed in SEEDS:
-            for table, (plan, rows) in delivered(recording, routing, seed).items():
+            for table, (plan, rows) in delivered(recording, routing, seed, has_outage).items():
                 source, state = recording.tables.get(table), plan.state
                 if table in {*recording.invisible, *rolled_back} or (
                     state.problems and (table in unprovable or not source)

@@ -7,12 +7,14 @@ that it has applied, so a run that continues an interrupted or concurrent round 
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 
-from pyspark.sql import SparkSession
+from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
 from commitlake.pipelines.errors import CommitConflictError, StoreError, describe_failure
 from commitlake.pipelines.lake.feeds.feed_log import FeedLog, can_resume, replay_plan
+from commitlake.pipelines.lake.feeds.late_changes import Search, plan_search, searched
 from commitlake.pipelines.lake.feeds.model import problems
 from commitlake.pipelines.lake.feeds.model.events import RowEvent, StatementEvent, UnreadableEvent
 from commitlake.pipelines.lake.feeds.model.feed_state import (
@@ -75,6 +77,7 @@ class FeedRound:
         self._bases: dict[TableName, Target] = {}
         self._plans: dict[TableName, TablePlan] = {}
         self._replayed: set[TableName] = set()
+        self._searches: dict[TableName, Search] = {}
         urgent = (each for each in self._events if isinstance(each, StatementEvent) or each.load)
         self.needs_waiting = any(
             name in log.waiting for each in urgent if each.span.last_offset >= position for name in each.names
@@ -98,6 +101,7 @@ class FeedRound:
         self._stop_linked(stops, names)
         for name in self._plans:
             self.state.tables.setdefault(name, TableEntry())
+        self._plan_searches()
         self._defer_disordered()
         return bool(self._plans)
 
@@ -262,6 +266,12 @@ class FeedRound:
         entry.must_replay = entry.must_replay or name in self._replayed
         self._plans.pop(name, None)
 
+    def _plan_searches(self) -> None:
+        for name, plan in self._plans.items():
+            base = plan.base or name
+            if base in self._bases and (search := plan_search(base, self._bases[base], plan, self._log)):
+                self._searches[name] = search
+
     def _defer_disordered(self) -> None:
         """Leave the tables that a replay can put in order to the next round."""
         states = {name: plan.state for name, plan in self._plans.items()}
@@ -299,25 +309,28 @@ class FeedRound:
             del self._plans[name]
         if not all(is_cheap_to_change(self._bases[plan.base]) for plan in self._plans.values() if plan.base):
             tune_for_large_data(self._spark)
-        ignores_unknown_rows = self._log.has_erasures
+        searches = {name: each for name, each in self._searches.items() if name in self._plans}
+        with searched(self._spark, self._log, searches) as earlier:
+            write_one = partial(self._write_table, self._log.has_erasures, earlier)
+            for names in write_order(self._plans):
+                with spark_thread_pool(self._spark, table_threads(self._spark)) as pool:
+                    results = dict(zip(names, pool.map(write_one, names), strict=True))
+                self._note_results(results, is_interruption)
 
-        def write_one(name: TableName) -> TableOutcome | Exception:
-            plan, change, log = self._plans[name], self._changes[name], self._log
-            base, owner = None if plan.base is None else self._bases[plan.base], log.snapshot.store.uri
-            if self.state.tables[name].lost_from is not None:
-                change.mark_diverged()
-            try:
-                parsed = self._survey.messages_for(plan.rows)
-                return write_table(
-                    change, plan, base, parsed, log.definition, owner, self._this, ignores_unknown_rows
-                )
-            except Exception as failure:
-                return failure
-
-        for names in write_order(self._plans):
-            with spark_thread_pool(self._spark, table_threads(self._spark)) as pool:
-                results = dict(zip(names, pool.map(write_one, names), strict=True))
-            self._note_results(results, is_interruption)
+    def _write_table(
+        self, has_erasures: bool, earlier: DataFrame | None, name: TableName
+    ) -> TableOutcome | Exception:
+        plan, change, log = self._plans[name], self._changes[name], self._log
+        base, owner = None if plan.base is None else self._bases[plan.base], log.snapshot.store.uri
+        if self.state.tables[name].lost_from is not None:
+            change.mark_diverged()
+        try:
+            parsed = self._survey.messages_for(plan.rows)
+            return write_table(
+                change, plan, base, parsed, log.definition, owner, self._this, has_erasures, earlier
+            )
+        except Exception as failure:
+            return failure
 
     @property
     def committed(self) -> list[TargetChange]:

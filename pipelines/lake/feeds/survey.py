@@ -93,14 +93,14 @@ def surveyed(
     If a load ends in that range, its barrier is one more start. One whose later changes have expired is left out, and so
     is one that names none of `feed_ids`.
     """
-    with _surveyed(snapshot, spark, definition, starts, end) as survey:
+    with surveyed_range(snapshot, spark, definition, starts, end) as survey:
         barriers = _barriers(survey, definition, feed_ids)
         if barriers <= {*starts}:
             yield _with_loads(survey, barriers, feed_ids)
             return
     if end - min(barriers) > SMALL_RANGE_BYTES:
         tune_for_large_data(spark)
-    with _surveyed(snapshot, spark, definition, {*starts, *barriers}, end) as survey:
+    with surveyed_range(snapshot, spark, definition, {*starts, *barriers}, end) as survey:
         yield _with_loads(survey, barriers, feed_ids)
 
 
@@ -126,9 +126,10 @@ def _with_loads(survey: Survey, barriers: Collection[int], feed_ids: Collection[
 
 
 @contextmanager
-def _surveyed(
+def surveyed_range(
     snapshot: Snapshot, spark: SparkSession, definition: Definition, starts: Collection[int], end: int
 ) -> Iterator[Survey]:
+    """Like `surveyed`, without going back to the barriers of loads."""
     is_listed = _retained_of(snapshot, definition.topics, min(starts))
     if LOADS_TOPIC in definition.topics:
         is_listed += f" AND NOT ({_IS_LOADED_ROW})"

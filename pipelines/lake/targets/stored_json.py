@@ -10,7 +10,7 @@ from typing import Any
 from commitlake.pipelines.errors import StoreError
 
 # Release 0.4.0 wrote version 1, which has no key for the version, and 0.5.0 wrote version 2.
-VERSION = 2
+VERSION = 3
 
 
 def dump(stored: dict[str, Any]) -> str:

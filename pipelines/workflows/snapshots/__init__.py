@@ -1,1 +1,4 @@
-"""Load the existing rows of MySQL tables into a Canal feed. `lake/feeds/loads.py` explains why that needs no lock."""
+"""Load the existing rows of MySQL tables into a Canal feed.
+
+`lake/feeds/formats/loads.py` explains why that needs no lock.
+"""

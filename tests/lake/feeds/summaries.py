@@ -55,7 +55,8 @@ def _of_debezium(body, key):
         "database": payload.get("databaseName", source["db"]), "table": source["table"],
         "source": "mysql" if "file" in source else "other", "origin": source.get("name", ""),
         "lane": " ".join(map(str, lane)), "statement": payload.get("ddl"), "transaction": source.get("gtid"),
-        "place": place, "time_ms": source["ts_ms"], "stamp": 0, "is_read": is_read, "has_positions": True,
+        "place": place, "time_ms": source["ts_ms"], "is_read": is_read, "has_positions": True,
+        "stamp": payload.get("ts_us") or 1000 * payload.get("ts_ms", 0),
         "shape": next((each["fields"] for each in body["schema"]["fields"] if each["field"] == "after"), None),
         "key": key and list(json.loads(key).get("payload", json.loads(key))),
     }  # fmt: skip

@@ -51,18 +51,26 @@ def test_batches_are_the_same_in_sql(spark):
 
 
 def test_eras_are_the_same_in_sql(spark):
-    restarts = [Restart("a", 50, "2 bin.1", 100, 200), Restart("", 70, "3 bin.1", 300, 300)]
+    restarts = [Restart("a", 50, "2 bin.1", 100, 200, 5), Restart("", 70, "3 bin.1", 300, 300)]
     messages = list(
-        product("ab", (49, 50, 70), ("1 bin.9", "2 bin.1", "3 bin.1"), (99, 100, 200, 201, 300, 301))
+        product("ab", (49, 50, 70), ("1 bin.9", "2 bin.1", "3 bin.1"), (99, 100, 200, 201, 300, 301), (4, 5))
     )
     events = (
         RowEvent(
-            topic, Span(offset, offset, 0, 0, ms, ms), ("shop", "t"), ("", ("shop", "t")), None, lane=lane
+            topic,
+            Span(offset, offset, 0, 0, ms, ms, stamp, stamp),
+            ("shop", "t"),
+            ("", ("shop", "t")),
+            None,
+            lane=lane,
         )
-        for topic, offset, lane, ms in messages
+        for topic, offset, lane, ms, stamp in messages
     )
     expected = [in_era(each, restarts).span.first_position for each in events]
-    assert selected(spark, "topic, offset, lane, time_ms", messages, f"0BD{era_sql(restarts)}") == expected
+    assert (
+        selected(spark, "topic, offset, lane, time_ms, stamp", messages, f"0BD{era_sql(restarts)}")
+        == expected
+    )
     assert len({*expected}) == 3
 
 

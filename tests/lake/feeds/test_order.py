@@ -193,6 +193,32 @@ def test_failover_while_a_broker_was_down():
     assert outcome(planned(messages, changes="debezium")["shop.t"]) == ([2, 1, 3], [])
 
 
+def sent_at(message, ms, **source):
+    number, body, key = message
+    payload = body["payload"] | {"ts_ms": ms, "source": body["payload"]["source"] | source}
+    return number, body | {"payload": payload | ({"op": "r"} if source else {})}, key
+
+
+def test_failover_that_overtakes_the_last_changes_of_the_old_master():
+    new = sent_at(mysql(1, 3, 20, 91, server=2), 91_500)
+    old, first_new = sent_at(mysql(2, 40, 110, 80), 80_500), sent_at(mysql(3, 3, 10, 90, server=2), 90_500)
+    assert outcome(planned([new, old, first_new], changes="debezium")["shop.t"]) == ([2, 3, 1], [])
+
+
+def test_late_rows_of_a_long_snapshot_are_no_failover():
+    read = [
+        sent_at(mysql(n, 7, 100, second, server=0), 1000 * second, snapshot="true")
+        for n, second in ((1, 10), (3, 30))
+    ]
+    plan = planned([read[0], sent_at(mysql(2, 7, 200, 20), 40_000)], [read[1]], changes="debezium")["shop.t"]
+    assert (plan.state.debezium.restarts, plan.base, outcome(plan)) == ([], ("shop", "t"), ([3], []))
+
+
+def test_late_rows_of_a_renamed_table_need_a_replay():
+    first = [mysql(1, 1, 10, 5), mysql(2, 1, 30, 6, "RENAME TABLE t TO u")]
+    assert planned(first, [mysql(3, 1, 20, 5)], changes="debezium")["shop.t"].is_disordered
+
+
 def test_failover_of_canal_does_not_revive_a_swapped_copy():
     first = [*BOTH, (3, batch(3, SWAP), 0), (4, batch(4, canal_ddl("DROP TABLE old", "old")), 0)]
     plan = planned(first, [(5, batch(1, row("u"), 900), 0)], [(6, batch(2, SWAP, 950), 0)])["shop.t"]

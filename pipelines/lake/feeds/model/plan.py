@@ -38,6 +38,8 @@ class TablePlan:
         start: The offset from which messages apply.
         applied: The watermark before the round. Changes up to it may be repeats.
         rows: The messages to apply, with their eras added to their positions.
+        replaced: The messages of this round whose rows a snapshot has replaced.
+        earlier: Messages of earlier rounds. Like `replaced`, they may be newer than some of `rows`.
         replayed_to: If the messages below this offset are applied for a second time, to rows that stay because
             their own messages have expired. Otherwise None.
         lost_from: The stored rows from this offset on are dropped, because the log lacks their messages.
@@ -53,6 +55,8 @@ class TablePlan:
     applied: Watermark = field(default_factory=Watermark)
     watermark: Watermark = field(default_factory=Watermark)
     rows: list[RowEvent] = field(default_factory=list)
+    replaced: list[RowEvent] = field(default_factory=list)
+    earlier: list[RowEvent] = field(default_factory=list)
     replayed_to: Offset | None = None
     lost_from: Offset | None = None
     is_disordered: bool = False

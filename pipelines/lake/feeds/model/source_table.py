@@ -6,7 +6,14 @@ from dataclasses import dataclass, field
 from commitlake.pipelines.lake.feeds.model.column_types import ColumnType
 from commitlake.pipelines.lake.feeds.model.events import Span
 from commitlake.pipelines.lake.feeds.model.feed_state import Loaded, Problem
-from commitlake.pipelines.lake.feeds.model.units import NEVER, Offset, SourceMs, SourcePosition, Stamp
+from commitlake.pipelines.lake.feeds.model.units import (
+    NEVER,
+    NO_STAMP,
+    Offset,
+    SourceMs,
+    SourcePosition,
+    Stamp,
+)
 from commitlake.pipelines.lake.targets.columns import OFFSET, ORIGINS
 from commitlake.pipelines.lake.targets.feed_directory import TableName
 
@@ -51,6 +58,11 @@ class Watermark:
     stamp: Stamp = NEVER
     digest: int = NEVER
 
+    @classmethod
+    def of_first(cls, span: Span) -> "Watermark":
+        """Return the least values of some messages."""
+        return cls(span.first_position, span.first_ms, span.first_stamp)
+
     def advanced(self, span: Span) -> "Watermark":
         position, stamp = max(self.position, span.last_position), max(self.stamp, span.last_stamp)
         return Watermark(position, max(self.time_ms, span.last_ms), stamp, self.digest)
@@ -62,6 +74,7 @@ class Restart:
 
     Attributes:
         lane: Messages of this lane are also new from `since_ms` on.
+        stamp: When the message at `offset` was sent, or 0 if that is unknown.
     """
 
     topic: str
@@ -69,6 +82,7 @@ class Restart:
     lane: str
     since_ms: SourceMs
     until_ms: SourceMs
+    stamp: Stamp = NO_STAMP
 
 
 @dataclass
@@ -109,7 +123,8 @@ class LogExtent:
     Attributes:
         has_start: Whether the feed showed its creation, a truncation or a snapshot. `start_offset` is the last of those.
         first_offset: The offset of its first message. While the log has that, it can be derived from nothing.
-        barrier_offset: Its earlier messages have another name or precede a snapshot, so they cannot be applied again.
+        barrier_offset: Its earlier messages cannot be applied again, because they have another name, precede a snapshot
+            or arrived out of order.
         loaded: The snapshot that Canal's table began with, unless it has been emptied since.
     """
 

@@ -41,7 +41,7 @@ def to_json(table: SourceTable) -> str:
             "snapshot_at": table.history.snapshot_at,
             "statements": table.history.statements,
             "restarts": [
-                (each.topic, each.offset, each.lane, each.since_ms, each.until_ms)
+                (each.topic, each.offset, each.lane, each.since_ms, each.until_ms, each.stamp)
                 for each in table.debezium.restarts
             ],
             "statement_ms": table.history.statement_ms,

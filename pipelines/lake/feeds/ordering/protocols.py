@@ -7,7 +7,7 @@ from pyspark.sql import DataFrame
 
 from commitlake.pipelines.lake.feeds.model.events import Event, RowEvent, StatementEvent, TableEvent
 from commitlake.pipelines.lake.feeds.model.plan import TablePlan
-from commitlake.pipelines.lake.feeds.model.source_table import SourceTable
+from commitlake.pipelines.lake.feeds.model.source_table import SourceTable, Watermark
 from commitlake.pipelines.lake.feeds.model.units import Offset, Stamp
 from commitlake.pipelines.lake.targets.feed_directory import TableName
 
@@ -44,6 +44,15 @@ class EventOrder(Protocol):
     def note_rows(self, plan: TablePlan, event: RowEvent) -> None:
         """Record rows or a load that the plan has accepted."""
 
+    def rank(self, mark: Watermark) -> int:
+        """Return the value of a watermark that orders changes of different queues."""
+
+    def is_overtaken(self, plan: TablePlan, event: RowEvent, mark: Watermark) -> bool:
+        """Return whether one of the changes up to a watermark may be a newer change of a key that these rows have."""
+
+    def as_applied(self, plan: TablePlan, event: RowEvent) -> RowEvent:
+        """Give the rows of an earlier round the positions by which `ChangeOrder.selection` finds them."""
+
     def rewind(self, state: SourceTable, lost_from: Offset) -> None:
         """Forget the messages from an offset on, because other messages now have those offsets."""
 
@@ -62,6 +71,9 @@ class ChangeOrder(Protocol):
 
     def sort_keys(self, plan: TablePlan) -> list[str]:
         """Return the values that sort a table's changes."""
+
+    def rank_sql(self, plan: TablePlan) -> tuple[str, str]:
+        """Return a change's rank, and a value that is equal for the changes that keep their order in any case."""
 
     def with_turns(self, rows: DataFrame, plan: TablePlan, same_key: str) -> tuple[DataFrame, list[str]]:
         """Add columns that order the changes of one key before `sort_keys` do, and name them.

@@ -42,6 +42,9 @@ def add_rows(plan: TablePlan, event: RowEvent, order: EventOrder) -> None:
 def _is_obsolete(plan: TablePlan, event: RowEvent) -> bool:
     """Return whether a later truncation or snapshot has replaced these rows."""
     span, history = event.span, plan.state.history
+    is_new = span.first_offset >= max(plan.checked_to, plan.replayed_to or 0)
+    if is_new and history.heir is not None and span.first_position < history.renamed_at:
+        return False  # the rename emptied this table, but gave its rows to another
     return span.last_position <= history.cleared_at or (
         event.is_snapshot and span.first_position < history.snapshot_at
     )
@@ -64,6 +67,7 @@ def _begin_snapshot(plan: TablePlan, at: Moment) -> None:
     else:
         # A transaction that was open during the snapshot has earlier positions, but follows it in the log.
         later_rows = [each for each in plan.rows if each.span.first_offset > at.offset]
+        plan.replaced += [each for each in plan.rows if each.span.first_offset <= at.offset]
         plan.clear(at)
         plan.rows, plan.state.extent.barrier_offset = later_rows, at.offset
     plan.state.history.snapshot_at = at.position
@@ -80,6 +84,7 @@ def add_load(plan: TablePlan, event: RowEvent, order: EventOrder) -> None:
     disorder = [
         each for each in state.problems if each.kind == problems.DISORDER and each.offset >= at.offset
     ]
+    plan.replaced += plan.rows
     plan.clear(at)
     state.problems, history.latent, state.columns, state.key = disorder, [], [], []
     history.changed_at, extent.first_offset = at.position, at.offset

@@ -53,6 +53,10 @@ def rename(
     moving.state.is_dropped, moving.state.history.heir = False, new.state.history.heir
     moving.state.source = new.state.source if is_swap else moving.state.source
     _note_rename(moving.state, at)
+    if (
+        new.is_disordered and new.state.history.heir is not None
+    ):  # late rows belong to the table that had this name
+        moving.disorder(min((each.offset for each in new.state.problems), default=at.offset))
     if is_unknown:
         moving.state.report(Problem(problems.RENAMED, at.offset, ".".join(statement.table)))
 

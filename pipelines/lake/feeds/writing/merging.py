@@ -25,6 +25,8 @@ from commitlake.pipelines.storage.store.sql_text import text_literal
 
 # A finding: a key update lacks a large value, and its deletion is not among the changes.
 UNLINKED = "unlinked"
+# A finding: a key's newest change precedes an older one in the log.
+REORDERED = "reordered"
 ORIGINS_TYPE = "map<string,bigint>"
 
 
@@ -118,6 +120,7 @@ def _by_key(rows: DataFrame, plan: TablePlan, order: ChangeOrder) -> DataFrame:
         f"lag(is_deletion, 1, true) {window}) AS lacks_row",
         f"lag(position) {window}) AS previous_position",
         f"min(phase) {running} = {PHASE_STORED} AS was_stored",
+        f"max(IF(phase = {PHASE_NEW}, offset, NULL)) {running} AS last_offset",
     )
     is_unknown = f"expects_row AND lacks_row AND NOT is_skipped AND NOT ({order.may_lack_row_sql(plan)})"
     is_stale = "false"
@@ -125,6 +128,9 @@ def _by_key(rows: DataFrame, plan: TablePlan, order: ChangeOrder) -> DataFrame:
         is_unknown += f" AND offset >= {plan.replayed_to}"
         is_stale = f"phase = {PHASE_STORED} AND offset >= {plan.start}"
     rows = order.with_key_findings(rows, plan, f"{window})")
+    rows = rows.withColumn(
+        "findings", F.expr(with_finding("is_last AND offset < last_offset", f"{REORDERED}:"))
+    )
     flags = {
         "findings": with_finding(is_unknown, f"{problems.UNKNOWN_ROW}:"),
         "is_kept": f"is_last AND NOT is_deletion AND NOT ({is_stale})",

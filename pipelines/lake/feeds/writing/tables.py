@@ -15,13 +15,14 @@ from commitlake.pipelines.lake.feeds.known_formats import FORMATS
 from commitlake.pipelines.lake.feeds.model import problems, table_json
 from commitlake.pipelines.lake.feeds.model.feed_state import ROUND, Problem, Round
 from commitlake.pipelines.lake.feeds.model.plan import TablePlan
-from commitlake.pipelines.lake.feeds.model.source_table import SourceTable, Watermark
-from commitlake.pipelines.lake.feeds.model.units import NEVER, Offset, SourceMs, SourcePosition, Stamp
+from commitlake.pipelines.lake.feeds.model.source_table import SourceTable
+from commitlake.pipelines.lake.feeds.model.units import Offset
 from commitlake.pipelines.lake.feeds.ordering.change_sql import EARLY_MOVE
 from commitlake.pipelines.lake.feeds.ordering.protocols import ChangeOrder
 from commitlake.pipelines.lake.feeds.writing.changes import KEEPS_NULLS, typed_changes
 from commitlake.pipelines.lake.feeds.writing.merging import (
     ORIGINS_TYPE,
+    REORDERED,
     UNLINKED,
     as_current,
     identity,
@@ -29,6 +30,8 @@ from commitlake.pipelines.lake.feeds.writing.merging import (
     unmerged,
     value_columns,
 )
+from commitlake.pipelines.lake.feeds.writing.overtaken import without_overtaken
+from commitlake.pipelines.lake.feeds.writing.watermarks import stored_watermark, watermark_versions
 from commitlake.pipelines.lake.targets.columns import OFFSET, ORIGINAL_NAME, ORIGINS
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_directory import BASE_VERSION, TableName
@@ -43,15 +46,12 @@ from commitlake.pipelines.lake.targets.rewriting import (
     with_locations,
 )
 from commitlake.pipelines.lake.targets.target import (
-    APP_PREFIX,
     HAS_ERASED_ROWS,
     Target,
     TargetChange,
 )
 
 TABLE_PROPERTY = "commitlake.sourceTable"
-# A position has up to 38 digits, so it takes two transaction versions.
-_WATERMARK = [f"{APP_PREFIX}watermark.{name}" for name in ("high", "low", "time_ms", "stamp", "digest")]
 
 
 @dataclass(frozen=True)
@@ -72,9 +72,7 @@ def stored_plan(name: TableName, table: Target, start: Offset) -> TablePlan:
     """Return a plan that continues from a table's stored rows."""
     if (state := stored_state(table)) is None:
         return TablePlan(start=start)
-    high, low, time_ms, stamp, digest = map(table.version.transaction_version, _WATERMARK)
-    position = SourcePosition((high << 63) + low - 1)
-    applied = Watermark(position, SourceMs(time_ms - 1), Stamp(max(stamp - 1, NEVER)), max(digest - 1, NEVER))
+    applied = stored_watermark(table)
     return TablePlan(state, name, start, applied, applied)
 
 
@@ -85,10 +83,15 @@ def before_round(table: Target) -> Target | None:
     return None if version is None else Target(table.spark, table.uri, version)
 
 
-def changes_of(parsed: DataFrame, plan: TablePlan, definition: Definition) -> DataFrame | None:
+def changes_of(
+    parsed: DataFrame, plan: TablePlan, definition: Definition, earlier: DataFrame | None = None
+) -> DataFrame | None:
+    """Return a plan's typed changes. `earlier` has the messages of `plan.earlier` that `parsed` lacks."""
     if not plan.rows:
         return None
-    return typed_changes(parsed, plan, FORMATS[definition.changes], definition.time_zone or "UTC")
+    feed, zone = FORMATS[definition.changes], definition.time_zone or "UTC"
+    known = parsed if earlier is None else parsed.unionByName(earlier, True)
+    return without_overtaken(typed_changes(parsed, plan, feed, zone), known, plan, feed, zone)
 
 
 def write_table(
@@ -100,18 +103,20 @@ def write_table(
     owner: str,
     this_round: Round,
     ignores_unknown_rows: bool,
+    earlier: DataFrame | None = None,
 ) -> TableOutcome:
     """Apply a plan in one commit, and add to its state the problems that the rows show.
 
     Args:
         base: The table that `plan.base` names.
         ignores_unknown_rows: Whether the log has erased messages, whose rows later messages may change.
+        earlier: As for `changes_of`.
     """
     if base is not None and base.has_erased_rows:
         ignores_unknown_rows, change.versions[HAS_ERASED_ROWS] = True, 1
     outcome = TableOutcome()
     with _cache() as cache:
-        changes = changes_of(parsed, plan, definition)
+        changes = changes_of(parsed, plan, definition, earlier)
         old = _stored_rows(change, plan, base, changes, cache)
         rows = None
         if changes is not None:
@@ -219,9 +224,7 @@ def _commit(change: TargetChange, plan: TablePlan, base: Target | None, this_rou
     table = change.target
     if base is not None and base is not table:
         change.mark_unchecked(base.erasure_mark)
-    mark = plan.watermark
-    marks = (*divmod(mark.position + 1, 2**63), mark.time_ms + 1, mark.stamp + 1, mark.digest + 1)
-    change.versions |= dict(zip(_WATERMARK, marks, strict=True))
+    change.versions |= watermark_versions(plan, Offset(this_round.end.offset))
     change.versions |= {ROUND: this_round.number, BASE_VERSION: table.version.version + 1}
     change.commit(this_round.end)
 
@@ -321,6 +324,8 @@ def _note_findings(rows: DataFrame, plan: TablePlan, ignores_unknown_rows: bool)
                 )
             elif kind == UNLINKED:
                 needs_replay = True
+            elif kind == REORDERED:  # a replay could find the older change without the newer one
+                state.extent.bar_replays_through(max(each.span.last_offset for each in plan.rows))
             elif kind == EARLY_MOVE:
                 state.canal.early_move_stamp = plan.watermark.stamp
             elif kind != problems.UNKNOWN_ROW or not ignores_unknown_rows:

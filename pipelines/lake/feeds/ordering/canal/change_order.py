@@ -53,23 +53,30 @@ def sort_keys(plan: TablePlan) -> list[str]:
     return ["position", "offset", "sequence"]
 
 
+def rank_sql(plan: TablePlan) -> tuple[str, str]:
+    """A queue keeps its order even if Canal's clock goes back."""
+    return "stamp", "lane"
+
+
 def with_turns(rows: DataFrame, plan: TablePlan, same_key: str) -> tuple[DataFrame, list[str]]:
     if "lane" not in columns(plan):
         return rows, []
-    return _with_moves_placed(rows, same_key), ["turn", "tie_rank"]
+    return _with_queues_merged(rows, same_key), ["turn", "tie_rank"]
 
 
-def _with_moves_placed(rows: DataFrame, same_key: str) -> DataFrame:
-    """Order a key's changes by their stamps if one is a key update, which Canal sends to the queue of the new key.
+def _with_queues_merged(rows: DataFrame, same_key: str) -> DataFrame:
+    """Order a key's changes by their stamps if they are in several queues, or if one is a key update.
 
-    Among changes with one stamp, it came first if the key's insertions outnumber its deletions, and otherwise last.
+    A key changes its queue when a broker stops or returns, and a key update goes to the queue of the new key. Among changes
+    with one stamp, a key update came first if the key's insertions outnumber its deletions, and otherwise last.
     """
     by_stamp = f"OVER ({same_key} ORDER BY phase, stamp RANGE BETWEEN"
     tied = f"{by_stamp} CURRENT ROW AND CURRENT ROW)"
+    whole, lane = f"{by_stamp} UNBOUNDED PRECEDING AND UNBOUNDED FOLLOWING)", "IF(is_snapshot, NULL, lane)"
     count = "CASE WHEN is_deletion THEN -1 WHEN expects_row THEN 0 ELSE 1 END"
     rows = rows.selectExpr(
         "*",
-        f"IF(max(is_move) {by_stamp} UNBOUNDED PRECEDING AND UNBOUNDED FOLLOWING), stamp, 0) AS turn",
+        f"IF(max(is_move) {whole} OR min({lane}) {whole} != max({lane}) {whole}, stamp, 0) AS turn",
         f"coalesce(max(is_move) {tied} AND min(lane) {tied} != max(lane) {tied}, false) AS is_tied",
         f"sum({count}) {by_stamp} UNBOUNDED PRECEDING AND CURRENT ROW) > 0 AND max({count}) {tied} > 0 AS is_refilled",
     )

@@ -6,7 +6,8 @@ from commitlake.pipelines.lake.feeds.model import problems
 from commitlake.pipelines.lake.feeds.model.events import Event, RowEvent, StatementEvent, TableEvent
 from commitlake.pipelines.lake.feeds.model.feed_state import Problem
 from commitlake.pipelines.lake.feeds.model.plan import TablePlan
-from commitlake.pipelines.lake.feeds.model.source_table import SourceTable
+from commitlake.pipelines.lake.feeds.model.source_table import SourceTable, Watermark
+from commitlake.pipelines.lake.feeds.model.stamps import may_share_batch
 from commitlake.pipelines.lake.feeds.model.statements import DropTable, RenameTable
 from commitlake.pipelines.lake.feeds.model.units import NEVER, Offset, SourcePosition, Stamp
 from commitlake.pipelines.lake.feeds.ordering.canal.marks import follows_restart
@@ -93,6 +94,24 @@ def note_rows(plan: TablePlan, event: RowEvent) -> None:
     own.lanes = sorted({*own.lanes, event.lane})
     if span.last_position >= plan.watermark.position:
         plan.watermark.digest = event.last_digest
+
+
+def rank(mark: Watermark) -> int:
+    return mark.stamp
+
+
+def is_overtaken(plan: TablePlan, event: RowEvent, mark: Watermark) -> bool:
+    """Canal chooses among the queues that are available, so a key can change its queue between any two batches."""
+    stamp = event.span.first_stamp
+    return (
+        plan.state.canal.has_several_queues
+        and 0 < stamp < mark.stamp
+        and not may_share_batch(stamp, mark.stamp)
+    )
+
+
+def as_applied(plan: TablePlan, event: RowEvent) -> RowEvent:
+    return event
 
 
 def rewind(state: SourceTable, lost_from: Offset) -> None:

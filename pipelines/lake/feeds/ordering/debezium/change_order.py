@@ -37,6 +37,10 @@ def sort_keys(plan: TablePlan) -> list[str]:
     return ["position - row" if "row" in columns(plan) else "position", "offset", "sequence"]
 
 
+def rank_sql(plan: TablePlan) -> tuple[str, str]:
+    return sort_keys(plan)[0], "offset"
+
+
 def with_turns(rows: DataFrame, plan: TablePlan, same_key: str) -> tuple[DataFrame, list[str]]:
     return rows, []
 

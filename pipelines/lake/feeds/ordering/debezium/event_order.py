@@ -9,9 +9,9 @@ from commitlake.pipelines.lake.feeds.model import problems
 from commitlake.pipelines.lake.feeds.model.events import Event, RowEvent, StatementEvent, TableEvent
 from commitlake.pipelines.lake.feeds.model.feed_state import Problem
 from commitlake.pipelines.lake.feeds.model.plan import TablePlan
-from commitlake.pipelines.lake.feeds.model.source_table import SourceTable
+from commitlake.pipelines.lake.feeds.model.source_table import SourceTable, Watermark
 from commitlake.pipelines.lake.feeds.model.units import NEVER, Offset, Stamp
-from commitlake.pipelines.lake.feeds.ordering.debezium.restarts import with_eras
+from commitlake.pipelines.lake.feeds.ordering.debezium.restarts import in_era, with_eras
 from commitlake.pipelines.lake.feeds.ordering.groups import with_plans
 from commitlake.pipelines.lake.targets.feed_directory import TableName
 
@@ -87,6 +87,18 @@ def note_source(state: SourceTable, event: TableEvent) -> None:
 
 def note_rows(plan: TablePlan, event: RowEvent) -> None:
     """The watermark has all that later records are compared with."""
+
+
+def rank(mark: Watermark) -> int:
+    return mark.position
+
+
+def is_overtaken(plan: TablePlan, event: RowEvent, mark: Watermark) -> bool:
+    return event.has_positions and event.span.first_position < mark.position
+
+
+def as_applied(plan: TablePlan, event: RowEvent) -> RowEvent:
+    return in_era(event, plan.state.debezium.restarts)
 
 
 def rewind(state: SourceTable, lost_from: Offset) -> None:
