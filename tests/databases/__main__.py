@@ -48,7 +48,9 @@ def replay_cases(options):
     spark, failed = session("commitlake replay"), []
     for case in options.cases:
         directory, started = Path(tempfile.mkdtemp(prefix="commitlake-replay-")), time.monotonic()
-        outcome = replay(spark, directory, *_parse(case), options.rounds, options.rebuild)
+        outcome = replay(
+            spark, directory, *_parse(case), options.rounds, options.rebuild, has_outage=options.outage
+        )
         print(f"== {case}: {time.monotonic() - started:.0f} s, in {directory}")
         for stage, verdicts in outcome.verdicts.items():
             same = stage != "rounds" and verdicts == outcome.verdicts["rounds"]
@@ -85,6 +87,7 @@ def main():
     add = command("replay", replay_cases, "replay recordings, and print a verdict per table")
     add("cases", nargs="+", help=CASE)
     add("--rounds", type=int, default=5, help="rounds of sync (default: 5)")
+    add("--outage", action="store_true", help="stop a broker for two rounds, as the tests do for odd seeds")
     add("--no-rebuild", dest="rebuild", action="store_false", help="skip the rebuild at the end")
     add = command("record", record, "run scenarios live")
     add("names", nargs="+", help="a probe, or mysql-SEED or postgres-SEED")

@@ -9,12 +9,12 @@ from collections import Counter, defaultdict
 REPLACES_ROWS = ("TRUNCATE", "RENAME", "ERASE")
 
 
-def unprovable_tables(recording, routing):
+def unprovable_tables(recording, routing, has_outage=False):
     """Return, by table, why it need only be equal or reported. Every other table must be equal and `ok`."""
     reasons = dict(recording.unprovable)
     if recording.tool.startswith("canal"):
         messages = recording.routings[routing]
-        reasons |= _repeated_without_key(messages)
+        reasons |= _repeated_without_key(messages) | (_without_key(messages) if has_outage else {})
         together = defaultdict(list)
         for each in messages:
             together[each.batch].append(each)
@@ -80,6 +80,13 @@ def _unordered_keys(group):
                 queues[message.table, *(image[name] for name in names)].add(message.queue)
     reason = "changes of one key share a batch, but not a queue"
     return {table: reason for (table, *key), used in queues.items() if key and len(used) > 1}
+
+
+def _without_key(messages):
+    reason = (
+        "without a key, a deletion that overtakes its row looks like that of a row which predates the feed"
+    )
+    return {each.table: reason for each in messages if each.rows and not each.payload["pkNames"]}
 
 
 def _repeated_without_key(messages):

@@ -1,13 +1,12 @@
 """Deliver a recording to fake brokers, run `sync` in rounds, and judge the tables by the database's contents."""
 
-import zlib
 from collections import Counter
 from dataclasses import dataclass, replace
 from unittest.mock import patch
 
 from commitlake import PartialFailureError, Store
 from tests.brokers.remoting.fake_cluster import fake_cluster
-from tests.databases.delivery import cut_into_rounds, stored_order
+from tests.databases.delivery import Outage, cut_into_rounds, queue_count, stored_order
 from tests.databases.doubts import doubtful_tables, unprovable_tables
 from tests.lake.feeds.recordings import comparable
 from tests.lake.marking import marking_small_tables, scan
@@ -64,13 +63,26 @@ class Outcome:
 
 # Skip each operation's commit to job_runs, which has its own tests.
 @patch("commitlake.api.run.record_run", lambda *_: None)
-def replay(spark, directory, recording, routing, seed, rounds=ROUNDS, rebuild=True, deletion_vectors=False):
+def replay(
+    spark,
+    directory,
+    recording,
+    routing,
+    seed,
+    rounds=ROUNDS,
+    rebuild=True,
+    deletion_vectors=False,
+    has_outage=False,
+):
     store, lake = Store(spark, str(directory / "store")), directory / "lake"
     feed = lake / recording.tool
     with fake_cluster() as cluster, marking_small_tables(deletion_vectors):
-        for messages in cut_into_rounds(stored_order(recording.routings[routing], seed), seed, rounds):
+        parts = cut_into_rounds(stored_order(recording.routings[routing], seed), seed, rounds)
+        outage = Outage.during(parts, seed) if has_outage else Outage()
+        for number, messages in enumerate(parts):
             for each in messages:
-                _store(cluster, each, _queue_count(routing))
+                _store(cluster, each, queue_count(routing), outage)
+            cluster.advertised = {f"broker-{outage.broker}": None} if number in outage.rounds else {}
             _despite_stopped_tables(
                 store.sync,
                 cluster.address,
@@ -85,7 +97,7 @@ def replay(spark, directory, recording, routing, seed, rounds=ROUNDS, rebuild=Tr
     verdicts = {}
     for stage in ("rounds", "rebuild")[: 1 + rebuild]:
         result = _despite_stopped_tables(store.materialize, to=str(feed), rebuild=stage == "rebuild")
-        verdicts[stage] = judge(recording, routing, feed, result.tables or ())
+        verdicts[stage] = judge(recording, routing, feed, result.tables or (), has_outage)
     return Outcome(verdicts, _store_errors(store))
 
 
@@ -103,7 +115,12 @@ def replay_together(spark, directory, recordings, routing, seed, rounds):
         for parts in zip(*schedules, strict=True):
             for number, messages in enumerate(parts):
                 for each in messages:
-                    _store(cluster, replace(each, topic=f"r{number}-{each.topic}"), _queue_count(routing))
+                    _store(
+                        cluster,
+                        replace(each, topic=f"r{number}-{each.topic}"),
+                        queue_count(routing),
+                        Outage(),
+                    )
             store.archive(cluster.address, all_topics=True)
             for number, each in enumerate(recordings):
                 results[each.name] = _despite_stopped_tables(
@@ -125,10 +142,6 @@ def _store_errors(store):
     return [f"validate: {failure}"] if failure else []
 
 
-def _queue_count(routing):
-    return 4 if routing.endswith(("by-key", "by-table")) else 1
-
-
 def _despite_stopped_tables(operation, *arguments, **options):
     try:
         return operation(*arguments, **options)
@@ -136,19 +149,22 @@ def _despite_stopped_tables(operation, *arguments, **options):
         return error.result
 
 
-def _store(cluster, message, queues):
+def _store(cluster, message, queues, outage):
     """Spread the queues over both brokers, whose offsets cannot be compared."""
-    first = zlib.crc32(message.topic.encode()) % 2
-    cluster.create(message.topic, max(queues // 2, 1), "ab" if queues > 1 else "ab"[first])
-    broker = (cluster.a, cluster.b)[(first + message.queue) % 2]
-    broker.add(message.topic, message.queue // 2, message.body, stored_ms=message.sent_ms)
+    name, queue = outage.place(message, queues)
+    cluster.create(message.topic, max(queues // 2, 1), "ab" if queues > 1 else name)
+    broker = getattr(cluster, name)
+    broker.add(message.topic, queue, message.body, stored_ms=message.sent_ms)
     if message.key:
-        broker.queues[message.topic, message.queue // 2][-1].properties += f"KEYS\x01{message.key}\x02"
+        broker.queues[message.topic, queue][-1].properties += f"KEYS\x01{message.key}\x02"
 
 
-def judge(recording, routing, feed, results):
+def judge(recording, routing, feed, results, has_outage=False):
     """Return a verdict for each table of the database or the lake. A table that `results` omits has no problem."""
-    reported, unprovable = {each.table: each for each in results}, unprovable_tables(recording, routing)
+    reported, unprovable = (
+        {each.table: each for each in results},
+        unprovable_tables(recording, routing, has_outage),
+    )
     paths = {".".join(log.parent.relative_to(feed).parts): log.parent for log in feed.glob("*/**/_delta_log")}
     paths = {name: path for name, path in paths.items() if not name.startswith("_")}
     verdicts, doubtful = [], doubtful_tables(recording, routing)

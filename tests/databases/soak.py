@@ -22,7 +22,14 @@ def soak_databases(spark, directory, seed, failing_to=DIRECTORY):
         recording.save(directory)
         for routing in recording.routings:
             print(f"Replaying {recording.name}:{routing}:{seed}", file=sys.stderr)
-            outcome = replay(spark, directory / f"{recording.name}-{routing}", recording, routing, seed)
+            outcome = replay(
+                spark,
+                directory / f"{recording.name}-{routing}",
+                recording,
+                routing,
+                seed,
+                has_outage=seed % 2 == 1,
+            )
             violations += [f"{recording.name}:{routing}:{seed} {each}" for each in outcome.violations]
             replays += 1
             if outcome.violations:

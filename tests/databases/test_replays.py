@@ -27,7 +27,10 @@ def seeded_cases():
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "routing"), list(seeded_cases()))
 def test_seed(spark, tmp_path, name, routing):
-    violations = replay(spark, tmp_path, Recording.load(name), routing, SEEDED[name]).violations
+    seed = SEEDED[name]
+    violations = replay(
+        spark, tmp_path, Recording.load(name), routing, seed, has_outage=seed % 2 == 1
+    ).violations
     assert not violations, "\n".join(violations)
 
 
