@@ -14,7 +14,7 @@ from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.time_limit import time_limit
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.reading.query import sql as operation
+from commitlake.pipelines.lake import sql as operation
 from commitlake.pipelines.reading.query.encoding import CsvEncoder
 from commitlake.pipelines.reading.query.out_file import expect_out_file, file_format, write_rows
 from commitlake.pipelines.storage.views.read_only_sql import sql_errors
@@ -79,7 +79,7 @@ def sql(
         ),
     ] = None,
 ) -> dict[str, Any]:
-    """Run one read-only SQL query over the tables and views."""
+    """Run one read-only SQL query over the store's tables and views, and the lake's tables, such as lake.orders."""
     select_target(run, cluster)
     file = None if out is None else expect_out_file(out)
     format = file_format(file, output) if file else output or "table"

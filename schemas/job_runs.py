@@ -28,6 +28,7 @@ READERS = (
     "report",
     "shell",
     "sql",
+    "tables",
     "tail",
     "ui",
 )

@@ -68,9 +68,13 @@ def test_alert_times_match_the_rules() -> None:
         age = re.search(r"_seconds > (\d+)", condition)
         expected[name] = (held, str(int(held) + (int(age[1]) // 60 if age else 0)))
     page = (PROJECT / "docs" / "monitoring.md").read_text(encoding="utf-8")
-    rows = re.findall(r"(?m)^\| `(Commitlake\w+)` \|.*?\| (\d+)m \| (\d+) minutes \|", page)
+    rows = re.findall(
+        r"(?m)^\| `(Commitlake\w+)` \|.*?\| (\d+)m \| (?:(\d+) days and )?(\d+) minutes \|", page
+    )
     assert len(expected) == rules.count("- alert:")
-    assert {name: (held, total) for name, held, total in rows} == expected
+    assert {
+        name: (held, str(1440 * int(days or 0) + int(minutes))) for name, held, days, minutes in rows
+    } == expected
 
 
 def anchors_of(page: Path) -> set[str]:

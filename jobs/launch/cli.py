@@ -25,7 +25,7 @@ COMMAND_GROUPS = {
     "Produce": ("send", "put_messages", "cancel", "end_transactions"),
     "Scheduled jobs": ("run_cycle", "dispatch", "deliver", "check_transactions", "maintain"),
     "Consume": ("consume", "subscribe", "reset_offsets", "send_back", "redrive"),
-    "Query": ("tail", "query", "sql", "materialize", "register", "shell"),
+    "Query": ("tail", "query", "sql", "tables", "materialize", "register", "shell"),
     "Monitor": ("ui", "report", "metrics", "validate"),
     "RocketMQ cluster": ("sync", "archive", "publish"),
     "Erase": ("erase",),

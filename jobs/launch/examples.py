@@ -26,6 +26,7 @@ EXAMPLES = {
     "export_store": "export_store --store demo/store --to demo/export",
     "query": "query --store demo/store by-key --topic OrderTopic --key order-1042",
     "sql": "sql --store demo/store 'SELECT topic, count(*) FROM messages GROUP BY topic'",
+    "tables": "tables --store demo/store",
     "materialize": "materialize --store demo/store --topic PaymentTopic --to demo/payments",
     "register": "register --store demo/store --database orders",
     "maintain": "maintain --store demo/store --dry-run",

@@ -1,4 +1,4 @@
-"""Print topics, consumer groups and settings as a table or as JSON Lines."""
+"""Print topics, consumer groups, settings and the lake's tables as a table or as JSON Lines."""
 
 import json
 from collections.abc import Iterable, Sequence
@@ -9,6 +9,8 @@ from rich.table import Table
 
 from commitlake.jobs.launch.output import Output, terminal
 from commitlake.jobs.launch.printable import printable
+from commitlake.pipelines.formatting import count, duration, listed, moment, plural
+from commitlake.pipelines.lake.listing import LakeTable
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, is_system_topic, permission_letters
 from commitlake.pipelines.storage.rocketmq.setting_names import OLD_SPELLINGS
@@ -74,6 +76,28 @@ def list_settings(settings: Settings, names: Iterable[str], output: Output, quie
     ]
     _print(output, quiet, ("setting", "value", "given", "description"), lines, objects)
     return len(shown)
+
+
+def list_lake_tables(tables: Sequence[LakeTable], output: Output, quiet: bool) -> None:
+    """Print the tables, and below them each problem once, with the names of the tables that have it."""
+    heading = ("table", "topic", "status", "rows", "lag", "last proof, UTC")
+    lines = [
+        (each.name, ", ".join(each.topics), each.status, count(each.rows), _lag(each), moment(each.proved_ms))
+        for each in tables
+    ]
+    _print(output, quiet, heading, lines, [each.as_dict() for each in tables])
+    if output == Output.table and not quiet:
+        for problem in dict.fromkeys(each.problem for each in tables if each.problem):
+            names = listed([each.name for each in tables if each.problem == problem])
+            terminal().print(
+                printable(f"{names}: {problem}"), soft_wrap=True
+            )  # keep commands whole for copying
+
+
+def _lag(table: LakeTable) -> str:
+    if not table.lag_messages:
+        return count(table.lag_messages)
+    return f"{plural(table.lag_messages, 'message')}, {duration(1000 * (table.lag_seconds or 0))}"
 
 
 def _describe_inactive(name: str) -> str:

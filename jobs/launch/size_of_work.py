@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from commitlake.pipelines.monitoring.execution.locations import text_values
+from commitlake.pipelines.reading.query.lake_references import may_name_lake
 from commitlake.pipelines.uris import local_path
 
 # Up to this size, code generation and JIT optimization gain nothing.
@@ -21,7 +22,7 @@ SMALL_BYTES = 16 * 1024 * 1024
 # Up to this size, a job that scans the store once is fastest with generated code but without the C2 compiler.
 MODERATE_BYTES = 512 * 1024 * 1024
 # Jobs that scan the store once.
-SINGLE_SCAN_JOBS = frozenset(("sql",))
+SINGLE_SCAN_JOBS = frozenset(("sql", "tables"))
 # Jobs that read a few files regardless of the size of the store.
 LOOKUP_JOBS = frozenset(
     (
@@ -84,6 +85,10 @@ def _is_within(limit: int, job: str, store_uri: str, options: Mapping[str, Any])
     )
     # Stdin, a glob, stores named in a file, or a live cluster's backlog.
     if is_unsized or options.get("cluster") or job in ("archive", "sync"):
+        return False
+    if job == "sql" and may_name_lake(
+        options.get("statement") or ""
+    ):  # its tables outlive the store's messages
         return False
     named = text_values(options.values())
     places = [local_path(value) if _URI.match(value) else value for value in (store_uri, *named)]

@@ -5,9 +5,14 @@ deletes no data.
 """
 
 import hashlib
+import math
 import re
+import zlib
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from urllib.parse import unquote
+
+from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.spark_internals.jvm import innermost_text
 from commitlake.pipelines.errors import StoreError, with_period
@@ -23,6 +28,20 @@ Sources = Mapping[str, Sequence[str]]
 
 # Hive allows 128, and the suffix takes 9.
 _MAX_CHARACTERS = 119
+# File systems allow 255 bytes, and a dead-letter topic's name can be that long.
+_MAX_DIRECTORY_CHARACTERS = 200
+
+
+def directory_names(topic: str) -> tuple[str, str]:
+    """Return the directory that `sync` usually gives a topic, and the one that it gets if that is taken.
+
+    Engines decode `%` in paths and skip names that start with `_`, so neither is used.
+
+    >>> directory_names("%DLQ%shipping")[0], directory_names("Orders")
+    ('DLQ_shipping', ('Orders', 'Orders_e283f8d8'))
+    """
+    name = re.sub(r"[^A-Za-z0-9_-]", "_", topic).lstrip("_-")[:_MAX_DIRECTORY_CHARACTERS] or "topic"
+    return name, f"{name}_{zlib.crc32(topic.encode()):08x}"
 
 
 def catalog_names(source: Sequence[str]) -> tuple[str, ...]:
@@ -35,6 +54,24 @@ def catalog_names(source: Sequence[str]) -> tuple[str, ...]:
     name = re.sub("[^a-z0-9_]", "_", text.lower()).lstrip("_")[:_MAX_CHARACTERS] or "table"
     unique = f"{name}_{hashlib.sha256(chr(0).join(source).encode()).hexdigest()[:8]}"
     return (name, unique) if text.isascii() else (unique,)
+
+
+def in_naming_order(spark: SparkSession, sources: Sources) -> list[str]:
+    """Sort tables' locations so that of those which want one name, the first to arrive gets it. Only those are opened.
+
+    A later table therefore takes no name away, and a catalog agrees with `sql`, which has no record of earlier names.
+    """
+    wanted = Counter(catalog_names(source)[0] for source in sources.values())
+
+    def arrival(uri: str) -> float:
+        if wanted[catalog_names(sources[uri])[0]] == 1:
+            return 0
+        if uri.endswith(directory_names(sources[uri][0])[1]):  # another topic had taken the usual directory
+            return math.inf
+        version = Target(spark, uri).version
+        return version.metadata.get("createdTime", 0) if version.exists else math.inf
+
+    return sorted(sorted(sources), key=arrival)
 
 
 def choose_name(source: Sequence[str], uri: str, entries: Mapping[str, str | None]) -> str | None:
@@ -83,7 +120,7 @@ class LakeCatalog:
             return
         try:
             entries = self._entries()
-            for uri in missing:
+            for uri in in_naming_order(self._context.spark, {uri: sources[uri] for uri in missing}):
                 if (name := choose_name(sources[uri], uri, entries)) is not None:
                     self._add(name, uri, sources[uri], entries)
         except Exception as failure:

@@ -7,9 +7,14 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import describe_failure
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState
-from commitlake.pipelines.lake.feeds.model.problems import FeedLocation, TableProblems, table_problems
+from commitlake.pipelines.lake.feeds.model.problems import (
+    FeedLocation,
+    TableProblems,
+    listed_tables,
+    table_problems,
+)
 from commitlake.pipelines.lake.targets.feed_directory import is_feed, open_registered
-from commitlake.pipelines.lake.targets.position import truncated_to
+from commitlake.pipelines.lake.targets.position import Position, truncated_to
 from commitlake.pipelines.lake.targets.registry import Registration, own_registrations
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.store.row_filter import between
@@ -27,6 +32,7 @@ class TargetStatus:
         problem: Why its position is unknown, if it is.
         is_feed: Whether `uri` is the directory of a change feed.
         table_problems: Why tables of that feed may differ from their sources. Only its first topic has them.
+        proofs: The name of each table of that feed that has a proof, and its time. Only its first topic has them.
     """
 
     uri: str
@@ -36,12 +42,13 @@ class TargetStatus:
     problem: str | None = None
     is_feed: bool = False
     table_problems: tuple[TableProblems, ...] = ()
+    proofs: tuple[tuple[str, int], ...] = ()
 
 
 def target_statuses(snapshot: Snapshot) -> list[TargetStatus]:
     """Return the status of each registered target, except those that another store has taken over. Never raises for one."""
     return [
-        replace(status, topic=topic, table_problems=() if index else status.table_problems)
+        replace(status, topic=topic, table_problems=(), proofs=()) if index else replace(status, topic=topic)
         for registration in own_registrations(snapshot)
         if (status := _status(snapshot, registration)) is not None
         for index, topic in enumerate(registration.topics)
@@ -66,6 +73,13 @@ def backlogs(snapshot: Snapshot, statuses: Sequence[TargetStatus]) -> list[tuple
     return [found.get((each.topic, each.next_offset), (0, None)) for each in statuses]
 
 
+def resumes_at(snapshot: Snapshot, position: Position) -> int:
+    """Return a target's offset, or the lower one at which the log has been truncated since."""
+    cuts = [(row.append_seq, row.physical_offset) for row in snapshot.rows(CUTS)]
+    truncated_from = truncated_to(position, cuts, snapshot.transaction_version(COMMITLOG))
+    return position.offset if truncated_from is None else truncated_from
+
+
 def _status(snapshot: Snapshot, registration: Registration) -> TargetStatus | None:
     uri, topic = registration.uri, registration.topic
     try:
@@ -77,14 +91,15 @@ def _status(snapshot: Snapshot, registration: Registration) -> TargetStatus | No
         position = target.position
     except Exception as failure:
         return TargetStatus(uri, topic, problem=f"it cannot be read ({describe_failure(failure)})")
-    append_seq = snapshot.transaction_version(COMMITLOG)
-    truncated_from = truncated_to(
-        position, [(row.append_seq, row.physical_offset) for row in snapshot.rows(CUTS)], append_seq
-    )
-    offset = position.offset if truncated_from is None else truncated_from
+    offset = resumes_at(snapshot, position)
     if not is_feed(target):
         return TargetStatus(uri, topic, bool(target.definition.upsert_key), offset)
     state = FeedState.of(target)
     described = table_problems(state, target.definition, FeedLocation(snapshot.store.uri, uri))
     needed = 0 if state.awaits_replay else state.needed_from(offset)  # a replay reads the whole log
-    return TargetStatus(uri, topic, True, needed, is_feed=True, table_problems=described)
+    proofs = tuple(
+        (".".join(name), state.proved_ms[name])
+        for name in listed_tables(state, target.definition)
+        if name in state.proved_ms and not state.tables[name].is_dropped
+    )
+    return TargetStatus(uri, topic, True, needed, is_feed=True, table_problems=described, proofs=proofs)

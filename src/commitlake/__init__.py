@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from commitlake.pipelines.errors import CommitConflictError as CommitConflictError
     from commitlake.pipelines.errors import StoreError as StoreError
     from commitlake.pipelines.errors import TableMissingError as TableMissingError
+    from commitlake.pipelines.lake.listing import LakeTable as LakeTable
+    from commitlake.pipelines.lake.listing import TablesResult as TablesResult
     from commitlake.pipelines.lake.targets.result import FeedTable as FeedTable
     from commitlake.pipelines.lake.targets.result import MaterializeResult as MaterializeResult
     from commitlake.pipelines.maintenance.erase.operation import EraseResult as EraseResult
@@ -111,6 +113,8 @@ _MODULE_OF = {
     "TailResult": "pipelines.reading.query.tail",
     "MetricsResult": "pipelines.monitoring.metrics.operation",
     "MaterializeResult": "pipelines.lake.targets.result",
+    "TablesResult": "pipelines.lake.listing",
+    "LakeTable": "pipelines.lake.listing",
     "FeedTable": "pipelines.lake.targets.result",
     "RegisterResult": "pipelines.reading.query.catalog",
     "MetadataChangeResult": "pipelines.storage.metadata.operation",

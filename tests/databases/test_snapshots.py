@@ -192,8 +192,8 @@ loading.Loader._put = lambda *arguments: (put(*arguments), pathlib.Path({str(tmp
                 if job.is_idle() and not statements and not problems(store, lake):
                     if not requests:
                         break
-                    (table,) = store.materialize(to=str(lake / "canal"), reload=requests.pop()).tables
-                    assert table.code == "FEED_RELOAD_PENDING"
+                    tables = store.materialize(to=str(lake / "canal"), reload=requests.pop()).tables
+                    assert [each.code for each in tables if each.code] == ["FEED_RELOAD_PENDING"]
                 time.sleep(0.2)
             else:
                 pytest.fail(capfd.readouterr().err)

@@ -61,7 +61,7 @@ def test_large_feed_table_waits_while_the_others_continue(harness, monkeypatch, 
     complete = change(2, spacing=spaced).next_offset
     for key in (3, 4):
         result = change(key, spacing=spaced)
-        assert [(each.table, each.status) for each in result.tables] == [("shop.u", "ok")]
+        assert [(each.status, each.written) for each in result.tables] == [("ok", 0), ("ok", 1)]
         assert (result.errors, result.next_offset) == ((), complete)
     assert (len(feed.rows()), len(feed.rows("shop/u"))) == (2, 4)
     (status,) = target_statuses(feed.harness.store.snapshot())

@@ -2,10 +2,10 @@
 
 The check uses the parsed plan, because analysis already evaluates the functions in VALUES and LIMIT. Nodes must be on an
 allowlist, so syntax from a later Spark is rejected until it is reviewed. Relies on Catalyst's private `parsePlan`,
-`parseExpression`, node classes and ExpressionInfo groups.
+`parseExpression`, node classes, their `origin` and ExpressionInfo groups.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -92,6 +92,19 @@ class ReferencedRelations:
     kinds: frozenset[str] = field(default=frozenset(), compare=False)
 
 
+@dataclass(frozen=True)
+class QueryNames:
+    """The names in a query's text.
+
+    Attributes:
+        qualified: The parts of each dotted name of a relation, column or `*`, by the index of its first character.
+        cte_names: The lowercase names of its common table expressions, in any scope.
+    """
+
+    qualified: Mapping[int, list[str]]
+    cte_names: frozenset[str]
+
+
 def reads_of_query(spark: SparkSession, statement: str) -> ReferencedRelations:
     """Return the relations that a query reads.
 
@@ -107,6 +120,28 @@ def reads_of_expression(spark: SparkSession, expression: str) -> ReferencedRelat
     return _reads_of(spark, java_session(spark).sessionState().sqlParser().parseExpression(expression))
 
 
+def names_in_query(spark: SparkSession, statement: str) -> QueryNames:
+    """Find the names in a query that `reads_of_query` has accepted. Text in literals and comments is not among them."""
+    qualified: dict[int, list[str]] = {}
+    cte_names: set[str] = set()
+    for node, kind, _ in _nodes(java_session(spark).sessionState().sqlParser().parsePlan(statement)):
+        if kind == "UnresolvedWith":
+            cte_names |= {str(each.productElement(0)).lower() for each in _elements(node.cteRelations())}
+        elif len(parts := _name_parts(node, kind)) > 1 and (start := node.origin().startIndex()).isDefined():
+            qualified[int(start.get())] = parts
+    return QueryNames(qualified, frozenset(cte_names))
+
+
+def _name_parts(node: Any, kind: str) -> list[str]:
+    if kind == "UnresolvedRelation":
+        return _texts(node.multipartIdentifier())
+    if kind == "UnresolvedAttribute":
+        return _texts(node.nameParts())
+    if kind in ("UnresolvedStar", "UnresolvedStarExceptOrReplace"):
+        return [part for target in _elements(node.target()) for part in _texts(target)]
+    return []
+
+
 def is_too_deep(failure: BaseException) -> bool:
     """Return whether a failure is a JVM stack overflow, which deeply nested SQL causes."""
     return any(is_java(cause, "java.lang.StackOverflowError") for cause in java_causes(failure))
@@ -115,20 +150,8 @@ def is_too_deep(failure: BaseException) -> bool:
 def _reads_of(spark: SparkSession, root: Any) -> ReferencedRelations:
     relations: set[str] = set()
     kinds: set[str] = set()
-    # Iterative, because the JVM's parser accepts nesting beyond Python's recursion limit.
-    pending: list[tuple[Any, frozenset[str]]] = [(root, frozenset())]
-    while pending:
-        node, cte_names = pending.pop()
-        if not isinstance(node, JavaObject):
-            continue
-        if not is_java(node, _TREE_NODE):
-            pending += [(inner, cte_names) for inner in _elements(node)]
-            continue
-        kind = _expect_known(node)
+    for node, kind, cte_names in _nodes(root):
         kinds.add(kind)
-        if kind == "UnresolvedWith":
-            pending += _queries_of_with(node, cte_names)
-            continue
         if kind == "UnresolvedRelation":
             name = ".".join(_texts(node.multipartIdentifier()))
             if name.lower() not in cte_names:
@@ -139,8 +162,26 @@ def _reads_of(spark: SparkSession, root: Any) -> ReferencedRelations:
             _expect_function(spark, [str(node.name().unquotedString())])
         elif kind == "UnresolvedTableValuedFunction":
             _expect_table_function(_texts(node.name()))
-        pending += [(inner, cte_names) for inner in _fields(node)]
     return ReferencedRelations(frozenset(relations), frozenset(kinds))
+
+
+def _nodes(root: Any) -> Iterator[tuple[Any, str, frozenset[str]]]:
+    """Yield each parsed node with its class name and the CTE names in scope. Raises the error of `_expect_known`."""
+    # Iterative, because the JVM's parser accepts nesting beyond Python's recursion limit.
+    pending: list[tuple[Any, frozenset[str]]] = [(root, frozenset())]
+    while pending:
+        node, cte_names = pending.pop()
+        if not isinstance(node, JavaObject):
+            continue
+        if not is_java(node, _TREE_NODE):
+            pending += [(inner, cte_names) for inner in _elements(node)]
+            continue
+        kind = _expect_known(node)
+        yield node, kind, cte_names
+        if kind == "UnresolvedWith":
+            pending += _queries_of_with(node, cte_names)
+        else:
+            pending += [(inner, cte_names) for inner in _fields(node)]
 
 
 def _expect_known(node: Any) -> str:

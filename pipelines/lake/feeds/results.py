@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from commitlake.pipelines.errors import StoreError, describe_failure
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.feeds.model import problems
-from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState, Problem, is_selected
+from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState, Problem
 from commitlake.pipelines.lake.feeds.model.notices import (
     awaits_load,
     load_notices,
@@ -39,17 +39,15 @@ def feed_result(
     totals: RefreshTotals,
     offset: int,
 ) -> MaterializeResult:
-    """List the tables that changed or have a problem, and warn about the problems that are new."""
+    """List each table with its status, and warn about the problems that are new."""
     tables, errors, at = [], [], problems.FeedLocation(context.store.uri, uri)
     for warning in new_problem_warnings(before, state, definition, at):
         context.warn(warning)
     for warning in unattributed_warnings(before, state, definition, at):
         context.warn(warning)
     affected = problems.problems_by_table(state, definition)
-    for name, entry in sorted(state.tables.items()):
-        found = affected.get(name, [])
-        if not is_selected(name, definition.tables) or not (found or name in totals.written):
-            continue
+    for name in problems.listed_tables(state, definition):
+        entry, found = state.tables[name], affected.get(name, [])
         table = FeedTable(".".join(name), table_uri(uri, name), problems.status_of(entry, found))
         table = replace(table, written=totals.written[name], deleted=totals.deleted[name])
         if found:

@@ -49,7 +49,7 @@ class MaterializeResult(OperationResult):
         next_offset: The physical offset up to which all these targets are complete. None without targets.
         failed_targets: Targets that could not be refreshed. Only `run_cycle` returns this instead of raising.
         errors: The error of each of those.
-        tables: The tables of change feeds that changed or have a problem. None without feeds. A feed counts as one target,
+        tables: Each table of the change feeds, whether or not it changed. None without feeds. A feed counts as one target,
             and each of its stopped tables as a failed one.
         target_errors: By location, the `errors` of whole targets, as opposed to stopped tables.
     """

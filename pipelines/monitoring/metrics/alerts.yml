@@ -55,7 +55,7 @@ groups:
       # Idle runs are not recorded and so cannot clear a failure. It expires after an hour instead.
       - alert: CommitlakeJobFailing
         expr: >-
-          time() - commitlake_job_last_failure_timestamp_seconds{job_name!~"sql|query|tail|report|doctor|shell"} < 3600
+          time() - commitlake_job_last_failure_timestamp_seconds{job_name!~"sql|tables|query|tail|report|doctor|shell"} < 3600
           unless commitlake_job_last_success_timestamp_seconds > commitlake_job_last_failure_timestamp_seconds
         for: 10m
         labels:
@@ -83,7 +83,18 @@ groups:
         annotations:
           summary: >-
             The table {{ $labels.table }} in {{ $labels.target }} is {{ $labels.status }}, and may differ from its source.
-            Run commitlake report for the cause and the remedy.
+            Run commitlake tables for the cause and the remedy.
+
+      # A table that was never verified has no sample, so this is silent without verification.
+      - alert: CommitlakeFeedTableUnproved
+        expr: time() - commitlake_feed_table_last_proof_timestamp_seconds > 604800
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The table {{ $labels.table }} in {{ $labels.target }} was last proved to equal its database over a week ago.
+            Check that it is still being verified.
 
       # The count cannot be used: a loss usually follows an outage, so there is no earlier sample to compare it with.
       - alert: CommitlakeMessagesLost

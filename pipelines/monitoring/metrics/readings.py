@@ -59,6 +59,7 @@ class StoreReadings:
         erasures: The number of incomplete erasures, and the time at which the oldest was requested.
         archive_losses: Rows of (topic, number of messages lost upstream, the time when that was last noticed or None).
         feed_tables: Rows of (feed's URI, table, status, number of problems) for the tables that have any.
+        proofs: Rows of (feed's URI, table, time of its last proof) for the tables that have one.
     """
 
     read_ms: int
@@ -74,6 +75,7 @@ class StoreReadings:
     erasures: Backlog = Backlog()
     archive_losses: Sequence[tuple] = ()
     feed_tables: Sequence[tuple] = ()
+    proofs: Sequence[tuple[str, str, int]] = ()
 
 
 def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
@@ -127,6 +129,7 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
         feed_tables=[
             (each.uri, one.table, one.status, one.count) for each in statuses for one in each.table_problems
         ],
+        proofs=[(each.uri, *proof) for each in statuses for proof in each.proofs],
     )
 
 

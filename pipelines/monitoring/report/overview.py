@@ -4,8 +4,18 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from commitlake.pipelines.engine.spark_internals.delta_log import is_delta_table
+from commitlake.pipelines.lake.listing import LakeTable, list_tables
 from commitlake.pipelines.lake.status import target_statuses
-from commitlake.pipelines.monitoring.report import failures, log, readers, replicas, targets, upkeep, waiting
+from commitlake.pipelines.monitoring.report import (
+    failures,
+    lake,
+    log,
+    readers,
+    replicas,
+    targets,
+    upkeep,
+    waiting,
+)
 from commitlake.pipelines.monitoring.report.parts import Section
 from commitlake.pipelines.monitoring.report.queries import ReportRows, run_queries
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -56,10 +66,12 @@ def overview(snapshot: Snapshot, now_ms: int, pause: Callable[[], object] | None
     if statuses := target_statuses(snapshot):
         queries.append(targets.lag_query(statuses))
     found |= run_queries(snapshot, queries, pause)
-    return Overview(snapshot.store.uri, now_ms, sections(found, now_ms))
+    if pause is not None:
+        pause()
+    return Overview(snapshot.store.uri, now_ms, sections(found, now_ms, list_tables(snapshot, now_ms)))
 
 
-def sections(found: Mapping[str, ReportRows], now_ms: int) -> list[Section]:
+def sections(found: Mapping[str, ReportRows], now_ms: int, tables: Sequence[LakeTable] = ()) -> list[Section]:
     """Build the sections from the query results, in display order."""
     ordered = [
         log.glance(found, now_ms),
@@ -73,6 +85,8 @@ def sections(found: Mapping[str, ReportRows], now_ms: int) -> list[Section]:
     ordered.append(upkeep.retention(found, now_ms))
     if upkeep.NEWEST_VALIDATION.name in found:
         ordered.append(upkeep.quality(found, now_ms))
+    if tables:
+        ordered.append(lake.lake(tables))
     if targets.NAME in found:
         ordered.append(targets.targets(found, now_ms))
     if replicas.REPLICAS.name in found:

@@ -45,6 +45,7 @@ class ReportTable:
     """A sortable, filterable table in the HTML report.
 
     Attributes:
+        query: The name of the SQL query behind its rows, or None if they come from elsewhere.
         note: Tells the reader if rows were left out.
         is_folded: Whether it is hidden until the reader opens it.
     """
@@ -52,7 +53,7 @@ class ReportTable:
     title: str
     columns: Sequence[ReportColumn]
     rows: Sequence[Mapping[str, Any]]
-    query: str
+    query: str | None
     note: str = ""
     is_folded: bool = False
 

@@ -76,6 +76,11 @@ class QuerySession:
         self._topic_view_names = topic_view_names
         self._registered: dict[str, bool] = {}  # by name: whether it decompresses
 
+    @property
+    def spark(self) -> SparkSession:
+        """The session whose settings apply to the parsing of a statement."""
+        return self._spark
+
     def rows(self, statement: str) -> DataFrame:
         """Plan one query. Raises BadInput if it is invalid, is not read-only or reads anything outside the store."""
         for name in sorted(expect_query(self._spark, statement)):
@@ -98,7 +103,7 @@ class QuerySession:
         if (rows := self._topic_view(name.lower())) is None:
             hint = nearest(name.lower(), [*RELATIONS, *self._topic_view_names()])
             advice = (
-                "Query other tables, such as a lake's, with a Spark session or another engine"
+                "The lake's tables are named lake.NAME. Query other tables with a Spark session or another engine"
                 if "." in name
                 else "A topic has a view once it has a body schema"
             )

@@ -1,11 +1,10 @@
 """Choose the directory of each topic's table, and of the change feeds, in the lake."""
 
-import re
-import zlib
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
+from commitlake.pipelines.lake.catalog import directory_names
 from commitlake.pipelines.lake.feeds.known_formats import FORMATS
 from commitlake.pipelines.lake.targets.locations import resolve
 from commitlake.pipelines.lake.targets.registry import Registration, own_registrations
@@ -15,20 +14,6 @@ from commitlake.pipelines.storage.store.lock import is_same_directory
 
 # The formats of change feeds. All topics of one format share a directory of this name.
 FEED_FORMATS = tuple(FORMATS)
-# File systems allow 255 bytes, and a dead-letter topic's name can be that long.
-_MAX_CHARACTERS = 200
-
-
-def directory_names(topic: str) -> tuple[str, str]:
-    """Return a topic's usual directory, and the one that it gets if that is taken.
-
-    Engines decode `%` in paths and skip names that start with `_`, so neither is used.
-
-    >>> directory_names("%DLQ%shipping")[0], directory_names("Orders")
-    ('DLQ_shipping', ('Orders', 'Orders_e283f8d8'))
-    """
-    name = re.sub(r"[^A-Za-z0-9_-]", "_", topic).lstrip("_-")[:_MAX_CHARACTERS] or "topic"
-    return name, f"{name}_{zlib.crc32(topic.encode()):08x}"
 
 
 def choose_directory(topic: str, existing: Collection[str], topic_in: Callable[[str], str | None]) -> str:

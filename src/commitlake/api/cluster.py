@@ -4,11 +4,11 @@ from inspect import BoundArguments
 
 from commitlake.api.method import OperationMethod
 from commitlake.api.run import LibraryRun
+from commitlake.pipelines.lake.sql import sql
 from commitlake.pipelines.monitoring.metrics.operation import metrics
 from commitlake.pipelines.reading.query.catalog import register
 from commitlake.pipelines.reading.query.cluster import StoreCluster
 from commitlake.pipelines.reading.query.operation import query
-from commitlake.pipelines.reading.query.sql import sql
 
 
 class Cluster(StoreCluster):

@@ -16,6 +16,8 @@ from commitlake.pipelines.brokers.archive.operation import archive
 from commitlake.pipelines.brokers.export_store.operation import export_store
 from commitlake.pipelines.brokers.import_store.operation import import_store
 from commitlake.pipelines.brokers.publish.operation import publish
+from commitlake.pipelines.lake.listing import tables
+from commitlake.pipelines.lake.sql import sql
 from commitlake.pipelines.maintenance.erase.operation import erase
 from commitlake.pipelines.maintenance.maintain.operation import maintain
 from commitlake.pipelines.maintenance.recovery.backup import backup
@@ -35,7 +37,6 @@ from commitlake.pipelines.monitoring.metrics.operation import metrics
 from commitlake.pipelines.monitoring.report.operation import report
 from commitlake.pipelines.reading.query.catalog import register
 from commitlake.pipelines.reading.query.operation import query
-from commitlake.pipelines.reading.query.sql import sql
 from commitlake.pipelines.reading.query.stream import stream_topic
 from commitlake.pipelines.reading.query.tail import tail
 from commitlake.pipelines.replication.replicate.operation import promote, replicate
@@ -139,6 +140,7 @@ class Store(StoreTables):
     tail = OperationMethod(tail)
     metrics = OperationMethod(metrics)
     materialize = OperationMethod(materialize)
+    tables = OperationMethod(tables)
     register = OperationMethod(register)
     create_topic = OperationMethod(create_topic, job="topics")
     update_topic = OperationMethod(update_topic, job="topics")

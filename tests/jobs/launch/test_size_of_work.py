@@ -71,6 +71,7 @@ def test_file_times_of_a_copied_store_are_not_trusted(store: Path) -> None:
 
 def test_query_of_a_moderate_store_uses_the_quick_compiler(store: Path) -> None:
     assert is_moderate("sql", str(store), {"statement": "SELECT 1"})
+    assert not is_moderate("sql", str(store), {"statement": "SELECT count(*) FROM lake.orders"})
     assert not is_moderate("export_store", str(store), {})
     large(store / "commitlog/segment=0/part.parquet", MODERATE_BYTES + 1)
     assert not is_moderate("sql", str(store), {"statement": "SELECT 1"})

@@ -75,7 +75,7 @@ def test_changes_during_the_read_win(harness, monkeypatch):
 
     # Canal is behind, and sends changes of a row that was deleted before the read.
     feed.append(update(5, "e"), person("DELETE", (5, "e")))
-    assert refresh(feed) == {"shop.t": "ok"}
+    assert refresh(feed) == {"shop.t": "ok", "shop.empty": "ok"}
     assert differences(feed) == [0, 0]
     assert refresh(feed, rebuild=True) == {"shop.t": "ok", "shop.empty": "ok"}
     assert feed.rows() == [(2, "newer"), (4, "newest"), (7, "g")]
@@ -143,7 +143,7 @@ def test_table_that_is_selected_too_late_is_reported(harness, monkeypatch):
     retained = feed.refresh().next_offset
     feed.append(*(person("INSERT", (3, "c"), table=name) for name in ("once", "never")))
     monkeypatch.setattr(FeedLog, "complete_from", lambda *_: retained)
-    found = {each.table: each.code for each in feed.refresh(tables="*").tables}
+    found = {each.table: each.code for each in feed.refresh(tables="*").tables if each.code}
     assert found == dict.fromkeys(("shop.once", "shop.never"), "FEED_ROWS_MISSING")
 
 
@@ -202,4 +202,5 @@ def test_damaged_values_are_reported(harness):
         "gbk": "garbled", "gbk_key": "garbled", "partial": "json", "quoted": "json", "months": "partial_date",
         "packed": "packed",
     }  # fmt: skip
-    assert "shop.gbk" not in refresh(feed, ignore_unreadable=state.tables["shop", "gbk"].problems[0].offset)
+    harmless = state.tables["shop", "gbk"].problems[0].offset
+    assert refresh(feed, ignore_unreadable=harmless)["shop.gbk"] == "ok"

@@ -43,7 +43,10 @@ def test_stopped_table_holds_retention_and_resumes(harness):
     assert [each.next_offset for each in target_statuses(feed.harness.store.snapshot())] == [0]
     version = DeltaTable(f"{feed.to}/shop/t").version()
     result = feed.refresh(time_zone="Asia/Shanghai")
-    assert [(each.table, each.status, each.written) for each in result.tables] == [("shop.z", "ok", 1)]
+    assert [(each.table, each.status, each.written) for each in result.tables] == [
+        ("shop.t", "ok", 0),
+        ("shop.z", "ok", 1),
+    ]
     assert feed.rows("shop/z", ["at"])[0][0].isoformat() == "2026-03-02T12:00:00+00:00"
     assert (DeltaTable(f"{feed.to}/shop/t").version(), feed.rows()) == (version, [(1, "a")])
     assert sorted(each.name for each in Path(feed.to, "shop").iterdir()) == ["t", "z"]
@@ -94,7 +97,7 @@ def test_names_problems_topics_and_rebuild(harness, monkeypatch):
     feed.append(canal_ddl("TRUNCATE t"), person("INSERT", (1, "a"), (2, "b")))
     feed.refresh()
     feed.append(person("INSERT", (3, "c")), log_row("Other", "{broken"))
-    assert [each.code for each in feed.refresh().tables] == ["FEED_MESSAGE_UNREADABLE"]
+    assert [each.code for each in feed.refresh().tables] == [None, "FEED_MESSAGE_UNREADABLE"]
     feed.append(person("UPDATE", (4, "b"), old=[{"id": "2"}]))
     feed.refresh()
     assert feed.rows() == [(1, "a"), (3, "c"), (4, "b")]

@@ -84,7 +84,7 @@ def test_stopped_table_keeps_its_segments_and_shows_as_lag(harness):
     assert [name for _, name in feed.rows()] == ["ann", "ann", "ann", "cy"]
     # Its message has expired, so no erased message shows that the table lacks this row for a reason.
     feed.put(person("DELETE", (0, "bob")))
-    assert [each.status for each in feed.refresh().tables] == ["ok"]
+    assert [each.status for each in feed.refresh().tables] == ["ok", "ok"]
     assert (feed.rows("shop/z", ["id"]), feed.rows(columns=["id"])) == ([(1,)], [(1,), (2,), (3,), (4,)])
 
 
@@ -181,7 +181,7 @@ def test_take_over_reports_rows_lost_with_an_expired_remainder(harness, tmp_path
     successor.store.change_settings({"topicReservedTime": "Feed:1", "topicExpiryEnable": True})
     successor.store.maintain(force=True, now_ms=START_MS + DAY_MS)
 
-    assert [each.code for each in successor.refresh(take_over=True).tables] == ["FEED_ROWS_MISSING"]
+    assert [each.code for each in successor.refresh(take_over=True).tables] == ["FEED_ROWS_MISSING", None]
     assert feed.rows() == [(3, "carol")]
     assert "deleting 2 rows" in caplog.text
     successor.append(*in_both((4, "dan")))

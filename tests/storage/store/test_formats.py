@@ -88,7 +88,7 @@ def assert_follow_up(commitlake: Commitlake, steps: list[dict]) -> None:
         if "rows" in step:
             assert [json.loads(line) for line in run.lines] == step["rows"], step["command"]
         tables = run.result.get("tables", []) if run.result["job"] == "materialize" else []
-        reported = {each["table"]: each["code"] for each in tables if each["status"] != "ok"}
+        reported = {each["table"]: each["code"] for each in tables if "code" in each}
         assert reported == step.get("reported", {}), step["command"]
 
 

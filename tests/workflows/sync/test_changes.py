@@ -68,7 +68,7 @@ def test_stray_message_in_a_feed_can_be_ignored(cluster, spark, store, commitlak
     assert (table.status, "like 1 earlier one" in table.problem) == ("inexact", True)
     advice = table.problem.partition("`commitlake ")[2].partition("`")[0].split()
     ran = commitlake(*advice)
-    assert (ran.exit_status, ran.result["tables"]) == (0, []), ran.stderr
+    assert (ran.exit_status, [each["status"] for each in ran.result["tables"]]) == (0, ["ok"]), ran.stderr
     assert "no problems remain in shop." in ran.stderr
     assert [each.status for each in api.materialize(to=str(feed), rebuild=True).tables] == ["ok"]
 

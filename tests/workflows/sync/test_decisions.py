@@ -6,6 +6,7 @@ from datetime import datetime
 
 from pyspark.sql.types import StructType
 
+from commitlake.pipelines.lake.catalog import directory_names
 from commitlake.pipelines.storage.body_schemas.proposal import has_only_data_keys
 from commitlake.pipelines.storage.body_schemas.shapes import summarize
 from commitlake.pipelines.storage.body_schemas.widening import widen
@@ -19,7 +20,7 @@ from commitlake.pipelines.workflows.sync.decision import (
     feed_format,
     json_outcome,
 )
-from commitlake.pipelines.workflows.sync.directories import choose_directory, directory_names
+from commitlake.pipelines.workflows.sync.directories import choose_directory
 from commitlake.pipelines.workflows.sync.upkeep import last_maintenance_hour
 from tests.workflows.sync.lakes import HEARTBEAT, canal
 

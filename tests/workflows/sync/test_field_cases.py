@@ -47,7 +47,7 @@ def test_tables_equal_their_sources(cluster, spark, store, tmp_path):
     api.sync(cluster.address, to=lake)
     for number, (case, (changes, wanted)) in enumerate(expected.items()):
         assert rows(lake / changes / f"db{number}" / f"t{number}") == wanted, case
-    assert [each.table for each in api.materialize().tables] == []
+    assert [each.table for each in api.materialize().tables if each.problem] == []
     assert [each.name for each in (lake / "canal" / "backup").iterdir()] == ["t3_2025"]
 
 
@@ -65,7 +65,7 @@ def test_unsupported_messages_name_the_setting(cluster, spark, store, commitlake
     (table,) = api.materialize().tables
     assert (table.table, table.status) == ("db2.orders", "inexact")
     assert commitlake(*table.problem.split("`")[1].split()[1:]).exit_status == 0
-    assert api.materialize().tables == ()
+    assert [each.status for each in api.materialize().tables] == ["ok"]
 
 
 @pytest.mark.parametrize("is_one_server", [False, True])

@@ -9,13 +9,13 @@ import pytest
 
 from commitlake import PartialFailureError, Store, StoreError
 from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.lake.catalog import directory_names
 from commitlake.pipelines.lake.feeds import rounds
 from commitlake.pipelines.lake.status import backlogs, target_statuses
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.workflows import backoff
 from commitlake.pipelines.workflows.sync import upkeep
-from commitlake.pipelines.workflows.sync.directories import directory_names
 from commitlake.pipelines.workflows.sync.operation import SyncJob
 from commitlake.schemas import COMMITLOG, JOB_RUNS
 from tests.monitoring.metrics.test_metrics import samples

@@ -411,6 +411,15 @@ def problems_by_table(feed: FeedState, definition: Definition) -> dict[TableName
     }
 
 
+def listed_tables(feed: FeedState, definition: Definition) -> list[TableName]:
+    """Return the tables that have a status: the selected ones that have been created or have a problem."""
+    return [
+        name
+        for name, entry in sorted(feed.tables.items())
+        if is_selected(name, definition.tables) and (entry.is_written or problems_of(feed, name, definition))
+    ]
+
+
 def table_problems(feed: FeedState, definition: Definition, at: FeedLocation) -> tuple[TableProblems, ...]:
     """Describe each selected table that has a problem."""
     described = []

@@ -154,6 +154,22 @@ def test_parser_reads_of_query(spark):
         parser.reads_of_query(spark, "SELECT reflect('java.lang.System', 'exit', 1)")
 
 
+def test_parser_locates_qualified_names(spark):
+    """Uses the `origin` of parsed nodes, whose indexes must count code points, as Python's do."""
+    query = "WITH W AS (TABLE a.b) SELECT '😀 x.y', c.d.e, f.g.* /* z.z */ FROM `h` . i"
+    names = parser.names_in_query(spark, query)
+    assert names.cte_names == {"w"}
+    assert names.qualified == {
+        query.index(text): parts
+        for text, parts in (
+            ("a.b", ["a", "b"]),
+            ("c.d", ["c", "d", "e"]),
+            ("f.g", ["f", "g"]),
+            ("`h`", ["h", "i"]),
+        )
+    }
+
+
 def test_parser_rejects_temporary_function_with_built_in_name(spark):
     session = sessions.cloned(spark)
     session.udf.register("soundex", lambda text: text)
