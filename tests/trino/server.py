@@ -33,16 +33,23 @@ def query(port, sql):
 
 @contextmanager
 def trino(directory, metastore_port, s3):
-    """Yield a function that runs a statement."""
+    """Yield a function that runs a statement. Without a metastore, Trino keeps its catalog in a new bucket."""
     home, port = SETUP / "trino", free_ports(["trino"])["trino"]
     server = {
         "coordinator": "true", "node.environment": "test", "plugin.dir": home / "plugin",
         **dict.fromkeys(("node.bind-ip", "node.internal-address", "node.external-address"), "127.0.0.1"),
         "http-server.http.port": port, "http-server.log.enabled": "false", "discovery.uri": f"http://127.0.0.1:{port}",
     }  # fmt: skip
+    if metastore_port is None:
+        metastore = {
+            "hive.metastore": "file",
+            "hive.metastore.catalog.dir": f"s3://{s3.new_bucket()}/catalog",
+        }
+    else:
+        metastore = {"hive.metastore.uri": f"thrift://127.0.0.1:{metastore_port}"}
     catalog = {
         "connector.name": "delta_lake",
-        "hive.metastore.uri": f"thrift://127.0.0.1:{metastore_port}",
+        **metastore,
         "fs.hadoop.enabled": "false",
         "fs.native-s3.enabled": "true",
         "s3.endpoint": f"http://127.0.0.1:{s3.minio_port}",
@@ -51,6 +58,7 @@ def trino(directory, metastore_port, s3):
         "s3.aws-access-key": ACCESS_KEY,
         "s3.aws-secret-key": SECRET_KEY,
         "delta.vacuum.min-retention": "0s",
+        "delta.register-table-procedure.enabled": "true",
     }
     (directory / "etc/catalog").mkdir(parents=True)
     for name, settings in (("config", server), ("catalog/delta", catalog)):
