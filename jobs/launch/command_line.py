@@ -8,6 +8,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Sequence
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, NoReturn, TextIO
 from urllib.parse import urlparse
@@ -27,6 +28,8 @@ EXIT_DONE, EXIT_FAILED, EXIT_BAD_INPUT, EXIT_VIOLATION = 0, 1, 2, 3
 _INTERRUPTED = 130
 SAFE_TO_RETRY = "completed commits are kept and it is safe to retry"
 HELP_OPTIONS = {"help_option_names": ["-h", "--help"]}
+# In --help, the text of a longer option begins on the next line.
+_OPTION_COLUMNS = 22
 # Set once the current command may have written something.
 has_begun = threading.Event()
 
@@ -42,14 +45,30 @@ def simplify_metavars(parameters: Sequence[Any]) -> None:
 
 
 class _Command(TyperCommand):
-    def format_help(self, ctx: Any, formatter: Any) -> None:
-        simplify_metavars(self.get_params(ctx))
-        super().format_help(ctx, formatter)
+    """Prints plain help. Rich's table gives every row the widest option's columns, which leaves no room on 80 columns."""
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        simplify_metavars(parameters := self.get_params(ctx))
+        sections: dict[str, list[tuple[str, str]]] = {"Arguments": [], "Options": []}
+        for parameter in parameters:
+            if (record := parameter.get_help_record(ctx)) is not None:
+                heading = (
+                    getattr(parameter, "rich_help_panel", None) or f"{parameter.param_type_name.title()}s"
+                )
+                sections.setdefault(heading, []).append((record[0].rstrip(), record[1]))
+        for heading, records in filter(itemgetter(1), sections.items()):
+            with formatter.section(heading):
+                formatter.write_dl(records, col_max=_OPTION_COLUMNS)
+
+    def format_epilog(self, ctx: Any, formatter: Any) -> None:
+        """Leave the example on one line, so that it can be pasted."""
+        if self.epilog:
+            formatter.write(f"\n{self.epilog}\n")
 
 
 def command_app(name: str, function: Callable[..., None], **options: Any) -> typer.Typer:
     """Build a Typer application with a single command. `options` are passed to `Typer.command`."""
-    app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
+    app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode=None)
     settings = HELP_OPTIONS | getattr(function, "context_settings", {})
     app.command(name=name, cls=_Command, epilog=epilog(name), context_settings=settings, **options)(function)
     return app

@@ -52,4 +52,4 @@ EXAMPLES = {
 def epilog(job_name: str) -> str | None:
     """Return the example line of a command, or None if it has none."""
     example = EXAMPLES.get(job_name)
-    return None if example is None else f"Example:\u00a0 commitlake {example}"
+    return None if example is None else f"Example: commitlake {example}"

@@ -58,6 +58,18 @@ def test_help_shows_no_python_types_for_flags_and_repeatable_options(command):
     assert re.findall(r"<bool|<list", shown) == []
 
 
+@pytest.mark.parametrize("job", JOBS)
+def test_help_has_whole_option_names_on_80_columns(job, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    command = load_command(job)
+    shown = command.get_help(command.make_context(job, [], resilient_parsing=True))
+    names = {
+        name for each in command.params if not each.hidden for name in each.opts if name.startswith("--")
+    }
+    assert names <= {*re.findall(r"--[\w-]+", shown)}
+    assert [line for line in shown.splitlines()[:-1] if len(line) > 80 and "|" not in line] == []
+
+
 def test_colons_in_values_are_not_read_as_emoji_codes(capsys):
     address = "2001:db8:a:100::1"
     Run("settings", "store").info(address)
