@@ -38,10 +38,13 @@ def test_urls_of_connector_j_connect(shop, spark):
             return connection.rows("SHOW SESSION STATUS LIKE 'Ssl_cipher'")[0]["value"]
 
     assert cipher("sslMode=PREFERRED")
-    assert cipher("useSSL=true&serverTimezone=GMT%2B8&zeroDateTimeBehavior=convertToNull")
+    assert cipher(
+        "useSSL=true&verifyServerCertificate=false&serverTimezone=GMT%2B8&zeroDateTimeBehavior=convertToNull"
+    )
     assert cipher("useSSL=false&useUnicode=true&characterEncoding=utf8") == ""
-    with pytest.raises(StoreError, match="TLS options"):
-        cipher("sslMode=VERIFY_IDENTITY")
+    for options in ("sslMode=VERIFY_IDENTITY", "useSSL=true"):
+        with pytest.raises(StoreError, match="TLS options"):
+            cipher(options)
 
 
 def test_read_does_not_depend_on_the_servers_defaults(shop, spark):

@@ -40,7 +40,7 @@ SESSION = (
 # So that a server which disappears fails the load, instead of holding it for good.
 _SOCKET_TIMEOUT_MS = 600_000
 _URL = re.compile(
-    r"jdbc:(?P<scheme>mysql|mariadb)://(?P<host>[\w.:,\[\]-]+)/(?P<database>[^/?]+)(?:\?(?P<options>.*))?"
+    r"jdbc:(?:mysql|mariadb)://(?P<host>[\w.:,\[\]-]+)/(?P<database>[^/?]+)(?:\?(?P<options>.*))?"
 )
 
 
@@ -74,7 +74,7 @@ class MysqlSource:
             )
         pairs = (each.partition("=") for each in re.split("&(?:amp;)?", found["options"] or "") if each)
         given = {name: unquote(value) for name, _, value in pairs}
-        options = driver_options(given, found["scheme"] == "mariadb", option)
+        options = driver_options(given, option)
         if not options.setdefault("user", os.environ.get(USER_VARIABLE, "")):
             raise BadInput(
                 f"{option} needs an account. Set {USER_VARIABLE} and {PASSWORD_VARIABLE}, for example to Canal's.",

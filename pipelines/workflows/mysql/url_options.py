@@ -12,16 +12,14 @@ _MODES = {
     "false": "disable", "0": "disable", "true": "verify-full", "1": "verify-full",
 }  # fmt: skip
 _TLS = ("sslmode", "usessl", "requiressl", "verifyservercertificate")
-_CERTIFICATES = ("serversslcert", "truststore", "trustcertificatekeystoreurl")
 # The session has its own time zone, and values are read as the server's text.
 _UNUSED = ("servertimezone", "connectiontimezone", "timezone", "tinyint1isbit", "yearisdatetype", "maxrows")
 
 
-def driver_options(given: Mapping[str, str], is_for_mariadb: bool, option: str) -> dict[str, str]:
+def driver_options(given: Mapping[str, str], option: str) -> dict[str, str]:
     """Return the driver's options. They lack `sslMode` if TLS is to be used whenever the server offers it.
 
     Args:
-        is_for_mariadb: Whether the URL was written for MariaDB's driver, whose `useSSL=true` verifies the certificate.
         option: The option that gave the URL, for the error.
     """
     lower = {name.lower(): value.lower() for name, value in given.items()}
@@ -32,18 +30,20 @@ def driver_options(given: Mapping[str, str], is_for_mariadb: bool, option: str) 
             "VERIFY_IDENTITY.",
             code="INVALID_OPTION",
         )
-    mode = _MODES[named] if named is not None else _legacy_mode(lower, is_for_mariadb)
+    mode = _MODES[named] if named is not None else _legacy_mode(lower)
     # Without TLS, MySQL 8's default accounts need the server's key. That trusts the server no more than unverified TLS does.
     key = {} if "allowpublickeyretrieval" in lower else {"allowPublicKeyRetrieval": "true"}
     return options | key | ({} if mode is None else {"sslMode": mode})
 
 
-def _legacy_mode(lower: Mapping[str, str], is_for_mariadb: bool) -> str | None:
+def _legacy_mode(lower: Mapping[str, str]) -> str | None:
+    """Unlike Connector/J, MariaDB's driver verifies the certificate with `useSSL=true`, and users may rely on that."""
     is_on = {name: value in ("true", "yes", "1", "") for name, value in lower.items()}
     if not is_on.get("usessl", True):
         return "disable"
-    if is_on.get("verifyservercertificate"):
-        return "verify-ca"
-    if is_on.get("usessl") and (is_for_mariadb or any(name in lower for name in _CERTIFICATES)):
-        return "trust" if is_on.get("trustservercertificate") else "verify-full"
-    return "trust" if is_on.get("usessl") or is_on.get("requiressl") else None
+    if is_on.get("usessl"):
+        is_trusted = is_on.get("trustservercertificate") or not is_on.get("verifyservercertificate", True)
+        return "trust" if is_trusted else "verify-full"
+    return (
+        "verify-ca" if is_on.get("verifyservercertificate") else "trust" if is_on.get("requiressl") else None
+    )
