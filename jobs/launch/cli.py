@@ -26,7 +26,7 @@ COMMAND_GROUPS = {
     "Scheduled jobs": ("run_cycle", "dispatch", "deliver", "check_transactions", "maintain"),
     "Consume": ("consume", "subscribe", "reset_offsets", "send_back", "redrive"),
     "Query": ("tail", "query", "sql", "tables", "materialize", "register", "shell"),
-    "Monitor": ("ui", "report", "metrics", "validate"),
+    "Monitor": ("ui", "report", "metrics", "validate", "verify"),
     "RocketMQ cluster": ("sync", "archive", "publish"),
     "Erase": ("erase",),
     "Migrate and replicate": ("import_store", "export_store", "backup", "replicate", "promote"),

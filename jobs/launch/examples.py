@@ -21,6 +21,7 @@ EXAMPLES = {
     "run_cycle": "run_cycle --store demo/store --input demo/messages.jsonl",
     "import_store": "import_store --store demo/imported --from demo/broker/store",
     "sync": "sync --store demo/archive --namesrv localhost:9876 --to demo/lake --every 10",
+    "verify": "verify --store demo/archive --to demo/lake --against jdbc:mysql://localhost:3306/shop",
     "archive": "archive --store demo/store --namesrv localhost:9876 --topic OrderTopic",
     "publish": "publish --store demo/store --namesrv localhost:9876 --where \"tags = 'paid'\" --dry-run",
     "export_store": "export_store --store demo/store --to demo/export",

@@ -68,6 +68,9 @@ if TYPE_CHECKING:
     from commitlake.pipelines.storage.provisioning.change_settings import SettingsResult as SettingsResult
     from commitlake.pipelines.workflows.cycle.operation import CycleResult as CycleResult
     from commitlake.pipelines.workflows.sync.operation import SyncResult as SyncResult
+    from commitlake.pipelines.workflows.verify.operation import VerifyResult as VerifyResult
+    from commitlake.pipelines.workflows.verify.verdicts import RowExample as RowExample
+    from commitlake.pipelines.workflows.verify.verdicts import TableVerdict as TableVerdict
 
 __version__ = "0.5.0"
 
@@ -86,6 +89,9 @@ _MODULE_OF = {
     "RocketmqStore": "pipelines.brokers.broker_files.data_source",
     "ArchiveResult": "pipelines.brokers.archive.operation",
     "SyncResult": "pipelines.workflows.sync.operation",
+    "VerifyResult": "pipelines.workflows.verify.operation",
+    "TableVerdict": "pipelines.workflows.verify.verdicts",
+    "RowExample": "pipelines.workflows.verify.verdicts",
     "PublishResult": "pipelines.brokers.publish.operation",
     "Endpoint": "pipelines.brokers.remoting.access",
     "RocketmqSource": "pipelines.brokers.remoting.data_source",

@@ -205,8 +205,16 @@ def _without_copies(snapshot: Snapshot, messages: DataFrame, topics: Sequence[st
     )
 
 
-@contextmanager
-def _cached(spark: SparkSession, changes: str, messages: DataFrame) -> Iterator[DataFrame]:
+def parsed_messages(
+    snapshot: Snapshot, spark: SparkSession, changes: str, condition: str, start: int, end: int
+) -> DataFrame:
+    """Parse the messages of a range that satisfy an SQL condition. They keep `queue_id`, and the broker's `queue`."""
+    messages = _messages(snapshot, condition, start, end)
+    queues = moved(messages, spark).selectExpr("physical_offset AS offset", "queue_id", f"{_QUEUE} AS queue")
+    return _parsed(spark, changes, messages).join(queues, "offset")
+
+
+def _parsed(spark: SparkSession, changes: str, messages: DataFrame) -> DataFrame:
     texts = moved(messages, spark).selectExpr(
         "physical_offset AS offset",
         "topic",
@@ -215,7 +223,12 @@ def _cached(spark: SparkSession, changes: str, messages: DataFrame) -> Iterator[
         f"{_MAY_BE_COPY} AS may_be_copy",
         f"{_QUEUE} AS queue",
     )
-    parsed = parse(texts, changes)
+    return parse(texts, changes)
+
+
+@contextmanager
+def _cached(spark: SparkSession, changes: str, messages: DataFrame) -> Iterator[DataFrame]:
+    parsed = _parsed(spark, changes, messages)
     # Sorted, so that the query of one table skips the cached batches of the others.
     parsed = parsed.coalesce(1) if has_one_partition(spark) else parsed.sortWithinPartitions("table")
     parsed.persist(StorageLevel.MEMORY_AND_DISK_DESER)

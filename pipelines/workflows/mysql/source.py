@@ -67,6 +67,11 @@ class MysqlSource:
                 f"{USER_VARIABLE} and {PASSWORD_VARIABLE} instead.",
                 code="CREDENTIALS_IN_URI",
             )
+        if re.match("(?i)(jdbc:)?postgres", url):
+            raise BadInput(
+                f"{option} names a PostgreSQL database, which is not supported; expected MySQL or MariaDB.",
+                code="INVALID_OPTION",
+            )
         if (found := _URL.fullmatch(url)) is None:
             raise BadInput(
                 f"{option} must name a server and one database, as in jdbc:mysql://localhost:3306/shop.",

@@ -16,6 +16,7 @@ _RENAMED = {
     "now": ("now_ms",),
     "set": ("settings",),
     "topic": ("topics",),
+    "wait": ("wait_seconds",),
     "wait_for_replicas": ("wait_for_replicas_ms",),
 }
 _INPUT_OPTIONS = frozenset(field.name for field in fields(InputOptions))

@@ -66,6 +66,7 @@ from commitlake.pipelines.storage.views.read import STANDALONE
 from commitlake.pipelines.workflows.cycle.operation import run_cycle
 from commitlake.pipelines.workflows.materialize import materialize
 from commitlake.pipelines.workflows.sync.operation import sync
+from commitlake.pipelines.workflows.verify.operation import verify
 
 
 class Store(StoreTables):
@@ -163,6 +164,7 @@ class Store(StoreTables):
     import_store = OperationMethod(import_store)
     export_store = OperationMethod(export_store)
     sync = OperationMethod(sync)
+    verify = OperationMethod(verify)
     archive = OperationMethod(archive)
     publish = OperationMethod(publish)
     backup = OperationMethod(backup)

@@ -153,6 +153,7 @@ class FeedState:
         has_snapshot: Whether any table has had a snapshot.
         must_replay: Whether the next round derives every table again, including those that are not listed yet.
         proved_ms: By table, the system time at which it was last found to equal its database.
+        compared_ms: By table, the system time of its last comparison, whatever the outcome.
         observed: By table, the problems that were learned outside the messages. One that a load cures lapses once the
             table's `start_offset` reaches its offset. The others last until they are withdrawn.
         ignored_text: By table, the columns in which the user has declared U+FFFD to be real.
@@ -174,6 +175,7 @@ class FeedState:
     has_snapshot: bool = False
     must_replay: bool = False
     proved_ms: dict[TableName, int] = field(default_factory=dict)
+    compared_ms: dict[TableName, int] = field(default_factory=dict)
     observed: dict[TableName, list[Problem]] = field(default_factory=dict)
     ignored_text: dict[TableName, list[str]] = field(default_factory=dict)
     exact_names: list[str] = field(default_factory=list)
@@ -207,6 +209,7 @@ class FeedState:
             exact_names=stored.get("exact_names", []),
             ids=stored.get("ids", [""]),
             proved_ms={tuple(name): time_ms for name, time_ms in stored.get("proved_ms", ())},
+            compared_ms={tuple(name): time_ms for name, time_ms in stored.get("compared_ms", ())},
         )
 
     def to_json(self) -> str:
@@ -225,6 +228,7 @@ class FeedState:
                 "has_snapshot": self.has_snapshot,
                 "must_replay": self.must_replay,
                 "proved_ms": sorted(self.proved_ms.items()),
+                "compared_ms": sorted(self.compared_ms.items()),
                 "observed": [
                     (name, [each.to_stored() for each in found])
                     for name, found in sorted(self.observed.items())

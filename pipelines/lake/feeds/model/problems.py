@@ -51,6 +51,7 @@ RELOAD, WAS_AT_RISK, UNCAPTURED, CASCADE, CHARSET = (
     "charset",
 )
 BINLOG_FORMAT, ROW_IMAGE, PARTIAL_JSON = "binlog_format", "row_image", "partial_json"
+DIFFERS, DIFFERS_AGAIN, DIFFERS_ERASED = "differs", "differs_again", "differs_erased"
 # These stop a table.
 NO_ZONE, FAILED, MODIFIED, FOREIGN, RIVAL = "no_zone", "failed", "modified", "foreign", "rival"
 # This stops a table too, but is no problem: a repeating run has left its rewrite to a later round.
@@ -81,6 +82,7 @@ class Cause:
 _MISSING, _SCHEMA, _MESSAGE = "FEED_ROWS_MISSING", "FEED_SCHEMA_CHANGED", "FEED_MESSAGE_UNREADABLE"
 _VALUE, _ORDER = "FEED_VALUE_UNKNOWN", "FEED_OUT_OF_ORDER"
 _RELOAD, _SETTING = "FEED_RELOAD_PENDING", "FEED_SOURCE_UNSUPPORTED"
+_DIFFERS = "FEED_TABLE_DIFFERS"
 _REQUEST = ("--reload", "DATABASE.TABLE")
 _IGNORE = ("--ignore-unreadable", "{offset}")
 _SEPARATE = ("--source", "{last}={last}", "--rebuild")
@@ -267,10 +269,23 @@ CAUSES = {
         "Correct such dates, prevent them with NO_ZERO_IN_DATE in sql_mode, and run {command}",
         _REQUEST,
         is_curable=False,
-        symptoms=(UNKNOWN_ROW,),
+        symptoms=(UNKNOWN_ROW, DIFFERS_AGAIN),
     ),
     RELOAD: Cause(_RELOAD, "A reload was requested", "To carry it out, {reload}"),
     WAS_AT_RISK: Cause(_RELOAD, "An earlier problem of its source is resolved, but may have left wrong rows"),
+    DIFFERS: Cause(_DIFFERS, "`verify` has found rows that do not match MySQL's: {subject}"),
+    DIFFERS_AGAIN: Cause(
+        _DIFFERS, "`verify` has again found rows that do not match MySQL's, after a reload: {subject}"
+    ),
+    DIFFERS_ERASED: Cause(
+        _DIFFERS,
+        "`verify` has found rows that do not match MySQL's: {subject}. A reload could bring back erased rows, so none is "
+        "started",
+        "Delete the erased people's rows in MySQL too, and run `verify` again. If rows are still missing, reload the table: "
+        "Canal's with {command}, and Debezium's with a blocking snapshot",
+        _REQUEST,
+        symptoms=(DIFFERS_ERASED,),  # a load ends it, but it causes none
+    ),
     UNCAPTURED: Cause(
         _MISSING,
         "It has changed in MySQL since its snapshot, but Canal has sent nothing of it",

@@ -1,0 +1,1 @@
+"""Compare the tables of change feeds with MySQL. `comparison.py` explains why that needs no lock."""

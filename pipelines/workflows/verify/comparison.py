@@ -1,0 +1,261 @@
+"""Compare one table with MySQL while both change, without a lock or a binlog position.
+
+A row that does not match is usually a change on its way, so a first pass over all rows only finds the suspects. Each later
+pass pins the lake's table, reads the suspects from MySQL, waits until the table has every change up to that read, and pins
+it again. A row that matches either version is equal. One that the feed has not touched between them differs.
+
+The exception is a row that both versions lack, because it may have been inserted and deleted between them. If the table
+has changed at all, such a row must stay the same in MySQL, and absent from the lake, for several passes.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import reduce
+
+from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.engine.runtime.query_size import SMALL_ROWS, tune_for_small_data
+from commitlake.pipelines.engine.spark_internals.jdbc import JdbcConnection
+from commitlake.pipelines.engine.spark_internals.sessions import make_active
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.formatting import listed
+from commitlake.pipelines.lake.feeds.formats.loads import LoadedTable
+from commitlake.pipelines.lake.feeds.model.feed_state import FeedState
+from commitlake.pipelines.lake.feeds.writing.tables import stored_state
+from commitlake.pipelines.lake.targets.feed_directory import TableName, state_uri, table_uri
+from commitlake.pipelines.lake.targets.rewriting import is_small
+from commitlake.pipelines.lake.targets.sessions import target_session
+from commitlake.pipelines.lake.targets.target import Target
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.workflows.mysql.catalog import describe, garbled_label_column, list_tables
+from commitlake.pipelines.workflows.mysql.source import MysqlSource, connected, query_errors
+from commitlake.pipelines.workflows.mysql.visibility import await_visibility
+from commitlake.pipelines.workflows.verify.columns import pair_columns
+from commitlake.pipelines.workflows.verify.sides import Sides, Suspects, kept
+from commitlake.pipelines.workflows.verify.verdicts import RowExample, TableVerdict
+from commitlake.pipelines.workflows.verify.waiting import STALLED, FeedWatch, Reading
+from commitlake.schemas import ERASURES
+
+PASSES, PASSES_FOR_ABSENCE = 5, 3
+EXAMPLES_PER_KIND = 5
+_DIGEST = "xxhash64(hashes) AS digest"
+# All rows of one key on one side. A key has several if the table has none, or in the lake by mistake.
+_ROWS = "struct(count(*) AS n, sum(CAST(xxhash64(hashes) AS DECIMAL(20))) AS digest, max(hashes) AS hashes)"
+_SURPLUS = "coalesce(source.n, 0) - coalesce(lake.n, 0)"
+_KIND = f"""CASE WHEN is_settled THEN CASE sign({_SURPLUS}) WHEN 1 THEN 'missing' WHEN -1 THEN 'extra' ELSE 'different' END
+    WHEN is_untouched THEN 'unsettled' ELSE 'changing' END"""
+_COLUMNS = ("key", "source", "lake", "is_untouched", "strikes", "is_settled")
+
+
+@dataclass(frozen=True)
+class Comparer:
+    """Compares tables of the feed at `uri` with one database.
+
+    Attributes:
+        check: Called between reads. It may raise to end the comparison.
+        shows_values: Whether the examples get their values.
+    """
+
+    context: JobContext
+    uri: str
+    source: MysqlSource
+    connections: int
+    watch: FeedWatch
+    check: Callable[[], None] = lambda: None
+    shows_values: bool = False
+
+    def compare(self, name: TableName) -> TableVerdict:
+        """Raises StoreError if MySQL cannot be reached. Other failures are in the verdict."""
+        verdict, spark = TableVerdict(".".join(name), self.uri), target_session(self.context.spark)
+        with connected(self.context.spark, self.source) as (connection, secured):
+            try:
+                make_active(spark)
+                with query_errors(secured):
+                    return self._compare(spark, connection, secured, name, verdict)
+            except StoreError as failure:
+                return replace(verdict, problem=str(failure), code=failure.code)
+            finally:
+                make_active(self.context.spark)
+
+    def _compare(
+        self,
+        spark: SparkSession,
+        connection: JdbcConnection,
+        source: MysqlSource,
+        name: TableName,
+        verdict: TableVerdict,
+    ) -> TableVerdict:
+        table, state = describe(connection, name), stored_state(Target(spark, table_uri(self.uri, name)))
+        if table is None:
+            return replace(verdict, problem="MySQL has no such table, or the account may not read it.")
+        if state is None:
+            return replace(verdict, problem="The lake has no such table.")
+        garbled = _garbled(connection, table)
+        columns, skipped = pair_columns(table, state, garbled)
+        verdict = replace(verdict, skipped_columns=skipped)
+        if not columns or skipped.keys() & {*table.key}:
+            return replace(
+                verdict, problem=f"Its rows cannot be matched without {listed(table.key or [*skipped])}."
+            )
+
+        def pin() -> Target:
+            """Return the latest version, unless a statement has changed either side's columns."""
+            target = Target(spark, table_uri(self.uri, name))
+            now = stored_state(target)
+            if (
+                describe(connection, name) != table
+                or not now
+                or pair_columns(table, now, garbled)[0] != columns
+            ):
+                raise StoreError(
+                    "Its columns changed during the comparison. It is safe to retry.",
+                    code="FEED_SCHEMA_CHANGED",
+                )
+            return target
+
+        sides = Sides(self.context, spark, connection, source, self.connections, table, columns, self.check)
+        rows, count = sides.of_source(["key", _DIGEST, "1 AS sign"])
+        first = pin()
+        if count <= SMALL_ROWS and is_small(first):
+            tune_for_small_data(spark)
+        rows = rows.union(sides.of_lake(first).selectExpr("key", _DIGEST, "-1"))
+        unmatched = rows.groupBy("key", "digest").agg(F.sum("sign").alias("sum")).where("sum != 0")
+        suspects = Suspects.of(kept(unmatched.select("key").distinct()))
+        if suspects.keys == []:
+            return replace(verdict, equal=count)
+        rows, stall = self._settle(sides, pin, suspects)
+        verdict = _summed_up(sides, pin, rows, count, verdict, self.shows_values)
+        if stall is not None:
+            verdict = replace(verdict, problem=str(stall), code=stall.code)
+        is_lacking = bool(verdict.missing or verdict.unsettled)
+        return replace(verdict, may_be_erased=is_lacking and self._has_erasures(pin(), name))
+
+    def _settle(
+        self, sides: Sides, pin: Callable[[], Target], suspects: Suspects
+    ) -> tuple[DataFrame, StoreError | None]:
+        """Return the keys that never matched, and the error if the feed did not advance."""
+        name, settled, stall = (sides.table.database, sides.table.table), [], None
+        rows = suspects.rows.selectExpr("key", "NULL AS source", "0 AS strikes")
+        for _ in range(PASSES):
+            before = pin()
+            await_visibility(sides.connection.rows)  # the lake must not be ahead of a replica
+            read = sides.of_source(["key", "hashes"], suspects)[0]
+            reading = _reading(sides, name)
+            rows = with_read(rows, read, sides.of_lake(before, suspects))
+            suspects = Suspects.of(rows := kept(rows))
+            try:
+                if suspects.keys != []:
+                    self.watch.wait(sides.spark, name, reading)
+            except StoreError as failure:
+                if failure.code != STALLED:
+                    raise
+                stall = failure
+            if stall or suspects.keys == []:
+                break
+            after = pin()
+            is_idle = after.version.version == before.version.version
+            rows = kept(judged(rows, sides.of_lake(after, suspects), is_idle))
+            settled.append(rows.where("is_settled"))
+            suspects = Suspects.of(rows := rows.where("NOT is_settled"))
+            if suspects.keys == []:
+                break
+        return reduce(DataFrame.union, settled, rows.select(*_COLUMNS)), stall
+
+    def _has_erasures(self, target: Target, name: TableName) -> bool:
+        """A message can be erased before the table gets its row."""
+        snapshot = self.context.store.snapshot()
+        if target.has_erased_rows or snapshot.is_empty(ERASURES):
+            return target.has_erased_rows
+        entry = FeedState.of(Target(target.spark, state_uri(self.uri))).tables[name]
+        is_own = F.col("topic").isin(entry.topics) & (F.col("physical_offset") >= entry.start_offset)
+        return not snapshot.read(ERASURES).where(is_own).isEmpty()
+
+
+def with_read(earlier: DataFrame, source: DataFrame, lake: DataFrame) -> DataFrame:
+    """Return the keys of `earlier` that a new read of MySQL does not find in the version that was pinned before it."""
+    rows = earlier.selectExpr("key", "source AS last_source", "strikes")
+    rows = rows.join(source.groupBy("key").agg(F.expr(_ROWS).alias("source")), "key", "left")
+    rows = rows.join(_by_key(lake), "key", "left").where("NOT source <=> lake")
+    strikes = "IF(source <=> last_source, strikes, 0) AS strikes"
+    return rows.selectExpr(
+        "key", "source", "lake", "true AS is_untouched", strikes, "false AS is_settled", "offset"
+    )
+
+
+def judged(read: DataFrame, lake: DataFrame, is_idle: bool) -> DataFrame:
+    """Drop the keys of `with_read` that a later version matches, and settle those that the feed has not touched."""
+    rows = read.selectExpr("key", "source", "strikes", "struct(lake, offset) AS before")
+    rows = rows.join(_by_key(lake), "key", "left").where("NOT source <=> lake")
+    rows = rows.withColumn("is_untouched", F.expr("before <=> struct(lake, offset)"))
+    rows = rows.withColumn("strikes", F.expr("IF(is_untouched, strikes + 1, 0)"))
+    is_settled = f"is_untouched AND ({_SURPLUS} <= 0 OR {is_idle} OR strikes >= {PASSES_FOR_ABSENCE})"
+    return rows.withColumn("is_settled", F.expr(is_settled)).select(*_COLUMNS)
+
+
+def _by_key(lake: DataFrame) -> DataFrame:
+    return lake.groupBy("key").agg(F.expr(_ROWS).alias("lake"), F.max("offset").alias("offset"))
+
+
+def _reading(sides: Sides, name: TableName) -> Reading:
+    changed_ms = list_tables(sides.connection, sides.source)
+    now = sides.connection.rows("SELECT CEILING(UNIX_TIMESTAMP(NOW(3)) * 1000) AS ms")[0]["ms"]
+    return Reading(int(now or 0), changed_ms.get(name, 0), max(changed_ms.values(), default=0))
+
+
+def _garbled(connection: JdbcConnection, table: LoadedTable) -> list[str]:
+    alone = (replace(table, columns={name: kind}) for name, kind in table.columns.items())
+    return [name for each in alone if (name := garbled_label_column(connection, each)) is not None]
+
+
+def _summed_up(
+    sides: Sides,
+    pin: Callable[[], Target],
+    rows: DataFrame,
+    count: int,
+    verdict: TableVerdict,
+    shows_values: bool,
+) -> TableVerdict:
+    """Count the keys that never matched. `count` is the number of MySQL's rows in the first pass."""
+    rows, names = rows.withColumn("kind", F.expr(_KIND)), [each.name for each in sides.columns]
+    differs = ", ".join(f"bool_or(source.hashes[{n}] != lake.hashes[{n}])" for n in range(len(names)))
+    sums = F.expr(f"sum(IF({_SURPLUS} = 0, source.n, abs({_SURPLUS})))"), F.expr(f"array({differs})")
+    counts, columns, examples = {}, (), []
+    in_source = F.expr(f"sum(IF({_SURPLUS} = 0, source.n, greatest({_SURPLUS}, 0)))")
+    for kind, number, flags, unequal in sorted(rows.groupBy("kind").agg(*sums, in_source).collect()):
+        counts[kind], count = number, count - unequal
+        if kind == "different":
+            columns = tuple(name for name, flag in zip(names, flags, strict=True) if flag)
+        if kind != "changing" and (sides.table.key or shows_values):
+            first = rows.where(F.col("kind") == kind).orderBy("key").limit(EXAMPLES_PER_KIND)
+            examples += _examples(sides, pin, kind, Suspects.of(first), shows_values)
+    return replace(
+        verdict, **counts, equal=max(count, 0), different_columns=columns, examples=tuple(examples)
+    )
+
+
+def _examples(
+    sides: Sides, pin: Callable[[], Target], kind: str, few: Suspects, shows_values: bool
+) -> list[RowExample]:
+    """Values are read only now, so they may be newer than those that were compared."""
+    found: Sequence[dict[tuple[str | None, ...], list[tuple[int, str | None]]]] = ({}, {})
+    if shows_values:
+        frames = sides.of_source(["key", "hashes", "texts"], few)[0], sides.of_lake(pin(), few)
+        cells = F.first(F.arrays_zip("hashes", "texts"))
+        found = [
+            {tuple(row[0]): row[1] for row in each.groupBy("key").agg(cells).collect()} for each in frames
+        ]
+    examples = []
+    for key in few.keys or ():
+        both = [each.get(tuple(key)) for each in found]
+        values = (
+            own
+            and {
+                column.name: own[n][1]
+                for n, column in enumerate(sides.columns)
+                if other is None or own[n][0] != other[n][0]
+            }
+            for own, other in (both, both[::-1])
+        )
+        examples.append(RowExample(kind, dict(zip(sides.table.key, key, strict=False)), *values))
+    return examples

@@ -1,0 +1,168 @@
+"""The verify operation: compare the tables of a lake's change feeds with a MySQL database."""
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.lake.feeds.formats import sources
+from commitlake.pipelines.lake.feeds.known_formats import FORMATS
+from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, is_selected
+from commitlake.pipelines.lake.feeds.model.units import Offset
+from commitlake.pipelines.lake.feeds.observations import edit_state
+from commitlake.pipelines.lake.feeds.request import FeedRequest, feed_location
+from commitlake.pipelines.lake.targets.feed_directory import TableName, open_feed
+from commitlake.pipelines.lake.targets.resumption import expect_owner
+from commitlake.pipelines.lake.targets.target import Target
+from commitlake.pipelines.messaging.consume.options import expect_number
+from commitlake.pipelines.monitoring.execution.run import system_time_ms
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.result import PYTHON_ONLY, OperationResult
+from commitlake.pipelines.workflows.mysql.catalog import list_tables
+from commitlake.pipelines.workflows.mysql.source import MysqlSource, connected
+from commitlake.pipelines.workflows.snapshots.operation import DEFAULT_CONNECTIONS
+from commitlake.pipelines.workflows.verify.comparison import Comparer
+from commitlake.pipelines.workflows.verify.verdicts import TableVerdict, record
+from commitlake.pipelines.workflows.verify.waiting import DEFAULT_WAIT_SECONDS, POLL_SECONDS, FeedWatch
+
+
+@dataclass(frozen=True)
+class VerifyResult(OperationResult):
+    """The outcome of a comparison with MySQL.
+
+    Attributes:
+        proved: Tables that equal the database.
+        differing: Tables that differ from it.
+        unproved: Tables in which no difference was found, but of which something could not be compared.
+        tables: The verdict on each table.
+    """
+
+    proved: int
+    differing: int
+    unproved: int
+    tables: tuple[TableVerdict, ...] = field(default=(), metadata=PYTHON_ONLY, repr=False)
+
+
+@dataclass(frozen=True)
+class Compared:
+    """A verdict, and the system time at which its comparison began."""
+
+    verdict: TableVerdict
+    began_ms: int
+
+
+def verify(
+    context: JobContext,
+    to: str,
+    against: str,
+    *,
+    tables: str | Sequence[str] | None = None,
+    connections: int = DEFAULT_CONNECTIONS,
+    wait_seconds: float = DEFAULT_WAIT_SECONDS,
+    values: bool = False,
+) -> VerifyResult:
+    """Compare every row and column of a change feed's tables with MySQL, while both keep changing.
+
+    It only reads from MySQL, and takes no lock. It waits for changes that are on their way, so keep `sync` running. The
+    feed records the time of each proof. A table that differs becomes `inexact`, so that `sync --snapshot` reloads it.
+
+    Args:
+        to: The directory of `sync`'s tables, or of one change feed.
+        against: A URL such as `jdbc:mysql://HOST/DATABASE`. The account is in MYSQL_USER and MYSQL_PASSWORD.
+        tables: Patterns such as `shop.order*`. A leading `!` excludes. Default: all that the feed selects.
+        connections: How many key ranges of a table are read at once. One more connection finds the ranges.
+        wait_seconds: How long to wait for a feed that does not advance.
+        values: Add the values of the example rows to the result. They are never stored.
+
+    Raises:
+        BadInput: If an option is invalid, `to` has no change feed of this store, or no table matches.
+        StoreError: If MySQL cannot be read.
+    """
+    source = MysqlSource.parse(against, "--against")
+    expect_number("--connections", connections, 1)
+    expect_number("--wait", wait_seconds, 0.0)
+    patterns = FeedRequest.parse((), None, None, tables, rebuild=False, take_over=False).tables or ()
+    context.store.expect_writable()
+    location = feed_location(context.store.snapshot(), to)
+    if not (feeds := open_feeds(context, location)):
+        raise BadInput(
+            f"{location} has no change feed; expected the directory that `sync` has in --to.",
+            code="TARGET_NOT_FOUND",
+        )
+    for uri, feed in feeds.items():
+        expect_owner(context.store.snapshot(), feed, uri)
+    with connected(context.spark, source) as (connection, _):
+        existing = [*list_tables(connection, source)]
+    chosen = {
+        uri: [name for name in names if is_selected(name, patterns)]
+        for uri, names in _tables_by_feed(feeds, existing, source.database).items()
+    }
+    if not any(chosen.values()):
+        raise BadInput(
+            f"No table of {source} is selected; check the database's name, and --tables here and in `sync`.",
+            code="INVALID_OPTION",
+        )
+    verdicts = []
+    for uri, names in chosen.items():
+        watch = FeedWatch(context, uri, source.database, wait_seconds, lambda: time.sleep(POLL_SECONDS))
+        comparer = Comparer(context, uri, source, connections, watch, shows_values=values)
+        verdicts += _compare_all(comparer, feeds[uri], names)
+    statuses = [each.status for each in verdicts]
+    return VerifyResult(*map(statuses.count, ("proved", "differs", "unproved")), tables=tuple(verdicts))
+
+
+def open_feeds(context: JobContext, uri: str) -> dict[str, Target]:
+    """Return the feeds of a lake by their directories, or else the feed that is at `uri`."""
+    places = (uri, *(f"{uri}/{changes}" for changes in FORMATS))
+    return {place: feed for place in places if (feed := open_feed(context.spark, place)) is not None}
+
+
+def has_several_servers(feed: Target) -> bool:
+    """Nothing tells which of them a URL names."""
+    rules = feed.definition.source if feed.definition else ()
+    return any(not rule.startswith(f"{sources.DEFAULT}=") for rule in rules)
+
+
+def _tables_by_feed(
+    feeds: Mapping[str, Target], existing: Sequence[TableName], database: str
+) -> dict[str, list[TableName]]:
+    """Return each feed's tables of a database. Those that only MySQL has go to the feed that has most of the others."""
+    databases, listed = {database, *(name[0] for name in existing)}, {}
+    for uri, feed in feeds.items():
+        entries = FeedState.of(feed).tables.items()
+        current = (name for name, entry in entries if not entry.is_dropped or name in existing)
+        listed[uri] = {name for name in current if name[0] in databases and len(name) == 2}
+    listed[max(listed, key=lambda uri: len(listed[uri]))] |= {*existing}.difference(*listed.values())
+    return {
+        uri: sorted(name for name in listed[uri] if is_selected(name, feed.definition.tables))
+        for uri, feed in feeds.items()
+        if feed.definition is not None
+    }
+
+
+def _compare_all(comparer: Comparer, feed: Target, names: Sequence[TableName]) -> Iterator[TableVerdict]:
+    """The verdicts are recorded together, because each commit makes a running refresh of the feed start again."""
+    context, done = comparer.context, {}
+    if has_several_servers(feed):
+        problem = "Its feed has tables of several servers (--source)."
+        yield from (TableVerdict(".".join(name), comparer.uri, problem=problem) for name in names)
+        return
+    try:
+        for name in names:
+            began_ms = system_time_ms()
+            done[name] = Compared(comparer.compare(name), began_ms)
+            context.info(f"{'.'.join(name)}: {done[name].verdict.status}")
+            yield done[name].verdict
+    finally:
+        if done:
+            record_all(context, comparer.uri, done)
+
+
+def record_all(context: JobContext, uri: str, done: Mapping[TableName, Compared]) -> None:
+    """Store the proofs and differences in the feed, and warn of the tables that become `inexact`."""
+
+    def edit(state: FeedState, offset: Offset) -> None:
+        for name, each in done.items():
+            record(each.verdict, name, each.began_ms, state, offset)
+
+    edit_state(context, uri, edit)
