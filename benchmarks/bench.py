@@ -64,6 +64,7 @@ SIZES: Mapping[str, str] = {
     "sync_delay": "--messages 120",
     "old_store": "--days 7,30",
     "snapshot": "--rows 1000000,5000000",
+    "verify": "--rows 1000000,5000000",
 }
 
 

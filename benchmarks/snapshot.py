@@ -12,11 +12,13 @@ import os
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from unittest.mock import patch
 
 import psutil
+from pyspark.sql import SparkSession
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.change_feeds import seconds_of
@@ -49,6 +51,21 @@ def fill(database: MySql, name: str, rows: int) -> None:
         database.run(sql)
 
 
+def plain_copy_seconds(spark: SparkSession, url: str, rows: int, work: Path) -> float:
+    source = MysqlSource.parse(url, "--snapshot")
+    options = {"driver": DRIVER, "fetchsize": "1000", **source.properties}
+    plain = spark.read.jdbc(
+        source.url,
+        f"{source.database}.orders",
+        "id",
+        0,
+        rows,
+        operation.DEFAULT_CONNECTIONS,
+        properties=options,
+    )
+    return min(seconds_of(lambda n=n: plain.write.format("delta").save(f"{work}/plain{n}")) for n in range(2))
+
+
 def measure(work: Path, database: MySql, name: str, rows: int) -> None:
     spark, url = session("commitlake benchmark"), f"jdbc:mysql://127.0.0.1:{database.port}/{name}"
     fill(database, name, rows)
@@ -75,14 +92,7 @@ def measure(work: Path, database: MySql, name: str, rows: int) -> None:
             seconds = seconds_of(job.run_round) - found["weighing"]
     assert spark.read.format("delta").load(f"{work}/lake/canal/{name}/orders").count() == rows
 
-    source = MysqlSource.parse(url, "--snapshot")
-    options = {"driver": DRIVER, "fetchsize": "1000", **source.properties}
-    plain = spark.read.jdbc(
-        source.url, f"{name}.orders", "id", 0, rows, operation.DEFAULT_CONNECTIONS, properties=options
-    )
-    baseline = min(
-        seconds_of(lambda n=n: plain.write.format("delta").save(f"{work}/plain{n}")) for n in range(2)
-    )
+    baseline = plain_copy_seconds(spark, url, rows, work)
     if name != "warm_up":
         print(
             f"{rows:,} rows: {seconds:.1f} s, of which {found['stored']:.1f} s to read and store them; a plain copy "
@@ -92,8 +102,8 @@ def measure(work: Path, database: MySql, name: str, rows: int) -> None:
         keep(f"sync: snapshot of {rows:,} rows", seconds, "s", plain_copy=baseline)
 
 
-def main() -> None:
-    arguments = argparse.ArgumentParser(description=__doc__)
+def main(measure: Callable[[Path, MySql, str, int], None], description: str | None) -> None:
+    arguments = argparse.ArgumentParser(description=description)
     arguments.add_argument("--rows", default="1000000,5000000")
     sizes = list(map(int, arguments.parse_args().rows.split(",")))
     with (
@@ -109,4 +119,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    main(measure, __doc__)

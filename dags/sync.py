@@ -38,6 +38,7 @@ with DAG(
         "sync_topics": text("Topics or patterns, separated by commas. Default: all, including later ones."),
         "sync_tables": text("Patterns that select the tables of change feeds, such as shop.*,!*_old."),
         "snapshot": text("jdbc:mysql://HOST/DATABASE, from which Canal's tables get their existing rows."),
+        "verify_every": text("Compare each table with the database in `snapshot` every this many hours."),
         "mysql_connection": text(
             "Id of a connection whose login and password are the account for `snapshot`."
         ),
@@ -58,6 +59,7 @@ with DAG(
             "--topic": given("sync_topics"),
             "--tables": given("sync_tables"),
             "--snapshot": given("snapshot"),
+            "--verify-every": given("verify_every"),
             "--database": given("lake_database"),
             "--metastore": given("metastore"),
             "--time-zone": given("canal_time_zone"),

@@ -50,6 +50,13 @@ def sync(
     snapshot_connections: Annotated[
         int, typer.Option(metavar="N", help="Read this many key ranges of a table at once.")
     ] = DEFAULT_CONNECTIONS,
+    verify_every: Annotated[
+        float | None,
+        typer.Option(
+            metavar="HOURS",
+            help="Compare each table with the databases in --snapshot this often, and reload Canal's if they differ.",
+        ),
+    ] = None,
     database: Annotated[
         str | None, typer.Option(metavar="NAME", help="Register each table in this database of the catalog.")
     ] = None,
@@ -103,6 +110,7 @@ def sync(
         snapshot=snapshot or (),
         snapshot_connections=snapshot_connections,
         database=database,
+        verify_every=verify_every,
     )
     with (
         serve_metrics(run, metrics_port, metrics_host, job="sync") as round_ended,

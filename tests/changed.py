@@ -43,6 +43,7 @@ OTHER_TESTS = {
         "tests/databases/test_source_risks.py",
     ),
     "pipelines/workflows/sync/": ("tests/combined/", "tests/s3/test_sync.py"),
+    "pipelines/workflows/verify/": ("tests/databases/test_verify.py",),
     "pipelines/storage/store/": ("tests/s3/", "tests/scenarios/"),
     "README.md": ("tests/test_document", "tests/test_quickstart.py"),
     "benchmarks/": ("tests/test_benchmarks.py",),

@@ -36,6 +36,7 @@ SMALL = {
     "sync_delay": "--messages 3 --warm-ups 0 --idle-topics 1",
     "old_store": "--days 0.15 --rounds 1 --warm-ups 0",
     "snapshot": "--rows 2000",
+    "verify": "--rows 2000",
     "lookups": "--messages 2000 --rounds 1",
     "search": "--messages 2000 --rounds 1",
     "topic_queries": "--messages 2000 --rounds 1",

@@ -21,7 +21,17 @@ from tests.paths import PROJECT
 from tests.transcripts import assert_printed
 
 # These need a cluster, a terminal or a process of their own.
-NOT_RUN = {"sync", "archive", "publish", "demo", "register", "shell", "ui", *COMMAND_GROUPS["Deploy"]}
+NOT_RUN = {
+    "sync",
+    "verify",
+    "archive",
+    "publish",
+    "demo",
+    "register",
+    "shell",
+    "ui",
+    *COMMAND_GROUPS["Deploy"],
+}
 
 
 @pytest.fixture(scope="module")

@@ -22,6 +22,7 @@ from commitlake.pipelines.lake.catalog import LakeCatalog
 from commitlake.pipelines.lake.feeds.request import FeedRequest
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
+from commitlake.pipelines.monitoring.execution.run import system_time_ms
 from commitlake.pipelines.patterns import matches
 from commitlake.pipelines.storage.body_schemas.options import BodyFormat, BodyOptions, given_options
 from commitlake.pipelines.storage.log.archive_positions import read_archive_positions
@@ -50,6 +51,7 @@ from commitlake.pipelines.workflows.sync.upkeep import (
     is_maintenance_due,
     maintain,
 )
+from commitlake.pipelines.workflows.verify.schedule import Verified, Verifier, parse_period
 from commitlake.schemas import Table
 
 # The counts that a repeating command adds up. The others describe its last round.
@@ -57,8 +59,9 @@ SUMMED = ("archived", "lost", "written", "deleted", "body_errors")
 # Tables do not need a dispatch, so a repeating command saves its time in most rounds.
 DISPATCH_SECONDS = 30
 _MAINTENANCE, _SNAPSHOTS, _CATALOG = "maintenance", "the snapshots", "the catalog"
+_VERIFY = "the comparison with MySQL"
 # The tables can have caught up while these steps are running.
-_BACKGROUND = frozenset({_MAINTENANCE, _CATALOG})
+_BACKGROUND = frozenset({_MAINTENANCE, _CATALOG, _VERIFY})
 
 
 @dataclass(frozen=True)
@@ -110,6 +113,7 @@ def sync(
     snapshot: str | Sequence[str] = (),
     snapshot_connections: int = DEFAULT_CONNECTIONS,
     database: str | None = None,
+    verify_every: float | None = None,
 ) -> SyncResult:
     """Keep a typed Delta table for every topic of a running RocketMQ cluster, and for every table of its change feeds.
 
@@ -134,6 +138,8 @@ def sync(
             loaded if it never was, or may differ from its source. The account is in MYSQL_USER and MYSQL_PASSWORD.
         snapshot_connections: How many key ranges of a table are read at once. One more connection finds the ranges.
         database: Register each table in this database of the session's catalog.
+        verify_every: Compare each table with the databases in `snapshot`, as `verify` does, if that was last done this many
+            hours ago. Canal's tables are reloaded if they differ.
 
     Raises:
         BadInput: If an option is invalid, the store is a slave, or it is new and the cluster has none of the topics.
@@ -153,6 +159,7 @@ def sync(
         snapshot=snapshot,
         snapshot_connections=snapshot_connections,
         database=database,
+        verify_every=verify_every,
     ).run_round()
 
 
@@ -160,6 +167,8 @@ def sync(
 class _Unreported:
     """The results of steps that no round has reported yet, other than those of `Lake`."""
 
+    archived: int = 0
+    lost: int = 0
     loaded_tables: int = 0
     maintain: MaintainResult | None = None
 
@@ -185,12 +194,14 @@ class SyncJob:
         snapshot: str | Sequence[str] = (),
         snapshot_connections: int = DEFAULT_CONNECTIONS,
         database: str | None = None,
+        verify_every: float | None = None,
     ) -> None:
         topics = parse_topics(topic)
         expect_valid_names(topics, group)
         BodyOptions().updated(given_options(time_zone=time_zone), BodyFormat.json)  # checks the zone
         FeedRequest.parse((), None, None, tables, rebuild=False, take_over=False)  # checks the patterns
         sources = parse_sources(snapshot, snapshot_connections)
+        period_ms = parse_period(verify_every, sources)
         self._catalog = None if database is None else LakeCatalog(context, database)
         self._request = ArchiveRequest(resolve_access(namesrv), topics, group=group, isolates_topics=True)
         self._context, self._backoff = context, Backoff(context)
@@ -202,6 +213,10 @@ class SyncJob:
         self._snapshots = (
             Snapshots(context, f"{uri}/canal", sources, snapshot_connections) if sources else None
         )
+        self._verifier = (
+            None if period_ms is None else Verifier(context, uri, sources, snapshot_connections, period_ms)
+        )
+        self._round_seconds = 0.0
         self._last_archive: ArchiveResult | None = None
         self._dispatched = -math.inf
         # By name, the derived tables that await a merge. It can take minutes, so the round does not wait for it.
@@ -225,8 +240,12 @@ class SyncJob:
         self._lake.spacing = None if every is None else RewriteSpacing(self._context, every)
         if self._snapshots is not None:
             self._snapshots.is_repeating = every is not None
+        self._round_seconds = every if every and self._steps.overlaps_rounds else 0.0
         with self._steps.running():
-            yield
+            try:
+                yield
+            finally:
+                self._end_comparisons()
 
     def is_idle(self) -> bool:
         """Return whether no step of an earlier round is running."""
@@ -237,6 +256,7 @@ class SyncJob:
         self._steps.overlaps_rounds = False
         if self._snapshots is not None:
             self._snapshots.is_ending = True
+        self._end_comparisons()
         if not self._steps.uncollected:
             return False
         self._steps.collect()
@@ -276,8 +296,8 @@ class SyncJob:
         refreshed, spacing, errors = self._lake.take_results(), self._lake.spacing, self._errors()
         result = SyncResult(
             topics=len(topics),
-            archived=archive.archived,
-            lost=archive.lost,
+            archived=archive.archived + ended.archived,
+            lost=archive.lost + ended.lost,
             lag=archive.lag,
             written=sum(each.written for each in refreshed),
             deleted=sum(each.deleted for each in refreshed),
@@ -335,6 +355,11 @@ class SyncJob:
             self._maintain()
         elif can_maintain:
             self._compact()
+        if self._verifier is not None and self._steps.overlaps_rounds:
+            self._start_comparison(self._verifier)
+        elif self._verifier is not None and self._compare_all(self._verifier, topics):
+            self._load_snapshots(topics, is_whole_cluster)
+            self._compare_all(self._verifier, topics)
 
     def _load_snapshots(self, topics: set[str], is_whole_cluster: bool) -> None:
         if self._snapshots is None or not self._steps.can_start(_SNAPSHOTS):
@@ -349,6 +374,31 @@ class SyncJob:
     def _apply_snapshots(self, result: SnapshotResult | None) -> None:
         if result is not None:
             self._unreported.loaded_tables += result.tables
+
+    def _start_comparison(self, verifier: Verifier) -> None:
+        if self._steps.can_start(_VERIFY):
+            step = partial(verifier.compare_next, system_time_ms(), self._round_seconds)
+            self._steps.start(_VERIFY, step, partial(self._apply_comparison, verifier))
+            self._steps.collect()
+
+    def _apply_comparison(self, verifier: Verifier, done: Verified | None) -> None:
+        if done is not None:
+            self._backoff.attempt(_VERIFY, partial(verifier.record, done))
+
+    def _compare_all(self, verifier: Verifier, topics: set[str]) -> bool:
+        """Return whether a table differs. No other round runs meanwhile, so a comparison advances the feed itself."""
+
+        def advance() -> None:
+            if (archive := self._archive()[0]) is not None:
+                self._unreported.archived += archive.archived
+                self._unreported.lost += archive.lost
+            self._lake.refresh(topics)
+
+        return bool(self._backoff.attempt(_VERIFY, partial(verifier.compare_all, advance)))
+
+    def _end_comparisons(self) -> None:
+        if self._verifier is not None:
+            self._verifier.ending.set()
 
     def _update_catalog(self) -> None:
         if self._catalog is not None and self._steps.can_start(_CATALOG):
