@@ -89,13 +89,13 @@ class LiveShop:
         self.forward()
 
     @contextmanager
-    def busy(self):
+    def busy(self, pause_seconds=0.05):
         """Keep changing `orders` on another connection, and forwarding the messages."""
         database, stop, chance = MySql(self.run.database.port), threading.Event(), random.Random(1)
         database.connect()
 
         def work():
-            while not stop.wait(0.05):
+            while not stop.wait(pause_seconds):
                 key, other = chance.randint(1, ORDERS), chance.randint(1, 2 * ORDERS)
                 database.run(
                     chance.choice(

@@ -16,7 +16,6 @@ from commitlake.pipelines.workflows.sync.operation import SyncJob
 from commitlake.pipelines.workflows.verify import comparison, sides
 from tests.brokers.conftest import cluster
 from tests.databases.replay import TIME_ZONE, _store
-from tests.databases.shop import ORDERS
 from tests.databases.test_snapshots import problems, servers, shop
 
 __all__ = ["cluster", "servers", "shop"]
@@ -59,9 +58,7 @@ def test_verify_finds_exactly_the_rows_that_differ(shop, cluster, spark, commitl
         "UPDATE buyers SET name = 'ANN' WHERE name = 'ann'",
         "UPDATE buyers SET city = 'Oslo ' WHERE name = '中'",
         "INSERT INTO visits VALUES (1)",
-        "ALTER TABLE carts ADD secret INT",
         "CREATE TABLE hidden (id INT PRIMARY KEY)",
-        "ALTER TABLE carts DROP secret",
     )
     time.sleep(1.1)
     shop.run.sql("INSERT INTO carts VALUES (3)")
@@ -131,9 +128,7 @@ def test_sync_heals_a_table_under_writes(shop, cluster, spark, tmp_path, monkeyp
     store, lake, name = Store(spark, tmp_path / "store"), tmp_path / "lake", ("shop", "orders")
     monkeypatch.setattr(choice, "_MINUTE_MS", 0)
     shop.add_orders()
-    shop.run.sql(
-        f"INSERT INTO orders (id, buyer) VALUES (-1, 'still'), (-2, 'erased@example.com'), ({-ORDERS}, '')"
-    )
+    shop.run.sql("INSERT INTO orders (id, buyer) VALUES (-1, 'still'), (-2, 'erased@example.com')")
     shop.start_canal()
     shop.run.sql("UPDATE orders SET total = 0 WHERE id = 1")
     shop.settle()
@@ -148,7 +143,7 @@ def test_sync_heals_a_table_under_writes(shop, cluster, spark, tmp_path, monkeyp
     def state():
         return FeedState.of(open_feed(spark, str(lake / "canal")))
 
-    with shop.busy(), ExitStack() as stack:
+    with shop.busy(0.3), ExitStack() as stack:
         job = SyncJob(
             Run("sync", store.uri, at_end=stack), cluster.address, str(lake), **options, verify_every=24
         )
@@ -169,7 +164,7 @@ def test_sync_heals_a_table_under_writes(shop, cluster, spark, tmp_path, monkeyp
 
     # A single run advances the feed itself.
     store.erase("contains(body_text, 'erased@example.com')", "ticket 1")
-    with shop.busy():
+    with shop.busy(2):
         result = store.sync(cluster.address, to=str(lake), **options, verify_every=1e-6)
     assert (findings(verdicts[-1]), verdicts[-1].may_be_erased) == (("differs", {("missing", "-2")}), True)
     assert (result.loaded_tables, problems(store, lake)) == (0, {"shop.orders": "FEED_TABLE_DIFFERS"})

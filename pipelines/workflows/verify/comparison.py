@@ -253,7 +253,7 @@ def _examples(
             and {
                 column.name: own[n][1]
                 for n, column in enumerate(sides.columns)
-                if other is None or own[n][0] != other[n][0]
+                if other is None or kind in ("missing", "extra") or own[n][0] != other[n][0]
             }
             for own, other in (both, both[::-1])
         )
