@@ -46,6 +46,8 @@ _SURPLUS = "coalesce(source.n, 0) - coalesce(lake.n, 0)"
 _KIND = f"""CASE WHEN is_settled THEN CASE sign({_SURPLUS}) WHEN 1 THEN 'missing' WHEN -1 THEN 'extra' ELSE 'different' END
     WHEN is_untouched THEN 'unsettled' ELSE 'changing' END"""
 _COLUMNS = ("key", "source", "lake", "is_untouched", "strikes", "is_settled")
+# The hash and text of each of a row's values.
+_Cells = Sequence[tuple[int, str | None]]
 
 
 @dataclass(frozen=True)
@@ -220,7 +222,7 @@ def _summed_up(
     rows, names = rows.withColumn("kind", F.expr(_KIND)), [each.name for each in sides.columns]
     differs = ", ".join(f"bool_or(source.hashes[{n}] != lake.hashes[{n}])" for n in range(len(names)))
     sums = F.expr(f"sum(IF({_SURPLUS} = 0, source.n, abs({_SURPLUS})))"), F.expr(f"array({differs})")
-    counts, columns, examples = {}, (), []
+    counts, columns, examples = {}, tuple[str, ...](), []
     in_source = F.expr(f"sum(IF({_SURPLUS} = 0, source.n, greatest({_SURPLUS}, 0)))")
     for kind, number, flags, unequal in sorted(rows.groupBy("kind").agg(*sums, in_source).collect()):
         counts[kind], count = number, count - unequal
@@ -238,24 +240,28 @@ def _examples(
     sides: Sides, pin: Callable[[], Target], kind: str, few: Suspects, shows_values: bool
 ) -> list[RowExample]:
     """Values are read only now, so they may be newer than those that were compared."""
-    found: Sequence[dict[tuple[str | None, ...], list[tuple[int, str | None]]]] = ({}, {})
+    source, lake = {}, {}
     if shows_values:
-        frames = sides.of_source(["key", "hashes", "texts"], few)[0], sides.of_lake(pin(), few)
-        cells = F.first(F.arrays_zip("hashes", "texts"))
-        found = [
-            {tuple(row[0]): row[1] for row in each.groupBy("key").agg(cells).collect()} for each in frames
-        ]
-    examples = []
-    for key in few.keys or ():
-        both = [each.get(tuple(key)) for each in found]
-        values = (
-            own
-            and {
-                column.name: own[n][1]
-                for n, column in enumerate(sides.columns)
-                if other is None or kind in ("missing", "extra") or own[n][0] != other[n][0]
-            }
-            for own, other in (both, both[::-1])
+        source = _cells(sides.of_source(["key", "hashes", "texts"], few)[0])
+        lake = _cells(sides.of_lake(pin(), few))
+
+    def shown(own: _Cells | None, other: _Cells | None) -> dict[str, str | None] | None:
+        if own is None:
+            return None
+        same = (
+            []
+            if other is None or kind in ("missing", "extra")
+            else [a[0] == b[0] for a, b in zip(own, other, strict=True)]
         )
-        examples.append(RowExample(kind, dict(zip(sides.table.key, key, strict=False)), *values))
-    return examples
+        return {each.name: own[n][1] for n, each in enumerate(sides.columns) if not (same and same[n])}
+
+    pairs = ((key, source.get(tuple(key)), lake.get(tuple(key))) for key in few.keys or ())
+    return [
+        RowExample(kind, dict(zip(sides.table.key, key, strict=False)), shown(one, other), shown(other, one))
+        for key, one, other in pairs
+    ]
+
+
+def _cells(rows: DataFrame) -> dict[tuple[str | None, ...], _Cells]:
+    found = rows.groupBy("key").agg(F.first(F.arrays_zip("hashes", "texts"))).collect()
+    return {tuple(key): cells for key, cells in found}

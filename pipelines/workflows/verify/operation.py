@@ -102,13 +102,13 @@ def verify(
             f"No table of {source} is selected; check the database's name, and --tables here and in `sync`.",
             code="INVALID_OPTION",
         )
-    verdicts = []
+    verdicts: list[TableVerdict] = []
     for uri, names in chosen.items():
         watch = FeedWatch(context, uri, source.database, wait_seconds, lambda: time.sleep(POLL_SECONDS))
         comparer = Comparer(context, uri, source, connections, watch, shows_values=values)
         verdicts += _compare_all(comparer, feeds[uri], names)
-    statuses = [each.status for each in verdicts]
-    return VerifyResult(*map(statuses.count, ("proved", "differs", "unproved")), tables=tuple(verdicts))
+    count = [each.status for each in verdicts].count
+    return VerifyResult(count("proved"), count("differs"), count("unproved"), tuple(verdicts))
 
 
 def open_feeds(context: JobContext, uri: str) -> dict[str, Target]:
@@ -127,7 +127,7 @@ def _tables_by_feed(
     feeds: Mapping[str, Target], existing: Sequence[TableName], database: str
 ) -> dict[str, list[TableName]]:
     """Return each feed's tables of a database. Those that only MySQL has go to the feed that has most of the others."""
-    databases, listed = {database, *(name[0] for name in existing)}, {}
+    databases, listed = {database, *(name[0] for name in existing)}, dict[str, set[TableName]]()
     for uri, feed in feeds.items():
         entries = FeedState.of(feed).tables.items()
         current = (name for name, entry in entries if not entry.is_dropped or name in existing)
