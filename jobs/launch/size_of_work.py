@@ -83,8 +83,8 @@ def _is_within(limit: int, job: str, store_uri: str, options: Mapping[str, Any])
     is_unsized = any(
         path == "-" or re.search(r"[*?[{]", path) for path in text_values([options.get("input_")])
     )
-    # Stdin, a glob, stores named in a file, or a live cluster's backlog.
-    if is_unsized or options.get("cluster") or job in ("archive", "sync"):
+    # Stdin, a glob, stores named in a file, a live cluster's backlog, or a database.
+    if is_unsized or options.get("cluster") or job in ("archive", "sync", "verify"):
         return False
     if job == "sql" and may_name_lake(
         options.get("statement") or ""
