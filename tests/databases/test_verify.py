@@ -15,7 +15,7 @@ from commitlake.pipelines.workflows.snapshots import choice
 from commitlake.pipelines.workflows.sync.operation import SyncJob
 from commitlake.pipelines.workflows.verify import comparison, sides
 from tests.brokers.conftest import cluster
-from tests.databases.replay import TIME_ZONE, _store
+from tests.databases.replay import TIME_ZONE
 from tests.databases.test_snapshots import problems, servers, shop
 
 __all__ = ["cluster", "servers", "shop"]
@@ -65,7 +65,9 @@ def test_verify_finds_exactly_the_rows_that_differ(shop, cluster, spark, commitl
     shop.settle()
     for each in shop.run.servers.debezium.messages["topics"]:
         if each.table == "shop.kinds":
-            _store(cluster, each, 1)
+            cluster.create(each.topic, 1, brokers="a")
+            cluster.a.add(each.topic, 0, each.body, stored_ms=each.sent_ms - 2_000)
+            cluster.a.queues[each.topic, 0][-1].properties += f"KEYS\x01{each.key}\x02"
     store.sync(cluster.address, to=str(lake), time_zone=TIME_ZONE)
     arguments = ["verify", "--store", store.uri, "--against", shop.url, "--wait", 0, "--to"]
 
@@ -98,7 +100,7 @@ def test_verify_finds_exactly_the_rows_that_differ(shop, cluster, spark, commitl
     assert problems(store, lake)["shop.items"] == "FEED_TABLE_DIFFERS"
 
     run = commitlake(*arguments, lake / "debezium", "--tables", "*.kinds", "--output", "json", "--values")
-    kinds = json.loads(run.stdout.splitlines()[0])
+    kinds = json.loads(run.lines[0])
     assert (run.exit_status, kinds["equal"], kinds["status"]) == (0, 3, "unproved"), run
     assert list(kinds["skipped_columns"]) == ["place"], "Debezium's geometries are JSON"
 
