@@ -54,6 +54,7 @@ def applied_rounds(table: Target) -> Iterator[AppliedRound | None]:
             yield None
             return
         stored = commit.transaction_version
-        if (end := stored(f"{APP_PREFIX}offset")) is not None and stored(_WATERMARK[0]) is not None:
-            mark = _watermark([stored(each) or 0 for each in _WATERMARK])
-            yield AppliedRound(Offset(stored(_FIRST_CHANGE) or LOG_START), Offset(end), mark)
+        versions = [each for each in map(stored, (f"{APP_PREFIX}offset", *_WATERMARK)) if each is not None]
+        if len(versions) > len(_WATERMARK):  # a repair after another engine's checkpoint sets only some
+            start = Offset(stored(_FIRST_CHANGE) or LOG_START)
+            yield AppliedRound(start, Offset(versions[0]), _watermark(versions[1:]))
