@@ -7,7 +7,7 @@ from typing import Literal
 from commitlake.pipelines.formatting import listed
 from commitlake.pipelines.lake.feeds.model import problems
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, Problem, is_selected
-from commitlake.pipelines.lake.feeds.model.units import Offset
+from commitlake.pipelines.lake.feeds.model.units import LOG_START, Offset
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_directory import TableName
 
@@ -99,8 +99,8 @@ def record(verdict: TableVerdict, name: TableName, began_ms: int, state: FeedSta
     elif verdict.status == "differs":
         is_reloaded = earlier != current or any(each.kind == problems.DIFFERS_AGAIN for each in current)
         kind = problems.DIFFERS_AGAIN if is_reloaded else problems.DIFFERS
-        # With the earlier offset, a load that is already running still counts.
-        at = current[0].offset if current else offset
+        # A load that is already running counts, if it is the table's first or was started for an earlier difference.
+        at = current[0].offset if current else offset if state.tables[name].has_start else LOG_START
         state.observe(
             name, Problem(problems.DIFFERS_ERASED if verdict.may_be_erased else kind, at, verdict.differences)
         )

@@ -84,6 +84,13 @@ def test_difference_that_no_reload_cures_costs_one_reload_per_period():
         assert outlook(loaded(state, offset + 10)) == ([], False, False)
 
 
+def test_comparison_during_the_first_load_causes_no_second():
+    state = FeedState({NAME: TableEntry(["Binlog"], True)})
+    record(DIFFERING, NAME, 1, state, 20)
+    assert outlook(state)[0] == [problems.DIFFERS]
+    assert outlook(loaded(state, 10)) == ([], False, True)
+
+
 def test_rows_that_may_be_erased_cause_no_reload():
     state = loaded(FeedState(), 10)
     record(DIFFERING, NAME, 1, state, 20)
