@@ -104,17 +104,18 @@ def test_verify_finds_exactly_the_rows_that_differ(shop, cluster, spark, commitl
     assert (run.exit_status, kinds["equal"], kinds["status"]) == (0, 3, "unproved"), run
     assert list(kinds["skipped_columns"]) == ["place"], "Debezium's geometries are JSON"
 
-    monkeypatch.setattr(sides, "MAX_LOOKUPS", 1)
-    run = commitlake(*arguments, lake / "canal", "--tables", "*.items")
-    assert (run.exit_status, run.result["differing"], "extra: id='2'" in run.stderr) == (3, 1, True), run
-    print(run.stderr)
+    with monkeypatch.context() as patch:
+        patch.setattr(sides, "MAX_LOOKUPS", 1)  # the whole table is read again
+        run = commitlake(*arguments, lake / "canal", "--tables", "*.items", "--output", "json")
+    items = json.loads(run.lines[0])
+    assert (run.exit_status, run.result["differing"], items["equal"], items["extra"]) == (3, 1, 1, 2), run
 
     # Canal's messages no longer reach the broker.
     time.sleep(1.1)
     shop.run.sql("INSERT INTO carts VALUES (4)")
     run = commitlake(*arguments, lake / "canal", "--tables", "*.carts")
     assert (run.exit_status, run.result["error_code"]) == (1, "FEED_STALLED"), run
-    print(run.stderr)
+    assert "unsettled: id='4'" in run.stderr
 
     monkeypatch.setattr(
         comparison, "await_visibility", lambda _: shop.run.sql("ALTER TABLE carts MODIFY id BIGINT")
@@ -159,7 +160,6 @@ def test_sync_heals_a_table_under_writes(shop, cluster, spark, tmp_path, monkeyp
         verdicts,
         capfd.readouterr().err,
     )
-    print(verdicts)
     # Another process finds nothing due.
     store.sync(cluster.address, to=str(lake), **options, verify_every=24)
     assert (len(verdicts), problems(store, lake), shop.difference(lake, "orders")) == (2, {}, "")
