@@ -19,7 +19,9 @@ from tests.model.operations.base import Operation, Outcome
 
 Violations = Iterator[tuple[str, str]]
 BLANK, COMPLETE = "blank", {"complete"}
-_REQUEST = re.compile(r"A reload was requested\. [^.]*\.")
+_REQUEST = re.compile(
+    r"A reload was requested\. [^.]*\. To withdraw the request.*? --ignore-unreadable \d+\W*"
+)
 
 
 def logs(model: Deployment, directory: Path) -> Violations:

@@ -104,7 +104,7 @@ def request_reload(definition: Definition, patterns: Sequence[str], state: FeedS
 
 
 def ignore_message(ignored: int, state: FeedState, offset: Offset) -> None:
-    """Stop reporting the message at the offset `ignored`. Raises BadInput if no problem names it."""
+    """Stop reporting the message, or withdraw the reload, at the offset `ignored`. Raises BadInput if there is none."""
     is_known = state.ignore_unreadable(ignored)
     for name, entry in state.tables.items():
         named = [each for each in (*entry.problems, *state.observed.get(name, ())) if each.offset == ignored]
@@ -114,7 +114,8 @@ def ignore_message(ignored: int, state: FeedState, offset: Offset) -> None:
             state.observe(name, Problem(problems.WAS_AT_RISK, offset))
         elif columns := {each.subject for each in named if each.kind == problems.GARBLED}:
             state.ignored_text[name] = sorted({*state.ignored_text.get(name, ()), *columns})
-        is_known |= any(each.kind in (problems.CHARSET, problems.GARBLED) for each in named)
+        state.withdraw(name, [each for each in named if each.kind == problems.RELOAD])
+        is_known |= any(each.kind in (problems.CHARSET, problems.GARBLED, problems.RELOAD) for each in named)
     if not is_known:
         places = (f"{last} in topic {topic}" for topic, last in sorted(state.unreadable.items()))
         reported = ", ".join([*places, *(str(last) for last, _ in state.doubts.values())])

@@ -45,6 +45,8 @@ from commitlake.pipelines.lake.targets.target import Target, TargetChange
 from commitlake.pipelines.storage.store.old_files import data_files
 from commitlake.pipelines.storage.store.threads import spark_thread_pool, table_threads
 
+_OF_ROW_ORDER = (problems.DISORDER, problems.TOAST)
+
 
 class FeedRound:
     """The planning and writing of one round.
@@ -305,7 +307,12 @@ class FeedRound:
     def write(self, is_interruption: Callable[[BaseException], bool]) -> None:
         """Commit the planned tables concurrently. One that fails is stopped, and tried again by the next refresh."""
         for name in [name for name in self._plans if self._is_applied(name)]:
-            self._note_table(name, stored_state(self._changes[name].target) or self._plans[name].state)
+            planned = self._plans[name].state
+            state = stored_state(self._changes[name].target) or planned
+            self._note_table(name, state)
+            # The run that wrote it has found these, but could not record that a replay may resolve them.
+            if any(each.kind in _OF_ROW_ORDER and each not in planned.problems for each in state.problems):
+                self._request_replay(name, state)
             del self._plans[name]
         if not all(is_cheap_to_change(self._bases[plan.base]) for plan in self._plans.values() if plan.base):
             tune_for_large_data(self._spark)
@@ -347,8 +354,8 @@ class FeedRound:
         for name, outcome in outcomes.items():
             state = self._plans[name].state
             self._note_table(name, state)
-            if outcome.needs_replay and name not in self._replayed and self._log.has_all_of(state):
-                self.state.tables[name].must_replay = True
+            if outcome.needs_replay:
+                self._request_replay(name, state)
         for name, failure in results.items():
             if isinstance(failure, Exception):
                 # Tables that exchange rows must finish this round together.
@@ -357,6 +364,10 @@ class FeedRound:
                     raise failure
                 self.failures[name] = failure
                 self._stop(name, Problem(problems.FAILED, LOG_START, _kind_of(failure)))
+
+    def _request_replay(self, name: TableName, state: SourceTable) -> None:
+        if name not in self._replayed and self._log.has_all_of(state):
+            self.state.tables[name].must_replay = True
 
     def _note_table(self, name: TableName, state: SourceTable) -> None:
         if (base := self._plans[name].base) not in (None, name):  # the rows have taken their problems along

@@ -104,7 +104,7 @@ def _of_text(state: FeedState, name: TableName, table: TableRisks, offset: Offse
 
 
 def _of_capture(check: DatabaseCheck, state: FeedState, name: TableName, offset: Offset) -> Iterator[Problem]:
-    """Report a table that has changed since its load, but of which Canal has never sent anything.
+    """Report a table that has changed since its load or last proof, but of which Canal has never sent anything.
 
     For other tables MySQL's time of the last change proves nothing, because an insert that it ignores also sets it.
     """
@@ -114,7 +114,7 @@ def _of_capture(check: DatabaseCheck, state: FeedState, name: TableName, offset:
     if check.risks.tables[name].cascades:  # those explain such a change, and the table is reported for them
         return
     kinds = {each.kind for each in problems.observed_problems(state, name)}
-    has_changed = check.changed_ms.get(name, 0) > entry.loaded.ended_ms
+    has_changed = check.changed_ms.get(name, 0) > max(entry.loaded.ended_ms, state.proved_ms.get(name, 0))
     if problems.UNCAPTURED in kinds or (has_changed and entry.stop is None and problems.RELOAD not in kinds):
         yield Problem(problems.UNCAPTURED, offset)
 

@@ -46,6 +46,8 @@ from commitlake.schemas import ERASURES
 DEFAULT_CONNECTIONS = 4
 # Tables share a barrier for this long, which saves waiting for the database each time. The feed reads from there again.
 _BARRIER_SECONDS = 30.0
+# In a repeating run, Canal may be this far behind before a table counts as one that it does not capture.
+_CANAL_DELAY_SECONDS = 300.0
 
 
 @dataclass(frozen=True)
@@ -126,8 +128,12 @@ class Snapshots:
         """The last failure of each database and table that still needs a load."""
         return self._backoff.errors
 
-    def run(self, lacks_canal_topic: bool) -> SnapshotResult | None:
-        """Load the tables that need it, one after the other. If none does, it connects only once in RECHECK_SECONDS."""
+    def run(self, lacks_canal_topic: bool, has_caught_up: bool = True) -> SnapshotResult | None:
+        """Load the tables that need it, one after the other. If none does, it connects only once in RECHECK_SECONDS.
+
+        Args:
+            has_caught_up: Whether the store has all that the cluster had in this round.
+        """
         if lacks_canal_topic:
             self._context.warn_once(
                 "--snapshot waits for Canal's first message, because changes made before Canal starts would be missed. "
@@ -138,8 +144,9 @@ class Snapshots:
         if (feed := self._open_feed()) is None or (definition := feed.definition) is None:
             return None
         state, loaded, needed = FeedState.of(feed), 0, set[str]()
+        lag_seconds = _CANAL_DELAY_SECONDS * self.is_repeating if has_caught_up else math.inf
         for watch in self._watches:
-            state = watch.record(state, definition, has_archived=not self.is_repeating)
+            state = watch.record(state, definition, lag_seconds)
             due, has_new_tables = self._due(watch, state, definition), watch.meets_new_tables(state)
             needed |= {*map(_name_of, due)}
             if due or has_new_tables or watch.is_stale:
@@ -156,7 +163,7 @@ class Snapshots:
         """Whether a load can help depends on the server as it is now."""
         if watch.listed_at < began:
             watch.ask()
-            state = watch.record(state, definition, has_archived=False)
+            state = watch.record(state, definition)
         due = self._unpaused(self._due(watch, state, definition))
         return self._load_all(watch, due, state, definition) if due else 0
 

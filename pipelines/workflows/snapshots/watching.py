@@ -21,8 +21,6 @@ from commitlake.pipelines.workflows.snapshots.checks import DatabaseCheck, apply
 
 # How often the server is asked, and the tables that were refused are checked again.
 RECHECK_SECONDS = 600.0
-# In a repeating run, Canal may be this far behind before a table counts as one that it does not capture.
-_CANAL_DELAY_SECONDS = 300.0
 
 
 class DatabaseWatch:
@@ -75,15 +73,15 @@ class DatabaseWatch:
             name not in self.risks.tables and not state.tables[name].is_dropped for name in new
         )
 
-    def record(self, state: FeedState, definition: Definition, has_archived: bool) -> FeedState:
+    def record(self, state: FeedState, definition: Definition, lag_seconds: float = math.inf) -> FeedState:
         """Return the feed's state with the problems that the server has shown, after committing any that are new.
 
         Args:
-            has_archived: Whether the feed has applied all that the cluster had when the server was asked.
+            lag_seconds: How long after a change the feed must have applied it. By default, it may still be behind.
         """
         if self.risks is None:
             return state
-        if self._recent and (has_archived or time.monotonic() - self._recent[1] > _CANAL_DELAY_SECONDS):
+        if self._recent and time.monotonic() - self._recent[1] >= lag_seconds:
             self._changed_ms, self._recent = self._recent[0], None
         check = DatabaseCheck(self._databases(), self.risks, self._changed_ms, self._lost_keys(state))
         apply_check(check, definition, trial := deepcopy(state), LOG_START)

@@ -149,6 +149,10 @@ class Lake:
         """Return the error of each stopped table of the feeds."""
         return [error for changes in sorted(self._feeds) for error in self._feeds[changes].errors]
 
+    @property
+    def is_refreshing_feed(self) -> bool:
+        return any(f"the {changes} feed" in self._steps.uncollected for changes in FEED_FORMATS)
+
     def has_feed(self, changes: str) -> bool:
         """Return whether a topic has this format. Its feed's first refresh may still be running."""
         return changes in self._feeds and bool(self._feeds[changes].topics)

@@ -217,6 +217,7 @@ class SyncJob:
             None if period_ms is None else Verifier(context, uri, sources, snapshot_connections, period_ms)
         )
         self._round_seconds = 0.0
+        self._verified: Verified | None = None
         self._last_archive: ArchiveResult | None = None
         self._dispatched = -math.inf
         # By name, the derived tables that await a merge. It can take minutes, so the round does not wait for it.
@@ -343,6 +344,7 @@ class SyncJob:
         """Run the steps that follow the archiving. Each is skipped if it is not due, paused or still running."""
         context = self._context
         self._steps.collect_ended()
+        self._record_comparison()
         can_maintain = self._steps.can_start(_MAINTENANCE)
         is_due = can_maintain and self._backoff.attempt(
             "the maintenance schedule", lambda: is_maintenance_due(context.store.snapshot(), context.now_ms)
@@ -366,7 +368,9 @@ class SyncJob:
             return
         lacks_canal_topic = is_whole_cluster and not self._lake.has_feed("canal")
         loaded_before = self._unreported.loaded_tables
-        self._steps.start(_SNAPSHOTS, partial(self._snapshots.run, lacks_canal_topic), self._apply_snapshots)
+        is_archived = is_whole_cluster and self._last_archive is not None and not self._last_archive.lag
+        step = partial(self._snapshots.run, lacks_canal_topic, is_archived)
+        self._steps.start(_SNAPSHOTS, step, self._apply_snapshots)
         self._steps.collect()
         if self._unreported.loaded_tables > loaded_before:
             self._lake.refresh(topics)
@@ -376,14 +380,20 @@ class SyncJob:
             self._unreported.loaded_tables += result.tables
 
     def _start_comparison(self, verifier: Verifier) -> None:
-        if self._steps.can_start(_VERIFY):
+        if self._verified is None and self._steps.can_start(_VERIFY):
             step = partial(verifier.compare_next, system_time_ms(), self._round_seconds)
-            self._steps.start(_VERIFY, step, partial(self._apply_comparison, verifier))
+            self._steps.start(_VERIFY, step, self._apply_comparison)
             self._steps.collect()
 
-    def _apply_comparison(self, verifier: Verifier, done: Verified | None) -> None:
-        if done is not None:
-            self._backoff.attempt(_VERIFY, partial(verifier.record, done))
+    def _apply_comparison(self, done: Verified | None) -> None:
+        self._verified = done
+        self._record_comparison()
+
+    def _record_comparison(self) -> None:
+        """Wait until no feed is being refreshed, because a commit to its state would make that start again."""
+        if self._verifier is not None and self._verified is not None and not self._lake.is_refreshing_feed:
+            done, self._verified = self._verified, None
+            self._backoff.attempt(_VERIFY, partial(self._verifier.record, done))
 
     def _compare_all(self, verifier: Verifier, topics: set[str]) -> bool:
         """Return whether a table differs. No other round runs meanwhile, so a comparison advances the feed itself."""

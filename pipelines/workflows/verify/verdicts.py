@@ -96,6 +96,10 @@ def record(verdict: TableVerdict, name: TableName, began_ms: int, state: FeedSta
     state.withdraw(name, [each for each in earlier if verdict.status != "unproved" or each not in current])
     if verdict.status == "proved":
         state.proved_ms[name] = began_ms
+        # MySQL's time of the last change also moves for a statement that changes nothing.
+        state.withdraw(
+            name, [each for each in state.observed.get(name, ()) if each.kind == problems.UNCAPTURED]
+        )
     elif verdict.status == "differs":
         is_reloaded = earlier != current or any(each.kind == problems.DIFFERS_AGAIN for each in current)
         kind = problems.DIFFERS_AGAIN if is_reloaded else problems.DIFFERS

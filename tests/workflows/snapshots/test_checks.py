@@ -16,6 +16,7 @@ from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.workflows.mysql.risks import ServerRisks, TableRisks
 from commitlake.pipelines.workflows.snapshots.checks import DatabaseCheck, apply_check, charset_warnings
 from commitlake.pipelines.workflows.snapshots.choice import tables_to_load
+from commitlake.pipelines.workflows.verify.verdicts import TableVerdict, record
 
 FEED, NAME = Definition(f"Binlog,{LOADS_TOPIC}", changes="canal"), ("shop", "t")
 
@@ -111,6 +112,20 @@ def test_table_that_canal_does_not_capture_is_inexact(is_requested):
     assert table.check(changed_ms=2000) == ([problems.RELOAD if is_requested else problems.WAS_AT_RISK], True)
     table.load()
     assert table.check(changed_ms=2000) == ([], False)
+
+
+def test_proof_shows_that_a_statement_changed_nothing():
+    table = Table(topics=[LOADS_TOPIC])
+    assert table.check(changed_ms=2000) == ([problems.UNCAPTURED], False)
+    table.edit(record, TableVerdict("shop.t", equal=1), NAME, 3000)
+    assert table.check(changed_ms=2000) == ([], False)
+    assert table.check(changed_ms=4000) == ([problems.UNCAPTURED], False)
+
+
+def test_request_can_be_withdrawn():
+    table = Table()
+    table.edit(request_reload, FEED, ["shop.t"])
+    assert table.edit(ignore_message, table.offset) == ([], False)
 
 
 def test_cascade_is_not_blamed_on_canals_filter():

@@ -271,7 +271,12 @@ CAUSES = {
         is_curable=False,
         symptoms=(UNKNOWN_ROW, DIFFERS_AGAIN),
     ),
-    RELOAD: Cause(_RELOAD, "A reload was requested", "To carry it out, {reload}"),
+    RELOAD: Cause(
+        _RELOAD,
+        "A reload was requested",
+        "To carry it out, {reload}. To withdraw the request, as for a table that cannot be loaded, run {command}",
+        _IGNORE,
+    ),
     WAS_AT_RISK: Cause(_RELOAD, "An earlier problem of its source is resolved, but may have left wrong rows"),
     DIFFERS: Cause(_DIFFERS, "`verify` has found rows that do not match MySQL's: {subject}"),
     DIFFERS_AGAIN: Cause(
