@@ -118,7 +118,7 @@ def test_verify_finds_exactly_the_rows_that_differ(shop, cluster, spark, commitl
     assert "unsettled: id='4'" in run.stderr
 
     monkeypatch.setattr(
-        comparison, "await_visibility", lambda _: shop.run.sql("ALTER TABLE carts MODIFY id BIGINT")
+        comparison, "await_visibility", lambda _: shop.run.sql("ALTER TABLE carts ADD note INT")
     )
     monkeypatch.setattr(comparison.FeedWatch, "wait", lambda *_: None)
     (carts,) = store.verify(lake / "canal", shop.url, tables="*.carts").tables
