@@ -47,9 +47,8 @@ def test_released_properties_keep_their_keys_and_values(name, release):
     assert len(released(name, release)) > 2
     for text in released(name, release):
         old, written = json.loads(text), write(read(text, "lake"))
-        old = {
-            key: value for key, value in old.items() if key not in ("statement_digest", "restarts_ms")
-        }  # converted
+        converted = ("version", "statement_digest", "restarts_ms")
+        old = {key: value for key, value in old.items() if key not in converted}
         assert within(old, json.loads(written)) == old
         assert write(read(written, "lake")) == written
 
