@@ -217,7 +217,9 @@ class SyncJob:
             None if period_ms is None else Verifier(context, uri, sources, snapshot_connections, period_ms)
         )
         self._round_seconds = 0.0
+        # The comparison that is yet to be recorded, and whether the cluster has failed since the last one began.
         self._verified: Verified | None = None
+        self._had_outage = False
         self._last_archive: ArchiveResult | None = None
         self._dispatched = -math.inf
         # By name, the derived tables that await a merge. It can take minutes, so the round does not wait for it.
@@ -343,6 +345,7 @@ class SyncJob:
     def _run_steps(self, topics: set[str], is_whole_cluster: bool) -> None:
         """Run the steps that follow the archiving. Each is skipped if it is not due, paused or still running."""
         context = self._context
+        self._had_outage |= not is_whole_cluster
         self._steps.collect_ended()
         self._record_comparison()
         can_maintain = self._steps.can_start(_MAINTENANCE)
@@ -357,9 +360,11 @@ class SyncJob:
             self._maintain()
         elif can_maintain:
             self._compact()
-        if self._verifier is not None and self._steps.overlaps_rounds:
+        if self._verifier is None or not is_whole_cluster:
+            return
+        if self._steps.overlaps_rounds:
             self._start_comparison(self._verifier)
-        elif self._verifier is not None and self._compare_all(self._verifier, topics):
+        elif self._compare_all(self._verifier, topics):
             self._load_snapshots(topics, is_whole_cluster)
             self._compare_all(self._verifier, topics)
 
@@ -381,12 +386,14 @@ class SyncJob:
 
     def _start_comparison(self, verifier: Verifier) -> None:
         if self._verified is None and self._steps.can_start(_VERIFY):
+            self._had_outage = False
             step = partial(verifier.compare_next, system_time_ms(), self._round_seconds)
             self._steps.start(_VERIFY, step, self._apply_comparison)
             self._steps.collect()
 
     def _apply_comparison(self, done: Verified | None) -> None:
-        self._verified = done
+        """Drop a comparison during which a broker was down. Its queues looked idle, although they may have had changes."""
+        self._verified = None if self._had_outage else done
         self._record_comparison()
 
     def _record_comparison(self) -> None:
