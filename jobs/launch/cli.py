@@ -21,13 +21,14 @@ from commitlake.jobs.launch.command_line import (
 
 # The sections of --help, in order.
 COMMAND_GROUPS = {
-    "Set up": ("demo", "create_store", "settings", "topics", "doctor"),
+    "Start here": ("demo", "sync", "tables", "sql", "verify"),
+    "Set up": ("create_store", "settings", "topics", "doctor"),
     "Produce": ("send", "put_messages", "cancel", "end_transactions"),
     "Scheduled jobs": ("run_cycle", "dispatch", "deliver", "check_transactions", "maintain"),
     "Consume": ("consume", "subscribe", "reset_offsets", "send_back", "redrive"),
-    "Query": ("tail", "query", "sql", "tables", "materialize", "register", "shell"),
-    "Monitor": ("ui", "report", "metrics", "validate", "verify"),
-    "RocketMQ cluster": ("sync", "archive", "publish"),
+    "Query": ("tail", "query", "materialize", "register", "shell"),
+    "Monitor": ("ui", "report", "metrics", "validate"),
+    "RocketMQ cluster": ("archive", "publish"),
     "Erase": ("erase",),
     "Migrate and replicate": ("import_store", "export_store", "backup", "replicate", "promote"),
     "Deploy": ("submit", "package", "install_dags", "install_jars"),
