@@ -154,7 +154,7 @@ def test_parser_reads_of_query(spark):
         parser.reads_of_query(spark, "SELECT reflect('java.lang.System', 'exit', 1)")
 
 
-def test_parser_locates_qualified_names(spark):
+def test_parser_names_in_query(spark):
     """Uses the `origin` of parsed nodes, whose indexes must count code points, as Python's do."""
     query = "WITH W AS (TABLE a.b) SELECT '😀 x.y', c.d.e, f.g.* /* z.z */ FROM `h` . i"
     names = parser.names_in_query(spark, query)
