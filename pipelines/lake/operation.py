@@ -176,7 +176,8 @@ def _single_topic(
         topic = topic[-1] if topic else None
     if has_feed_options or len(split_list(topic or ())) > 1:
         raise BadInput(
-            "--time-zone, --tables, --source, --reload, --ignore-unreadable and several topics need --changes.",
+            "--time-zone, --tables, --source, --reload, --ignore-unreadable and several topics are for change feeds. Give "
+            "--to the directory of a feed, such as lake/canal, or create one with --changes.",
             code="MISSING_OPTION",
         )
     return topic

@@ -1,5 +1,7 @@
 """A refresh's warnings about renamed and retyped columns, unreadable messages, sources and failures."""
 
+from unittest.mock import Mock
+
 import pytest
 from pyspark.sql import types as t
 
@@ -9,6 +11,7 @@ from commitlake.pipelines.lake.feeds.formats.sources import unmatched_warnings
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, TableEntry
 from commitlake.pipelines.lake.feeds.model.notices import new_problem_warnings
 from commitlake.pipelines.lake.feeds.model.problems import FeedLocation, problems_of
+from commitlake.pipelines.lake.feeds.results import RefreshTotals, feed_result
 from commitlake.pipelines.lake.targets.columns import RESERVED, portable_schema
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.result import FailureWarnings, MaterializeResult
@@ -103,3 +106,11 @@ def test_failure_is_reported_again_only_after_a_recovery(capsys):
     for stopped in ("a", "a", "ab", "b", "ab"):
         failures.warn_of_new(run, with_failures(1, "", stopped))
     assert capsys.readouterr().err.splitlines() == [f"warning: Table {name}." for name in "aba"]
+
+
+@pytest.mark.parametrize(("pattern", "warnings"), [("shop.nope*", 1), ("shop.ord*", 0)])
+def test_selection_without_tables_is_reported(pattern, warnings):
+    context, definition = Mock(), Definition("Feed", changes="canal", tables=(pattern,))
+    state = FeedState({("shop", "orders"): TableEntry(is_written=True)})
+    feed_result(context, "lake", definition, state, state, RefreshTotals(), 0)
+    assert context.warn_once.call_count == warnings

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from commitlake.pipelines.errors import StoreError, describe_failure
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.feeds.model import problems
-from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState, Problem
+from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState, Problem, is_selected
 from commitlake.pipelines.lake.feeds.model.notices import (
     awaits_load,
     load_notices,
@@ -45,6 +45,8 @@ def feed_result(
         context.warn(warning)
     for warning in unattributed_warnings(before, state, definition, at):
         context.warn(warning)
+    if definition.tables and not any(is_selected(name, definition.tables) for name in state.tables):
+        context.warn_once(f"no table of {uri} matches --tables {','.join(definition.tables)!r} yet")
     affected = problems.problems_by_table(state, definition)
     for name in problems.listed_tables(state, definition):
         entry, found = state.tables[name], affected.get(name, [])

@@ -194,6 +194,13 @@ class Snapshots:
         context, names = self._context, watch.names(state)
         now_ms = context.now_ms if self.is_repeating else None
         due = tables_to_load(state, definition, names, now_ms)
+        for name in sorted({*tables_to_load(state, definition, names, None)} - {*due}):
+            if (loaded := state.tables[name].loaded) is not None:
+                context.warn_once(
+                    f"{'.'.join(name)} was loaded recently, so its next reload waits for "
+                    f"{duration(max(0, next_load_ms(loaded) - context.now_ms))}. `materialize --reload` starts it at once",
+                    key=f"{name} waits after {loaded}",
+                )
         for name in names.intersection(self._unapplied).difference(due):
             del self._unapplied[name]
         return [name for name in due if self._may_try(name, _problems(state, definition, name), now_ms)]
