@@ -1,4 +1,4 @@
-"""What a connection to a real MySQL reads, whatever the URL and the server's settings are."""
+"""Reads from a real MySQL do not depend on the URL's dialect or the server's settings."""
 
 import pytest
 

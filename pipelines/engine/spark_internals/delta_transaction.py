@@ -48,7 +48,7 @@ class TableChange:
         removed_ms: The deletion timestamp of the `removed` files. Default: the time of the commit.
         marked: Files that were committed before, and are added again. Usually they are also `removed`, and return with
             a new deletion vector.
-        change_data: The `cdc` actions, whose files the change data feed reads in place of the data files.
+        change_data: The `cdc` actions, whose files the change data feed reads instead of the data files.
         vector_files: The paths, within the table, of the new files with deletion vectors.
         begun_ms: A system time before any of its files was written, if one is known.
     """

@@ -1,4 +1,4 @@
-"""What the retained log still has of a feed, and from where its tables need it."""
+"""Find the retained range of a feed's log, and the offsets at which its tables resume."""
 
 from collections.abc import Collection
 from copy import deepcopy

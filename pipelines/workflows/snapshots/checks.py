@@ -22,7 +22,7 @@ _CHECKED = (
 
 @dataclass(frozen=True)
 class DatabaseCheck:
-    """What is known of one database.
+    """The server's answers about one database.
 
     Attributes:
         databases: Its name as the URL and as MySQL spell it.

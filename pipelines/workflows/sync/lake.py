@@ -58,7 +58,7 @@ class TopicState:
 
 @dataclass
 class _FeedProgress:
-    """What is known of the feed of one format.
+    """The progress of the feed of one format.
 
     Attributes:
         done: The states of its topics that it has reached.

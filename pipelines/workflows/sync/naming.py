@@ -11,7 +11,7 @@ from commitlake.pipelines.lake.targets.feed_directory import open_feed
 
 @dataclass(frozen=True)
 class LakeContents:
-    """What the lake held when the step started.
+    """The lake's contents when the step started.
 
     Attributes:
         tables: The topics' tables that exist.

@@ -245,7 +245,7 @@ class FeedState:
             self.ids.append(uuid.uuid4().hex)
 
     def observe(self, name: TableName, problem: Problem) -> None:
-        """Record a problem of a table, in place of an earlier one of its kind and subject."""
+        """Record a problem of a table, replacing an earlier one of its kind and subject."""
         key = problem.kind, problem.subject
         self.observed[name] = [
             *(each for each in self.observed.get(name, ()) if (each.kind, each.subject) != key),

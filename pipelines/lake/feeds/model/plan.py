@@ -30,7 +30,7 @@ class Moment:
 
 @dataclass
 class TablePlan:
-    """What one round does to a table.
+    """The planned changes of one table in a round.
 
     Attributes:
         state: The table's state so far in the round.

@@ -179,7 +179,7 @@ class DebeziumOrder:
 
 @dataclass
 class ValueHandling:
-    """What writing has to know about a table's values.
+    """The state that writing keeps about a table's values.
 
     Attributes:
         has_origins: Whether it has the column ORIGINS.

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class FormatTraits:
-    """What the tool that writes a format does.
+    """The behaviour of the tool that writes a format.
 
     Attributes:
         reload: The advice for getting a table's rows again.

@@ -1,4 +1,4 @@
-"""The four kinds of number that order a feed's messages. The type checker rejects one in place of another."""
+"""The four kinds of number that order a feed's messages. The type checker rejects one used as another."""
 
 from typing import Any, Final, NewType
 

@@ -1,4 +1,4 @@
-"""What the ordering code of a format provides: one module for events on the driver, and one for changes in Spark."""
+"""The interfaces of a format's ordering code: one module for events on the driver, and one for changes in Spark."""
 
 from collections.abc import Mapping, Sequence
 from typing import Protocol
