@@ -100,11 +100,13 @@ prepare-slow: setup-dev airflow package minio ## Install or update the servers a
 	@scripts/test_jars.sh cluster4 tests/brokers/remoting/cluster4/pom.xml
 	@scripts/test_jars.sh cluster48 tests/brokers/remoting/cluster48/pom.xml
 	@scripts/test_jars.sh cluster5 tests/brokers/remoting/cluster5/pom.xml
+	@scripts/test_jars.sh kafka benchmarks/peer/kafka/pom.xml
+	@scripts/test_jars.sh paimon benchmarks/peer/paimon/pom.xml
 
 soak: setup-dev $(if $(filter calendar combined models sync,$(ARGS)),,databases) ## Run the soak test; pass options in ARGS
 	$(VENV)/python -m tests.soak $(ARGS)
 
-bench: setup ## Run the benchmarks and chart the results (one to three hours)
+bench: setup ## Run the benchmarks and chart the results (two to four hours)
 	@$(VENV)/python benchmarks/bench.py
 
 docs: setup-dev ## Regenerate the reference pages

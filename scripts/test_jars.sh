@@ -9,6 +9,8 @@
 #   cluster5  the same for RocketMQ 5, with the proxy: tests/brokers/remoting/cluster5/pom.xml
 #   debezium  Debezium's engine and connectors, for the same runs: tests/databases/debezium/pom.xml
 #   hdfs      Hadoop's minicluster, for the HDFS and YARN tests: tests/scenarios/pom.xml
+#   kafka     a Kafka broker, for the benchmark against Paimon: benchmarks/peer/kafka/pom.xml
+#   paimon    Paimon and Flink, for the same benchmark: benchmarks/peer/paimon/pom.xml
 #   rocketmq  RocketMQ's message store, for the tests that open an export: tests/brokers/export_store/pom.xml
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
