@@ -30,7 +30,7 @@ FOLDER = PROJECT / "benchmarks"
 HISTORY = PROJECT / "build" / "bench.jsonl"
 PAGE = PROJECT / "build" / "bench.html"
 
-# Sizes for one to three hours on two cores. Run alone, each benchmark has larger ones.
+# Sizes for two to four hours on two cores. Run alone, each benchmark has larger ones.
 SIZES: Mapping[str, str] = {
     "commands": "--rounds 3 --checkout",
     "small_jobs": "--aged 300x1,5000x200",
@@ -65,6 +65,7 @@ SIZES: Mapping[str, str] = {
     "old_store": "--days 7,30",
     "snapshot": "--rows 1000000,5000000",
     "verify": "--rows 1000000,5000000",
+    "paimon": "--size 1000000",
 }
 
 
@@ -161,7 +162,9 @@ def draw(history: list[Mapping[str, Any]]) -> None:
         text = bar.mark_text(align="left", dx=4).encode(text=alt.Text("value:Q", format=",.4~g"))
         rows.append((bar.mark_bar().encode(color=color) + text) | line.mark_line(point=True))
     when, of, on = newest["when"], newest["commit"], newest["machine"]
-    title = alt.Title(f"commitlake on {on}", subtitle=f"{when}, commit {of}; of seconds, fewer are better")
+    title = alt.Title(
+        f"commitlake on {on}", subtitle=f"{when}, commit {of}; except for rates, less is better"
+    )
     PAGE.parent.mkdir(exist_ok=True)
     alt.vconcat(*rows, title=title).save(PAGE, inline=True)
 

@@ -15,7 +15,7 @@ class Figure:
     """One figure, and what it is compared with.
 
     value   the median of several runs, where there are several
-    unit    messages/s, MB/s or s; of seconds, fewer are better
+    unit    a rate such as messages/s, or a cost such as s or MB
     beside  what else was measured in the same unit and run -> its value
     """
 

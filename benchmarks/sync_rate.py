@@ -31,6 +31,7 @@ from deltalake import DeltaTable
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.figures import keep
+from benchmarks.peer.orders import COLUMNS
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.workflows.sync import operation
 from tests.brokers.remoting.real_cluster import ADMIN, RealCluster, real_cluster
@@ -38,14 +39,6 @@ from tests.brokers.remoting.real_cluster import ADMIN, RealCluster, real_cluster
 QUEUES, RECENT_ROWS = 4, 100_000
 # The producer takes every 31st line of a file of bodies, so it sends each once if their number is no multiple of that.
 STRIDE, MOST_LINES = 31, 100_000
-COLUMNS = {
-    "id": "bigint",
-    "buyer": "varchar(32)",
-    "status": "varchar(16)",
-    "amount": "decimal(18,2)",
-    "placed_at": "datetime",
-    "note": "varchar(100)",
-}
 
 
 def order(key: int, status: str) -> dict[str, object]:

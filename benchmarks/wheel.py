@@ -1,4 +1,9 @@
-"""Install the checkout as a wheel, so that benchmarks measure what users get."""
+"""Install the checkout as a wheel, so that benchmarks measure what users get.
+
+    python benchmarks/wheel.py
+
+`make bench` does this itself. Run it by hand to start a benchmark with other options, under PYTHONPATH=build/installed.
+"""
 
 import os
 import shutil
@@ -34,3 +39,7 @@ def python_path() -> str:
     return os.pathsep.join(
         dict.fromkeys(filter(None, (*os.environ.get("PYTHONPATH", "").split(os.pathsep), str(PROJECT))))
     )
+
+
+if __name__ == "__main__":
+    use_installed_wheel()

@@ -37,6 +37,7 @@ SMALL = {
     "old_store": "--days 0.15 --rounds 1 --warm-ups 0",
     "snapshot": "--rows 2000",
     "verify": "--rows 2000",
+    "paimon": "--cases json,steady --size 1000 --warm-up 0 --seconds 2",
     "lookups": "--messages 2000 --rounds 1",
     "search": "--messages 2000 --rounds 1",
     "topic_queries": "--messages 2000 --rounds 1",

@@ -1,0 +1,1 @@
+"""The workloads and the two sides of benchmarks/paimon.py."""
