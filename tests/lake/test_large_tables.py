@@ -236,6 +236,25 @@ def test_feed_marks_rows_with_and_without_a_key(harness, monkeypatch):
     assert not any(each.problem or each.counts.count() for each in compare_feed(feed.harness.store, feed.to))
 
 
+def test_feed_tells_marked_rows_from_stored_ones(harness, monkeypatch):
+    monkeypatch.setattr(rewriting, "SMALL_TABLE_BYTES", 0)
+    monkeypatch.setattr(rewriting, "_INTERPRETED_SCAN_BYTES", 0)
+    feed = Feed(harness())
+    feed.append(person("INSERT", *((key, "a") for key in range(40))))
+    feed.refresh(deletion_vectors=True)
+    feed.append(person("UPDATE", (1, "b"), old=[{"name": "a"}]), person("DELETE", (2, "a"), (3, "a")))
+    feed.refresh()
+    feed.append(
+        person("UPDATE", (1, "c"), old=[{"name": "b"}]),
+        person("INSERT", (2, "new")),
+        person("DELETE", (3, "a"), (4, "a")),
+    )
+    result = feed.refresh()
+    assert (result.written, result.deleted) == (2, 1)
+    rows = sorted((row["id"], row["name"]) for row in scanned(f"{feed.to}/shop/t"))
+    assert rows == [(0, "a"), (1, "c"), (2, "new"), *((key, "a") for key in range(5, 40))]
+
+
 def test_erasure_removes_marked_rows(harness, monkeypatch):
     monkeypatch.setattr(rewriting, "SMALL_TABLE_BYTES", 0)
     orders = Scenario(harness(), "id INT, name STRING")

@@ -23,10 +23,14 @@ from commitlake.pipelines.engine.spark_internals.delta_commits import (
 )
 from commitlake.pipelines.engine.spark_internals.delta_log_stores import FILE_LOG_STORES, log_store_class
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
-from commitlake.pipelines.engine.spark_internals.files import default_scheme, hadoop_path, is_not_found
+from commitlake.pipelines.engine.spark_internals.files import (
+    hadoop_path,
+    is_not_found,
+    path_on_disk,
+)
 from commitlake.pipelines.engine.spark_internals.jvm import java_causes, java_session, jvm, per_application
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.uris import S3_SCHEMES, local_path, scheme_of
+from commitlake.pipelines.uris import S3_SCHEMES, scheme_of
 
 # Most tables whose latest snapshot is kept, which is enough for about ten stores.
 SNAPSHOTS_KEPT = 300
@@ -127,10 +131,7 @@ class TableLog:
     @cached_property
     def local_log(self) -> str | None:
         """The path of `_delta_log` if it is on a local disk, where Python can check its files without calling the JVM."""
-        is_local = self.path.startswith("file:/") or (
-            self.path.startswith("/") and default_scheme(self.spark) == "file"
-        )
-        path = local_path(self.path) if is_local else None
+        path = path_on_disk(self.spark, self.path)
         return None if path is None else f"{path}/_delta_log"
 
     def _file(self, name: str) -> Any:

@@ -18,6 +18,7 @@ from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.spark_internals.jvm import innermost_text, is_java, java_session, jvm
 from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.uris import local_path
 
 # Lock polling interval. A commit takes tens of milliseconds, and a poll less than one.
 SECONDS_BETWEEN_TRIES = 0.01
@@ -69,6 +70,12 @@ def default_scheme(spark: SparkSession) -> str:
     return _default_schemes[spark]
 
 
+def path_on_disk(spark: SparkSession, path: str) -> str | None:
+    """Return the name by which Python can open an absolute path or URI, or None if it is not on a local disk."""
+    is_local = path.startswith("file:/") or (path.startswith("/") and default_scheme(spark) == "file")
+    return local_path(path) if is_local else None
+
+
 def read_text(spark: SparkSession, path: str) -> str | None:
     """Read a small UTF-8 file. Return None if the read fails partway, as after an interrupted write."""
     target, files = hadoop_path(spark, path)
@@ -116,6 +123,10 @@ def starts_with(spark: SparkSession, path: str, prefix: bytes) -> bool:
 
 def read_range(spark: SparkSession, path: str, start: int, length: int) -> bytes:
     """Read a small part of a file on the driver. The result is shorter if the file ends first."""
+    if (local := path_on_disk(spark, path)) is not None:
+        with open(local, "rb") as file:
+            file.seek(start)
+            return file.read(length)
     target, files = hadoop_path(spark, path)
     stream = files.open(target)
     try:

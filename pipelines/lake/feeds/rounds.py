@@ -11,7 +11,6 @@ from functools import partial
 
 from pyspark.sql import DataFrame, SparkSession
 
-from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
 from commitlake.pipelines.errors import CommitConflictError, StoreError, describe_failure
 from commitlake.pipelines.lake.feeds.feed_log import FeedLog, can_resume, replay_plan
 from commitlake.pipelines.lake.feeds.late_changes import Search, plan_search, searched
@@ -40,7 +39,6 @@ from commitlake.pipelines.lake.feeds.writing.tables import (
     write_table,
 )
 from commitlake.pipelines.lake.targets.feed_directory import TableName, table_uri
-from commitlake.pipelines.lake.targets.rewriting import is_cheap_to_change
 from commitlake.pipelines.lake.targets.target import Target, TargetChange
 from commitlake.pipelines.storage.store.old_files import data_files
 from commitlake.pipelines.storage.store.threads import spark_thread_pool, table_threads
@@ -314,8 +312,6 @@ class FeedRound:
             if any(each.kind in _OF_ROW_ORDER and each not in planned.problems for each in state.problems):
                 self._request_replay(name, state)
             del self._plans[name]
-        if not all(is_cheap_to_change(self._bases[plan.base]) for plan in self._plans.values() if plan.base):
-            tune_for_large_data(self._spark)
         searches = {name: each for name, each in self._searches.items() if name in self._plans}
         with searched(self._spark, self._log, searches) as earlier:
             write_one = partial(self._write_table, self._log.has_erasures, earlier)

@@ -85,6 +85,22 @@ def is_worth_marking(file: AddAction, more: int) -> bool:
     return bool(marked + more <= MAX_MARKED_PART * file.stats.get("numRecords", 0))
 
 
+def with_marked_rows(file: AddAction) -> AddAction:
+    """Return a file without its vector if `marked_among` can read that. Delta scans it several times as fast."""
+    return file.updated(deletionVector=None) if vector_file(file) else file
+
+
+def marked_among(
+    spark: SparkSession, uri: str, positions: Mapping[AddAction, Sequence[int]]
+) -> dict[AddAction, set[int]]:
+    """Return, for each file that was read `with_marked_rows`, those of some row positions that are marked."""
+
+    def marked(file: AddAction) -> set[int]:
+        return {*(_read(spark, uri, file) & BitMap64(positions[file]))} if vector_file(file) else set()
+
+    return dict(zip(positions, map_files(spark, marked, list(positions)), strict=True))
+
+
 def write_vectors(
     spark: SparkSession, uri: str, positions: Mapping[AddAction, Sequence[int]]
 ) -> list[AddAction]:

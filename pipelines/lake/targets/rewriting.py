@@ -1,14 +1,16 @@
 """Replace rows of a keyed table, by rewriting their files or by marking them. Upserts and change feeds share this."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import reduce
 
-from pyspark.sql import Column, DataFrame
+from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as t
 
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
+from commitlake.pipelines.engine.spark_internals.sessions import cloned, compile_plans, make_active
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.deletion_vectors import VECTORS_PROPERTY, is_worth_marking
 from commitlake.pipelines.lake.targets.layout import SMALL_TABLE_BYTES, SORTED, Layout, live_bytes
@@ -21,8 +23,8 @@ ROW = "_commitlake_row"
 MAX_BROADCAST_KEYS = 500_000
 # Most keys to name in a scan's condition.
 _MAX_LISTED_KEYS = 1000
-# Changes to a table with deletion vectors only scan it, which needs no code generation up to this size.
-SMALL_MARKED_TABLE_BYTES = 12 * 1024**2
+# A scan of a table's keys needs no code generation up to this size of the table.
+_INTERPRETED_SCAN_BYTES = 12 * 1024**2
 
 
 def is_small(table: Target) -> bool:
@@ -35,9 +37,18 @@ def marks_rows(table: Target) -> bool:
     return is_wanted and table.version.table_property(VECTORS_PROPERTY) == "true" and not is_small(table)
 
 
-def is_cheap_to_change(table: Target) -> bool:
-    """Return whether a few changes to a table are faster with the settings for small data."""
-    return is_small(table) or (marks_rows(table) and table.size_bytes <= SMALL_MARKED_TABLE_BYTES)
+@contextmanager
+def scan_session(change: TargetChange) -> Iterator[SparkSession]:
+    """Provide a session for a scan of the table's keys, so that the small queries around it need no code generation."""
+    if change.target.size_bytes <= _INTERPRETED_SCAN_BYTES:
+        yield change.spark
+        return
+    session = cloned(change.spark)
+    compile_plans(session)
+    try:
+        yield session
+    finally:
+        make_active(change.spark)
 
 
 def count_keys(changes: DataFrame, name: str) -> tuple[int, Column]:
@@ -55,18 +66,43 @@ def count_keys(changes: DataFrame, name: str) -> tuple[int, Column]:
     if not count or known < count or not exact:
         return count, F.lit(True)
     if count > _MAX_LISTED_KEYS:
-        return count, F.col(column).between(least, greatest)
+        bounds = (least, greatest) if isinstance(kind, t.StringType) else _coarse_bounds(least, greatest)
+        return count, F.col(column).between(*bounds)
     values = {row[0] for row in changes.select(column).collect()}
     literals = (text_literal(each) if isinstance(each, str) else str(each) for each in values)
     return count, F.expr(f"{column} IN ({', '.join(literals)})")
 
 
+def _coarse_bounds(least: int, greatest: int) -> tuple[int, int]:
+    """Widen a range by at most a quarter. Spark compiles the bounds into its scan, so similar rounds then share that code.
+
+    >>> _coarse_bounds(412, 999_310), _coarse_bounds(87, 999_871), _coarse_bounds(-3, 2**63 - 1)[1] < 2**63
+    ((0, 1048575), (0, 1048575), True)
+    """
+    mask = (1 << max(0, (greatest - least).bit_length() - 4)) - 1
+    return least & ~mask, greatest | mask
+
+
 def with_locations(table: Target, rows: DataFrame) -> DataFrame:
     """Add FILE and ROW to rows that were read from a table. ROW is NULL unless `marks_rows`."""
-    position = (
-        rows.metadataColumn("_metadata")["row_index"] if marks_rows(table) else F.lit(None).cast("long")
-    )
-    return with_file_names(rows.withColumn(ROW, position))
+    if not marks_rows(table):
+        return with_file_names(rows.withColumn(ROW, F.lit(None).cast("long")))
+    metadata = rows.metadataColumn("_metadata")
+    return rows.withColumns({ROW: metadata["row_index"], FILE: metadata["file_name"]})
+
+
+def row_positions(files: Sequence[AddAction], located: DataFrame) -> dict[AddAction, list[int]] | None:
+    """Collect the positions of rows from `with_locations`, by file. None if there are too many."""
+    bounded = located.select(FILE, ROW).where(F.col(FILE).isNotNull()).limit(MAX_BROADCAST_KEYS + 1)
+    by_name = {row[0]: row[1] for row in bounded.groupBy(FILE).agg(F.collect_list(ROW)).collect()}
+    if sum(map(len, by_name.values())) > MAX_BROADCAST_KEYS:
+        return None
+    return {file: by_name[name] for file in files if (name := file_name(file)) in by_name}
+
+
+def file_name(file: AddAction) -> str:
+    """Return the value of FILE for a file's rows."""
+    return str(file.fields["path"]).rpartition("/")[2]
 
 
 @dataclass(frozen=True)
@@ -79,17 +115,12 @@ class OutdatedRows:
     @classmethod
     def of(cls, table: Target, files: Sequence[AddAction], located: DataFrame) -> "OutdatedRows":
         """Find the rows of `located`, which has the columns of `with_locations`, among some of a table's files."""
-        if not marks_rows(table):
-            return cls(files_named(files, located))
-        bounded = located.select(FILE, ROW).where(F.col(FILE).isNotNull()).limit(MAX_BROADCAST_KEYS + 1)
-        by_name = {row[0]: row[1] for row in bounded.groupBy(FILE).agg(F.collect_list(ROW)).collect()}
-        if sum(map(len, by_name.values())) > MAX_BROADCAST_KEYS:
-            return cls(files_named(files, located))
-        found = {
-            file: by_name[name]
-            for file in files
-            if (name := file.fields["path"].rpartition("/")[2]) in by_name
-        }
+        found = row_positions(files, located) if marks_rows(table) else None
+        return cls(files_named(files, located)) if found is None else cls.at(found)
+
+    @classmethod
+    def at(cls, found: Mapping[AddAction, Sequence[int]]) -> "OutdatedRows":
+        """Decide for each file whether to mark the rows at these positions, or to rewrite it."""
         marked = {file: rows for file, rows in found.items() if is_worth_marking(file, len(rows))}
         return cls([file for file in found if file not in marked], marked)
 

@@ -88,5 +88,8 @@ class ChangeOrder(Protocol):
     def with_key_findings(self, rows: DataFrame, plan: TablePlan, window: str) -> DataFrame:
         """Add findings about the order of a key's changes, which `window` sorts. It can use `lacks_row` and `was_stored`."""
 
+    def compared_changes_sql(self, plan: TablePlan) -> str | None:
+        """Return the condition for the changes that `with_key_findings` compares with their rows' values, if any."""
+
     def with_repeats(self, rows: DataFrame, plan: TablePlan, equal: str) -> DataFrame:
         """Skip or flag the repeats in a table without a key. `equal` begins the window of identical rows."""

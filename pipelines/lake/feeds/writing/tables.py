@@ -1,16 +1,13 @@
-"""Read the state of one of a feed's Delta tables, and write a round's changes to it."""
+"""Write a round's changes to one of a feed's Delta tables."""
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
 
-from pyspark import StorageLevel
-from pyspark.sql import Column, DataFrame
+from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql import types as t
 
 from commitlake.pipelines.engine.runtime.query_size import SMALL_ROWS, has_one_partition
-from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
 from commitlake.pipelines.lake.feeds.known_formats import FORMATS
 from commitlake.pipelines.lake.feeds.model import problems, table_json
 from commitlake.pipelines.lake.feeds.model.feed_state import ROUND, Problem, Round
@@ -24,13 +21,14 @@ from commitlake.pipelines.lake.feeds.writing.merging import (
     ORIGINS_TYPE,
     REORDERED,
     UNLINKED,
-    as_current,
-    identity,
     merged,
     unmerged,
     value_columns,
 )
 from commitlake.pipelines.lake.feeds.writing.overtaken import without_overtaken
+from commitlake.pipelines.lake.feeds.writing.stored_rows import TABLE_PROPERTY as TABLE_PROPERTY
+from commitlake.pipelines.lake.feeds.writing.stored_rows import cached, find_stored_rows, keys_of
+from commitlake.pipelines.lake.feeds.writing.stored_rows import stored_state as stored_state
 from commitlake.pipelines.lake.feeds.writing.watermarks import stored_watermark, watermark_versions
 from commitlake.pipelines.lake.targets.columns import OFFSET, ORIGINAL_NAME, ORIGINS
 from commitlake.pipelines.lake.targets.definition import Definition
@@ -38,20 +36,13 @@ from commitlake.pipelines.lake.targets.feed_directory import BASE_VERSION, Table
 from commitlake.pipelines.lake.targets.locations import make_directory
 from commitlake.pipelines.lake.targets.rewriting import (
     MAX_BROADCAST_KEYS,
-    OutdatedRows,
     RowWriter,
-    count_keys,
-    is_small,
-    marks_rows,
-    with_locations,
 )
 from commitlake.pipelines.lake.targets.target import (
     HAS_ERASED_ROWS,
     Target,
     TargetChange,
 )
-
-TABLE_PROPERTY = "commitlake.sourceTable"
 
 
 @dataclass(frozen=True)
@@ -61,11 +52,6 @@ class TableOutcome:
     written: int = 0
     deleted: int = 0
     needs_replay: bool = False
-
-
-def stored_state(table: Target) -> SourceTable | None:
-    text = table.version.table_property(TABLE_PROPERTY) if table.version.exists else None
-    return None if text is None else table_json.from_json(text, table.uri)
 
 
 def stored_plan(name: TableName, table: Target, start: Offset) -> TablePlan:
@@ -115,12 +101,15 @@ def write_table(
     if base is not None and base.has_erased_rows:
         ignores_unknown_rows, change.versions[HAS_ERASED_ROWS] = True, 1
     outcome = TableOutcome()
-    with _cache() as cache:
-        changes = changes_of(parsed, plan, definition, earlier)
-        old = _stored_rows(change, plan, base, changes, cache)
+    with ExitStack() as cache:
+        changes, order = (
+            changes_of(parsed, plan, definition, earlier),
+            FORMATS[definition.changes].change_order,
+        )
+        old = find_stored_rows(change, plan, base, changes, order, cache)
         rows = None
         if changes is not None:
-            rows = _merged(changes, old.concerned, plan, FORMATS[definition.changes].change_order, cache)
+            rows = _merged(changes, old.concerned, plan, order, cache)
             outcome = _note_findings(rows, plan, ignores_unknown_rows)
             rows = rows.where("is_kept").select(*value_columns(plan))
         schema = _define(change, plan.state, definition, owner)
@@ -138,64 +127,18 @@ def write_table(
 
 
 def _merged(
-    changes: DataFrame, stored: DataFrame | None, plan: TablePlan, order: ChangeOrder, cache: list[DataFrame]
+    changes: DataFrame, stored: DataFrame | None, plan: TablePlan, order: ChangeOrder, cache: ExitStack
 ) -> DataFrame:
     """Return the cached result of `merged`. Most rows of a large load have no change, and so need not be sorted."""
     is_small = has_one_partition(changes.sparkSession)
     if not any(each.load and each.load.rows > SMALL_ROWS for each in plan.rows):
-        return _kept(cache, merged(changes, stored, plan, order, is_small))
-    loaded, later = _kept(cache, changes).where("is_snapshot"), changes.where("NOT is_snapshot")
-    keys, matches = _keys_of(later, plan)
+        return cached(cache, merged(changes, stored, plan, order, is_small))
+    loaded, later = cached(cache, changes).where("is_snapshot"), changes.where("NOT is_snapshot")
+    keys, matches = keys_of(later, plan)
     keys = F.broadcast(keys) if keys.count() <= MAX_BROADCAST_KEYS else keys
     touched = later.unionByName(loaded.join(keys, matches, "left_semi"))
     untouched = unmerged(loaded.join(keys, matches, "left_anti"), plan)
-    return _kept(cache, merged(touched, stored, plan, order, is_small)).unionByName(untouched)
-
-
-def _keys_of(changes: DataFrame, plan: TablePlan) -> tuple[DataFrame, Column]:
-    """Return the values by which changes find their rows, and the condition that joins rows with them."""
-    values = identity(plan)
-    keys = changes.selectExpr(*(f"{each} AS key{n}" for n, each in enumerate(values)))
-    return keys, F.expr(" AND ".join(f"{each} <=> key{n}" for n, each in enumerate(values)))
-
-
-@dataclass(frozen=True)
-class _StoredRows:
-    """The stored rows that a round replaces: all of them, or those that it has found in some files.
-
-    Attributes:
-        files: The files to remove, if it replaces all rows.
-        concerned: The rows that a change may concern.
-        unchanged: The other rows, if it replaces all.
-        outdated: With `others` and `keeps_order`, the arguments of `RowWriter.replace`.
-    """
-
-    files: list[AddAction]
-    concerned: DataFrame | None = None
-    unchanged: DataFrame | None = None
-    outdated: OutdatedRows = field(default_factory=OutdatedRows)
-    others: Callable[[DataFrame], DataFrame] = lambda rows: rows
-    keeps_order: bool = True
-
-
-def _stored_rows(
-    change: TargetChange,
-    plan: TablePlan,
-    base: Target | None,
-    changes: DataFrame | None,
-    cache: list[DataFrame],
-) -> _StoredRows:
-    table = change.target
-    files = change.files()
-    keeps_files = base is table and plan.replayed_to is None and _has_same_columns(table, plan.state)
-    if keeps_files and changes is None:
-        return _StoredRows([])
-    if base is None or base.version.is_empty:
-        return _StoredRows(files)
-    if changes is None or is_small(base):
-        rows = as_current(change.read(files) if base is table else base.rows, plan)
-        return _StoredRows(files, unchanged=rows) if changes is None else _StoredRows(files, rows)
-    return _divide(change, plan, base, _kept(cache, changes), keeps_files)
+    return cached(cache, merged(touched, stored, plan, order, is_small)).unionByName(untouched)
 
 
 def _define(change: TargetChange, state: SourceTable, definition: Definition, owner: str) -> t.StructType:
@@ -229,21 +172,6 @@ def _commit(change: TargetChange, plan: TablePlan, base: Target | None, this_rou
     change.commit(this_round.end)
 
 
-@contextmanager
-def _cache() -> Iterator[list[DataFrame]]:
-    frames: list[DataFrame] = []
-    try:
-        yield frames
-    finally:
-        for frame in frames:
-            frame.unpersist()
-
-
-def _kept(cache: list[DataFrame], rows: DataFrame) -> DataFrame:
-    cache.append(rows.persist(StorageLevel.MEMORY_AND_DISK_DESER))
-    return rows
-
-
 def _schema(state: SourceTable) -> t.StructType:
     kinds = [*(each.type.sql for each in state.columns), "bigint", *[ORIGINS_TYPE] * state.values.has_origins]
     parsed = t.DataType.fromDDL(", ".join(f"c{index} {kind}" for index, kind in enumerate(kinds)))
@@ -263,51 +191,6 @@ def _schema(state: SourceTable) -> t.StructType:
             for each, name, source in zip(parsed, names, own, strict=False)
         ]
     )
-
-
-def _has_same_columns(table: Target, state: SourceTable) -> bool:
-    """Return whether the table's files need no rewriting: it only gains columns, which are NULL in them."""
-    before = stored_state(table)
-    old = {each.stored_as: each.type.sql for each in before.columns} if before else {}
-    pairs = list(zip(state.columns, state.stored_names(), strict=True))
-    kept = {name: each.type.sql for each, name in pairs if each.stored_as == name}
-    return kept == old and all(each.fill is None for each, _ in pairs if each.stored_as is None)
-
-
-def _divide(
-    change: TargetChange, plan: TablePlan, base: Target, changes: DataFrame, keeps_files: bool
-) -> _StoredRows:
-    """Find the files and rows of a large table that the changes concern."""
-    affected = changes if plan.state.key else changes.where("is_deletion")
-    keys, matches = _keys_of(affected, plan)
-    count, may_match = (
-        count_keys(affected, identity(plan)[0]) if plan.state.key else (keys.count(), F.lit(True))
-    )
-    is_few = count <= MAX_BROADCAST_KEYS
-    keys = F.broadcast(keys) if is_few and plan.state.key else keys
-    table = change.target
-    files = change.files()
-
-    def others(stored: DataFrame) -> DataFrame:
-        return as_current(stored, plan).join(keys, matches, "left_anti")
-
-    def candidates(stored: DataFrame) -> DataFrame:
-        return as_current(stored, plan).where(may_match)
-
-    if not keeps_files:
-        stored = change.read(files) if base is table else base.rows
-        unchanged = others(stored)
-        if plan.replayed_to is not None:
-            unchanged = unchanged.where(f"offset < {plan.start}")
-        return _StoredRows(files, candidates(stored).join(keys, matches, "left_semi"), unchanged)
-    outdated = OutdatedRows(files if count else [])
-    if count and (len(files) > 1 or marks_rows(table)):
-        located = with_locations(table, candidates(change.read(files)))
-        outdated = OutdatedRows.of(table, files, located.join(keys, matches, "left_semi"))
-    if not outdated.files:
-        return _StoredRows([])
-    concerned = candidates(change.read(outdated.files)).join(keys, matches, "left_semi")
-    return _StoredRows([], concerned, outdated=outdated, others=others, keeps_order=is_few)
 
 
 def _note_findings(rows: DataFrame, plan: TablePlan, ignores_unknown_rows: bool) -> TableOutcome:

@@ -1,5 +1,6 @@
 """Private APIs of py4j, sessions, Hadoop file systems and Python workers."""
 
+import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -43,10 +44,16 @@ def test_files_read_bytes(spark, sample):
     assert files.read_bytes(spark, f"{sample.path}-bytes") == bytes(range(256))
 
 
+def test_files_path_on_disk(spark):
+    paths = ("/a b", "file:///a", "s3a://bucket/a", "relative")
+    assert [files.path_on_disk(spark, each) for each in paths] == ["/a b", "/a", None, None]
+
+
 def test_files_read_range(spark, tmp_path):
     """Uses FSDataInputStream.seek."""
     (tmp_path / "file").write_bytes(b"abcdef")
-    assert [files.read_range(spark, f"{tmp_path}/file", start, 3) for start in (1, 4)] == [b"bcd", b"ef"]
+    for path in (f"{tmp_path}/file", os.path.relpath(tmp_path / "file")):  # Hadoop resolves a relative path
+        assert [files.read_range(spark, path, start, 3) for start in (1, 4)] == [b"bcd", b"ef"]
 
 
 def test_files_starts_with(spark, tmp_path):

@@ -103,6 +103,10 @@ def with_key_findings(rows: DataFrame, plan: TablePlan, window: str) -> DataFram
     return rows.withColumn("findings", F.expr(f"IF(is_astray, {found}, findings)"))
 
 
+def compared_changes_sql(plan: TablePlan) -> str | None:
+    return "is_move" if "lane" in columns(plan) else None
+
+
 def with_repeats(rows: DataFrame, plan: TablePlan, equal: str) -> DataFrame:
     """Flag the messages that make the same change in the same second as one of another batch."""
     if "digest" not in columns(plan):

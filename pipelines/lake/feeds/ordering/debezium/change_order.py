@@ -59,6 +59,10 @@ def with_key_findings(rows: DataFrame, plan: TablePlan, window: str) -> DataFram
     return rows
 
 
+def compared_changes_sql(plan: TablePlan) -> str | None:
+    return None
+
+
 def with_repeats(rows: DataFrame, plan: TablePlan, equal: str) -> DataFrame:
     """Skip the changes whose position has been applied."""
     if not _has_positions(plan):
