@@ -3,7 +3,6 @@
 from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from functools import reduce
 from typing import Any
 
 from pyspark import StorageLevel
@@ -12,6 +11,12 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.runtime.query_size import has_one_partition, tune_for_large_data
 from commitlake.pipelines.engine.spark_internals.sessions import moved
+from commitlake.pipelines.lake.feeds.feed_messages import (
+    as_texts,
+    read_messages,
+    source_queue,
+    without_copies,
+)
 from commitlake.pipelines.lake.feeds.formats.loads import ROWS_QUEUE, loaded_rows
 from commitlake.pipelines.lake.feeds.formats.reader import LOAD, SNAPSHOT, STATEMENT, TRUNCATE, UNREADABLE
 from commitlake.pipelines.lake.feeds.known_formats import FORMATS
@@ -27,36 +32,18 @@ from commitlake.pipelines.lake.feeds.model.stamps import may_share_batch_sql
 from commitlake.pipelines.lake.feeds.model.units import Offset
 from commitlake.pipelines.lake.feeds.ordering.protocols import ANY_TABLE
 from commitlake.pipelines.lake.feeds.summaries import BOUNDED, as_events
-from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION
 from commitlake.pipelines.lake.targets.definition import Definition
-from commitlake.pipelines.lake.targets.originals import VERSION_SQL, with_original_versions
 from commitlake.pipelines.lake.targets.position import for_topic, retained_from
-from commitlake.pipelines.lake.targets.remainders import remainder_messages, valid_remainders
 from commitlake.pipelines.lake.targets.sessions import SMALL_RANGE_BYTES
-from commitlake.pipelines.storage.body_schemas.names import MESSAGE
-from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
-from commitlake.pipelines.storage.log.redactions import IDENTITY
-from commitlake.pipelines.storage.rocketmq.published import PUBLISHED_BY
-from commitlake.pipelines.storage.rocketmq.redaction import is_erased
-from commitlake.pipelines.storage.rocketmq.upstream import IS_ARCHIVED_SQL, upstream_sql
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.storage.store.holes import holes_of_log
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
-from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.sql_text import text_literal
-from commitlake.pipelines.storage.views.read import ViewReader
-from commitlake.schemas import COMMITLOG
 
 _GROUPED = (
     "topic", "kind", "database", "namespace", "table", "source", "shape", "key", "shape_id", "statement", "lane",
     "origin", "transaction", "is_read", "has_positions",
 )  # fmt: skip
-_RESENT = f"coalesce(properties['{PUBLISHED_BY}'], properties['ORIGIN_MESSAGE_ID'])"
-_MAY_BE_COPY = f"purpose <=> 'redrive' OR {_RESENT} IS NOT NULL"
-# The broker's queue. Messages that were put have the order of their input, whichever queue they got.
-_QUEUE = f"""CASE WHEN {IS_ARCHIVED_SQL} THEN concat({upstream_sql("queue_id")}, ' ', {upstream_sql("broker_name")})
-    WHEN startswith(append_id, '{IMPORT_PREFIX}') THEN string(queue_id) ELSE '' END"""
 _IS_LOADED_ROW = f"topic = '{LOADS_TOPIC}' AND queue_id = {ROWS_QUEUE}"
 # Values at which to divide messages, by the lowercase name of their table or else ANY_TABLE.
 Bounds = Mapping[str, Set[int]]
@@ -74,7 +61,9 @@ class Survey:
         """Return parsed messages that include those of these events. The rows of a load are read only now."""
         parsed = self.parsed
         for event in (each for each in rows if each.load is not None):
-            stored = _messages(self.snapshot, _IS_LOADED_ROW, event.span.first_offset, event.span.last_offset)
+            stored = read_messages(
+                self.snapshot, _IS_LOADED_ROW, event.span.first_offset, event.span.last_offset
+            )
             parsed = parsed.unionByName(loaded_rows(moved(stored, parsed.sparkSession), event), True)
         return parsed
 
@@ -133,14 +122,14 @@ def surveyed_range(
     is_listed = _retained_of(snapshot, definition.topics, min(starts))
     if LOADS_TOPIC in definition.topics:
         is_listed += f" AND NOT ({_IS_LOADED_ROW})"
-    messages, changes = _messages(snapshot, is_listed, min(starts), end), definition.changes
+    messages, changes = read_messages(snapshot, is_listed, min(starts), end), definition.changes
     with _cached(spark, changes, messages) as parsed:
         groups = summarize(parsed, starts)
         resent = sorted({each["topic"] for each in groups if each["may_be_copy"]})
         if not resent:
             yield _survey(snapshot, parsed, definition, groups, starts, end)
             return
-    with _cached(spark, changes, _without_copies(snapshot, messages, resent)) as parsed:
+    with _cached(spark, changes, without_copies(snapshot, messages, resent)) as parsed:
         yield _survey(snapshot, parsed, definition, summarize(parsed, starts), starts, end)
 
 
@@ -181,49 +170,19 @@ def _survey(
     return Survey(parsed, events, snapshot)
 
 
-def _messages(snapshot: Snapshot, condition: str, start: int, end: int) -> DataFrame:
-    """Return the view `messages` for a range, in which the remainders of erased messages take their places."""
-    within = between("physical_offset", start, end - 1)
-    log = snapshot.read(COMMITLOG, within).where(F.expr(condition) & has_queue_entry())
-    messages = ViewReader(snapshot, {COMMITLOG.name: log}).with_payload("messages")
-    if (remainders := valid_remainders(snapshot, within)) is None:
-        return messages
-    kept = remainders.join(log.where(is_erased()).select(*IDENTITY), list(IDENTITY), "left_semi")
-    return messages.unionByName(remainder_messages(kept))
-
-
-def _without_copies(snapshot: Snapshot, messages: DataFrame, topics: Sequence[str]) -> DataFrame:
-    """Leave out the messages that were sent again. Their originals have been applied, or are older than the feed."""
-    frames = []
-    for topic in topics:
-        wrapped = messages.where(F.col("topic") == topic).select(F.struct("*").alias(MESSAGE))
-        versions = wrapped.selectExpr(f"{MESSAGE}.physical_offset AS {OFFSET}", f"{VERSION_SQL} AS {VERSION}")
-        frames.append(with_original_versions(snapshot, topic, wrapped, versions))
-    copies = reduce(DataFrame.union, frames).where(F.col(VERSION) < F.col(OFFSET))
-    return messages.join(
-        copies.select(F.col(OFFSET).alias("physical_offset")), "physical_offset", "left_anti"
-    )
-
-
 def parsed_messages(
     snapshot: Snapshot, spark: SparkSession, changes: str, condition: str, start: int, end: int
 ) -> DataFrame:
     """Parse the messages of a range that satisfy an SQL condition. They keep `queue_id`, and the broker's `queue`."""
-    messages = _messages(snapshot, condition, start, end)
-    queues = moved(messages, spark).selectExpr("physical_offset AS offset", "queue_id", f"{_QUEUE} AS queue")
+    messages = read_messages(snapshot, condition, start, end)
+    queues = moved(messages, spark).select(
+        F.col("physical_offset").alias("offset"), "queue_id", source_queue().alias("queue")
+    )
     return _parsed(spark, changes, messages).join(queues, "offset")
 
 
 def _parsed(spark: SparkSession, changes: str, messages: DataFrame) -> DataFrame:
-    texts = moved(messages, spark).selectExpr(
-        "physical_offset AS offset",
-        "topic",
-        "body_text AS text",
-        "properties['KEYS'] AS keys",
-        f"{_MAY_BE_COPY} AS may_be_copy",
-        f"{_QUEUE} AS queue",
-    )
-    return parse(texts, changes)
+    return parse(as_texts(moved(messages, spark)), changes)
 
 
 @contextmanager

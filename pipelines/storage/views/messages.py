@@ -9,12 +9,18 @@ from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
 from commitlake.pipelines.storage.views.view import View
 from commitlake.schemas import COMMITLOG
 
+BODY_TEXT_SQL = f"IF(sys_flag & {COMPRESSED} = 0, try_validate_utf8(CAST(body AS STRING)), NULL)"
 # 0x01 ends a name and 0x02 a value. Pairs with an empty name or value are dropped, and the last of duplicate names wins
 # (docs/rocketmq/store.md 1.8).
 _PIECES = """
     filter(split({text}, chr(2)),
            piece -> instr(piece, chr(1)) > 1 AND instr(piece, chr(1)) < length(piece))
 """
+# Matches the usual text, which has only whole pairs, each name once, and nothing that may not be UTF-8.
+_WORD = r"[^\x01\x02\uFFFD]++"
+_PLAIN_PAIRS = rf"(?s)\A(?:({_WORD})\x01{_WORD}(?!.*\x02\1\x01)(?:\x02|\z))++\z"
+# That match takes quadratic time.
+_MAX_PLAIN_BYTES = 1000
 _NAME = "substring_index({piece}, chr(1), 1)"
 _VALUE = "substring({piece}, instr({piece}, chr(1)) + 1)"
 
@@ -24,15 +30,17 @@ def properties_sql(text: str) -> str:
     pieces = _PIECES.format(text=text).strip()
     name, value = _NAME.format(piece="piece"), _VALUE.format(piece="piece")
     later = "slice({all}, place + 2, size({all}))".format(all="pieces")
-    # Duplicate names are rare, so the quadratic deduplication runs only if there are any.
+    # Spark interprets lambdas, so the usual text avoids them. The quadratic deduplication runs only if it is needed.
     return f"""
+    IF(octet_length({text}) <= {_MAX_PLAIN_BYTES} AND {text} RLIKE r'{_PLAIN_PAIRS}',
+       str_to_map(trim(TRAILING chr(2) FROM {text}), chr(2), chr(1)),
     transform(array({pieces}), pieces ->
         IF(size(array_distinct(transform(pieces, piece -> {name}))) = size(pieces),
            map_from_entries(transform(pieces, piece -> struct({name}, {value}))),
            map_from_entries(transform(
                filter(pieces, (piece, place) ->
                    NOT exists({later}, other -> {_NAME.format(piece="other")} = {name})),
-               piece -> struct({name}, {value})))))[0]
+               piece -> struct({name}, {value})))))[0])
     """.strip()
 
 
@@ -56,7 +64,7 @@ SELECT
     properties['UNIQ_KEY'] AS unique_key,
     {timestamp_sql("store_timestamp")} AS store_time,
     {timestamp_sql("born_timestamp")} AS born_time,
-    IF(sys_flag & {COMPRESSED} = 0, try_validate_utf8(CAST(body AS STRING)), NULL) AS body_text
+    {BODY_TEXT_SQL} AS body_text
 FROM (
     SELECT
     {_log_columns({"properties": properties_sql("log.properties")})}{inner}

@@ -26,6 +26,9 @@ NAME_END, END = "\x01", "\x02"
         (f"A{NAME_END}1{END}A{NAME_END}{END}", {"A": "1"}),
         (f"🚀{NAME_END}中文{END}", {"🚀": "中文"}),
         (f"{END}{END}", {}),
+        (f"A{NAME_END}1{END}AB{NAME_END}A\n{END}B{NAME_END} {END}", {"A": "1", "AB": "A\n", "B": " "}),
+        (f"A{NAME_END}1\n{END}A{NAME_END}2", {"A": "2"}),
+        (f"A{NAME_END}1{END}{END}B{NAME_END}2{END}{END}", {"A": "1", "B": "2"}),
         (None, None),
     ],
 )

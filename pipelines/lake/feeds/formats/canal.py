@@ -34,6 +34,7 @@ _HEADER = (
     "database string, table string, type string, isDdl boolean, sql string, es bigint, mysqlType string, "
     "id string, ts string, pkNames string, corrupt string"
 )
+_BODY = f"data array<{IMAGE}>, old array<{IMAGE}>"
 # The `type` of the marker that ends a snapshot.
 LOAD_END = "INIT_END"
 _IS_LOAD_END = f"h.type = '{LOAD_END}' AND topic = '{LOADS_TOPIC}'"
@@ -54,8 +55,14 @@ _KIND = f"""CASE
 
 
 def parse(messages: DataFrame) -> DataFrame:
-    header = f"from_json(text, '{_HEADER}', map('columnNameOfCorruptRecord', 'corrupt')) AS h"
-    return messages.selectExpr("*", header).selectExpr(
+    """Only a message that does not fit as a whole is parsed again, so that its header still names its table."""
+    header = ", ".join(f"whole.{field.split()[0]}" for field in _HEADER.split(", "))
+    rows = messages.selectExpr("*", f"{_from_json(f'{_HEADER}, {_BODY}')} AS whole").selectExpr(
+        "*",
+        f"IF(whole.corrupt IS NULL, struct({header}), {_from_json(_HEADER)}) AS h",
+        f"IF(whole.corrupt IS NULL, struct(whole.data, whole.old), {body_sql('text')}) AS body",
+    )
+    return rows.selectExpr(
         "offset",
         "topic",
         "may_be_copy",
@@ -78,8 +85,17 @@ def parse(messages: DataFrame) -> DataFrame:
         "false AS has_positions",
         "false AS has_placeholders",
         "h.type AS op",
-        "text",
+        "body",
     )
+
+
+def body_sql(text: str) -> str:
+    """Return SQL for the column `body` of a parsed message."""
+    return f"from_json({text}, '{_BODY}')"
+
+
+def _from_json(fields: str) -> str:
+    return f"from_json(text, '{fields}', map('columnNameOfCorruptRecord', 'corrupt'))"
 
 
 def shape(shape_id: int, source: str, text: str | None, key: str | None) -> Shape | None:
@@ -110,12 +126,9 @@ def has_skipped_statement(database: str | None) -> bool:
 
 
 def images(parsed: DataFrame, key: Sequence[str], kept: Sequence[str], shapes: Sequence[Shape]) -> DataFrame:
-    rows = parsed.selectExpr(
-        *kept, "op", f"from_json(text, 'data array<{IMAGE}>, old array<{IMAGE}>') AS body"
-    )
     # Paired first, or each row would carry the `old` of all rows in its message.
     pairs = "slice(arrays_zip(data, old), 1, greatest(0, size(data)))"
-    rows = rows.selectExpr(*kept, "op", "body.data", "coalesce(body.old, array()) AS old")
+    rows = parsed.selectExpr(*kept, "op", "body.data", "coalesce(body.old, array()) AS old")
     rows = rows.selectExpr(*kept, "op", f"posexplode_outer({pairs}) AS (number, pair)")
     rows = rows.selectExpr(*kept, "op", "number", "pair.*")
     # `old` has only the changed columns, and NULL there is a value.

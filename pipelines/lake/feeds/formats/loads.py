@@ -81,6 +81,6 @@ def loaded_rows(messages: DataFrame, event: RowEvent) -> DataFrame:
     own = messages.where(F.col("body_text").contains(f'"id":{event.load.id},'))
     return own.select(
         F.col("physical_offset").alias("offset"),
-        F.col("body_text").alias("text"),
+        F.expr(canal.body_sql("body_text")).alias("body"),
         *(F.lit(value).alias(name) for name, value in header.items()),
     )
