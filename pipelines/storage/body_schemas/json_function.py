@@ -17,7 +17,7 @@ from commitlake.pipelines.storage.body_schemas.options import BodyFormat
 from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory, SchemaVersion
 from commitlake.pipelines.storage.store.connect import is_connect
 
-_CLASS = "io.commitlake.json.DecodeJson"
+_CLASS, _MATCHING_CLASS = "io.commitlake.json.DecodeJson", "io.commitlake.json.MatchJson"
 _SCALARS = (
     t.StringType(),
     t.BooleanType(),
@@ -53,6 +53,16 @@ def json_function_sql(spark: SparkSession, history: SchemaHistory, body: str) ->
             f"THEN IF({is_unknown}, NULL, {header.content_sql(body)}) END"
         )
     return f"{function}({body}, X'{_description(latest).encode().hex()}')"
+
+
+def known_body_sql(spark: SparkSession, known: t.StructType, body: str) -> str | None:
+    """Return SQL that is not NULL for a UTF-8 body without `unknown_parts`, or None if this session cannot tell.
+
+    It is true if the body is also evidence of UTF-8, and may be NULL for any body.
+    """
+    if is_connect(spark) or (function := java_function(spark, _MATCHING_CLASS, t.BooleanType())) is None:
+        return None
+    return f"{function}({body}, X'{json.dumps(list(_type_items(known))).encode().hex()}')"
 
 
 def _is_supported(data_type: t.DataType) -> bool:
