@@ -62,6 +62,7 @@ class Run(BaseRun):
             f"commitlake {self.job}",
             is_small=self.workload.is_small,
             is_short=self.workload.is_short,
+            has_many_queries=self.workload.has_many_queries,
             **self.session_settings,
         )
         if is_main:

@@ -10,6 +10,7 @@ from commitlake.jobs.launch.archive_building import build_if_missing
 from commitlake.pipelines.brokers.broker_files.data_source import FILTER_PUSHDOWN, register_data_source
 from commitlake.pipelines.engine.runtime.class_archive import class_archive
 from commitlake.pipelines.engine.runtime.profiles import (
+    JAVA_OPTIONS,
     active_profile,
     add_java_options,
     merge_settings,
@@ -24,10 +25,22 @@ from commitlake.pipelines.engine.spark_internals.jvm import is_running
 SMALL_PROFILE = PROFILES / "small.conf"
 # Use only the C1 compiler. That cuts the default code cache to a fifth, which fills within minutes, so restore its size.
 SHORT_RUN = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m"
+# Less inlining makes the C2 compiler several times cheaper, and a larger code cache keeps what it has compiled. Huge pages
+# save page faults, which are slow in virtual machines; Spark ignores that option outside Linux.
+MANY_QUERIES = (
+    "-XX:FreqInlineSize=50 -XX:InlineSmallCode=500 -XX:MaxInlineLevel=6 -XX:ReservedCodeCacheSize=512m "
+    "-XX:+UseTransparentHugePages"
+)
 
 
 def session(
-    app_name: str, is_small: bool = False, is_short: bool = False, runs_users_code: object = True, **more: str
+    app_name: str,
+    is_small: bool = False,
+    is_short: bool = False,
+    runs_users_code: object = True,
+    *,
+    has_many_queries: bool = False,
+    **more: str,
 ) -> SparkSession:
     """Return the running session, or start one from the spark-submit configuration or the active profile.
 
@@ -36,12 +49,13 @@ def session(
         is_small: Planning and task overhead will outweigh row processing, so apply small.conf.
         is_short: The session will end before the optimizing JIT compiler pays off.
         runs_users_code: Accepted for compatibility; it has no effect.
+        has_many_queries: The optimizing compiler is needed, but would spend most of its time on the planner.
         more: Spark settings to apply in every case.
 
     Raises:
         StoreError: If the session cannot start.
     """
-    settings = merge_settings(_startup_settings(is_small, is_short), more)
+    settings = merge_settings(_startup_settings(is_small, is_short, has_many_queries), more)
     archive = class_archive(settings) if starts_jvm() else None
     spark = start_session(app_name, settings)
     if archive is not None:
@@ -64,7 +78,7 @@ def session(
 tuned_session = session
 
 
-def _startup_settings(is_small: bool, is_short: bool) -> dict[str, str]:
+def _startup_settings(is_small: bool, is_short: bool, has_many_queries: bool) -> dict[str, str]:
     if is_running():
         return {}
     settings = read_settings(active_profile()) if starts_jvm() else {}
@@ -73,4 +87,6 @@ def _startup_settings(is_small: bool, is_short: bool) -> dict[str, str]:
         settings |= parse_profile(SMALL_PROFILE)
     if is_short and starts_jvm():
         add_java_options(settings, SHORT_RUN)
+    elif has_many_queries and starts_jvm():  # first, so that the profile's own options win
+        settings[JAVA_OPTIONS] = f"{MANY_QUERIES} {settings.get(JAVA_OPTIONS, '')}".rstrip()
     return settings

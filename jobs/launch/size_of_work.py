@@ -54,10 +54,12 @@ class Workload:
     Attributes:
         is_small: Planning and task overhead outweigh the per-row work.
         is_short: The process ends before the C2 compiler pays off.
+        has_many_queries: It runs many different queries, some of them large.
     """
 
     is_small: bool = False
     is_short: bool = False
+    has_many_queries: bool = False
 
     @classmethod
     def of(cls, job: str, store_uri: str, options: Mapping[str, Any]) -> "Workload":
@@ -66,7 +68,7 @@ class Workload:
         # The shell, --watch, --every and --follow keep the session running.
         # In a command with --watch or --follow, --every is only their interval and may have a default.
         is_lasting = job == "shell" or bool(options.get("watch", options.get("follow", options.get("every"))))
-        return cls(small, not is_lasting and (small or is_moderate(job, store_uri, options)))
+        return cls(small, not is_lasting and (small or is_moderate(job, store_uri, options)), job == "sync")
 
 
 def is_small(job: str, store_uri: str, options: Mapping[str, Any]) -> bool:
