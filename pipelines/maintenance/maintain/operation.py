@@ -10,7 +10,13 @@ from commitlake.pipelines.maintenance.erase.journal import plan_label_truncated
 from commitlake.pipelines.maintenance.erase.operation import resume_erasures
 from commitlake.pipelines.maintenance.maintain.compact_log import compact_log
 from commitlake.pipelines.maintenance.maintain.targets import maintain_targets
-from commitlake.pipelines.maintenance.maintain.upkeep import checkpoint, compact_table, small_files, vacuum
+from commitlake.pipelines.maintenance.maintain.upkeep import (
+    checkpoint,
+    compact_table,
+    expire_history,
+    small_files,
+    vacuum,
+)
 from commitlake.pipelines.maintenance.retention.expire import expire, would_expire
 from commitlake.pipelines.maintenance.retention.losses import GroupLosses, added_losses
 from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, is_delete_hour
@@ -132,6 +138,7 @@ def _maintain(context: JobContext, hours: int | None, is_time: bool, dry_run: bo
             freed += vacuum(store, table, dry_run, context.now_ms)
             if not dry_run:
                 checkpoint(store, table)
+                expire_history(store, table)
             advance(1)
     target_files, target_bytes = maintain_targets(context, dry_run)
     compacted, freed = compacted + target_files, freed + target_bytes

@@ -28,7 +28,13 @@ from commitlake.pipelines.lake.targets.sessions import target_session
 from commitlake.pipelines.lake.targets.target import Target, change_target, intact_target
 from commitlake.pipelines.lake.targets.upkeep import compact
 from commitlake.pipelines.lake.topics.deleted_keys import has_exposed_tombstones, secure_tombstones
-from commitlake.pipelines.maintenance.maintain.upkeep import checkpoint, compact_table, vacuum
+from commitlake.pipelines.maintenance.maintain.upkeep import (
+    checkpoint,
+    compact_table,
+    expire_history,
+    thin_history,
+    vacuum,
+)
 from commitlake.pipelines.storage.store.commit_safety import expect_safe_commits
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.format_version import FORMAT_VERSION
@@ -96,7 +102,9 @@ def _maintain_table(
     if not dry_run:
         target = intact_target(context.spark, uri)
     directory = TargetDirectory(target_session(context.spark), uri)
-    if only_compact:  # refreshes merge the small files of a keyed table
+    if only_compact:
+        thin_history(directory, _TARGET)
+        # Refreshes merge the small files of a keyed table.
         return 0 if target.is_keyed else compact_table(directory, _TARGET, dry_run, TINY_FILE_BYTES), 0
     return _compact(context, target, directory, dry_run), _clean_up(context, target, directory, dry_run)
 
@@ -119,6 +127,8 @@ def _clean_up(context: JobContext, target: Target, directory: TargetDirectory, d
         if has_exposed_tombstones(target):
             change_target(context.spark, target.uri, secure_tombstones)
         checkpoint(directory, _TARGET)
+        if not target.foreign_changes():  # only the commits show those
+            expire_history(directory, _TARGET)
         if target.is_keyed:
             _secure_vectors(Target(context.spark, target.uri), directory)
     return freed

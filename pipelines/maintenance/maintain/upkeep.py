@@ -12,7 +12,7 @@ from commitlake.pipelines.engine.spark_internals.conflicts import is_conflict
 from commitlake.pipelines.engine.spark_internals.delta_checkpoints import LogFiles, checkpoints_among
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
-from commitlake.pipelines.maintenance.maintain.old_checkpoints import thin_log
+from commitlake.pipelines.maintenance.maintain.old_checkpoints import expire_commits, thin_log
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import StoreTables
@@ -71,9 +71,20 @@ def _optimize(store: StoreTables, table: Table, session: SparkSession) -> Row | 
 def checkpoint(store: StoreTables, table: Table, min_commits: int = MIN_COMMITS_PER_CHECKPOINT) -> bool:
     """Write a Delta checkpoint if enough commits have accumulated, and thin out the log. Return whether it wrote one."""
     is_written = under_lock(store.spark, store.uri, lambda: _checkpoint(store, table, min_commits))
+    thin_history(store, table)
+    return is_written
+
+
+def thin_history(store: StoreTables, table: Table) -> None:
+    """Delete the checkpoints and checksum files that a busy table does not need."""
     log = store.delta(table)
     thin_log(log, log.newest(), time.time_ns() // 1_000_000)
-    return is_written
+
+
+def expire_history(store: StoreTables, table: Table) -> None:
+    """Delete the commits of a busy table that `vacuum` has made useless."""
+    log = store.delta(table)
+    expire_commits(log, log.newest(), time.time_ns() // 1_000_000)
 
 
 def _checkpoint(store: StoreTables, table: Table, min_commits: int) -> bool:

@@ -11,6 +11,7 @@ from itertools import count
 from commitlake.pipelines.maintenance.maintain.compact_log import compact_log, plan_ranges
 from commitlake.pipelines.maintenance.maintain.operation import MaintainResult, maintain_as_scheduled
 from commitlake.pipelines.maintenance.maintain.targets import maintain_targets
+from commitlake.pipelines.maintenance.maintain.upkeep import thin_history
 from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, is_delete_hour
 from commitlake.pipelines.storage.dispatch.operation import dispatch_without_merging, merge_runs
 from commitlake.pipelines.storage.rocketmq.settings import Settings
@@ -20,7 +21,7 @@ from commitlake.pipelines.storage.store.row_filter import between, equal_to
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.times import time_zone
 from commitlake.pipelines.workflows.sync.refreshes import Refresher
-from commitlake.schemas import COMMITLOG, JOB_RUNS, Table
+from commitlake.schemas import COMMITLOG, JOB_RUNS, TABLES, Table
 
 # Each round with messages adds a file to the log and to its tables. This many are compacted at any hour.
 MAX_NEW_FILES = 500
@@ -122,9 +123,11 @@ def maintain_and_record(context: JobContext) -> MaintainResult:
 def compact(context: JobContext, unmerged: Sequence[Table]) -> None:
     """The step that merges the runs of the `unmerged` tables and, if due, the small files of the log and the targets.
 
-    Unlike `maintain`, this does not list their directories.
+    Unlike `maintain`, this runs no VACUUM. It also thins out the Delta logs, which would otherwise grow for a whole day.
     """
     merge_runs(context, unmerged)
     if is_compaction_due(context.store.snapshot()):
         compact_log(context)
+        for table in filter(context.store.has_table, TABLES):
+            thin_history(context.store, table)
         maintain_targets(context, dry_run=False, only_compact=True)
