@@ -62,6 +62,7 @@ SIZES: Mapping[str, str] = {
     "sync_spacing": "--rows 5000000",
     "sync_rate": "--every 10",
     "sync_delay": "--messages 120",
+    "sync_disk": "--messages 100000 --rounds 6",
     "old_store": "--days 7,30",
     "snapshot": "--rows 1000000,5000000",
     "verify": "--rows 1000000,5000000",

@@ -48,6 +48,7 @@ with DAG(
         "deletion_vectors": text(
             "`true` marks the replaced rows of change feeds instead of rewriting their files."
         ),
+        "omit_bodies": text("`true` leaves a JSON body out of its row if the columns hold all of it."),
     },
     **EVERY_DAG,
 ):
@@ -67,7 +68,10 @@ with DAG(
             "--every": "60",
             "--for": unless_more(["--every"], "0"),
         },
-        flags={"--deletion-vectors": is_true(given("deletion_vectors"))},
+        flags={
+            "--deletion-vectors": is_true(given("deletion_vectors")),
+            "--omit-bodies": is_true(given("omit_bodies")),
+        },
         only_with=given("lake"),
         rocketmq_connection=given("rocketmq_connection"),
         mysql_connection=given("mysql_connection"),

@@ -113,6 +113,13 @@ def materialize(
             help="Mark replaced rows instead of rewriting their files. Not every reader supports it. Default: as before.",
         ),
     ] = None,
+    omit_bodies: Annotated[
+        bool | None,
+        typer.Option(
+            "--omit-bodies/--keep-bodies",
+            help="Leave a JSON body out of its row if the columns hold all of it. Default: as before.",
+        ),
+    ] = None,
     database: Annotated[
         str | None,
         typer.Option(
@@ -147,6 +154,7 @@ def materialize(
         "partition_by": partition_by, "changes": changes, "time_zone": time_zone, "tables": tables,
         "rebuild": rebuild, "take_over": take_over, "unregister": unregister, "ignore_unreadable": ignore_unreadable,
         "source": source or None, "reload": reload or None, "deletion_vectors": deletion_vectors,
+        "omit_bodies": omit_bodies,
     }  # fmt: skip
     if every is None:
         return workflow.materialize(run, topic, to=to, database=database, **options)

@@ -77,6 +77,13 @@ def sync(
             help="Mark a feed's replaced rows instead of rewriting files. Not every reader supports it. Default: as before.",
         ),
     ] = None,
+    omit_bodies: Annotated[
+        bool | None,
+        typer.Option(
+            "--omit-bodies/--keep-bodies",
+            help="Leave a JSON body out of its row if the columns hold all of it. Default: as before.",
+        ),
+    ] = None,
     every: remote.Every = None,
     lasting: remote.For = None,
     metrics_port: MetricsPort = None,
@@ -111,6 +118,7 @@ def sync(
         snapshot_connections=snapshot_connections,
         database=database,
         verify_every=verify_every,
+        omit_bodies=omit_bodies,
     )
     with (
         serve_metrics(run, metrics_port, metrics_host, job="sync") as round_ended,

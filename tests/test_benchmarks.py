@@ -34,6 +34,7 @@ SMALL = {
     "live_cluster": "--messages 2000 --rounds 1 --warm-ups 0",
     "sync_rate": "--every 1 --first 400 --rounds 1 --warm-ups 0",
     "sync_delay": "--messages 3 --warm-ups 0 --idle-topics 1",
+    "sync_disk": "--messages 2000 --rounds 3",
     "old_store": "--days 0.15 --rounds 1 --warm-ups 0",
     "snapshot": "--rows 2000",
     "verify": "--rows 2000",

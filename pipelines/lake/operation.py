@@ -64,6 +64,7 @@ def materialize(
     deletion_vectors: bool | None = None,
     database: str | None = None,
     reload: str | Sequence[str] | None = None,
+    omit_bodies: bool | None = None,
 ) -> MaterializeResult:
     """Write a topic's new messages to a plain Delta table with typed columns, creating and registering it if needed.
 
@@ -101,6 +102,8 @@ def materialize(
             catalog. It is not remembered, so give it to every run.
         reload: Patterns such as `shop.order*` for the tables of a Canal feed that `sync` with `snapshot` is to read from
             MySQL again. They are `inexact` until it has. That `sync` may already be running.
+        omit_bodies: Set `message.body` and `message.body_text` to NULL in new rows whose columns hold the whole JSON
+            body. Changing it needs no rebuild. Default: as before, or off for a new target.
 
     Raises:
         BadInput: If an option is invalid, or `to` holds other data or belongs to another store.
@@ -113,6 +116,7 @@ def materialize(
         "delete_where": delete_where,
         "order_by": order_by,
         "partition_by": partition_by,
+        "omit_bodies": omit_bodies,
     }
     feed_options = (changes, time_zone, tables, ignore_unreadable, source, reload)
     has_options, has_feed_options = _has_any(options.values()), _has_any(feed_options)
@@ -125,7 +129,7 @@ def materialize(
         if has_options:
             raise BadInput(
                 "A change feed takes its columns and keys from its messages, so --select, --upsert-key, --delete-where, "
-                "--order-by and --partition-by do not apply.",
+                "--order-by, --partition-by and --omit-bodies do not apply.",
                 code="CONFLICTING_OPTIONS",
             )
         result = materialize_feed(

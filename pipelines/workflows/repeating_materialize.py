@@ -39,7 +39,7 @@ class RepeatingMaterialize:
             operation.expect_feed(context, to, options["changes"])
         # With nothing to check or change, even the first refresh is spaced, as a scheduler's runs with --for 0 need.
         is_given = (each is not None and each is not False for each in (topics, to, *options.values()))
-        self._has_options = any(is_given) or options["deletion_vectors"] is not None
+        self._has_options = any(is_given) or False in map(options.get, ("deletion_vectors", "omit_bodies"))
 
     def tick(self) -> None:
         """Reload the store's settings, refresh the targets and name their new tables."""

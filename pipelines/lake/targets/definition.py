@@ -18,6 +18,7 @@ class Definition:
     Attributes:
         topic: For a change feed, its topics, separated by commas.
         partition_by: None for the default.
+        omit_bodies: None if it was never on, so that every row has its body.
     """
 
     topic: str
@@ -31,11 +32,17 @@ class Definition:
     tables: tuple[str, ...] = ()
     source: tuple[str, ...] = ()
     deletion_vectors: bool = False
+    omit_bodies: bool | None = None
 
     @property
     def is_keyed(self) -> bool:
         """Whether a message can replace rows, as with an upsert key or in a change feed."""
         return bool(self.upsert_key or self.changes)
+
+    @property
+    def may_omit_bodies(self) -> bool:
+        """Whether each message has one row with all its fields."""
+        return not (self.select or self.is_keyed)
 
     @property
     def topics(self) -> tuple[str, ...]:
@@ -49,7 +56,7 @@ class Definition:
         return () if self.upsert_key else (DATE,)
 
     def to_json(self) -> str:
-        stored = {
+        stored: dict[str, object] = {
             "topic": self.topic,
             "select": self.select,
             "upsert_key": self.upsert_key,
@@ -65,6 +72,7 @@ class Definition:
             "source": self.source,
             "deletion_vectors": self.deletion_vectors,
         }
+        stored |= {} if self.omit_bodies is None else {"omit_bodies": self.omit_bodies}
         return json.dumps(stored | {name: value for name, value in later.items() if value})
 
     @classmethod
@@ -84,6 +92,7 @@ class Definition:
             tables=tuple(stored.pop("tables", ())),
             source=tuple(stored.pop("source", ())),
             deletion_vectors=stored.pop("deletion_vectors", False),
+            omit_bodies=stored.pop("omit_bodies", None),
         )
         if stored:
             raise written_by_newer_release(uri, f"the unknown option {next(iter(stored))!r}")
@@ -97,6 +106,7 @@ class Definition:
         partition_by: str | Sequence[str] | None = None,
         order_by: str | Sequence[str] | None = None,
         deletion_vectors: bool | None = None,
+        omit_bodies: bool | None = None,
     ) -> "Definition":
         """Apply the options that are not None. Empty text clears an option.
 
@@ -132,12 +142,27 @@ class Definition:
                 code="CONFLICTING_OPTIONS",
             )
         is_wanted = self.deletion_vectors if deletion_vectors is None else deletion_vectors
-        return replace(changed, deletion_vectors=is_wanted and changed.is_keyed)
+        return replace(changed, deletion_vectors=is_wanted and changed.is_keyed)._with_omit_bodies(
+            omit_bodies
+        )
+
+    def _with_omit_bodies(self, given: bool | None) -> "Definition":
+        if given and not self.may_omit_bodies:
+            raise BadInput(
+                "--omit-bodies needs one row with all fields per message, so it does not combine with --select or "
+                "--upsert-key. To save that space here, leave out the column `message` with --select.",
+                code="CONFLICTING_OPTIONS",
+            )
+        if self.omit_bodies is None and not given:
+            return self
+        return replace(
+            self, omit_bodies=self.may_omit_bodies and (self.omit_bodies if given is None else given)
+        )
 
     def changed_options(self, other: "Definition") -> list[str]:
         """Return the command-line options whose effect on the rows differs between two definitions."""
         one, two = (
-            replace(each, partition_by=each.partition_columns, deletion_vectors=False)
+            replace(each, partition_by=each.partition_columns, deletion_vectors=False, omit_bodies=None)
             for each in (self, other)
         )
         return [

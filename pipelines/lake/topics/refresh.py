@@ -234,7 +234,9 @@ def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest)
 
     (tune_for_small_data if plan.is_small_append else tune_for_large_data)(change.spark)
     stored = None if scan is None else scan.messages(definition.topic)
-    messages = topic_messages(snapshot, change.spark, definition.topic, plan.start, plan.end, stored)
+    messages = topic_messages(
+        snapshot, change.spark, definition.topic, plan.start, plan.end, stored, bool(definition.omit_bodies)
+    )
     rows, schema = target_rows(snapshot, messages, definition, target.rows.schema)
     kept = rewind(snapshot, change, definition, schema, plan.bounds(target.rows.schema), plan.is_rebuild)
     if not found.is_own or (definition, schema) != (target.definition, target.rows.schema):

@@ -21,6 +21,7 @@ from commitlake.pipelines.lake.targets.columns import (
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.originals import VERSION_SQL, with_original_versions
 from commitlake.pipelines.lake.targets.remainders import topic_remainders
+from commitlake.pipelines.lake.topics.omitted_bodies import without_held_bodies
 from commitlake.pipelines.storage.body_schemas.decoding import typed_rows
 from commitlake.pipelines.storage.body_schemas.names import (
     BODY_ERROR,
@@ -69,7 +70,13 @@ def log_messages(snapshot: Snapshot, start: int, end: int) -> DataFrame:
 
 
 def topic_messages(
-    snapshot: Snapshot, spark: SparkSession, topic: str, start: int, end: int, stored: DataFrame | None = None
+    snapshot: Snapshot,
+    spark: SparkSession,
+    topic: str,
+    start: int,
+    end: int,
+    stored: DataFrame | None = None,
+    omit_bodies: bool = False,
 ) -> DataFrame:
     """Return the typed view of a topic's messages at the physical offsets [start, end), in the session `spark`.
 
@@ -77,6 +84,7 @@ def topic_messages(
 
     Args:
         stored: The `stored_messages` of that range, if the caller has them.
+        omit_bodies: Leave out of `message` each body that its fields hold completely.
     """
     messages = (
         stored_messages(snapshot, topic, start, end)
@@ -85,6 +93,7 @@ def topic_messages(
     )
     history = read_histories(snapshot).get(topic)
     if history is not None:
+        messages = without_held_bodies(messages, history[-1]) if omit_bodies else messages
         typed, remainders = typed_rows(messages, history), topic_remainders(snapshot, history, start, end)
         return moved(typed if remainders is None else typed.unionByName(remainders), spark)
     unreadable = F.when(

@@ -5,7 +5,7 @@ predicate of its own, or the erasure is rejected.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
@@ -17,12 +17,14 @@ from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.deletion import delete_rows
 from commitlake.pipelines.lake.targets.columns import OFFSET
 from commitlake.pipelines.lake.targets.locations import resolve
-from commitlake.pipelines.lake.targets.position import for_topic
+from commitlake.pipelines.lake.targets.position import for_topic, schema_hashes
 from commitlake.pipelines.lake.targets.registry import own_registrations, owned_targets
 from commitlake.pipelines.lake.targets.remainders import exploded_names
 from commitlake.pipelines.lake.targets.target import Target
+from commitlake.pipelines.lake.topics.omitted_bodies import messages_from_columns
 from commitlake.pipelines.maintenance.erase.predicate import Predicate
 from commitlake.pipelines.storage.body_schemas.names import MESSAGE
+from commitlake.pipelines.storage.body_schemas.versions import read_histories
 from commitlake.pipelines.storage.rocketmq.names import TRACE_TOPIC
 from commitlake.pipelines.storage.rocketmq.redaction import EXPIRED_MARK, is_expired_early
 from commitlake.pipelines.storage.store.direct_reads import are_small
@@ -183,15 +185,37 @@ class LeftoverSearch:
         opaque = expired
         if _has_messages(snapshot, target):
             is_whole = F.col(f"{MESSAGE}.physical_offset").eqNullSafe(F.col(OFFSET))
-            whole, opaque = expired.where(is_whole).select(f"{MESSAGE}.*"), expired.where(~is_whole)
+            has_body = F.col(f"{MESSAGE}.body").isNotNull()
+            whole = expired.where(is_whole & has_body).select(f"{MESSAGE}.*")
             messages = with_payload(whole, snapshot.store.settings["maxUnpackedBytes"])
             yield self.predicate.matching_records(messages, "topic", "physical_offset")
+            by_columns = self._by_columns(snapshot, target, expired.where(is_whole & ~has_body))
+            yield from () if by_columns is None else (by_columns,)
+            opaque = expired.where(~(is_whole & has_body) if by_columns is None else ~is_whole)
         if target.uri in self.own_predicates:
             yield self._own_matches(target.uri, expired).select(
                 F.lit(target.topic).alias("topic"), F.col(OFFSET).alias("physical_offset")
             )
         elif any(map(self.predicate.may_match_in, target.topics)) and (count := opaque.count()):
             unsearched.append(_describe(target.uri, plural(count, "row"), expired))
+
+    def _by_columns(self, snapshot: Snapshot, target: Target, rows: DataFrame) -> DataFrame | None:
+        """Search the rows whose bodies were omitted. None if there are none, or their columns cannot decide."""
+        definition, predicate = target.definition, replace(self.predicate, reads_remainders=True)
+        if definition is None or definition.omit_bodies is None or not definition.may_omit_bodies:
+            return None
+        history = read_histories(snapshot).get(definition.topic)
+        if (
+            history is None
+            or target.position.body_schema not in schema_hashes(snapshot, definition.topic)
+            or (predicate.history is not None and predicate.history[-1].topic != definition.topic)
+        ):
+            return None
+        messages = messages_from_columns(rows, history[-1].fields)
+        # The original body may have been spelled differently.
+        if predicate.reads_body(messages):
+            return None
+        return predicate.matching_records(messages, "topic", "physical_offset")
 
     def _in_traces(self, messages: DataFrame, unsearched: list[str]) -> DataFrame | None:
         queues = read_unverified_log_offsets(self.stores[0]).next_queue_offsets

@@ -10,6 +10,7 @@ from pyspark.sql.types import StructType
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.targets.remainders import typed_remainders
+from commitlake.pipelines.lake.topics.omitted_bodies import BODY_COLUMNS
 from commitlake.pipelines.storage.body_schemas.decoding import typed_rows
 from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR, MESSAGE
 from commitlake.pipelines.storage.body_schemas.topic_views import TopicViews
@@ -92,6 +93,16 @@ class Predicate:
             or topic in (self.history[-1].topic, *_WAITING_TOPICS)
             or topic.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX))
         )
+
+    def reads_body(self, messages: DataFrame) -> bool:
+        """Return whether it names the body's bytes or text. `messages` has the view's columns and `payload`."""
+        view = self._view(messages.withColumn(ROW_ID, F.struct("topic")))
+        others = (
+            view.drop(*BODY_COLUMNS)
+            if self.history is None
+            else view.withColumn(MESSAGE, F.col(MESSAGE).dropFields(*BODY_COLUMNS))
+        )
+        return not is_predicate_over(messages.sparkSession.createDataFrame([], others.schema), self.where)
 
     def matches(self, messages: DataFrame) -> DataFrame:
         """Return the fields of ROW_ID for the matching rows. `messages` has the view's columns, `payload` and ROW_ID.

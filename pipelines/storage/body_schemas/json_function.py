@@ -18,6 +18,7 @@ from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory, Sc
 from commitlake.pipelines.storage.store.connect import is_connect
 
 _CLASS, _MATCHING_CLASS = "io.commitlake.json.DecodeJson", "io.commitlake.json.MatchJson"
+_EXACT_CLASS = "io.commitlake.json.FitsExactly"
 _SCALARS = (
     t.StringType(),
     t.BooleanType(),
@@ -63,6 +64,17 @@ def known_body_sql(spark: SparkSession, known: t.StructType, body: str) -> str |
     if is_connect(spark) or (function := java_function(spark, _MATCHING_CLASS, t.BooleanType())) is None:
         return None
     return f"{function}({body}, X'{json.dumps(list(_type_items(known))).encode().hex()}')"
+
+
+def fits_exactly_sql(spark: SparkSession, version: SchemaVersion, body: str) -> str | None:
+    """Return SQL that tests whether a schema's fields hold every value of a body, or None if that cannot be tested.
+
+    A missing field counts as null, and spelling does not count. No field holds the id in a schema registry's header.
+    """
+    if version.format != BodyFormat.json or version.options.framing or not _is_supported(version.fields):
+        return None
+    function = java_function(spark, _EXACT_CLASS, t.BooleanType())
+    return function and f"{function}({body}, X'{_description(version).encode().hex()}')"
 
 
 def _is_supported(data_type: t.DataType) -> bool:

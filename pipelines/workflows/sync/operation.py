@@ -114,6 +114,7 @@ def sync(
     snapshot_connections: int = DEFAULT_CONNECTIONS,
     database: str | None = None,
     verify_every: float | None = None,
+    omit_bodies: bool | None = None,
 ) -> SyncResult:
     """Keep a typed Delta table for every topic of a running RocketMQ cluster, and for every table of its change feeds.
 
@@ -140,6 +141,8 @@ def sync(
         database: Register each table in this database of the session's catalog.
         verify_every: Compare each table with the databases in `snapshot`, as `verify` does, if that was last done this many
             hours ago. Canal's tables are reloaded if they differ.
+        omit_bodies: Set `message.body` and `message.body_text` to NULL in the new rows of a topic's table if their
+            columns hold the whole JSON body. Default: as before, or off for a new table.
 
     Raises:
         BadInput: If an option is invalid, the store is a slave, or it is new and the cluster has none of the topics.
@@ -160,6 +163,7 @@ def sync(
         snapshot_connections=snapshot_connections,
         database=database,
         verify_every=verify_every,
+        omit_bodies=omit_bodies,
     ).run_round()
 
 
@@ -195,6 +199,7 @@ class SyncJob:
         snapshot_connections: int = DEFAULT_CONNECTIONS,
         database: str | None = None,
         verify_every: float | None = None,
+        omit_bodies: bool | None = None,
     ) -> None:
         topics = parse_topics(topic)
         expect_valid_names(topics, group)
@@ -208,7 +213,10 @@ class SyncJob:
         self._steps = Steps(context.spark, self._backoff)
         uri = _lake_uri(context, to)
         self._lake = Lake(
-            context, uri, self._steps, RefreshOptions(time_zone, take_over, deletion_vectors, tables)
+            context,
+            uri,
+            self._steps,
+            RefreshOptions(time_zone, take_over, deletion_vectors, tables, omit_bodies),
         )
         self._snapshots = (
             Snapshots(context, f"{uri}/canal", sources, snapshot_connections) if sources else None

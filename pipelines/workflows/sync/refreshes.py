@@ -32,6 +32,7 @@ class RefreshOptions:
     take_over: bool = False
     deletion_vectors: bool | None = None
     tables: str | Sequence[str] | None = None
+    omit_bodies: bool | None = None
 
 
 @dataclass(frozen=True)
@@ -157,7 +158,15 @@ class Refresher:
         return target.topic == topic and not target.belongs_to(self.context.store.uri)
 
     def _refresh_topic(self, topic: str, uri: str, scan: SharedScan | None) -> MaterializeResult:
-        request = RefreshRequest(topic, scan=scan, spacing=self.spacing)
+        omit_bodies = self.options.omit_bodies
+        # A user may have given the table other options with `materialize`.
+        if (
+            omit_bodies
+            and (stored := Target(self.context.spark, uri).definition)
+            and not stored.may_omit_bodies
+        ):
+            omit_bodies = None
+        request = RefreshRequest(topic, {"omit_bodies": omit_bodies}, scan=scan, spacing=self.spacing)
         return self._materialize(
             uri, lambda **options: materialize_topic(self.context, uri, replace(request, **options))
         )

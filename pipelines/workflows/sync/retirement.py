@@ -1,5 +1,7 @@
 """Delete the table that a topic had before `sync` recognized it as a change feed."""
 
+from dataclasses import replace
+
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.lake.targets.columns import OFFSET
@@ -24,13 +26,13 @@ def retire_table(context: JobContext, topic: str, target: Target) -> bool:
 
     Its rows go first, so that no interruption leaves them where an erasure would not look.
     """
-    exists = target.definition is not None
-    if exists:
-        if target.definition != Definition(topic) or not can_be_rebuilt(context.store.snapshot(), target):
+    if (definition := target.definition) is not None:
+        has_options = replace(definition, omit_bodies=None) != Definition(topic)
+        if has_options or not can_be_rebuilt(context.store.snapshot(), target):
             return False
         delete_files(context.spark, target.uri, [file.name for file in data_files(context.spark, target.uri)])
     context.commit(lambda snapshot: plan_unregister(snapshot, target.uri))
-    if exists:
+    if definition is not None:
         parent, _, name = target.uri.rpartition("/")
         delete_files(context.spark, parent, [name])
         context.warn(

@@ -37,12 +37,18 @@ final class BodyDecoder {
 
     private final String reserved;
     private final BodyText bodyText;
+    private final boolean isExact;
     private final boolean unquotedKeys;
     private final Scalars scalars;
     private final Reader root;
 
-    /** Reads the JSON array that {@code _description} in body_schemas/json_function.py writes. */
-    BodyDecoder(byte[] description) throws IOException {
+    /**
+     * Reads the JSON array that {@code _description} in body_schemas/json_function.py writes.
+     *
+     * @param isExact whether to also decline a body that has more than its fields hold
+     */
+    BodyDecoder(byte[] description, boolean isExact) throws IOException {
+        this.isExact = isExact;
         try (JsonParser items = new JsonFactory().createParser(description)) {
             items.nextToken();
             reserved = items.nextTextValue();
@@ -55,7 +61,7 @@ final class BodyDecoder {
             scalars = new Scalars(
                     zone.getRules(),
                     items.nextIntValue(0),
-                    items.nextBooleanValue(),
+                    items.nextBooleanValue() && !isExact,
                     Pattern.compile(items.nextTextValue()));
             root = reader(items);
         }
@@ -109,6 +115,15 @@ final class BodyDecoder {
 
     private Reader reader(JsonParser items) throws IOException {
         String type = items.nextTextValue();
+        Reader reader = reader(type, items);
+        return !isExact ? reader : json -> {
+            Object value = reader.read(json);
+            Declined.unless(scalars.isExact(json, value));
+            return value;
+        };
+    }
+
+    private Reader reader(String type, JsonParser items) throws IOException {
         return switch (type) {
             case "struct" -> struct(items);
             case "array" -> array(reader(items));
@@ -152,8 +167,10 @@ final class BodyDecoder {
                 json.nextToken();
                 declineReference(key, json);
                 if (position == null) {
+                    Declined.unless(!isExact || json.hasToken(JsonToken.VALUE_NULL));
                     skip(json);
                 } else {
+                    Declined.unless(!isExact || values[position] == null); // a repeated key
                     values[position] = value(json, readers[position]);
                 }
             }

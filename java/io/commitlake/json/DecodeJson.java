@@ -27,7 +27,7 @@ public final class DecodeJson implements UDF2<byte[], byte[], Row> {
     public Row call(byte[] body, byte[] description) throws IOException {
         Prepared current = prepared;
         if (current == null || !Arrays.equals(current.description, description)) {
-            prepared = current = new Prepared(description, new BodyDecoder(description));
+            prepared = current = new Prepared(description, new BodyDecoder(description, false));
         }
         Object fields = body == null ? null : current.decoder.decode(body);
         return fields == null ? null : RowFactory.create(fields, null);

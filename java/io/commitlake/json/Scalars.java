@@ -109,6 +109,20 @@ record Scalars(ZoneRules zone, int epochScale, boolean allowRounding, Pattern qu
         return instant;
     }
 
+    /** Returns whether the value of the current token has all its digits, and its time zone if it names one. */
+    boolean isExact(JsonParser json, Object value) throws IOException {
+        if (value instanceof Double || value instanceof Float) {
+            return new BigDecimal(json.getText()).compareTo(new BigDecimal(value.toString())) == 0;
+        }
+        if ((value instanceof Instant || value instanceof LocalDate) && json.hasToken(JsonToken.VALUE_STRING)) {
+            ZoneOffset offset = WrittenTime.parse(json.getText()).offset();
+            return offset == null
+                    || value instanceof Instant instant
+                            && (offset.equals(ZoneOffset.UTC) || offset.equals(zone.getOffset(instant)));
+        }
+        return true;
+    }
+
     private ZoneOffset offsetAt(LocalDateTime local) {
         if (local.toLocalDate().equals(UNSET_DATE)) {
             return ZoneOffset.UTC;
