@@ -100,8 +100,7 @@ def test_demo_writes_a_store_and_a_report(results, directory):
 
 @pytest.mark.nightly
 def test_demo_shows_no_warning_or_system_topic(output):
-    own = [line for line in output if line != "WARNING: Using incubator modules: jdk.incubator.vector"]
-    assert [line for line in own if re.search(r"(?i)^warning|rmq_sys|SCHEDULE_TOPIC", line)] == []
+    assert [line for line in output if re.search(r"(?i)^warning|rmq_sys|SCHEDULE_TOPIC", line)] == []
 
 
 @pytest.mark.nightly
