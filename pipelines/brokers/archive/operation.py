@@ -44,7 +44,12 @@ from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.maintenance.erase.incoming import record_archived
 from commitlake.pipelines.messaging.consume.options import conflict, expect_number, parse_names
 from commitlake.pipelines.patterns import is_pattern
-from commitlake.pipelines.storage.log.archive_positions import Positions, read_archive_positions
+from commitlake.pipelines.storage.log.archive_positions import (
+    Outages,
+    Positions,
+    outage_writes,
+    read_archive_positions,
+)
 from commitlake.pipelines.storage.metadata.permissions import expect_store_writable
 from commitlake.pipelines.storage.rocketmq.names import (
     NAME_CHARS,
@@ -53,9 +58,11 @@ from commitlake.pipelines.storage.rocketmq.names import (
     group_name_violation,
     topic_name_violation,
 )
+from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.context import JobContext, resolve_time
 from commitlake.pipelines.storage.store.format_upgrade import require_format
 from commitlake.pipelines.storage.store.format_version import EXTENDED_FORMAT
+from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, OperationResult
 from commitlake.pipelines.storage.store.role import expect_master, expect_not_mirror
 
@@ -193,6 +200,8 @@ class _ArchiveRun:
         self._targets: dict[RemoteQueue, int] = {}
         self._failures: dict[RemoteQueue, RemotingError] = {}
         self._write_only: set[str] = set()
+        # The topics of which the store records an outage.
+        self._outages: set[str] = set()
         # When a queue that stopped answering during the run is given up, on the monotonic clock.
         self._deadlines: dict[RemoteQueue, float] = {}
         self._schedule = checkpoint_schedule(context.run_id)
@@ -210,6 +219,7 @@ class _ArchiveRun:
             if self._archived == before and self._failures:
                 time.sleep(RETRY_PAUSE_SECONDS)
         self._catch_up_checkpoint()
+        self._record_outages()
         known = self._targets.keys() | self._failures.keys()
         lag = sum(self._positions[queue].lag for queue in known if queue in self._positions)
         result = ArchiveResult(
@@ -224,7 +234,8 @@ class _ArchiveRun:
         return result
 
     def _round(self) -> None:
-        self._positions = read_archive_positions(self._context.store.snapshot())
+        self._positions = read_archive_positions(snapshot := self._context.store.snapshot())
+        self._outages = Outages.read(snapshot, {topic for topic, _, _ in self._positions}).current
         given_up = {queue: failure for queue, failure in self._failures.items() if self._is_given_up(queue)}
         survey = survey_cluster(self._request, self._positions, given_up)
         if self._request.isolates_topics:
@@ -235,11 +246,22 @@ class _ArchiveRun:
         if states:
             self._context.commit(partial(plan_topics, queues=list(states)))
         self._record(survey, is_appending=bool(ranges))
+        self._record_outages()
         if ranges:
             self._append(ranges, shares, {queue: state.position for queue, state in states.items()})
         self._commit_group_offsets({queue: state.address for queue, state in states.items()})
         deadline = time.monotonic() + errors.PATIENCE_SECONDS
         self._deadlines = {queue: self._deadlines.get(queue, deadline) for queue in self._failures}
+
+    def _record_outages(self) -> None:
+        """Let other jobs tell a failed queue from an idle one, before the topic's other queues get ahead of it."""
+        failed = {queue.topic for queue in self._failures} & {topic for topic, _, _ in self._positions}
+        behind = {queue.topic for queue in self._targets if self._backlog(queue)}
+        recovered = {topic for topic in self._outages - failed - behind if self._request.wants(topic)}
+        if changes := dict.fromkeys(failed - self._outages, True) | dict.fromkeys(recovered, False):
+            # Not through the context, for which this would make an idle run one that has written.
+            commit(self._context.store, lambda snapshot: Plan(outage_writes(snapshot, changes)))
+            self._outages ^= changes.keys()
 
     def _catch_up_checkpoint(self) -> None:
         """Write a deferred checkpoint when it is due, even if no more messages arrive."""

@@ -22,6 +22,8 @@ from commitlake.schemas import ARCHIVE_POSITIONS, COMMITLOG, QUEUE_BOUNDS
 UpstreamQueue = tuple[str, str, int]
 # Delta application ids, each followed by a topic. They commit with the positions that skip the lost messages.
 _LOST, _LOST_MS = "lost:", "lost_ms:"
+# Followed by a topic. Its version grows when an outage begins and when it ends, so it is odd during one.
+_OUTAGE = "outage:"
 
 
 @dataclass(frozen=True)
@@ -88,6 +90,40 @@ def read_losses(snapshot: Snapshot, topic: str) -> tuple[int, int | None]:
     if messages < 0:
         return 0, None
     return messages, snapshot.application_version(ARCHIVE_POSITIONS, _LOST_MS + topic)
+
+
+@dataclass(frozen=True)
+class Outages:
+    """The periods from the failure of one of a topic's queues until all of them have caught up.
+
+    Attributes:
+        changes: By topic, how many times such a period has begun or ended.
+    """
+
+    changes: Mapping[str, int]
+
+    @classmethod
+    def read(cls, snapshot: Snapshot, topics: Iterable[str]) -> "Outages":
+        if snapshot.is_empty(ARCHIVE_POSITIONS):
+            return cls(dict.fromkeys(topics, 0))
+        version = snapshot.application_version
+        return cls({topic: max(0, version(ARCHIVE_POSITIONS, _OUTAGE + topic)) for topic in topics})
+
+    @property
+    def current(self) -> set[str]:
+        """The topics that have an outage now."""
+        return {topic for topic, count in self.changes.items() if count % 2}
+
+
+def outage_writes(snapshot: Snapshot, has_outage: Mapping[str, bool]) -> tuple[Write, ...]:
+    """Plan to record whether each of some topics has an outage, unless that is known."""
+    positions, known = read_archive_positions(snapshot), Outages.read(snapshot, has_outage)
+    current = known.current
+    changed = [topic for topic, is_failing in has_outage.items() if is_failing != (topic in current)]
+    if not changed:
+        return ()
+    write = snapshot.replace(ARCHIVE_POSITIONS, [astuple(positions[queue]) for queue in sorted(positions)])
+    return (replace(write, versions={_OUTAGE + topic: known.changes[topic] + 1 for topic in changed}),)
 
 
 def archive_checkpoint_writes(snapshot: Snapshot, log_start: int) -> tuple[Write, ...]:

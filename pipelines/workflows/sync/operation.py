@@ -52,6 +52,7 @@ from commitlake.pipelines.workflows.sync.upkeep import (
     maintain,
 )
 from commitlake.pipelines.workflows.verify.schedule import Verified, Verifier, parse_period
+from commitlake.pipelines.workflows.verify.waiting import STALLED
 from commitlake.schemas import Table
 
 # The counts that a repeating command adds up. The others describe its last round.
@@ -400,8 +401,9 @@ class SyncJob:
             self._steps.collect()
 
     def _apply_comparison(self, done: Verified | None) -> None:
-        """Drop a comparison during which a broker was down. Its queues looked idle, although they may have had changes."""
-        self._verified = None if self._had_outage else done
+        """Drop a comparison that an outage has stalled, so that the table does not wait for a whole period."""
+        is_stalled = done is not None and done.compared.verdict.code == STALLED
+        self._verified = None if is_stalled and self._had_outage else done
         self._record_comparison()
 
     def _record_comparison(self) -> None:

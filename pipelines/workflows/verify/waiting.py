@@ -1,6 +1,7 @@
 """Wait until a feed's table has every change that MySQL had at some time.
 
-Binlog times are those at which statements began, so a message from after that time follows all of those changes.
+Binlog times are those at which statements began, so a message from after that time follows all of those changes. A
+queue without such a message may be idle, or on a broker that is down. The outages that `archive` records tell which.
 """
 
 import time
@@ -11,12 +12,14 @@ from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.formatting import listed
 from commitlake.pipelines.lake.feeds.formats.reader import ROWS, STATEMENT, TRUNCATE
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState, TableEntry
 from commitlake.pipelines.lake.feeds.model.problems import is_stopped
 from commitlake.pipelines.lake.feeds.survey import parsed_messages
 from commitlake.pipelines.lake.targets.feed_directory import TableName, state_uri
 from commitlake.pipelines.lake.targets.target import Target
+from commitlake.pipelines.storage.log.archive_positions import Outages
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.sql_text import text_literal
@@ -101,14 +104,24 @@ class FeedWatch:
             seen = feed.position.offset, read_log_offsets(self._context.store.snapshot()).next_offset
             last, moved_at = seen, now if seen != last or entry.stop else moved_at
             self._pause_or_fail(
-                spark, began, moved_at, "The store has changes that it has not applied. Run `sync`."
+                spark, began, moved_at, "The store has changes that the table lacks. Run `sync`."
             )
 
     def _await_messages(self, spark: SparkSession, reading: Reading) -> None:
         began = moved_at = time.monotonic()
         while True:
-            if any(time_ms <= reading.time_ms for time_ms in self._look(spark)):
+            changes, topics = self._sources(spark)
+            outages = Outages.read(self._context.store.snapshot(), topics)
+            if any(time_ms <= reading.time_ms for time_ms in self._look(spark, changes, topics)):
                 moved_at = time.monotonic()
+            # An outage that began during the look may already have let the other queues get ahead.
+            latest = Outages.read(self._context.store.snapshot(), topics)
+            if failing := latest.current or (topics if latest != outages else None):
+                cause = (
+                    f"`sync` cannot read all queues of {listed(sorted(failing))}, as when a broker is down."
+                )
+                self._pause_or_fail(spark, began, moved_at, f"{cause} Compare again once it has caught up.")
+                continue
             unknown = self._sizes.keys() - {queue for queue, _ in self._times_ms}
             is_silent = time.monotonic() - moved_at >= _GRACE * self._patience
             if has_arrived([*self._times_ms.values(), *[0] * len(unknown)], reading, is_silent):
@@ -117,7 +130,7 @@ class FeedWatch:
                 spark,
                 began,
                 moved_at,
-                "The feed has no message from after the table's last change in MySQL. Check that `sync` and the connector "
+                "It has no message from after the table's last change in MySQL. Check that `sync` and the connector "
                 "are running. If they are, that change bypassed the binlog: change any row, and compare again.",
                 is_silent,
             )
@@ -129,19 +142,23 @@ class FeedWatch:
         now, patience = time.monotonic(), self._patience * (_GRACE if self._has_stalled else 1)
         if (is_silent and now - moved_at >= patience) or now - began > _LIMIT * self._patience:
             self._has_stalled = True
-            raise StoreError(cause, code=STALLED)
+            raise StoreError(f"The feed does not advance. {cause}", code=STALLED)
         make_active(self._context.spark)
         self._pause()
         make_active(spark)
 
-    def _look(self, spark: SparkSession) -> list[int]:
-        """Note and return the time of each queue that has had changes since the last look."""
-        feed, snapshot = Target(spark, state_uri(self._uri)), self._context.store.snapshot()
+    def _sources(self, spark: SparkSession) -> tuple[str, set[str]]:
+        """Return the feed's format, and the topics that have the database's changes."""
+        feed = Target(spark, state_uri(self._uri))
         assert feed.definition is not None
         # Another database may be on another server, whose messages prove nothing.
         own = (each.topics for name, each in FeedState.of(feed).tables.items() if name[0] == self._database)
         topics = {topic for each in own for topic in each} - {LOADS_TOPIC} or {*feed.topics} - {LOADS_TOPIC}
-        log = read_log_offsets(snapshot)
+        return feed.definition.changes, topics
+
+    def _look(self, spark: SparkSession, changes: str, topics: Collection[str]) -> list[int]:
+        """Note and return the time of each queue that has had changes since the last look."""
+        log = read_log_offsets(snapshot := self._context.store.snapshot())
         sizes = {queue: size for queue, size in log.next_queue_offsets.items() if queue[0] in topics and size}
         grown = {queue: size for queue, size in sizes.items() if size != self._sizes.get(queue)}
         start = max(self._scanned, log.min_offset, log.next_offset - _LOOK_BACK_BYTES)
@@ -152,12 +169,10 @@ class FeedWatch:
             f"topic = {text_literal(topic)} AND queue_id = {queue} AND queue_offset >= {size - _LAST_MESSAGES}"
             for (topic, queue), size in grown.items()
         )
-        parsed = parsed_messages(
-            snapshot, spark, feed.definition.changes, f"({last})", start, log.next_offset
-        )
-        changes = parsed.where(f"kind IN ('{ROWS}', '{STATEMENT}', '{TRUNCATE}') AND NOT is_read")
+        parsed = parsed_messages(snapshot, spark, changes, f"({last})", start, log.next_offset)
+        parsed = parsed.where(f"kind IN ('{ROWS}', '{STATEMENT}', '{TRUNCATE}') AND NOT is_read")
         found: dict[tuple[Queue, str], int] = {}
-        rows = changes.select("topic", "queue_id", "queue", "time_ms", "offset").collect()
+        rows = parsed.select("topic", "queue_id", "queue", "time_ms", "offset").collect()
         for topic, queue_id, upstream, time_ms, _ in rows:
             lane = (topic, queue_id), upstream
             found[lane] = max(found.get(lane, 0), time_ms)
