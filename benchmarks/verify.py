@@ -2,8 +2,9 @@
 
     python benchmarks/verify.py [--rows 1000000,5000000]
 
-The table, MySQL and the plain copy are those of `snapshot.py`. `verify` is timed on the equal table, and again after every
-row has been changed without the binlog. The heap is measured after a full collection, while it waits for the feed.
+The table, MySQL and the plain copy are those of `snapshot.py`. `verify` is timed on the equal table, as the better of two
+runs like the copy, and once after every row has been changed without the binlog. The heap is measured in that last run,
+after a full collection, while it waits for the feed.
 """
 
 import json
@@ -40,24 +41,29 @@ def measure(work: Path, database: MySql, name: str, rows: int) -> None:
 
     def weigh_and_wait(*arguments: object) -> None:
         began = time.perf_counter()
-        found["heap"], found["python"] = live_heap_mb(spark), psutil.Process().memory_info().rss >> 20
+        heap, python = live_heap_mb(spark), psutil.Process().memory_info().rss >> 20
+        print(f"{rows:,} different rows: heap {heap:.0f} MB, Python {python} MB", flush=True)
         found["weighing"] = time.perf_counter() - began
         wait(*arguments)
 
     verdicts = []
-    equal = seconds_of(lambda: verdicts.extend(store.verify(lake, url).tables))
-    database.run(f"UPDATE {name}.orders SET status = 'paid'")
-    with patch.object(FeedWatch, "wait", weigh_and_wait):
-        different = seconds_of(lambda: verdicts.extend(store.verify(lake, url).tables)) - found["weighing"]
-    assert [(each.equal, each.different) for each in verdicts] == [(rows, 0), (0, rows)], verdicts
+
+    def verify_seconds() -> float:
+        return seconds_of(lambda: verdicts.extend(store.verify(lake, url).tables))
+
+    equal = min(verify_seconds() for _ in range(2))
     baseline = plain_copy_seconds(spark, url, rows, work)
     if name != "warm_up":
         print(
-            f"{rows:,} rows: {equal:.1f} s; a plain copy {baseline:.1f} s; {equal / baseline:.1f} times. If all rows "
-            f"differ, {different:.1f} s, heap {found['heap']:.0f} MB, Python {found['python']} MB",
+            f"{rows:,} equal rows: {equal:.1f} s; a plain copy {baseline:.1f} s; {equal / baseline:.1f} times",
             flush=True,
         )
         keep(f"verify: {rows:,} equal rows", equal, "s", plain_copy=baseline)
+    database.run(f"UPDATE {name}.orders SET status = 'paid'")
+    with patch.object(FeedWatch, "wait", weigh_and_wait):
+        different = verify_seconds() - found["weighing"]
+    assert [(each.equal, each.different) for each in verdicts] == [(rows, 0), (rows, 0), (0, rows)], verdicts
+    print(f"{rows:,} different rows: {different:.1f} s", flush=True)
 
 
 if __name__ == "__main__":

@@ -39,6 +39,7 @@ from commitlake.schemas import ERASURES
 
 PASSES, PASSES_FOR_ABSENCE = 5, 3
 EXAMPLES_PER_KIND = 5
+_BUCKETS = 2**14
 _DIGEST = "xxhash64(hashes) AS digest"
 # All rows of one key on one side. A key has several if the table has none, or in the lake by mistake.
 _ROWS = "struct(count(*) AS n, sum(CAST(xxhash64(hashes) AS DECIMAL(20))) AS digest, max(hashes) AS hashes)"
@@ -122,8 +123,7 @@ class Comparer:
         if count <= SMALL_ROWS and is_small(first):
             tune_for_small_data(spark)
         rows = rows.union(sides.of_lake(first).selectExpr("key", _DIGEST, "-1"))
-        unmatched = rows.groupBy("key", "digest").agg(F.sum("sign").alias("sum")).where("sum != 0")
-        suspects = Suspects.of(kept(unmatched.select("key").distinct()))
+        suspects = Suspects.of(kept(unmatched_keys(rows)))
         if suspects.keys == []:
             return replace(verdict, equal=count)
         rows, stall = self._settle(sides, pin, suspects)
@@ -172,6 +172,21 @@ class Comparer:
         entry = FeedState.of(Target(target.spark, state_uri(self.uri))).tables[name]
         is_own = F.col("topic").isin(entry.topics) & (F.col("physical_offset") >= entry.start_offset)
         return not snapshot.read(ERASURES).where(is_own).isEmpty()
+
+
+def unmatched_keys(rows: DataFrame) -> DataFrame:
+    """Return the keys of the rows that only one side has. Each row has a `digest`, and its side as the `sign` 1 or -1.
+
+    Checksums of buckets come first, so that only the rows of unequal buckets are shuffled.
+    """
+    rows = rows.withColumn("bucket", F.expr(f"digest & {_BUCKETS - 1}"))
+    # The sums cannot overflow below 8 million rows per bucket.
+    sums = rows.groupBy("bucket").agg(
+        F.expr("sum(sign) != 0 OR sum(sign * shiftright(digest, 24)) != 0 AS differs")
+    )
+    rows = rows.join(F.broadcast(sums.where("differs")), "bucket", "left_semi")
+    unmatched = rows.groupBy("key", "digest").agg(F.sum("sign").alias("sum")).where("sum != 0")
+    return unmatched.select("key").distinct()
 
 
 def with_read(earlier: DataFrame, source: DataFrame, lake: DataFrame) -> DataFrame:

@@ -45,8 +45,10 @@ class Suspects:
         return cls(rows, keys if len(keys) <= MAX_LOOKUPS else None)
 
     def among(self, rows: DataFrame) -> DataFrame:
-        keys = self.rows.select("key")
-        return rows.join(keys if self.keys is None else F.broadcast(keys), "key", "left_semi")
+        """Return at least the rows of these keys. If they are many, a filter would cost as much as the later join."""
+        if self.keys is None:
+            return rows
+        return rows.join(F.broadcast(self.rows.select("key")), "key", "left_semi")
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,12 @@ import pytest
 from commitlake.pipelines.lake.feeds.formats.mysql_types import parse_type
 from commitlake.pipelines.storage.store.sql_text import text_literal
 from commitlake.pipelines.workflows.verify.columns import ComparedColumn, common_forms
-from commitlake.pipelines.workflows.verify.comparison import PASSES_FOR_ABSENCE, judged, with_read
+from commitlake.pipelines.workflows.verify.comparison import (
+    PASSES_FOR_ABSENCE,
+    judged,
+    unmatched_keys,
+    with_read,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -46,6 +51,21 @@ def test_values_are_compared_by_meaning(spark):
         checks.append(f"xxhash64({source}, {is_unfit}) = xxhash64({held}, false)")
     found = spark.range(1).selectExpr(*checks).first()
     assert [(*case[:-1], is_equal) for case, is_equal in zip(VALUES, found, strict=True)] == VALUES
+
+
+def test_rows_of_one_bucket_do_not_cancel_each_other(spark):
+    # Key, digest and side. The digests that are multiples of 2**24 share a bucket.
+    rows = [
+        ("same", 1, 1),
+        ("same", 1, -1),
+        ("changed", 2**24, 1),
+        ("changed", -(2**63), -1),
+        ("neighbour", 0, 1),
+    ]
+    rows += [("neighbour", 0, -1), ("twice", 2, 1), ("twice", 2, 1), ("twice", 2, -1)]
+    listed = ", ".join(f"('{key}', bigint('{digest}'), {sign})" for key, digest, sign in rows)
+    found = unmatched_keys(spark.sql(f"SELECT * FROM VALUES {listed} AS t (key, digest, sign)"))
+    assert sorted(key for (key,) in found.collect()) == ["changed", "twice"]
 
 
 def test_row_differs_only_if_the_feed_has_not_touched_it(spark):
