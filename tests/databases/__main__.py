@@ -39,13 +39,18 @@ def show(options):
         print(f"-- {table} is unprovable: {reason}")
 
 
-def replay_cases(options):
+def _session():
     from commitlake.jobs.launch.session import session
-    from tests.databases.replay import replay
 
     os.environ["COMMITLAKE_SPARK_CONF"] = str(PROJECT / "spark-conf" / "test.conf")
     os.environ["SPARK_LOCAL_IP"] = "127.0.0.1"
-    spark, failed = session("commitlake replay"), []
+    return session("commitlake databases")
+
+
+def replay_cases(options):
+    from tests.databases.replay import replay
+
+    spark, failed = _session(), []
     for case in options.cases:
         directory, started = Path(tempfile.mkdtemp(prefix="commitlake-replay-")), time.monotonic()
         outcome = replay(
@@ -71,6 +76,15 @@ def record(options):
                 print(recording.save(options.to), flush=True)
 
 
+def verify(options):
+    from tests.databases.soak import verify_live
+
+    directory = Path(tempfile.mkdtemp(prefix="commitlake-verify-"))
+    violations = verify_live(_session(), directory, options.seed, [options.tool])
+    print(*violations or ["No violations."], f"The lake is in {directory}.", sep="\n")
+    return bool(violations)
+
+
 def main():
     parser = argparse.ArgumentParser(prog="python -m tests.databases", description=__doc__)
     commands = parser.add_subparsers(required=True)
@@ -92,6 +106,9 @@ def main():
     add = command("record", record, "run scenarios live")
     add("names", nargs="+", help="a probe, or mysql-SEED or postgres-SEED")
     add("--to", type=Path, default=DIRECTORY, help="directory for the recordings")
+    add = command("verify", verify, "run a seed live on MySQL, and verify its lake")
+    add("seed", type=int)
+    add("--tool", choices=("canal", "debezium"), default="canal")
     options = parser.parse_args()
     return options.run(options)
 

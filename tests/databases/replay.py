@@ -81,7 +81,7 @@ def replay(
         outage = Outage.during(parts, seed) if has_outage else Outage()
         for number, messages in enumerate(parts):
             for each in messages:
-                _store(cluster, each, queue_count(routing), outage)
+                store_message(cluster, each, queue_count(routing), outage)
             cluster.advertised = {f"broker-{outage.broker}": None} if number in outage.rounds else {}
             _despite_stopped_tables(
                 store.sync,
@@ -115,7 +115,7 @@ def replay_together(spark, directory, recordings, routing, seed, rounds):
         for parts in zip(*schedules, strict=True):
             for number, messages in enumerate(parts):
                 for each in messages:
-                    _store(
+                    store_message(
                         cluster,
                         replace(each, topic=f"r{number}-{each.topic}"),
                         queue_count(routing),
@@ -149,7 +149,7 @@ def _despite_stopped_tables(operation, *arguments, **options):
         return error.result
 
 
-def _store(cluster, message, queues, outage):
+def store_message(cluster, message, queues, outage):
     """Spread the queues over both brokers, whose offsets cannot be compared."""
     name, queue = outage.place(message, queues)
     cluster.create(message.topic, max(queues // 2, 1), "ab" if queues > 1 else name)

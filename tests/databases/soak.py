@@ -1,18 +1,27 @@
-"""The live part of the soak: record one seed on both databases, and replay it under every routing."""
+"""The live part of the soak: record one seed on both databases, replay it under every routing, and verify it live."""
 
 import sys
 from dataclasses import replace
 
-from tests.databases.live import Servers
+from tests.databases.live import TOOLS, Servers
 from tests.databases.recording import DIRECTORY
 from tests.databases.replay import replay
 from tests.databases.scenarios import ENGINES, scenario_named
+from tests.databases.verifying import verify_seed
 
 
 def record_seed(directory, seed):
     with Servers(directory / "servers") as servers:
         names = [f"{engine}-{seed}" for engine in ENGINES]
         return [recording for name in names for recording in servers.record(name, scenario_named(name))]
+
+
+def verify_live(spark, directory, seed, tools=TOOLS):
+    violations = []
+    for tool in tools:
+        with Servers(directory / f"verify-{tool}" / "servers") as servers:
+            violations += verify_seed(spark, directory / f"verify-{tool}", servers, seed, tool)
+    return violations
 
 
 def soak_databases(spark, directory, seed, failing_to=DIRECTORY):
@@ -36,4 +45,5 @@ def soak_databases(spark, directory, seed, failing_to=DIRECTORY):
                 name = recording.name.replace(".", f"-{routing}.")
                 failing = replace(recording, name=name, routings={routing: recording.routings[routing]})
                 saved.add(str(failing.save(failing_to)))
+    violations += verify_live(spark, directory, seed)
     return {"seed": seed, "replays": replays, "saved": sorted(saved), "violations": violations}

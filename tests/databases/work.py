@@ -35,8 +35,8 @@ class Work(Traffic):
         self.notes = Table("notes", ["id"], {"id": "INT", "body": "TEXT", "price": "DECIMAL(10,2)"})
         self.tables = [self.orders, self.items, self.visits, self.notes]
 
-    def carry_out(self):
-        for name in self.plan:
+    def carry_out(self, steps=None):
+        for name in self.plan if steps is None else steps:
             self.run.steps.append(f"-- {name}")
             getattr(self, name)()
             for _ in range(2):
