@@ -99,6 +99,10 @@ def materialize(
             help="Have `sync --snapshot` read these tables of a Canal feed again, such as 'shop.order*'. Repeatable.",
         ),
     ] = None,
+    cancel_reload: Annotated[
+        list[str] | None,
+        typer.Option(metavar="PATTERN", help="Withdraw the --reload of these tables. Repeatable."),
+    ] = None,
     source: Annotated[
         list[str] | None,
         typer.Option(
@@ -153,8 +157,8 @@ def materialize(
         "select": select, "upsert_key": upsert_key, "delete_where": delete_where, "order_by": order_by,
         "partition_by": partition_by, "changes": changes, "time_zone": time_zone, "tables": tables,
         "rebuild": rebuild, "take_over": take_over, "unregister": unregister, "ignore_unreadable": ignore_unreadable,
-        "source": source or None, "reload": reload or None, "deletion_vectors": deletion_vectors,
-        "omit_bodies": omit_bodies,
+        "source": source or None, "reload": reload or None, "cancel_reload": cancel_reload or None,
+        "deletion_vectors": deletion_vectors, "omit_bodies": omit_bodies,
     }  # fmt: skip
     if every is None:
         return workflow.materialize(run, topic, to=to, database=database, **options)

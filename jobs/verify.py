@@ -67,7 +67,8 @@ def verify(
         _print(result.tables)
     failed = [each for each in result.tables if each.code is not None]
     if differing := [each.table for each in result.tables if each.status == "differs"]:
-        run.end_with(EXIT_VIOLATION, f"The lake differs from MySQL in {listed(differing)}.")
+        run.exit_status = EXIT_VIOLATION  # the comparison itself has succeeded, so this is no error
+        run.warn(f"the lake differs from MySQL in {listed(differing)}")
     elif failed:
         names = listed([each.table for each in failed])
         run.end_with(EXIT_FAILED, f"Could not compare {names}. {failed[0].problem}")
@@ -86,9 +87,13 @@ def _print(verdicts: Sequence[TableVerdict]) -> None:
     names, is_text = ["table", "status", *_COUNTS], [False] * len(is_number)
     console.print(fit_table(names, is_text, is_number, lines, 10**6))
     for each in verdicts:
-        columns = [f"Columns that differ: {', '.join(each.different_columns)}."] * bool(each.different)
+        # The feed's description names the first three.
+        columns = [f"Columns that differ: {', '.join(each.different_columns)}."] * (
+            len(each.different_columns) > 3
+        )
+        reported = [each.reported] if each.reported else []
         unsettled = [f"Rows that are unsettled: {each.unsettled:,}."] * bool(each.unsettled)
-        if notes := [*each.doubts, *unsettled, *columns, *map(_example, each.examples)]:
+        if notes := [*each.doubts, *unsettled, *columns, *map(_example, each.examples), *reported]:
             console.print(Text(printable("\n  ".join([f"\n{each.table}", *notes]))), soft_wrap=True)
 
 

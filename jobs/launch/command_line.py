@@ -4,6 +4,7 @@ import ast
 import io
 import json
 import os
+import re
 import sys
 import threading
 import traceback
@@ -84,12 +85,22 @@ def run_app(app: typer.Typer, job_name: Sequence[str], arguments: list[str]) -> 
     except typer.Exit as leave:
         raise SystemExit(leave.exit_code) from None
     except typer.exceptions.TyperException as wrong:
-        _fail(job_name, arguments, f"{printable(wrong.format_message())} See --help.", "USAGE")
+        _fail(job_name, arguments, f"{printable(_usage_error(wrong, arguments))} See --help.", "USAGE")
         raise SystemExit(EXIT_BAD_INPUT) from None
     except KeyboardInterrupt:  # raised before typer handles it
         status = _INTERRUPTED
     if status == _INTERRUPTED:
         end_interrupted(job_name, arguments)
+
+
+def _usage_error(wrong: Any, arguments: Sequence[str]) -> str:
+    """Return Typer's message, or a clearer one for a duration such as `24h`."""
+    option = getattr(wrong, "param", None)
+    if isinstance(option, TyperOption) and option.metavar in ("SECONDS", "HOURS", "DAYS"):
+        value = _option_value(arguments, option.opts[0]) or ""
+        if re.fullmatch(r"[0-9.]+ *[A-Za-z]+", value):
+            return f"{option.opts[0]} is {value!r}; expected a number of {option.metavar.lower()}, without a unit."
+    return with_period(wrong.format_message())
 
 
 def guard_output_streams() -> None:

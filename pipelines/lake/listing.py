@@ -141,7 +141,7 @@ def _inspect_feed_table(
         proved_ms=state.proved_ms.get(found.source),
     )
     if own:
-        text = problems.describe(own, definition.changes, problems.FeedLocation(store_uri, directory))
+        text = problems.explain(state, found.source, definition, problems.FeedLocation(store_uri, directory))
         table = replace(table, code=problems.CAUSES[own[0].kind].code, problem=text)
     if entry.is_written:
         table = _with_contents(

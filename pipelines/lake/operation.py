@@ -65,6 +65,7 @@ def materialize(
     database: str | None = None,
     reload: str | Sequence[str] | None = None,
     omit_bodies: bool | None = None,
+    cancel_reload: str | Sequence[str] | None = None,
 ) -> MaterializeResult:
     """Write a topic's new messages to a plain Delta table with typed columns, creating and registering it if needed.
 
@@ -104,6 +105,7 @@ def materialize(
             MySQL again. They are `inexact` until it has. That `sync` may already be running.
         omit_bodies: Set `message.body` and `message.body_text` to NULL in new rows whose columns hold the whole JSON
             body. Changing it needs no rebuild. Default: as before, or off for a new target.
+        cancel_reload: Patterns for the tables whose requested reload is withdrawn.
 
     Raises:
         BadInput: If an option is invalid, or `to` holds other data or belongs to another store.
@@ -118,7 +120,7 @@ def materialize(
         "partition_by": partition_by,
         "omit_bodies": omit_bodies,
     }
-    feed_options = (changes, time_zone, tables, ignore_unreadable, source, reload)
+    feed_options = (changes, time_zone, tables, ignore_unreadable, source, reload, cancel_reload)
     has_options, has_feed_options = _has_any(options.values()), _has_any(feed_options)
     has_any = has_options or has_feed_options or deletion_vectors is not None
     _expect_location(to, unregister, changes_target=rebuild or take_over or has_any)
@@ -143,6 +145,7 @@ def materialize(
             take_over=take_over,
             ignore_unreadable=ignore_unreadable,
             reload=reload,
+            cancel_reload=cancel_reload,
             source=source,
             deletion_vectors=deletion_vectors,
         )
@@ -180,8 +183,8 @@ def _single_topic(
         topic = topic[-1] if topic else None
     if has_feed_options or len(split_list(topic or ())) > 1:
         raise BadInput(
-            "--time-zone, --tables, --source, --reload, --ignore-unreadable and several topics are for change feeds. Give "
-            "--to the directory of a feed, such as lake/canal, or create one with --changes.",
+            "--time-zone, --tables, --source, --reload, --cancel-reload, --ignore-unreadable and several topics are for "
+            "change feeds. Give --to the directory of a feed, such as lake/canal, or create one with --changes.",
             code="MISSING_OPTION",
         )
     return topic

@@ -32,7 +32,8 @@ class TargetStatus:
         problem: Why its position is unknown, if it is.
         is_feed: Whether `uri` is the directory of a change feed.
         table_problems: Why tables of that feed may differ from their sources. Only its first topic has them.
-        proofs: The name of each table of that feed that has a proof, and its time. Only its first topic has them.
+        proofs: The name of each table of that feed that has a proof, its time, and the period of its scheduled
+            comparisons, if any. Only its first topic has them.
     """
 
     uri: str
@@ -42,7 +43,7 @@ class TargetStatus:
     problem: str | None = None
     is_feed: bool = False
     table_problems: tuple[TableProblems, ...] = ()
-    proofs: tuple[tuple[str, int], ...] = ()
+    proofs: tuple[tuple[str, int, int | None], ...] = ()
 
 
 def target_statuses(snapshot: Snapshot) -> list[TargetStatus]:
@@ -98,7 +99,7 @@ def _status(snapshot: Snapshot, registration: Registration) -> TargetStatus | No
     described = table_problems(state, target.definition, FeedLocation(snapshot.store.uri, uri))
     needed = 0 if state.awaits_replay else state.needed_from(offset)  # a replay reads the whole log
     proofs = tuple(
-        (".".join(name), state.proved_ms[name])
+        (".".join(name), state.proved_ms[name], state.periods_ms.get(name))
         for name in listed_tables(state, target.definition)
         if name in state.proved_ms and not state.tables[name].is_dropped
     )

@@ -19,9 +19,7 @@ from tests.model.operations.base import Operation, Outcome
 
 Violations = Iterator[tuple[str, str]]
 BLANK, COMPLETE = "blank", {"complete"}
-_REQUEST = re.compile(
-    r"A reload was requested\. [^.]*\. To withdraw the request.*? --ignore-unreadable \d+\W*"
-)
+_REQUEST = re.compile(r"A reload was requested\. [^.]*\. To withdraw the request.*? --cancel-reload [^`]+\W*")
 
 
 def logs(model: Deployment, directory: Path) -> Violations:

@@ -57,7 +57,7 @@ def edit_state(context: JobContext, uri: str, edit: StateEdit, warns: bool = Tru
     definition, before, state = change_target(context.spark, state_uri(uri), apply)
     at = problems.FeedLocation(context.store.uri, uri)
     for warning in new_problem_warnings(before, state, definition, at) if warns else ():
-        context.warn(warning)
+        context.warn_once(warning)
     return state
 
 
@@ -72,11 +72,18 @@ def observe(context: JobContext, uri: str, kind: str, subjects: Mapping[TableNam
 
 
 def apply_requests(
-    context: JobContext, uri: str, definition: Definition, reload: Sequence[str] | None, ignored: int | None
+    context: JobContext,
+    uri: str,
+    definition: Definition,
+    reload: Sequence[str] | None,
+    cancelled: Sequence[str] | None,
+    ignored: int | None,
 ) -> None:
-    """Record the options `--reload` and `--ignore-unreadable`. The refresh that follows reports their effects."""
+    """Record the options `--reload`, `--cancel-reload` and `--ignore-unreadable`. The refresh reports their effects."""
     if ignored is not None:
         edit_state(context, uri, partial(ignore_message, ignored), warns=False)
+    if cancelled is not None:
+        edit_state(context, uri, partial(cancel_reload, cancelled), warns=False)
     if reload is not None:
         edit_state(context, uri, partial(request_reload, definition, reload), warns=False)
 
@@ -103,19 +110,39 @@ def request_reload(definition: Definition, patterns: Sequence[str], state: FeedS
         state.observe(name, Problem(problems.RELOAD, offset))
 
 
+def cancel_reload(patterns: Sequence[str], state: FeedState, _: Offset) -> None:
+    """Withdraw the requests for the matching tables. Raises BadInput if none of those awaits its reload."""
+    waiting = {
+        name: requests
+        for name in sorted(state.observed)
+        if (
+            requests := [
+                each for each in problems.observed_problems(state, name) if each.kind == problems.RELOAD
+            ]
+        )
+    }
+    if not patterns or not (chosen := [name for name in waiting if is_selected(name, patterns)]):
+        raise BadInput(
+            f"--cancel-reload is {','.join(patterns)!r}; expected a pattern that matches a table whose reload was "
+            f"requested: {problems.labels([*waiting]) or 'the feed has none'}.",
+            code="INVALID_OPTION",
+        )
+    for name in chosen:
+        state.withdraw(name, waiting[name])
+
+
 def ignore_message(ignored: int, state: FeedState, offset: Offset) -> None:
-    """Stop reporting the message, or withdraw the reload, at the offset `ignored`. Raises BadInput if there is none."""
+    """Stop reporting the message at the offset `ignored`. Raises BadInput if there is none."""
     is_known = state.ignore_unreadable(ignored)
     for name, entry in state.tables.items():
         named = [each for each in (*entry.problems, *state.observed.get(name, ())) if each.offset == ignored]
-        if damaged := [each for each in named if each.kind == problems.CHARSET]:
-            # Canal now has the column's character set, but the text that it has damaged remains.
-            state.withdraw(name, damaged)
+        if any(each.kind == problems.CHARSET for each in named):
+            # Canal now has the columns' character set, but the text that it has damaged remains.
+            state.withdraw(name, [each for each in state.observed[name] if each.kind == problems.CHARSET])
             state.observe(name, Problem(problems.WAS_AT_RISK, offset))
         elif columns := {each.subject for each in named if each.kind == problems.GARBLED}:
             state.ignored_text[name] = sorted({*state.ignored_text.get(name, ()), *columns})
-        state.withdraw(name, [each for each in named if each.kind == problems.RELOAD])
-        is_known |= any(each.kind in (problems.CHARSET, problems.GARBLED, problems.RELOAD) for each in named)
+        is_known |= any(each.kind in (problems.CHARSET, problems.GARBLED) for each in named)
     if not is_known:
         places = (f"{last} in topic {topic}" for topic, last in sorted(state.unreadable.items()))
         reported = ", ".join([*places, *(str(last) for last, _ in state.doubts.values())])

@@ -111,6 +111,7 @@ def materialize_feed(
     take_over: bool = False,
     ignore_unreadable: int | None = None,
     reload: str | Sequence[str] | None = None,
+    cancel_reload: str | Sequence[str] | None = None,
     source: str | Sequence[str] | None = None,
     deletion_vectors: bool | None = None,
     retries_failed: bool = True,
@@ -137,9 +138,8 @@ def materialize_feed(
     if deletion_vectors is not None and deletion_vectors != definition.deletion_vectors:
         for each in (*table_uris(feed), feed.uri):  # the feed comes last, so an interrupted run is repeated
             set_deletion_vectors(spark, each, deletion_vectors)
-    apply_requests(
-        context, uri, definition, None if reload is None else split_list(reload), ignore_unreadable
-    )
+    reload, cancel_reload = (None if each is None else split_list(each) for each in (reload, cancel_reload))
+    apply_requests(context, uri, definition, reload, cancel_reload, ignore_unreadable)
     progress = _Progress(request, FeedState.of(feed), retries_failed, spacing)
     if progress.before.needs_repair:
         change_target(spark, feed.uri, partial(_advise_repair, context, rebuild))

@@ -42,7 +42,9 @@ def feed_result(
     """List each table with its status, and warn about the problems that are new."""
     tables, errors, at = [], [], problems.FeedLocation(context.store.uri, uri)
     for warning in new_problem_warnings(before, state, definition, at):
-        context.warn(warning)
+        context.warn_once(
+            warning
+        )  # a check of the server may have recorded and announced it during the refresh
     for warning in unattributed_warnings(before, state, definition, at):
         context.warn(warning)
     if definition.tables and not any(is_selected(name, definition.tables) for name in state.tables):
@@ -53,7 +55,7 @@ def feed_result(
         table = FeedTable(".".join(name), table_uri(uri, name), problems.status_of(entry, found))
         table = replace(table, written=totals.written[name], deleted=totals.deleted[name])
         if found:
-            text = problems.describe(found, definition.changes, at)
+            text = problems.describe(found, definition.changes, at, [name])
             table = replace(table, code=problems.CAUSES[found[0].kind].code, problem=text)
         if entry.stop and problems.is_stopped(entry):
             errors.append(_stop_error(context, name, table, entry.stop, at, totals.failures.get(name)))
@@ -80,7 +82,7 @@ def _stop_error(
     failure: Exception | None,
 ) -> StoreError:
     text = problems.summary([name], True, table.problem or "")
-    error = StoreError(text, code=table.code, remedy=problems.remedy_of(stop, at))
+    error = StoreError(text, code=table.code, remedy=problems.remedy_of(stop, at, [name]))
     if failure is not None:
         error.__cause__ = failure
         # Only this has the exception's text, which can differ in each attempt.

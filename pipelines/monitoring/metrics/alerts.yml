@@ -85,16 +85,16 @@ groups:
             The table {{ $labels.table }} in {{ $labels.target }} is {{ $labels.status }}, and may differ from its source.
             Run commitlake tables for the cause and the remedy.
 
-      # A table that was never verified has no sample, so this is silent without verification.
+      # Only sync --verify-every gives a table a period, so a single run of verify causes no alert.
       - alert: CommitlakeFeedTableUnproved
-        expr: time() - commitlake_feed_table_last_proof_timestamp_seconds > 604800
+        expr: time() - commitlake_feed_table_last_proof_timestamp_seconds > commitlake_feed_table_verify_period_seconds + 604800
         for: 15m
         labels:
           severity: warning
         annotations:
           summary: >-
-            The table {{ $labels.table }} in {{ $labels.target }} was last proved to equal its database over a week ago.
-            Check that it is still being verified.
+            The table {{ $labels.table }} in {{ $labels.target }} was due to be proved over a week ago.
+            Check that sync still runs with --verify-every, and run commitlake verify for the cause.
 
       # The count cannot be used: a loss usually follows an outage, so there is no earlier sample to compare it with.
       - alert: CommitlakeMessagesLost

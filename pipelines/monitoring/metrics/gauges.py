@@ -31,6 +31,10 @@ GAUGES: Mapping[str, tuple[str, tuple[str, ...]]] = {
         "When a table of a change feed was last found to equal its database. Absent if it never was.",
         ("target", "table"),
     ),
+    "feed_table_verify_period_seconds": (
+        "The period with which sync compares a proved table with its database. Absent if it never has.",
+        ("target", "table"),
+    ),
     "archive_lost_messages": (
         "Messages that a cluster lost or deleted before they were archived.",
         ("topic",),
@@ -100,7 +104,9 @@ def _samples(store: StoreReadings) -> Iterator[tuple]:
         if noticed_ms is not None:
             yield "archive_last_loss_timestamp_seconds", topic, noticed_ms / 1000
     yield from (("feed_table_problems", *row) for row in store.feed_tables)
-    for uri, table, proved_ms in store.proofs:
+    for uri, table, proved_ms, period_ms in store.proofs:
         yield "feed_table_last_proof_timestamp_seconds", uri, table, proved_ms / 1000
+        if period_ms is not None:
+            yield "feed_table_verify_period_seconds", uri, table, period_ms / 1000
     for job, status, ended in store.jobs:
         yield f"job_last_{'success' if status == 'ok' else 'failure'}_timestamp_seconds", job, ended

@@ -97,10 +97,17 @@ def _of_text(state: FeedState, name: TableName, table: TableRisks, offset: Offse
         for each in own
         if each.kind == problems.GARBLED and each.offset > handled
     }
+    found = {
+        subject: known[subject].offset if subject in known else garbled.get(column.lower(), offset)
+        for column, charset in table.charsets.items()
+        if (subject := f"{column} ({charset})") in known
+        or column.lower() in garbled
+        or charset in _WIDE_CHARSETS
+    }
+    # Damage to one column shows that Canal misreads its character set. One offset lets one command settle all columns.
     for column, charset in table.charsets.items():
-        subject = f"{column} ({charset})"
-        if subject in known or column.lower() in garbled or charset in _WIDE_CHARSETS:
-            yield Problem(problems.CHARSET, garbled.get(column.lower(), offset), subject)
+        if any(subject.endswith(f" ({charset})") for subject in found):
+            yield Problem(problems.CHARSET, min(found.values()), f"{column} ({charset})")
 
 
 def _of_capture(check: DatabaseCheck, state: FeedState, name: TableName, offset: Offset) -> Iterator[Problem]:
@@ -130,12 +137,15 @@ def _note_case(check: DatabaseCheck, state: FeedState, offset: Offset) -> None:
     state.exact_names = sorted({*others, *(check.databases if check.risks.is_case_sensitive else ())})
 
 
-def charset_warnings(risks: ServerRisks, state: FeedState, definition: Definition) -> Iterator[str]:
-    """Name the tables whose text Canal may damage, unless they are reported for that."""
+def charset_warnings(
+    risks: ServerRisks, state: FeedState, definition: Definition, warned: set[TableName]
+) -> Iterator[str]:
+    """Name the tables whose text Canal may damage, unless they are reported for that or in `warned`, which gains them."""
     groups: dict[str, list[str]] = {}
     for name, table in sorted(risks.tables.items()):
         is_reported = any(each.kind == problems.CHARSET for each in state.observed.get(name, ()))
-        if table.charsets and is_selected(name, definition.tables) and not is_reported:
+        if table.charsets and is_selected(name, definition.tables) and not is_reported and name not in warned:
+            warned.add(name)
             charsets = " and ".join(sorted({*table.charsets.values()}))
             groups.setdefault(charsets, []).append(f"{'.'.join(name)} ({listed(list(table.charsets), 3)})")
     for charsets, names in groups.items():

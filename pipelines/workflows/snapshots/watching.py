@@ -42,6 +42,8 @@ class DatabaseWatch:
         self._other_keys: dict[TableName, list[tuple[str, ...]]] = {}
         # The feed's tables that the server has been asked about.
         self._asked: set[TableName] = set()
+        # The tables whose character sets have had a warning.
+        self._warned: set[TableName] = set()
 
     @property
     def is_stale(self) -> bool:
@@ -88,8 +90,8 @@ class DatabaseWatch:
         if trial != state:
             state = edit_state(self._context, self._uri, partial(apply_check, check, definition))
         self._other_keys = {}
-        for warning in charset_warnings(self.risks, state, definition):
-            self._context.warn_once(warning)
+        for warning in charset_warnings(self.risks, state, definition, self._warned):
+            self._context.warn(warning)
         return state
 
     def _databases(self) -> set[str]:

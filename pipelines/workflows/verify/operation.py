@@ -1,17 +1,18 @@
 """The verify operation: compare the tables of a lake's change feeds with a MySQL database."""
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.lake.feeds.formats import sources
 from commitlake.pipelines.lake.feeds.known_formats import FORMATS
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, is_selected
+from commitlake.pipelines.lake.feeds.model.problems import FeedLocation, explain
 from commitlake.pipelines.lake.feeds.model.units import Offset
 from commitlake.pipelines.lake.feeds.observations import edit_state
 from commitlake.pipelines.lake.feeds.request import FeedRequest, feed_location
-from commitlake.pipelines.lake.targets.feed_directory import TableName, open_feed
+from commitlake.pipelines.lake.targets.feed_directory import TableName, open_feed, state_uri
 from commitlake.pipelines.lake.targets.resumption import expect_owner
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.messaging.consume.options import expect_number
@@ -140,29 +141,39 @@ def _tables_by_feed(
     }
 
 
-def _compare_all(comparer: Comparer, feed: Target, names: Sequence[TableName]) -> Iterator[TableVerdict]:
+def _compare_all(comparer: Comparer, feed: Target, names: Sequence[TableName]) -> list[TableVerdict]:
     """The verdicts are recorded together, because each commit makes a running refresh of the feed start again."""
     context, done = comparer.context, {}
     if has_several_servers(feed):
         problem = "Its feed has tables of several servers (--source)."
-        yield from (TableVerdict(".".join(name), comparer.uri, problem=problem) for name in names)
-        return
+        return [TableVerdict(".".join(name), comparer.uri, problem=problem) for name in names]
     try:
         for name in names:
             began_ms = system_time_ms()
             done[name] = Compared(comparer.compare(name), began_ms)
             context.info(f"{'.'.join(name)}: {done[name].verdict.status}")
-            yield done[name].verdict
     finally:
-        if done:
-            record_all(context, comparer.uri, done)
+        verdicts = record_all(context, comparer.uri, done) if done else []
+    return verdicts
 
 
-def record_all(context: JobContext, uri: str, done: Mapping[TableName, Compared]) -> None:
-    """Store the proofs and differences in the feed, and warn of the tables that become `inexact`."""
+def record_all(
+    context: JobContext, uri: str, done: Mapping[TableName, Compared], period_ms: int | None = None
+) -> list[TableVerdict]:
+    """Store the proofs and differences in the feed. Return the verdicts with what the feed then reports.
+
+    Args:
+        period_ms: The period of the comparisons, if they are scheduled.
+    """
 
     def edit(state: FeedState, offset: Offset) -> None:
         for name, each in done.items():
             record(each.verdict, name, each.began_ms, state, offset)
+            if period_ms is not None and name in state.tables:
+                state.periods_ms[name] = period_ms
 
-    edit_state(context, uri, edit)
+    state, at = edit_state(context, uri, edit, warns=False), FeedLocation(context.store.uri, uri)
+    definition = Target(context.spark, state_uri(uri)).definition
+    assert definition is not None
+    reported = {name: explain(state, name, definition, at) for name in done if name in state.tables}
+    return [replace(each.verdict, reported=reported.get(name)) for name, each in done.items()]

@@ -107,11 +107,13 @@ class Verifier:
 
     def record(self, done: Verified) -> None:
         """Store a result and report it."""
-        verdict = done.compared.verdict
-        record_all(self.context, done.uri, {done.name: done.compared})
+        (verdict,) = record_all(self.context, done.uri, {done.name: done.compared}, self.period_ms)
         if verdict.status == "proved":
-            self.context.info(f"{verdict.table}: proved to equal MySQL")
-        elif verdict.status == "unproved":
+            caveat = ", but is still inexact; `commitlake tables` says why" if verdict.reported else ""
+            self.context.info(f"{verdict.table}: proved to equal MySQL{caveat}")
+        elif verdict.status == "differs":
+            self.context.warn(f"Table {verdict.table} differs from MySQL. {verdict.reported}")
+        else:
             self.context.warn(f"{verdict.table} is not proved to equal MySQL. {' '.join(verdict.doubts)}")
 
     def _due(self, before_ms: int) -> Iterator[tuple[int, str, TableName]]:

@@ -4,14 +4,12 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
-from commitlake.pipelines.formatting import listed
+from commitlake.pipelines.formatting import listed, plural
 from commitlake.pipelines.lake.feeds.model import problems
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, Problem, is_selected
 from commitlake.pipelines.lake.feeds.model.units import LOG_START, Offset
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_directory import TableName
-
-_KINDS = (problems.DIFFERS, problems.DIFFERS_AGAIN, problems.DIFFERS_ERASED)
 
 
 @dataclass(frozen=True)
@@ -45,6 +43,7 @@ class TableVerdict:
         examples: A few of the rows that do not match.
         problem: Why the table was not compared, or not to the end. If that is a failure, `code` has its error code.
         may_be_erased: Whether an erasure may have removed rows that the lake lacks.
+        reported: Why the table is `inexact` or `stopped` after the comparison, and what to do about it.
     """
 
     table: str
@@ -61,6 +60,7 @@ class TableVerdict:
     problem: str | None = None
     code: str | None = None
     may_be_erased: bool = False
+    reported: str | None = None
 
     @property
     def status(self) -> Literal["proved", "differs", "unproved"]:
@@ -72,10 +72,15 @@ class TableVerdict:
 
     @property
     def differences(self) -> str:
-        """The counts and columns, without any key or value, such as `2 missing, 1 different in total`."""
-        counts = {"missing": self.missing, "extra": self.extra, "different": self.different}
-        text = ", ".join(f"{count:,} {kind}" for kind, count in counts.items() if count)
-        return f"{text} in {listed(self.different_columns, 3)}" if self.different_columns else text
+        """The counts and columns, without any key or value, such as `2 rows that only MySQL has`."""
+        columns = self.different_columns
+        named = f" in the column{'s' * (len(columns) > 1)} {listed(columns, 3)}" if columns else ""
+        counts = {
+            "that only MySQL has": self.missing,
+            "that only the lake has": self.extra,
+            f"with other values than MySQL's{named}": self.different,
+        }
+        return " and ".join(f"{plural(count, 'row')} {kind}" for kind, count in counts.items() if count)
 
     @property
     def doubts(self) -> list[str]:
@@ -91,8 +96,8 @@ def record(verdict: TableVerdict, name: TableName, began_ms: int, state: FeedSta
     if name not in state.tables:
         return
     state.compared_ms[name] = began_ms
-    earlier = [each for each in state.observed.get(name, ()) if each.kind in _KINDS]
-    current = [each for each in problems.observed_problems(state, name) if each.kind in _KINDS]
+    earlier = [each for each in state.observed.get(name, ()) if each.kind in problems.DIFFERENCES]
+    current = [each for each in problems.observed_problems(state, name) if each.kind in problems.DIFFERENCES]
     state.withdraw(name, [each for each in earlier if verdict.status != "unproved" or each not in current])
     if verdict.status == "proved":
         state.proved_ms[name] = began_ms

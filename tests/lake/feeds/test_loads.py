@@ -154,6 +154,9 @@ def test_feed_applies_only_its_own_loads_and_reloads_on_request(harness):
     feed.append(own.part((1, "a"), (2, "b")), own.end(), foreign.end("another lake"), unnamed.end(""))
     assert refresh(feed) == {"shop.t": "ok"}
 
+    assert refresh(feed, reload="shop.t") == {"shop.t": "FEED_RELOAD_PENDING"}
+    assert refresh(feed, cancel_reload="shop.t") == {"shop.t": "ok"}
+
     early = Reading(feed)
     feed.append(early.part((1, "read before the request")))
     assert refresh(feed, reload="shop.*") == {"shop.t": "FEED_RELOAD_PENDING"}
@@ -186,6 +189,7 @@ def test_damaged_values_are_reported(harness):
         loads[1].end(legacy_text=("v",)),
         row("unicode", "text", "\ufffd"),
         row("gbk", "text", "Z\ufffdrich"),
+        canal_rows("INSERT", [{"id": "1", "a": "\ufffd", "b": "\ufffd"}], table="two", id="int", a="text", b="text"),
         row("gbk_key", "text", "\ufffd", op="DELETE", key=("v",)),
         row("partial", "json", "JSON_REPLACE(v, '$.price', 2)"),
         row("quoted", "json", '{"a"b": 1}'),
@@ -200,7 +204,8 @@ def test_damaged_values_are_reported(harness):
     state = FeedState.of(open_feed(feed.harness.store.spark, feed.to))
     assert {name[1]: entry.problems[0].kind for name, entry in state.tables.items() if entry.problems} == {
         "gbk": "garbled", "gbk_key": "garbled", "partial": "json", "quoted": "json", "months": "partial_date",
-        "packed": "packed",
+        "packed": "packed", "two": "garbled",
     }  # fmt: skip
+    assert [each.subject for each in state.tables["shop", "two"].problems] == ["a", "b"]
     harmless = state.tables["shop", "gbk"].problems[0].offset
     assert refresh(feed, ignore_unreadable=harmless)["shop.gbk"] == "ok"

@@ -20,12 +20,13 @@ OLD = Backlog(3, NOW_MS - 7_200_000)
 HEALTHY = StoreReadings(
     NOW_MS, 9, Backlog(), Backlog(1, NOW_MS + 1), Backlog(), [("g", "T", 5)], [("g", 0)],
     [("deliver", "failed", 1), ("deliver", "ok", 2)], archive_losses=[("T", 0, None), ("U", 4, -86_400_000)],
-    proofs=[("/lake/canal", "shop.orders", -6 * 86_400_000)],
+    proofs=[("/lake/canal", "shop.orders", -20 * 86_400_000, 14 * 86_400_000)],
 )  # fmt: skip
 FAILING = StoreReadings(
     -NOW_MS, 9, OLD, OLD, OLD, [("g", 'T"\n', 20_000)], [("g", 1)], [("deliver", "failed", 2), ("deliver", "ok", 1)],
     [("/lake/orders", "T", Backlog(3, -NOW_MS - 7_200_000))], archive_losses=[("T", 4, 0)],
-    feed_tables=[("/lake/canal", "shop.orders", "inexact", 1)], proofs=[("/lake/canal", "shop.orders", -7 * 86_400_000)],
+    feed_tables=[("/lake/canal", "shop.orders", "inexact", 1)],
+    proofs=[("/lake/canal", "shop.orders", -8 * 86_400_000, 86_400_000)],
 )  # fmt: skip
 
 
@@ -78,7 +79,8 @@ def test_alerts_fire_only_for_an_unhealthy_store(promtool, rules, tmp_path):
 
     alerts, absent = set(re.findall(r"alert: (\w+)", rules.read_text())), {"CommitlakeMetricsAbsent"}
     cases = [case({"a": HEALTHY}, ()), case({"a": FAILING}, alerts - absent), case({}, absent)]
-    cases.append(case({"a": replace(FAILING, proofs=())}, alerts - absent - {"CommitlakeFeedTableUnproved"}))
+    once = replace(FAILING, proofs=[("/lake/canal", "shop.orders", -90 * 86_400_000, None)])
+    cases.append(case({"a": once}, alerts - absent - {"CommitlakeFeedTableUnproved"}))
     (tmp_path / "cases.json").write_text(json.dumps({"rule_files": [str(rules)], "tests": cases}))
     checked = promtool("test", "rules", tmp_path / "cases.json")
     assert checked.returncode == 0, checked

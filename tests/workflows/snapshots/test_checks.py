@@ -11,7 +11,8 @@ from commitlake.pipelines.lake.feeds.model.feed_state import (
     Problem,
     TableEntry,
 )
-from commitlake.pipelines.lake.feeds.observations import ignore_message, request_reload
+from commitlake.pipelines.lake.feeds.model.notices import new_problem_warnings
+from commitlake.pipelines.lake.feeds.observations import cancel_reload, ignore_message, request_reload
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.workflows.mysql.risks import ServerRisks, TableRisks
 from commitlake.pipelines.workflows.snapshots.checks import DatabaseCheck, apply_check, charset_warnings
@@ -19,6 +20,7 @@ from commitlake.pipelines.workflows.snapshots.choice import tables_to_load
 from commitlake.pipelines.workflows.verify.verdicts import TableVerdict, record
 
 FEED, NAME = Definition(f"Binlog,{LOADS_TOPIC}", changes="canal"), ("shop", "t")
+AT = problems.FeedLocation("store", "lake/canal")
 
 
 class Table:
@@ -81,8 +83,12 @@ def test_risk_outlasts_loads_and_causes_one_when_it_is_gone(risk, symptom, kinds
 def test_harmless_settings_are_no_problem():
     table, latin1 = Table(), TableRisks({"city": "latin1"})
     assert table.check(latin1, changed_ms=9000, row_image="NOBLOB", has_partial_json=True) == ([], False)
-    (warning,) = charset_warnings(ServerRisks({NAME: latin1}), table.state, FEED)
+    (warning,) = charset_warnings(ServerRisks({NAME: latin1}), table.state, FEED, warned := set())
     assert "shop.t (city)" in warning
+    (warning,) = charset_warnings(
+        ServerRisks({NAME: latin1, ("shop", "new"): latin1}), table.state, FEED, warned
+    )
+    assert warning.startswith("shop.new (city): ")
 
 
 def test_replacement_character_in_utf8_text_causes_one_load():
@@ -125,7 +131,39 @@ def test_proof_shows_that_a_statement_changed_nothing():
 def test_request_can_be_withdrawn():
     table = Table()
     table.edit(request_reload, FEED, ["shop.t"])
-    assert table.edit(ignore_message, table.offset) == ([], False)
+    assert "--cancel-reload shop.t`" in problems.explain(table.state, NAME, FEED, AT)
+    assert table.edit(cancel_reload, ["shop.*"]) == ([], False)
+    with pytest.raises(BadInput, match="the feed has none"):
+        table.edit(cancel_reload, ["shop.t"])
+
+
+def test_damaged_column_reports_the_others_of_its_character_set_in_one_warning():
+    table, risks = (
+        Table(Problem(problems.GARBLED, 50, "b")),
+        TableRisks({"a": "gbk", "b": "gbk", "c": "latin1"}),
+    )
+    before = table.state.to_json()
+    assert table.check(risks) == table.check(risks) == ([problems.CHARSET] * 2, False)
+    (warning,) = new_problem_warnings(FeedState.from_json(before, "lake"), table.state, FEED, AT)
+    assert (" a (gbk) and b (gbk)," in warning, warning.count("`commitlake")) == (True, 1)
+    table.edit(ignore_message, 50)
+    assert table.check(risks) == ([problems.WAS_AT_RISK], True)
+
+
+def test_warning_has_only_the_new_problem_and_names_the_table_to_reload():
+    table = Table(Problem(problems.UNKNOWN_ROW, 77))
+    before = table.state.to_json()
+    table.check(TableRisks(cascades=["a", "b"]))
+    (warning,) = new_problem_warnings(FeedState.from_json(before, "lake"), table.state, FEED, AT)
+    assert (warning.count("--reload shop.t`"), "77" in warning) == (1, False)
+
+
+def test_proved_table_that_stays_inexact_is_explained():
+    table = Table()
+    table.check(TableRisks(cascades=["a"]))
+    assert "proof" not in problems.explain(table.state, NAME, FEED, AT)
+    assert table.edit(record, TableVerdict("shop.t", equal=1), NAME, 3000) == ([problems.CASCADE], False)
+    assert "proof" in problems.explain(table.state, NAME, FEED, AT)
 
 
 def test_cascade_is_not_blamed_on_canals_filter():

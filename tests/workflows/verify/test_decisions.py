@@ -18,6 +18,7 @@ from commitlake.pipelines.workflows.verify.schedule import parse_period
 from commitlake.pipelines.workflows.verify.sides import key_conditions
 from commitlake.pipelines.workflows.verify.verdicts import TableVerdict, due_tables, record
 from commitlake.pipelines.workflows.verify.waiting import Reading, has_applied, has_arrived
+from tests.conftest import run_job
 
 NAME, CANAL = ("shop", "orders"), Definition("Binlog", changes="canal")
 EQUAL = TableVerdict("shop.orders", equal=9)
@@ -61,6 +62,12 @@ def paired(source, lake):
 def test_only_a_complete_comparison_is_a_proof(changes, status):
     verdict = replace(EQUAL, **changes)
     assert (verdict.status, bool(verdict.doubts)) == (status, status != "proved")
+
+
+def test_differences_say_that_they_count_rows_and_name_columns():
+    assert replace(DIFFERING, different=2, different_columns=("status",)).differences == (
+        "1 row that only MySQL has and 2 rows with other values than MySQL's in the column status"
+    )
 
 
 def test_difference_causes_a_reload_and_then_a_proof():
@@ -161,6 +168,11 @@ def test_bad_period_is_refused(hours, sources, code):
     with pytest.raises(BadInput) as refusal:
         parse_period(hours, sources)
     assert refusal.value.code == code
+
+
+def test_period_with_a_unit_is_explained(tmp_path):
+    run = run_job(["sync", "--store", str(tmp_path), "--namesrv", "x", "--to", "x", "--verify-every", "24h"])
+    assert (run.exit_status, "'24h'; expected a number of hours" in run.stderr) == (2, True)
 
 
 def test_postgresql_is_refused_by_name():

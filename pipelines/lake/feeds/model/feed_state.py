@@ -21,6 +21,8 @@ LOADS_TOPIC = f"{SYSTEM_PREFIX}mysql_snapshots"
 # Delta application ids. In `_feed`, the round that was begun last and its end. In a table, the last round applied to it.
 ROUND, ROUND_END_PREFIX = f"{APP_PREFIX}round", f"{APP_PREFIX}round_end."
 _FINISHED_ROUND = f"{APP_PREFIX}finished_round"
+# Late rows follow their statement within one outage, so the newest few suffice.
+_UNPLACED_KEPT = 100
 
 
 @dataclass(frozen=True)
@@ -149,11 +151,14 @@ class FeedState:
         losses: By topic, how many messages the cluster deleted before they were archived, and an offset above the last gap.
         doubts: By kind of problem, the offset and stamp of the last message that may concern any table of the feed.
         ignored_doubts: By kind, the offset up to which the user has declared those harmless.
+        unplaced: By lowercase table name, the offset and stamp of the last statement that named it without a database
+            before the feed had such a table. Its rows may still arrive.
         needs_repair: Whether release 0.4.0 derived the tables, and the user has not been told to rebuild them.
         has_snapshot: Whether any table has had a snapshot.
         must_replay: Whether the next round derives every table again, including those that are not listed yet.
         proved_ms: By table, the system time at which it was last found to equal its database.
         compared_ms: By table, the system time of its last comparison, whatever the outcome.
+        periods_ms: By table, the period with which `sync` last compared it. Other comparisons leave it as it is.
         observed: By table, the problems that were learned outside the messages. One that a load cures lapses once the
             table's `start_offset` reaches its offset. The others last until they are withdrawn.
         ignored_text: By table, the columns in which the user has declared U+FFFD to be real.
@@ -171,11 +176,13 @@ class FeedState:
     losses: dict[str, tuple[int, Offset]] = field(default_factory=dict)
     doubts: dict[str, tuple[Offset, Stamp]] = field(default_factory=dict)
     ignored_doubts: dict[str, Offset] = field(default_factory=dict)
+    unplaced: dict[str, tuple[Offset, Stamp]] = field(default_factory=dict)
     needs_repair: bool = False
     has_snapshot: bool = False
     must_replay: bool = False
     proved_ms: dict[TableName, int] = field(default_factory=dict)
     compared_ms: dict[TableName, int] = field(default_factory=dict)
+    periods_ms: dict[TableName, int] = field(default_factory=dict)
     observed: dict[TableName, list[Problem]] = field(default_factory=dict)
     ignored_text: dict[TableName, list[str]] = field(default_factory=dict)
     exact_names: list[str] = field(default_factory=list)
@@ -199,6 +206,7 @@ class FeedState:
             losses={topic: (count, offset) for topic, (count, offset) in stored.get("losses", {}).items()},
             doubts={kind: (offset, stamp) for kind, (offset, stamp) in stored.get("doubts", {}).items()},
             ignored_doubts=stored.get("ignored_doubts", {}),
+            unplaced={name: (offset, stamp) for name, (offset, stamp) in stored.get("unplaced", {}).items()},
             needs_repair=stored.get("needs_repair", True),
             has_snapshot=stored["has_snapshot"],
             must_replay=stored["must_replay"],
@@ -210,6 +218,7 @@ class FeedState:
             ids=stored.get("ids", [""]),
             proved_ms={tuple(name): time_ms for name, time_ms in stored.get("proved_ms", ())},
             compared_ms={tuple(name): time_ms for name, time_ms in stored.get("compared_ms", ())},
+            periods_ms={tuple(name): period_ms for name, period_ms in stored.get("periods_ms", ())},
         )
 
     def to_json(self) -> str:
@@ -224,11 +233,13 @@ class FeedState:
                 "losses": self.losses,
                 "doubts": self.doubts,
                 "ignored_doubts": self.ignored_doubts,
+                "unplaced": self.unplaced,
                 "needs_repair": self.needs_repair,
                 "has_snapshot": self.has_snapshot,
                 "must_replay": self.must_replay,
                 "proved_ms": sorted(self.proved_ms.items()),
                 "compared_ms": sorted(self.compared_ms.items()),
+                "periods_ms": sorted(self.periods_ms.items()),
                 "observed": [
                     (name, [each.to_stored() for each in found])
                     for name, found in sorted(self.observed.items())
@@ -272,6 +283,12 @@ class FeedState:
         last_offset, last_stamp = self.doubts.get(kind, (NEVER, NO_STAMP))
         if offset > self.ignored_doubts.get(kind, -1):
             self.doubts[kind] = max(offset, last_offset), max(stamp, last_stamp)
+
+    def note_unplaced(self, names: Collection[str], offset: Offset, stamp: Stamp) -> None:
+        """Record a statement on tables that the feed has not seen. Only a stamp can show that their rows precede it."""
+        if names and stamp > 0:
+            noted = [*self.unplaced.items(), *((name, (offset, stamp)) for name in names)]
+            self.unplaced = dict(sorted(noted, key=lambda each: each[1][1])[-_UNPLACED_KEPT:])
 
     def ignore_unreadable(self, offset: int) -> bool:
         """Stop reporting the messages of a topic or kind whose last one is at `offset`. Return whether there is one."""

@@ -24,16 +24,18 @@ from commitlake.pipelines.lake.targets.feed_directory import TableName
 def new_problem_warnings(
     before: FeedState, after: FeedState, definition: Definition, at: FeedLocation
 ) -> Iterator[str]:
-    """Describe the tables that have gained a problem. Those with the same problems share one warning.
+    """Describe the tables that have gained problems. Those that have gained the same ones share one warning.
 
     Stopped tables are left out, because the refresh returns an error for each.
     """
     earlier = problems_by_table(before, definition)
-    groups: dict[str, list[TableName]] = {}
+    groups: dict[str, tuple[list[Problem], list[TableName]]] = {}
     for name, found in problems_by_table(after, definition).items():
-        if not (awaits_load(found) or is_stopped(after.tables[name]) or {*found} <= {*earlier.get(name, ())}):
-            groups.setdefault(describe(found, definition.changes, at), []).append(name)
-    return (summary(names, False, text) for text, names in groups.items())
+        new = [each for each in found if each not in earlier.get(name, ())]
+        if new and not (awaits_load(found) or is_stopped(after.tables[name])):
+            groups.setdefault(describe(new, definition.changes, at), (new, []))[1].append(name)
+    for new, names in groups.values():
+        yield summary(names, False, describe(new, definition.changes, at, names))
 
 
 def awaits_load(found: Sequence[Problem]) -> bool:

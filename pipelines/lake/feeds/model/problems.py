@@ -1,7 +1,7 @@
 """Why a table may differ from its source, and what the user can do about it."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from commitlake.pipelines.errors import Command
@@ -38,6 +38,8 @@ OPAQUE, RENAMED, DISORDER, REPEAT, LOST_MESSAGES, NEW_ZONE = (
 SKIPPED, UNSPLIT, UNORDERED, RESTART, MIXED = "skipped", "unsplit", "unordered", "restart", "mixed"
 # These may concern any table of the feed.
 ROLLBACK, AS_SQL = "rollback", "sql"
+# This concerns the tables of one name, in any database.
+UNPLACED = "unplaced"
 VALUE, NULL_OR_DEFAULT, ZERO_DATE, SIGN, TOAST, CLOCK = "value", "null", "zero_date", "sign", "toast", "clock"
 NO_SIZE, NOT_LOADED, OVERLAP, UNARCHIVED = "size", "not_loaded", "overlap", "unarchived"
 # Values that Canal has damaged, or that a Delta table cannot hold.
@@ -51,7 +53,7 @@ RELOAD, WAS_AT_RISK, UNCAPTURED, CASCADE, CHARSET = (
     "charset",
 )
 BINLOG_FORMAT, ROW_IMAGE, PARTIAL_JSON = "binlog_format", "row_image", "partial_json"
-DIFFERS, DIFFERS_AGAIN, DIFFERS_ERASED = "differs", "differs_again", "differs_erased"
+DIFFERS, DIFFERS_AGAIN, DIFFERS_ERASED = DIFFERENCES = "differs", "differs_again", "differs_erased"
 # These stop a table.
 NO_ZONE, FAILED, MODIFIED, FOREIGN, RIVAL = "no_zone", "failed", "modified", "foreign", "rival"
 # This stops a table too, but is no problem: a repeating run has left its rewrite to a later round.
@@ -83,7 +85,7 @@ _MISSING, _SCHEMA, _MESSAGE = "FEED_ROWS_MISSING", "FEED_SCHEMA_CHANGED", "FEED_
 _VALUE, _ORDER = "FEED_VALUE_UNKNOWN", "FEED_OUT_OF_ORDER"
 _RELOAD, _SETTING = "FEED_RELOAD_PENDING", "FEED_SOURCE_UNSUPPORTED"
 _DIFFERS = "FEED_TABLE_DIFFERS"
-_REQUEST = ("--reload", "DATABASE.TABLE")
+_REQUEST, _CANCEL = ("--reload", "{tables}"), ("--cancel-reload", "{tables}")
 _IGNORE = ("--ignore-unreadable", "{offset}")
 _SEPARATE = ("--source", "{last}={last}", "--rebuild")
 _SOURCES = (
@@ -108,6 +110,12 @@ CAUSES = {
         _ORDER,
         "The messages do not show the order of the one at store offset {offset} and the changes around it",
         "To repair it, {reload}. With Canal, canal.instance.get.ddl.isolation=true prevents this",
+    ),
+    UNPLACED: Cause(
+        _ORDER,
+        "The statement at store offset {offset} arrived before this table's older rows, and may have renamed or dropped it",
+        "Run {command}. If that does not repair it, {reload}",
+        ("--rebuild",),
     ),
     RESTART: Cause(
         _ORDER,
@@ -242,7 +250,7 @@ CAUSES = {
     CHARSET: Cause(
         _SETTING,
         "Canal damages the text of {subject}, because it reads all columns in one character set",
-        "Convert the column to utf8mb4. Or, if all text has that character set, make it Canal's "
+        "Convert such columns to utf8mb4. Or, if all text has that character set, make it Canal's "
         "canal.instance.connectionCharset and run {command}",
         _IGNORE,
         is_curable=False,
@@ -275,17 +283,14 @@ CAUSES = {
         _RELOAD,
         "A reload was requested",
         "To carry it out, {reload}. To withdraw the request, as for a table that cannot be loaded, run {command}",
-        _IGNORE,
+        _CANCEL,
     ),
     WAS_AT_RISK: Cause(_RELOAD, "An earlier problem of its source is resolved, but may have left wrong rows"),
-    DIFFERS: Cause(_DIFFERS, "`verify` has found rows that do not match MySQL's: {subject}"),
-    DIFFERS_AGAIN: Cause(
-        _DIFFERS, "`verify` has again found rows that do not match MySQL's, after a reload: {subject}"
-    ),
+    DIFFERS: Cause(_DIFFERS, "`verify` has found {subject}"),
+    DIFFERS_AGAIN: Cause(_DIFFERS, "After a reload, `verify` has again found {subject}"),
     DIFFERS_ERASED: Cause(
         _DIFFERS,
-        "`verify` has found rows that do not match MySQL's: {subject}. A reload could bring back erased rows, so none is "
-        "started",
+        "`verify` has found {subject}. A reload could bring back erased rows, so none is started",
         "Delete the erased people's rows in MySQL too, and run `verify` again. If rows are still missing, reload the table: "
         "Canal's with {command}, and Debezium's with a blocking snapshot",
         _REQUEST,
@@ -301,7 +306,7 @@ CAUSES = {
     CASCADE: Cause(
         _SETTING,
         "MySQL does not log the rows that the foreign key {subject} deletes or updates",
-        "Change such rows explicitly, and make the key RESTRICT. Until then, {command} catches up",
+        "Change such rows explicitly, and make the key RESTRICT. Until then, reload after a cascade with {command}",
         _REQUEST,
         is_curable=False,
     ),
@@ -393,12 +398,19 @@ def problems_of(feed: FeedState, name: TableName, definition: Definition) -> lis
     doubts = (
         Problem(kind, at[0]) for kind, at in sorted(feed.doubts.items()) if _may_concern(entry, kind, *at)
     )
-    return [*found, *doubts]
+    return [*found, *doubts, *_of_unplaced(feed, name)]
+
+
+def _of_unplaced(feed: FeedState, name: TableName) -> list[Problem]:
+    entry, at = feed.tables[name], feed.unplaced.get(name[-1].lower())
+    return [Problem(UNPLACED, at[0])] if at and entry.loaded is None and _has_rows_before(entry, *at) else []
 
 
 def _may_concern(entry: TableEntry, kind: str, offset: Offset, stamp: Stamp) -> bool:
-    if kind != ROLLBACK:
-        return offset > entry.start_offset
+    return _has_rows_before(entry, offset, stamp) if kind == ROLLBACK else offset > entry.start_offset
+
+
+def _has_rows_before(entry: TableEntry, offset: Offset, stamp: Stamp) -> bool:
     return 0 <= entry.rows_from <= (stamp or offset) or (
         stamp > 0 and may_share_batch(Stamp(entry.rows_from), stamp)
     )
@@ -444,7 +456,7 @@ def table_problems(feed: FeedState, definition: Definition, at: FeedLocation) ->
     """Describe each selected table that has a problem."""
     described = []
     for name, found in problems_by_table(feed, definition).items():
-        entry, text = feed.tables[name], describe(found, definition.changes, at)
+        entry, text = feed.tables[name], describe(found, definition.changes, at, [name])
         text = summary([name], is_stopped(entry), text)
         described.append(TableProblems(".".join(name), status_of(entry, found), len(found), text))
     return tuple(described)
@@ -466,21 +478,41 @@ def status_of(entry: TableEntry, found: list[Problem]) -> Status:
     return "stopped" if is_stopped(entry) else "inexact" if found else "dropped" if entry.is_dropped else "ok"
 
 
-def describe(found: list[Problem], changes: str, at: FeedLocation) -> str:
-    """Return the causes. Those with the same remedy are followed by it."""
+def describe(
+    found: Sequence[Problem], changes: str, at: FeedLocation, names: Sequence[TableName] = ()
+) -> str:
+    """Return the causes that the tables `names` have in common. Those with the same remedy are followed by it."""
     by_remedy: dict[str, list[str]] = {}
-    for each in found:
-        cause = CAUSES[each.kind]
-        remedy = cause.remedy.format(
-            reload=TRAITS[changes].reload, command=remedy_of(each, at), **_words(each)
-        )
+    for each in _merged(found):
+        cause, command = CAUSES[each.kind], remedy_of(each, at, names)
+        remedy = cause.remedy.format(reload=TRAITS[changes].reload, command=command, **_words(each))
         by_remedy.setdefault(remedy, []).append(cause.text.format(offset=each.offset, subject=each.subject))
     return " ".join(f"{sentence}." for remedy, causes in by_remedy.items() for sentence in (*causes, remedy))
 
 
-def remedy_of(problem: Problem, at: FeedLocation) -> Command | None:
-    """Return the command that resolves a problem, if one does."""
-    options = [each.format(**_words(problem)) for each in CAUSES[problem.kind].options]
+def explain(feed: FeedState, name: TableName, definition: Definition, at: FeedLocation) -> str | None:
+    """Describe a listed table's problems, if it has any, and why its proof has not ended them."""
+    if not (found := problems_of(feed, name, definition)):
+        return None
+    text = describe(found, definition.changes, at, [name])
+    is_proved = name in feed.proved_ms and not any(each.kind in DIFFERENCES for each in found)
+    if is_proved and not is_stopped(feed.tables[name]):
+        return f"{text} A proof shows only that the rows were equal at its time, so the table is inexact despite it."
+    return text
+
+
+def _merged(found: Sequence[Problem]) -> list[Problem]:
+    """Join the problems that differ only in their column or foreign key, so that they get one sentence and remedy."""
+    groups: dict[object, list[Problem]] = {}
+    for each in found:
+        groups.setdefault(each.kind if each.kind in (CHARSET, PACKED, CASCADE) else each, []).append(each)
+    return [replace(own[0], subject=" and ".join(each.subject for each in own)) for own in groups.values()]
+
+
+def remedy_of(problem: Problem, at: FeedLocation, names: Sequence[TableName] = ()) -> Command | None:
+    """Return the command that resolves a problem of some tables, if one does."""
+    tables = ",".join(".".join(name).replace(",", "*") for name in names)  # patterns have no escapes
+    options = [each.format(tables=tables, **_words(problem)) for each in CAUSES[problem.kind].options]
     return Command.of("materialize", at.store, "--to", at.directory, *options) if options else None
 
 

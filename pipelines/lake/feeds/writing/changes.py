@@ -175,8 +175,11 @@ def _damaged_keys(readings: Sequence[Sequence[_Reading]], keys: Sequence[int]) -
 
 
 def _findings(readings: Sequence[Sequence[_Reading]], has_origins: bool) -> str:
-    """Return SQL that names, per kind of problem, the first column that has it."""
-    cases: dict[str, list[str]] = {}
+    """Return SQL that names, per kind of problem, the first column that has it.
+
+    Damaged text is named in every column, because the user can accept it in one of them.
+    """
+    cases: dict[tuple[str, int], list[str]] = {}
     for index, of_column in enumerate(readings):
         for reading in of_column:
             text, value = reading.text, reading.value
@@ -192,7 +195,7 @@ def _findings(readings: Sequence[Sequence[_Reading]], has_origins: bool) -> str:
             if not has_origins and value.is_placeholder != "false":
                 conditions[problems.TOAST] = value.is_placeholder
             for kind, condition in conditions.items():
-                cases.setdefault(kind, []).append(
+                cases.setdefault((kind, index if kind == problems.GARBLED else 0), []).append(
                     f"WHEN {reading.condition} AND ({condition}) THEN '{kind}:{index}'"
                 )
     kinds = (f", CASE {' '.join(each)} END" for each in cases.values())
