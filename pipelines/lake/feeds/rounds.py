@@ -182,8 +182,13 @@ class FeedRound:
                 {topic: offset for topic, offset in each.items() if offset < self._log.complete_from([topic])}
                 for each in (state.unreadable, state.skipped)
             )
-            start = self._log.complete_from(self._log.definition.topics) if state.doubts else 0
+            start = (
+                self._log.complete_from(self._log.definition.topics) if state.doubts or state.unplaced else 0
+            )
             state.doubts = {kind: last for kind, last in state.doubts.items() if last[0] < start}
+            state.unplaced = {name: last for name, last in state.unplaced.items() if last[0] < start}
+        for each in (each for each in self._events if isinstance(each, StatementEvent)):
+            state.note_unplaced(each.unplaced, each.span.last_offset, each.span.last_stamp)
         for event in sorted(self._survey.events, key=lambda each: each.span.last_offset):
             if isinstance(event, UnreadableEvent) and event.kind == problems.UNREADABLE:
                 state.note_unreadable(event.topic, event.span.last_offset, event.count)

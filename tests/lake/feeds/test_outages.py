@@ -52,6 +52,21 @@ def test_search_starts_at_the_first_round_with_a_newer_change(stamp, is_whole, s
 
 
 @pytest.mark.slow
+def test_table_whose_move_to_another_database_overtook_it_is_reported(harness):
+    feed = Feed(harness())
+    feed.append(via("b", 3, canal_ddl("ALTER TABLE t RENAME TO backup.t") | {"database": "backup"}))
+    feed.refresh()
+    feed.append(
+        via("a", 1, canal_ddl("CREATE TABLE t (id int PRIMARY KEY, name varchar(20))")),
+        via("a", 2, person("INSERT", (1, "moved"))),
+        via("a", 4, person("INSERT", (2, "later"), database="backup")),
+    )
+    assert statuses(feed.refresh()) == {"backup.t": "FEED_ROWS_MISSING", "shop.t": "FEED_OUT_OF_ORDER"}
+    assert statuses(feed.refresh(rebuild=True)) == {"backup.t": "ok", "shop.t": "dropped"}
+    assert feed.rows("backup/t") == [(1, "moved"), (2, "later")]
+
+
+@pytest.mark.slow
 def test_canal_changes_apply_in_their_order(harness, monkeypatch):
     feed = Feed(harness())
     feed.append(

@@ -164,6 +164,7 @@ class StatementEvent(_Messages):
         is_in_band: Whether it travels with the table's rows, rather than with the other statements.
         digest: Equal for a statement and its repeats.
         is_late: Whether Canal may have sent it before messages that an earlier round has applied.
+        unplaced: The lowercase names of its tables, if it omits their database and the feed has seen none of them.
     """
 
     statements: tuple[Statement, ...]
@@ -172,6 +173,7 @@ class StatementEvent(_Messages):
     is_in_band: bool = False
     digest: str = ""
     is_late: bool = False
+    unplaced: tuple[str, ...] = ()
 
     @cached_property
     def names(self) -> tuple[TableName, ...]:

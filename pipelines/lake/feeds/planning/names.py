@@ -48,7 +48,9 @@ def resolved(
             for each in _qualified(event, everything)
             if not event.is_snapshot or isinstance(each, CreateTable)
         )
-        return replace(event, statements=tuple(one for each in real for one in expanded(each)))
+        statements = tuple(one for each in real for one in expanded(each))
+        is_placed = _shows_database(event) or _candidates(event, everything)
+        return replace(event, statements=statements, unplaced=() if is_placed else _unqualified(event))
 
     return _without_void_loads([each if isinstance(each, RowEvent) else resolve(each) for each in relevant])
 
@@ -81,9 +83,7 @@ def _qualified(event: StatementEvent, known: Collection[TableName]) -> list[Stat
     """If the message does not show the session's database, it is the one that has the tables. Report them if several do."""
     if _shows_database(event):
         return _in_database(event, event.database)
-    needed = {each.table[-1].lower() for each in event.statements if each.table[0] == UNQUALIFIED}
-    having = sorted({name[0] for name in known if name[-1].lower() in needed})
-    candidates = [each for each in having if not any(map(_renames_to_itself, _in_database(event, each)))]
+    candidates = _candidates(event, known)
     if event.database and len(candidates) <= 1:
         return _in_database(event, candidates[0] if candidates else event.database)
     clause = "a statement whose database the message does not show"
@@ -95,6 +95,17 @@ def _qualified(event: StatementEvent, known: Collection[TableName]) -> list[Stat
         if name in known or name in event.names
     }
     return list(opaque.values())
+
+
+def _unqualified(event: StatementEvent) -> tuple[str, ...]:
+    return tuple(each.table[-1].lower() for each in event.statements if each.table[0] == UNQUALIFIED)
+
+
+def _candidates(event: StatementEvent, known: Collection[TableName]) -> list[str]:
+    """Return the databases that have a table which the statement names without its database."""
+    needed = {*_unqualified(event)}
+    having = sorted({name[0] for name in known if name[-1].lower() in needed})
+    return [each for each in having if not any(map(_renames_to_itself, _in_database(event, each)))]
 
 
 def _renames_to_itself(statement: Statement) -> bool:
