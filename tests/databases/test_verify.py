@@ -96,7 +96,7 @@ def test_verify_finds_exactly_the_rows_that_differ(shop, cluster, spark, commitl
     ]
     assert (found["visits"].equal, found["visits"].missing) == (3, 1)
     state = FeedState.of(open_feed(spark, str(lake / "canal")))
-    assert sorted(state.proved_ms) == [("shop", "carts"), ("shop", "kinds")]
+    assert (sorted(state.proved_ms), state.periods_ms) == ([("shop", "carts"), ("shop", "kinds")], {})
     assert problems(store, lake)["shop.items"] == "FEED_TABLE_DIFFERS"
 
     run = commitlake(*arguments, lake / "debezium", "--tables", "*.kinds", "--output", "json", "--values")
@@ -109,6 +109,11 @@ def test_verify_finds_exactly_the_rows_that_differ(shop, cluster, spark, commitl
         run = commitlake(*arguments, lake / "canal", "--tables", "*.items", "--output", "json")
     items = json.loads(run.lines[0])
     assert (run.exit_status, run.result["differing"], items["equal"], items["extra"]) == (3, 1, 1, 2), run
+    assert (run.stderr.count("warning:"), "error:" in run.stderr, "2 rows" in items["reported"]) == (
+        1,
+        False,
+        True,
+    ), run
 
     # Canal's messages no longer reach the broker.
     time.sleep(1.1)
@@ -160,6 +165,7 @@ def test_sync_heals_a_table_under_writes(shop, cluster, spark, tmp_path, monkeyp
         verdicts,
         capfd.readouterr().err,
     )
+    assert state().periods_ms == {name: 86_400_000}
     # Another process finds nothing due.
     store.sync(cluster.address, to=str(lake), **options, verify_every=24)
     assert (len(verdicts), problems(store, lake), shop.difference(lake, "orders")) == (2, {}, "")

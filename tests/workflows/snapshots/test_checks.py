@@ -158,6 +158,11 @@ def test_warning_has_only_the_new_problem_and_names_the_table_to_reload():
     assert (warning.count("--reload shop.t`"), "77" in warning) == (1, False)
 
 
+def test_advice_to_reload_is_given_once():
+    table = Table(Problem(problems.UNKNOWN_ROW, 50), Problem(problems.VALUE, 60, "v"))
+    assert problems.explain(table.state, NAME, FEED, AT).count("--snapshot") == 1
+
+
 def test_proved_table_that_stays_inexact_is_explained():
     table = Table()
     table.check(TableRisks(cascades=["a"]))

@@ -483,11 +483,14 @@ def describe(
 ) -> str:
     """Return the causes that the tables `names` have in common. Those with the same remedy are followed by it."""
     by_remedy: dict[str, list[str]] = {}
+    reload = TRAITS[changes].reload
     for each in _merged(found):
         cause, command = CAUSES[each.kind], remedy_of(each, at, names)
-        remedy = cause.remedy.format(reload=TRAITS[changes].reload, command=command, **_words(each))
+        remedy = cause.remedy.format(reload=reload, command=command, **_words(each))
         by_remedy.setdefault(remedy, []).append(cause.text.format(offset=each.offset, subject=each.subject))
-    return " ".join(f"{sentence}." for remedy, causes in by_remedy.items() for sentence in (*causes, remedy))
+    text = " ".join(f"{sentence}." for remedy, causes in by_remedy.items() for sentence in (*causes, remedy))
+    before, advice, after = text.partition(reload)
+    return before + advice + after.replace(reload, "reload the table in the same way")
 
 
 def explain(feed: FeedState, name: TableName, definition: Definition, at: FeedLocation) -> str | None:
