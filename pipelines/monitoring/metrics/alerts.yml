@@ -87,7 +87,7 @@ groups:
 
       # Only sync --verify-every gives a table a period, so a single run of verify causes no alert.
       - alert: CommitlakeFeedTableUnproved
-        expr: time() - commitlake_feed_table_last_proof_timestamp_seconds > commitlake_feed_table_verify_period_seconds + 604800
+        expr: time() - commitlake_feed_table_last_proof_timestamp_seconds - commitlake_feed_table_verify_period_seconds > 604800
         for: 15m
         labels:
           severity: warning
