@@ -16,7 +16,7 @@ import org.apache.rocketmq.acl.common.SessionCredentials;
 import org.apache.rocketmq.client.ClientConfig;
 import org.apache.rocketmq.client.consumer.DefaultMQPullConsumer;
 import org.apache.rocketmq.client.consumer.PullResult;
-import org.apache.rocketmq.client.exception.MQClientException;
+import org.apache.rocketmq.client.impl.MQClientManager;
 import org.apache.rocketmq.client.producer.LocalTransactionState;
 import org.apache.rocketmq.client.producer.SendResult;
 import org.apache.rocketmq.client.producer.TransactionListener;
@@ -52,16 +52,10 @@ public class Client {
         consumer.start();
     }
 
-    int queueCount(String topic) {
-        try {
-            return producer.fetchPublishMessageQueues(topic).size();
-        } catch (MQClientException noRoute) {
-            return 0;
-        }
-    }
-
     Object execute(JSONObject command) throws Exception {
         String topic = command.getString("topic");
+        // The producer's cached route may date from a broker's outage, and is otherwise refreshed only every 30 seconds.
+        MQClientManager.getInstance().getOrCreateMQClientInstance(producer).updateTopicRouteInfoFromNameServer(topic);
         List<MessageQueue> queues = new ArrayList<>(new TreeSet<>(producer.fetchPublishMessageQueues(topic)));
         switch (command.getString("do")) {
             case "send":

@@ -11,16 +11,21 @@ import java.nio.charset.StandardCharsets;
 import java.util.Map;
 import java.util.Properties;
 import java.util.TreeMap;
+import java.util.function.BooleanSupplier;
 import org.apache.rocketmq.broker.BrokerController;
 import org.apache.rocketmq.common.BrokerConfig;
+import org.apache.rocketmq.common.MQVersion;
 import org.apache.rocketmq.common.MixAll;
 import org.apache.rocketmq.common.TopicConfig;
+import org.apache.rocketmq.namesrv.NamesrvController;
 import org.apache.rocketmq.remoting.netty.NettyRemotingServer;
 import org.apache.rocketmq.remoting.netty.NettyServerConfig;
+import org.apache.rocketmq.remoting.protocol.RemotingCommand;
 import org.apache.rocketmq.store.config.MessageStoreConfig;
 
 /**
  * The version-independent part of a test cluster. It reads one JSON command per line from stdin and prints one reply.
+ * A command that starts or stops a broker, or creates a topic, replies only when the name server's routes show the change.
  * Every listener binds to 127.0.0.1, and every address that is advertised or dialled is on it.
  */
 public abstract class Servers {
@@ -28,6 +33,7 @@ public abstract class Servers {
 
     final JSONObject options;
     final Map<String, BrokerController> brokers = new TreeMap<>();
+    NamesrvController namesrv;
 
     Servers(String json) {
         options = JSON.parseObject(json);
@@ -108,14 +114,66 @@ public abstract class Servers {
         return field;
     }
 
+    static void await(String description, BooleanSupplier condition) {
+        for (int waits = 0; !condition.getAsBoolean(); waits++) {
+            if (waits == 600) {
+                throw new IllegalStateException("timed out waiting for " + description);
+            }
+            try {
+                Thread.sleep(100);
+            } catch (InterruptedException interrupted) {
+                throw new IllegalStateException(interrupted);
+            }
+        }
+    }
+
+    /** Whether the name server has the broker's address. Every broker has a topic of its own name. */
+    boolean isListed(BrokerController broker) {
+        var route = namesrv.getRouteInfoManager().pickupTopicRouteData(broker.getBrokerConfig().getBrokerName());
+        return route != null
+            && route.getBrokerDatas().stream().anyMatch(each -> each.getBrokerAddrs().containsValue(broker.getBrokerAddr()));
+    }
+
+    boolean isRouted(BrokerController broker, TopicConfig topic) {
+        var route = namesrv.getRouteInfoManager().pickupTopicRouteData(topic.getTopicName());
+        return route != null && route.getQueueDatas().stream().anyMatch(each ->
+            each.getBrokerName().equals(broker.getBrokerConfig().getBrokerName())
+                && each.getWriteQueueNums() == topic.getWriteQueueNums()
+                && each.getPerm() == topic.getPerm());
+    }
+
+    /**
+     * Registers a broker until the name server lists it, and a master's topics too. RocketMQ 5 silently skips a registration
+     * until a background scan has found the name server, so the one in BrokerController.start may do nothing.
+     */
+    void register(BrokerController broker) {
+        await("the routes of " + broker.getBrokerAddr(), () -> {
+            broker.registerBrokerAll(true, false, true);
+            var topics = broker.getTopicConfigManager().getTopicConfigTable().values();
+            return isListed(broker)
+                && (broker.getBrokerConfig().getBrokerId() != 0 || topics.stream().allMatch(each -> isRouted(broker, each)));
+        });
+    }
+
+    void awaitUnlisted(BrokerController broker) {
+        await("the removal of " + broker.getBrokerAddr(), () -> !isListed(broker));
+    }
+
+    void start(String name) throws Exception {
+        brokers.put(name, startBroker(name));
+        register(brokers.get(name));
+    }
+
     void serve() {
         PrintStream out = new PrintStream(System.out, true, StandardCharsets.UTF_8);
         // RocketMQ 4.8 logs to stdout, which is only read for a reply. Once that pipe was full, the servers would block.
         System.setOut(System.err);
+        // As in BrokerStartup. Without a version, the name server expects the format of RocketMQ 3.0, and finds no topics.
+        System.setProperty(RemotingCommand.REMOTING_VERSION_KEY, Integer.toString(MQVersion.CURRENT_VERSION));
         try {
             startServers();
             for (String name : options.getJSONArray("brokers").toJavaList(String.class)) {
-                brokers.put(name, startBroker(name));
+                start(name);
             }
             Client client = new Client(namesrv());
             out.println("REPLY null");
@@ -138,18 +196,12 @@ public abstract class Servers {
         String topic = command.getString("topic"), name = command.getString("broker");
         switch (command.getString("do")) {
             case "create":
-                int queues = command.getIntValue("queues");
                 for (BrokerController broker : brokers.values()) {
-                    broker.getTopicConfigManager().updateTopicConfig(topicConfig(command));
-                    broker.registerBrokerAll(true, false, true);
-                }
-                long masters = brokers.values().stream().filter(each -> each.getBrokerConfig().getBrokerId() == 0).count();
-                // A registration can take effect late, or only with the periodic one after it.
-                for (int waits = 0; client.queueCount(topic) < queues * masters; waits++) {
-                    if (waits == 600) {
-                        throw new IllegalStateException("no route for " + topic);
+                    // Excludes a periodic registration, which could send the old topics with the new data version.
+                    synchronized (broker) {
+                        broker.getTopicConfigManager().updateTopicConfig(topicConfig(command));
                     }
-                    Thread.sleep(100);
+                    register(broker);
                 }
                 return null;
             case "delete":
@@ -158,13 +210,14 @@ public abstract class Servers {
                 }
                 return null;
             case "register":
-                brokers.values().forEach(broker -> broker.registerBrokerAll(true, false, true));
+                brokers.values().forEach(this::register);
                 return null;
             case "stop":
-                brokers.remove(name).shutdown();
+                brokers.get(name).shutdown();
+                awaitUnlisted(brokers.remove(name));
                 return null;
             case "start":
-                brokers.put(name, startBroker(name));
+                start(name);
                 return null;
             case "group_offset":
                 return brokers.get(name).getConsumerOffsetManager()

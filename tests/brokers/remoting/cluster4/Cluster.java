@@ -27,7 +27,7 @@ public class Cluster extends Servers {
     @Override void startServers() throws Exception {
         Path conf = Files.createDirectories(Path.of(options.getString("directory"), "conf"));
         Files.writeString(conf.resolve("plain_acl.yml"), ACCOUNTS);
-        NamesrvController namesrv = new NamesrvController(new NamesrvConfig(), serverConfig("namesrv"));
+        namesrv = new NamesrvController(new NamesrvConfig(), serverConfig("namesrv"));
         namesrv.initialize();
         confine(namesrv.getRemotingServer(), port("namesrv"));
         namesrv.getRemotingServer().start();

@@ -49,7 +49,7 @@ public class Cluster extends Servers {
     }
 
     @Override void startServers() throws Exception {
-        NamesrvController namesrv = new NamesrvController(new NamesrvConfig(), serverConfig("namesrv"));
+        namesrv = new NamesrvController(new NamesrvConfig(), serverConfig("namesrv"));
         namesrv.initialize();
         confine(namesrv.getRemotingServer(), port("namesrv"));
         // NamesrvController.start would also aim a client at the machine's outward address.
@@ -102,8 +102,16 @@ public class Cluster extends Servers {
         auth.setInitAuthenticationUser("{\"username\":\"administrator\",\"password\":\"admin-secret\"}");
         MessageStoreConfig store = storeConfig(name);
         store.setTimerWheelEnable(false);
-        BrokerController broker =
-            new BrokerController(brokerConfig(name), serverConfig(name), new NettyClientConfig(), store, auth);
+        BrokerController broker = new BrokerController(brokerConfig(name), serverConfig(name), new NettyClientConfig(), store, auth) {
+            /**
+             * The name server only queues the removal. If the connection closed first, it would queue a second one, which could
+             * remove the restarted broker. The lock lets a registration in progress finish first.
+             */
+            @Override protected synchronized void unregisterBrokerAll() {
+                super.unregisterBrokerAll();
+                awaitUnlisted(this);
+            }
+        };
         Properties settings = settings(name);
         broker.getConfiguration().registerConfig(settings);
         if (!broker.initialize()) {
