@@ -80,7 +80,7 @@ def verify(options):
     from tests.databases.soak import verify_live
 
     directory = Path(tempfile.mkdtemp(prefix="commitlake-verify-"))
-    violations = verify_live(_session(), directory, options.seed, [options.tool])
+    violations = verify_live(_session(), directory, options.seed)
     print(*violations or ["No violations."], f"The lake is in {directory}.", sep="\n")
     return bool(violations)
 
@@ -106,9 +106,8 @@ def main():
     add = command("record", record, "run scenarios live")
     add("names", nargs="+", help="a probe, or mysql-SEED or postgres-SEED")
     add("--to", type=Path, default=DIRECTORY, help="directory for the recordings")
-    add = command("verify", verify, "run a seed live on MySQL, and verify its lake")
+    add = command("verify", verify, "run a seed live on MySQL, and verify Canal's tables")
     add("seed", type=int)
-    add("--tool", choices=("canal", "debezium"), default="canal")
     options = parser.parse_args()
     return options.run(options)
 

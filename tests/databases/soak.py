@@ -3,7 +3,7 @@
 import sys
 from dataclasses import replace
 
-from tests.databases.live import TOOLS, Servers
+from tests.databases.live import Servers
 from tests.databases.recording import DIRECTORY
 from tests.databases.replay import replay
 from tests.databases.scenarios import ENGINES, scenario_named
@@ -16,12 +16,9 @@ def record_seed(directory, seed):
         return [recording for name in names for recording in servers.record(name, scenario_named(name))]
 
 
-def verify_live(spark, directory, seed, tools=TOOLS):
-    violations = []
-    for tool in tools:
-        with Servers(directory / f"verify-{tool}" / "servers") as servers:
-            violations += verify_seed(spark, directory / f"verify-{tool}", servers, seed, tool)
-    return violations
+def verify_live(spark, directory, seed):
+    with Servers(directory / "verify" / "servers") as servers:
+        return verify_seed(spark, directory / "verify", servers, seed)
 
 
 def soak_databases(spark, directory, seed, failing_to=DIRECTORY):

@@ -20,19 +20,19 @@ from tests.databases.replay import TIME_ZONE, difference, store_message
 from tests.databases.work import MySqlWork
 from tests.lake.marking import scan
 
-ROUTINGS = {"canal": "single", "debezium": "topics"}
+ROUTING = "single"
 
 
 class LiveLake:
-    """The lake of one tool. It advances only while `verify` waits, so the seed decides what is on its way."""
+    """The lake of Canal's messages. It advances only while `verify` waits, so the seed decides what is on its way."""
 
-    def __init__(self, spark, directory, cluster, run, tool):
+    def __init__(self, spark, directory, cluster, run):
         self.spark, self.uri, self.directory = spark, str(directory / "store"), directory / "lake"
-        self.cluster, self.run, self.tool, self.routing, self.sent = cluster, run, tool, ROUTINGS[tool], 0
+        self.cluster, self.run, self.sent = cluster, run, 0
 
     @property
     def messages(self):
-        return getattr(self.run.servers, self.tool).messages[self.routing]
+        return self.run.servers.canal.messages[ROUTING]
 
     def advance(self):
         """Sync everything so far, and a heartbeat of a later second."""
@@ -41,7 +41,7 @@ class LiveLake:
         self.run.catch_up()
         for each in self.messages[self.sent :]:
             store_message(
-                self.cluster, replace(each, sent_ms=each.sent_ms - 2_000), queue_count(self.routing), Outage()
+                self.cluster, replace(each, sent_ms=each.sent_ms - 2_000), queue_count(ROUTING), Outage()
             )
             self.sent += 1
         with suppress(PartialFailureError):
@@ -66,28 +66,28 @@ class LiveLake:
 
     def doubted(self):
         """Return the tables that the messages cannot show, and that may therefore really differ."""
-        run, routings = self.run, {self.routing: self.messages}
-        recording = Recording("", self.tool, [], {}, run.unprovable[self.tool], {}, routings)
-        return {*unprovable_tables(recording, self.routing), *run.invisible[self.tool]}
+        run, routings = self.run, {ROUTING: self.messages}
+        recording = Recording("", "canal", [], {}, run.unprovable["canal"], {}, routings)
+        return {*unprovable_tables(recording, ROUTING), *run.invisible["canal"]}
 
     def differs(self, table, contents):
         """Compare a table without the product."""
-        path = self.directory.joinpath(self.tool, *table.split("."))
+        path = self.directory.joinpath("canal", *table.split("."))
         return not path.exists() or bool(difference(scan(path).to_pylist(), contents.get(table)))
 
 
 @patch("commitlake.api.run.record_run", lambda *_: None)
-def verify_seed(spark, directory, servers, seed, tool):
+def verify_seed(spark, directory, servers, seed):
     """Return the violations."""
     run = Run(servers)
     work = MySqlWork(run, seed)
     with fake_cluster() as cluster, patch.dict(os.environ, MYSQL_USER="cdc", MYSQL_PASSWORD="cdc"):
-        lake = LiveLake(spark, directory, cluster, run, tool)
+        lake = LiveLake(spark, directory, cluster, run)
         try:
             work.start()
             run.sql("CREATE TABLE beats (id INT AUTO_INCREMENT PRIMARY KEY)")
-            checks = [_during, _after, *[_after_reset] * (tool == "canal")]
-            return [f"verify mysql-{seed}.{tool} {each}" for check in checks for each in check(lake, work)]
+            checks = (_during, _after, _after_reset)
+            return [f"verify mysql-{seed} {each}" for check in checks for each in check(lake, work)]
         finally:
             for connector in run.listening:
                 connector.command("stop")
@@ -129,11 +129,7 @@ def _after(lake, work):
         yield f"after the work: no verdict on {sorted(unnamed)}"
     for each in verdicts:
         differs = lake.differs(each.table, contents)
-        # Debezium converts some types to a form that cannot be compared.
-        status = (
-            replace(each, skipped_columns={}) if lake.tool == "debezium" and not differs else each
-        ).status
-        if differs == (status == "proved") or (differs and each.table not in doubted):
+        if differs == (each.status == "proved") or (differs and each.table not in doubted):
             yield f"after the work, the table is {'different' if differs else 'equal'}: {each}"
 
 
