@@ -36,7 +36,7 @@ setup: ## Create .venv and download the Delta jars
 setup-dev: ## Also install the test, lint and type-checking tools
 	@scripts/setup.sh dev
 
-demo: ## Import a small shop's broker and follow its orders
+demo: ## Sync a small shop's recorded messages and follow its orders
 	@scripts/setup.sh demo
 
 airflow: setup ## Install Airflow in a separate environment

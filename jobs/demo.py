@@ -2,50 +2,51 @@
 
 import io
 import shlex
+import signal
 import sys
 import textwrap
-from contextlib import nullcontext, redirect_stdout
-from dataclasses import dataclass
+import threading
+from contextlib import nullcontext, redirect_stdout, suppress
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from commitlake.jobs.launch.cli import run
-from commitlake.jobs.launch.output import show
 from commitlake.jobs.launch.session import session
 from commitlake.jobs.launch.setup_command import setup_command
+from commitlake.pipelines.brokers.recorded_shop import serve_shop
 from commitlake.pipelines.engine.runtime.sample import prepare_demo_directory
-from commitlake.pipelines.storage.store.store import absolute
 
 # Commands that depend on the time run just after the recording ends, so the story is the same on any date.
 TAKEOVER, FIXED, REPORTED = (f"2026-03-04T21:{minute}:00Z" for minute in ("00", "05", "10"))
 
 
-@dataclass(frozen=True)
-class TableQuery:
-    """A query in which `{table}` is the materialized table at `path` in the demo's directory."""
-
-    path: str
-    sql: str
-
-
-REVENUE = """SELECT date(paid_at) AS day, count(*) AS payments, sum(amount) AS revenue
-    FROM {table} GROUP BY day ORDER BY day"""
+# RocketMQ's port for name servers, which the manual's examples use.
+DEFAULT_PORT = 9876
 
 # Each step is a sentence and its commands.
-STORY: tuple[tuple[str, *tuple[str | TableQuery, ...]], ...] = (
+STORY: tuple[tuple[str, *tuple[str, ...]], ...] = (
     (
-        "A shop ran on a RocketMQ broker for three days. Import the broker's files into Delta tables.",
-        "import_store --store {dir}/store --from {dir}/broker/store",
-        """sql --store {dir}/store "SELECT topic, tags, count(*) AS messages FROM messages
-    WHERE topic LIKE '%Topic' GROUP BY ALL ORDER BY topic, messages DESC, tags\"""",
+        "A shop sent its orders and payments through RocketMQ for three days. This is a recording of those messages,\n"
+        "served on this machine over RocketMQ's protocol. sync copies them, and turns each topic into tables.",
+        "sync --store {dir}/archive --namesrv {address} --to {dir}/lake --topic OrderTopic,Binlog",
+        "tables --store {dir}/archive",
     ),
     (
-        "Order 1017 was never paid. A message that was delayed by 30 minutes made the shop cancel it.\n"
-        "A waiting message has a row of its own, with a due_ms. physical_offset is a row's position in the log.",
-        """sql --store {dir}/store "SELECT topic, tags, born_time AS sent, store_time AS delivered FROM messages
-    WHERE array_contains(keys, 'order-1017') AND due_ms IS NULL ORDER BY physical_offset\"""",
+        "OrderTopic has a JSON message for each step of an order. sync has inferred the columns and their types.",
+        """sql --store {dir}/archive "SELECT order_id, status, country, amount, items[0].sku AS first_item
+    FROM lake.ordertopic WHERE order_id = 1001 ORDER BY message.born_time\"""",
+    ),
+    (
+        "Binlog is a change feed: the inserts, updates and deletes in the shop's MySQL database, as Canal sent them.\n"
+        "sync has made a copy of each MySQL table, so here an order has one row, with its latest status.",
+        """sql --store {dir}/archive "SELECT status, count(*) AS orders, sum(amount) AS amount
+    FROM lake.shop_orders GROUP BY status ORDER BY orders DESC, status\"""",
+    ),
+    (
+        "Two orders are stuck. commitlake can also take over a broker's work, so import the files of the shop's broker.",
+        "import_store --store {dir}/store --from {dir}/broker/store",
     ),
     (
         "The payment service crashed in a transaction, so consumers cannot see the payment for order 1090.\n"
@@ -77,26 +78,16 @@ STORY: tuple[tuple[str, *tuple[str | TableQuery, ...]], ...] = (
         "Write a report of throughput, consumer lag and failures.",
         f"report --store {{dir}}/store --out {{dir}}/report.html --now {REPORTED}",
     ),
-    (
-        "Turn the payments into a plain Delta table with typed columns, and sum the revenue with any engine.",
-        "topics --store {dir}/store body-schema PaymentTopic --schema {dir}/payments.ddl",
-        "materialize --store {dir}/store --topic PaymentTopic --to {dir}/payments",
-        TableQuery("payments", REVENUE),
-    ),
-    (
-        "Canal sends the changes to the shop's MySQL database: three products are added, a teapot is sold, and the\n"
-        "kettle is removed. This change feed becomes a copy of the table, with its columns, types and key.",
-        f"put_messages --store {{dir}}/store --input {{dir}}/binlog.jsonl --now {REPORTED}",
-        "dispatch --store {dir}/store",
-        "materialize --store {dir}/store --topic Binlog --changes canal --to {dir}/mysql",
-        TableQuery("mysql/shop/stock", "SELECT sku, in_stock FROM {table} ORDER BY sku"),
-    ),
 )
 
 LAST_STEP = """
 # The story stops here, so the browser's report shows order 1091's payment and two timeouts as overdue.
 # Your turn: run this command, choose "Find a message", and search for order-1017, order-1042 or order-1090.
 $ commitlake ui --store {dir}/store
+# Or query the tables:
+$ commitlake sql --store {dir}/archive "SELECT * FROM lake.shop_stock"
+# To run sync yourself, keep the recording available at localhost:9876:
+$ commitlake demo --serve
 """
 
 
@@ -105,41 +96,73 @@ def demo(
     directory: Annotated[
         Path,
         typer.Option(
-            "--dir", metavar="DIR", help="The demo's directory. A second run replaces the store in it."
+            "--dir",
+            metavar="DIR",
+            help="The demo's directory. A second run replaces the stores and tables in it.",
         ),
     ] = Path("demo"),
+    serve: Annotated[
+        bool,
+        typer.Option(
+            "--serve",
+            help="Only serve the recording, as a read-only RocketMQ cluster on localhost, until Ctrl-C.",
+        ),
+    ] = False,
+    port: Annotated[
+        int | None,
+        typer.Option(
+            min=0,
+            max=65_535,
+            help=f"The recording's port. Default: {DEFAULT_PORT} with --serve, else a free one.",
+        ),
+    ] = None,
 ) -> dict[str, Any]:
-    """Import a small shop's broker, and follow its orders through delays, transactions and retries."""
-    prepare_demo_directory(directory)
-    quoted = shlex.quote(str(directory))
-    for sentence, *commands in STORY:
-        print(f"\n{textwrap.indent(sentence, '# ')}")
-        for command in commands:
-            if isinstance(command, TableQuery):
-                _run_query(command, directory)
-            else:
-                _run_command(command, directory)
-    print(LAST_STEP.format(dir=quoted))
-    return {"store": str(directory / "store"), "report": str(directory / "report.html")}
+    """Sync a small shop's recorded messages to tables, and rescue two of its orders."""
+    if serve:
+        return _serve(DEFAULT_PORT if port is None else port)
+    with serve_shop(port or 0) as address:
+        prepare_demo_directory(directory)
+        print("Starting Spark. The demo takes about two minutes.", flush=True)
+        # All steps share this session. By itself, sync would prepare for a large backlog.
+        session("commitlake demo", is_small=True, is_short=True)
+        for sentence, *commands in STORY:
+            print(f"\n{textwrap.indent(sentence, '# ')}")
+            for command in commands:
+                _run_command(command, directory, address)
+    print(LAST_STEP.format(dir=shlex.quote(str(directory))))
+    return {
+        "store": str(directory / "store"),
+        "report": str(directory / "report.html"),
+        "archive": str(directory / "archive"),
+        "lake": str(directory / "lake"),
+    }
 
 
-def _run_command(template: str, directory: Path) -> None:
-    """Print a command and run it in this process, so that all steps share one Spark session."""
-    print(f"$ commitlake {template.format(dir=shlex.quote(str(directory)))}", flush=True)
-    arguments = [word.format(dir=directory) for word in shlex.split(template.replace("\\\n", ""))]
+def _serve(port: int) -> dict[str, Any]:
+    """Serve the recording until Ctrl-C or SIGTERM."""
+    with serve_shop(port) as address, suppress(KeyboardInterrupt):
+        signal.signal(signal.SIGTERM, signal.default_int_handler)
+        print(
+            f"Serving a read-only recording of a shop's RocketMQ messages at {address}; press Ctrl-C to stop.\n"
+            f"In another terminal, run: commitlake sync --store store --namesrv {address} --to lake",
+            file=sys.stderr,
+            flush=True,
+        )
+        threading.Event().wait()
+    return {"namesrv": address}
+
+
+def _run_command(template: str, directory: Path, address: str) -> None:
+    """Print a command and run it in this process."""
+    print(f"$ commitlake {template.format(dir=shlex.quote(str(directory)), address=address)}", flush=True)
+    words = shlex.split(template.replace("\\\n", ""))
+    arguments = [word.format(dir=directory, address=address) for word in words]
+    # --quiet would hide what each topic becomes, and the list of tables.
+    quiet = [] if words[0] in ("sync", "tables") else ["--quiet"]
     # A program that reads stdout gets each command's JSON result. On a terminal they would bury the tables.
     with redirect_stdout(io.StringIO()) if sys.stdout.isatty() else nullcontext():
         try:
-            run([*arguments, "--quiet"])
+            run([*arguments, *quiet])
         except SystemExit as step_exit:
             if step_exit.code:
                 raise
-
-
-def _run_query(query: TableQuery, directory: Path) -> None:
-    """Query a materialized table with Spark itself, because `sql` reads only a store."""
-    path = directory / query.path
-    print(f"spark-sql> {query.sql.format(table=f'delta.`{path}`')}", flush=True)
-    spark = session("commitlake demo")
-    table = spark.read.format("delta").load(absolute(spark, str(path)))
-    show(spark.sql(query.sql, table=table), "table")

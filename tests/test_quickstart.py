@@ -1,6 +1,5 @@
 """The quickstart and the README's example run as written."""
 
-import json
 import os
 import re
 import subprocess
@@ -9,7 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from commitlake.pipelines.brokers.recorded_shop import serve_shop
 from tests.conftest import PROJECT
+from tests.transcripts import assert_printed, run_block, steps_of
 
 pytestmark = pytest.mark.slow
 
@@ -26,10 +27,19 @@ def output_of(command, directory):
     return ran.stdout.splitlines()
 
 
-def test_quickstart(tmp_path):
-    lines = output_of(["bash", "-ec", "\n".join(blocks_of("docs/quickstart.md", "sh"))], tmp_path)
-    _, put, sql, consume = (json.loads(line) for line in lines if line.startswith('{"job"'))
-    assert (put["appended"], sql["rows"], consume["consumed"], consume["sent_back"]) == (2, 2, 1, 1)
+def test_quickstart(spark, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COLUMNS", "140")
+    (serve, _), *steps = steps_of("docs/quickstart.md")
+    assert (serve, len(steps)) == ("commitlake demo --serve\n", 4)
+    with serve_shop() as address:
+        for script, shown in steps:
+            assert shown, f"the quickstart shows no output for:\n{script}"
+            script = script.replace("localhost:9876", address).replace("--to lake", f"--to {tmp_path}/lake")
+            printed = [line.replace(str(tmp_path), "/data") for line in run_block(script)]
+            # sync's steps are concurrent, so their lines can come in any order.
+            for part in shown.splitlines() if " sync " in script else [shown]:
+                assert_printed(part, printed)
 
 
 def test_readme_example(tmp_path):

@@ -20,7 +20,12 @@ from commitlake.pipelines.brokers.broker_files.segments import Segment
 from commitlake.pipelines.brokers.remoting.batches import batch_entry
 from commitlake.pipelines.brokers.remoting.client import parse_pull
 from commitlake.pipelines.brokers.remoting.errors import RemotingError
-from commitlake.pipelines.brokers.remoting.frames import PREFIX_BYTES, decode_frame, frame_lengths
+from commitlake.pipelines.brokers.remoting.frames import (
+    PREFIX_BYTES,
+    decode_frame,
+    encode_reply,
+    frame_lengths,
+)
 from commitlake.pipelines.brokers.remoting.pulled_records import parse_records
 from commitlake.pipelines.brokers.remoting.routes import MAX_QUEUES, RemoteQueue, parse_route, parse_topics
 from commitlake.pipelines.errors import BadInput
@@ -31,7 +36,7 @@ from commitlake.pipelines.messaging.inputs.json_parser import json_records
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.reading.filter.sql92_parse import parse
 from commitlake.pipelines.storage.rocketmq.settings import SETTINGS, Settings
-from tests.brokers.remoting.fake_cluster import Stored, frame
+from tests.brokers.remoting.fake_cluster import Stored
 from tests.fuzz.engine import FuzzTarget
 from tests.messaging.inputs.csv_rows import csv_records
 from tests.paths import DATA
@@ -189,13 +194,13 @@ def remoting_frames() -> FuzzTarget:
         "queueDatas": [{"brokerName": "a", "readQueueNums": 4, "writeQueueNums": 4, "perm": 6}],
     }
     seeds = [
-        *(("pull", frame(0, 1, offsets, records, "FOUND")) for records in pulls),
+        *(("pull", encode_reply(0, 1, offsets, records, "FOUND")) for records in pulls),
         (
             "pull",
             struct.pack(">II", 4 + len(binary) + len(pulls[0]), 1 << 24 | len(binary)) + binary + pulls[0],
         ),
-        *[("route", frame(0, 1, body=json.dumps(route).encode()))] * 3,
-        ("topics", frame(0, 1, body=b'{"topicList": ["T", "%DLQ%g"]}')),
+        *[("route", encode_reply(0, 1, body=json.dumps(route).encode()))] * 3,
+        ("topics", encode_reply(0, 1, body=b'{"topicList": ["T", "%DLQ%g"]}')),
     ]
     tokens = [
         *b'{ } [ ] " : , null true {} [] 1.5 1e999 NaN "\\ud800" \x01 \x02'.split(),

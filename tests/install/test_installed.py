@@ -91,10 +91,14 @@ class TestOldest(EveryEngine):
         return oldest
 
     def test_demo_and_spark_submit_run_every_stage(self, oldest: Installation) -> None:
-        demo = {line["job"]: line for line in reversed(oldest.run("commitlake", "demo"))}  # the first of each
+        lines = oldest.run("commitlake", "demo")
+        demo = {line["job"]: line for line in reversed(lines)}  # the first of each
+        assert (demo["sync"]["status"], demo["tables"]["listed"], demo["tables"]["problems"]) == ("ok", 3, 0)
+        # One order's steps in the inferred table, and the statuses in the change feed's table.
+        assert [line["rows"] for line in lines if line["job"] == "sql"][:2] == [3, 4]
         assert demo["import_store"]["messages"] == DEMO_MESSAGES
         assert demo["run_cycle"]["put_messages"]["appended"] == 3
-        assert (demo["consume"]["consumed"], demo["materialize"]["written"]) == (1, 84)
+        assert demo["consume"]["consumed"] == 1
         assert "OrderTopic" in (oldest.project / demo["demo"]["report"]).read_text()
         assert (oldest.root / "cache/commitlake/jars/delta-spark_2.13-4.0.0.jar").exists()
 

@@ -1,11 +1,13 @@
 """The demo, its sample data, and the examples in --help, which use the demo's files."""
 
+import gzip
 import json
 import re
 import shlex
 import subprocess
 import sys
 import tarfile
+from collections import Counter
 
 import pytest
 
@@ -17,6 +19,7 @@ from commitlake.pipelines.engine.runtime.sample import prepare_demo_directory
 from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from tests.conftest import run_job
+from tests.lake.marking import scan
 from tests.paths import PROJECT
 from tests.transcripts import assert_printed
 
@@ -32,6 +35,8 @@ NOT_RUN = {
     "ui",
     *COMMAND_GROUPS["Deploy"],
 }
+# MySQL's table at the end of the recording.
+STOCK = {"espresso-beans": 63, "green-tea": 57, "grinder": 61, "mug": 55, "oolong": 52, "teapot": 67}
 
 
 @pytest.fixture(scope="module")
@@ -64,20 +69,29 @@ def test_demo_resolves_the_payment_and_ships_the_dead_letter(results, output):
     assert results["redrive"]["redriven"] == 1
     assert (results["consume"]["consumed"], results["consume"]["failed"]) == (1, 0)
     assert "order 1042 goes to PE by air" in output
-    # Of 90 orders, three were never paid and three were declined.
-    assert (results["materialize"]["written"], results["materialize"]["body_errors"]) == (84, 0)
 
 
 @pytest.mark.nightly
-def test_demo_ends_with_the_table_of_a_change_feed(output):
-    assert_printed("sku in_stock\nmug 40\nteapot 11", output)
-    assert not any(line.startswith("kettle") for line in output)
+def test_demo_syncs_a_recording_to_tables(output, directory):
+    assert any("This is a recording" in line for line in output)
+    listed = re.findall(r"│ (lake\.\w+) +│ \w+ +│ (\w+) +│ (\d+)", "\n".join(output))
+    assert listed == [
+        ("lake.ordertopic", "ok", "261"),
+        ("lake.shop_orders", "ok", "90"),
+        ("lake.shop_stock", "ok", "6"),
+    ]
+    assert_printed("1001 created\n1001 paid\n1001 shipped", [" ".join(line.split()[:2]) for line in output])
+    lake = directory / "demo/lake"
+    assert scan(lake / "OrderTopic").num_rows == 261
+    # Of 90 orders, three were never paid and three were declined. Orders 1042 and 1090 are stuck.
+    statuses = Counter(scan(lake / "canal/shop/orders")["status"].to_pylist())
+    assert statuses == {"shipped": 82, "cancelled": 6, "paid": 1, "created": 1}
+    stock = {row["sku"]: row["in_stock"] for row in scan(lake / "canal/shop/stock").to_pylist()}
+    assert stock == STOCK
 
 
 @pytest.mark.nightly
 def test_demo_leaves_nothing_undispatched(output, directory):
-    last = {line["job"]: line for line in (json.loads(line) for line in output if line.startswith("{"))}
-    assert last["dispatch"]["dispatched_to"] == last["put_messages"]["next_offset"]
     assert "not dispatched yet" not in (directory / "demo/report.html").read_text(encoding="utf-8")
 
 
@@ -105,8 +119,10 @@ def test_demo_shows_no_warning_or_system_topic(output):
 
 @pytest.mark.nightly
 def test_readme_shows_the_output(output):
-    (shown,) = re.findall(r"(?ms)^```text\n(# .*?)^```", (PROJECT / "README.md").read_text(encoding="utf-8"))
-    assert_printed(shown, output)
+    synced, redriven = re.findall(
+        r"(?ms)^```text\n(# .*?)^```", (PROJECT / "README.md").read_text(encoding="utf-8")
+    )
+    assert_printed(synced + redriven, output)
 
 
 @pytest.mark.nightly
@@ -137,6 +153,7 @@ def test_sample_names_no_machine():
     with tarfile.open(SAMPLE / "broker.tar.gz") as archive:
         assert {(entry.uid, entry.uname) for entry in archive} == {(0, "")}
         content = b"".join(archive.extractfile(entry).read() for entry in archive)
+    content += gzip.decompress((SAMPLE / "binlog.jsonl.gz").read_bytes())
     assert set(re.findall(rb"\b(?:\d{1,3}\.){3}\d{1,3}\b", content)) <= {b"127.0.0.1"}
     assert re.findall(rb"/(?:tmp|home|root|Users)/", content) == []
     # Message ids start with the address of the producer or broker.
@@ -152,7 +169,7 @@ def test_demo_rejects_a_directory_it_did_not_create(tmp_path):
 def test_second_demo_replaces_only_its_tables(tmp_path):
     prepare_demo_directory(tmp_path)
     unpacked = set(tmp_path.iterdir())
-    for name in ("store", "payments", "mysql", "notes"):
+    for name in ("store", "payments", "archive", "lake", "notes"):
         (tmp_path / name).mkdir()
     prepare_demo_directory(tmp_path)
     assert set(tmp_path.iterdir()) == unpacked | {tmp_path / "notes"}

@@ -39,17 +39,25 @@ class Frame(NamedTuple):
 
 def encode_request(code: int, opaque: int, fields: Mapping[str, str], body: bytes = b"") -> bytes:
     """Serialize a request with a JSON header."""
-    header = _ENCODER.encode(
-        {
-            "code": code,
-            "language": "PYTHON",
-            "version": VERSION,
-            "opaque": opaque,
-            "flag": 0,
-            "extFields": fields,
-        }
-    ).encode()
-    return b"".join((_TWO_INTS.pack(4 + len(header) + len(body), len(header)), header, body))
+    header = {"code": code, "language": "PYTHON", "version": VERSION, "opaque": opaque, "flag": 0}
+    return _encode(header | {"extFields": fields}, body)
+
+
+def encode_reply(
+    code: int,
+    opaque: int,
+    fields: Mapping[str, object] | None = None,
+    body: bytes = b"",
+    remark: str | None = None,
+) -> bytes:
+    """Serialize a reply with a JSON header."""
+    header = {"code": code, "opaque": opaque, "flag": _REPLY_FLAG, "remark": remark}
+    return _encode(header | {"extFields": {name: str(value) for name, value in (fields or {}).items()}}, body)
+
+
+def _encode(header: Mapping[str, object], body: bytes) -> bytes:
+    encoded = _ENCODER.encode(header).encode()
+    return b"".join((_TWO_INTS.pack(4 + len(encoded) + len(body), len(encoded)), encoded, body))
 
 
 def frame_lengths(prefix: bytes) -> tuple[int, int]:

@@ -9,8 +9,8 @@ from commitlake.pipelines.errors import BadInput
 
 # Marks a directory as the demo's, and lists the names that the next run may replace.
 _MARKER = ".commitlake-demo"
-_DIRECTORIES = ("broker", "store", "payments", "mysql")
-_FILES = ("messages.jsonl", "ends.jsonl", "failures.jsonl", "binlog.jsonl", "orders.ddl", "payments.ddl")
+_DIRECTORIES = ("broker", "store", "payments", "archive", "lake")
+_FILES = ("messages.jsonl", "ends.jsonl", "failures.jsonl", "orders.ddl", "payments.ddl")
 # Release 0.2.0 wrote these, and left its marker empty.
 _UNLISTED = ("broker", "store", "messages.jsonl", "orders.ddl")
 

@@ -3,14 +3,19 @@
 import json
 import re
 import socket
-import socketserver
 import struct
 import threading
-import zlib
 from collections import defaultdict
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
+from commitlake.pipelines.brokers.remoting.frames import encode_reply
+from commitlake.pipelines.brokers.remoting.server import (
+    RemotingServer,
+    broker_entry,
+    encode_record,
+    queues_entry,
+)
 from commitlake.pipelines.storage.rocketmq.hashing import java_hash_of
 
 STORED_MS = 1_700_000_000_000
@@ -34,68 +39,38 @@ class Stored:
         return dict(pair.split("\x01") for pair in self.properties.split("\x02") if pair)
 
     def record(self, topic, queue_id, offset):
-        crc = zlib.crc32(self.body) & 0x7FFFFFFF ^ self.is_corrupt
         born_host, store_host = (
             (bytes(15) + b"\1" if self.sys_flag & bit else bytes([10, 0, 0, 1])) + (10911).to_bytes(4)
             for bit in (0x10, 0x20)
         )
-        properties = self.properties.encode()
-        rest = b"".join(
-            (
-                struct.pack(">Iiiiqq", 0xDAA320A7, crc, queue_id, self.flag, offset, self.physical_offset),
-                struct.pack(">iq", self.sys_flag, self.stored_ms - 5) + born_host,
-                struct.pack(">q", self.stored_ms) + store_host,
-                struct.pack(">iqi", 0, 0, len(self.body)) + self.body,
-                bytes([len(topic)]) + topic.encode() + len(properties).to_bytes(2) + properties,
-            )
-        )
-        return (len(rest) + 4).to_bytes(4) + rest
+        record = encode_record(
+            topic, queue_id, offset, self.body, physical_offset=self.physical_offset, properties=self.properties,
+            born=(self.stored_ms - 5, born_host), stored=(self.stored_ms, store_host), flag=self.flag,
+            sys_flag=self.sys_flag,
+        )  # fmt: skip
+        # Byte 11 is the last of the body's CRC.
+        return record[:11] + bytes([record[11] ^ self.is_corrupt]) + record[12:]
 
 
-def frame(code, opaque, fields=None, body=b"", remark=None, flag=1):
-    header = {"code": code, "opaque": opaque, "flag": flag, "remark": remark}
-    encoded = json.dumps(
-        header | {"extFields": {name: str(value) for name, value in (fields or {}).items()}}
-    ).encode()
-    return struct.pack(">II", 4 + len(encoded) + len(body), len(encoded)) + encoded + body
-
-
-class FakeServer(socketserver.ThreadingTCPServer):
-    """Answers each request with `answer(code, fields, body)`: the arguments of `frame`, raw bytes, or None to hang up.
+class FakeServer(RemotingServer):
+    """Answers requests with `answer(code, fields, body)`: the arguments of `encode_reply`, raw bytes, or None to hang up.
 
     `fault`, if set, is asked first and may return False to let a request through.
     """
 
-    daemon_threads, block_on_close, request_queue_size = True, False, 64
-
     def __init__(self):
-        super().__init__(("127.0.0.1", 0), None)
-        self.address = f"127.0.0.1:{self.server_address[1]}"
         self.requests, self.fault, self.lock = [], None, threading.Lock()
-        threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
+        super().__init__()
 
-    def finish_request(self, connection, _):
-        with connection.makefile("rb") as incoming, suppress(OSError):
-            while len(prefix := incoming.read(8)) == 8 and prefix[0] == 0:
-                length, header_bytes = struct.unpack(">II", prefix)
-                header, body = (
-                    json.loads(incoming.read(header_bytes)),
-                    incoming.read(length - 4 - header_bytes),
-                )
-                request = header["code"], header["extFields"], body
-                with self.lock:
-                    self.requests.append(request[:2])
-                    reply = False if self.fault is None else self.fault(*request)
-                    reply = self.answer(*request) if reply is False else reply
-                if reply is None:
-                    return
-                connection.sendall(
-                    reply if isinstance(reply, bytes) else frame(reply[0], header["opaque"], *reply[1:])
-                )
-
-    def stop(self):
-        self.shutdown()
-        self.server_close()
+    def reply_to(self, request):
+        arguments = request.code, request.fields, request.body
+        with self.lock:
+            self.requests.append(arguments[:2])
+            reply = False if self.fault is None else self.fault(*arguments)
+            reply = self.answer(*arguments) if reply is False else reply
+        if reply is None or isinstance(reply, bytes):
+            return reply
+        return encode_reply(reply[0], request.opaque, *reply[1:])
 
 
 class FakeBroker(FakeServer):
@@ -249,14 +224,7 @@ class FakeCluster(FakeServer):
         if code == 206:
             topics = {topic for each in registered.values() for topic in each.topics}
             return 0, {}, json.dumps({"topicList": list(topics)}).encode()
-        groups = {
-            name: {
-                "brokerName": name,
-                "cluster": "DefaultCluster",
-                "brokerAddrs": {int(name in self.slaves): addresses[name]},
-            }
-            for name in registered
-        }
+        groups = {name: broker_entry(name, addresses[name], int(name in self.slaves)) for name in registered}
         if code == 106:
             return 0, {}, self._json({"brokerAddrTable": groups})
         topic = fields["topic"]
@@ -264,12 +232,7 @@ class FakeCluster(FakeServer):
         route = {
             "brokerDatas": [groups[name] for name in counts],
             "queueDatas": [
-                {
-                    "brokerName": name,
-                    "readQueueNums": count,
-                    "writeQueueNums": count,
-                    "perm": 2 if topic in self.brokers[name].write_only else 6,
-                }
+                queues_entry(name, count, 2 if topic in self.brokers[name].write_only else 6)
                 for name, count in counts.items()
             ],
             "orderTopicConf": self.order_topics.get(topic),

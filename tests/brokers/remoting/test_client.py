@@ -14,12 +14,12 @@ from commitlake.pipelines.brokers.remoting.access import Access, Endpoint, Keys,
 from commitlake.pipelines.brokers.remoting.batches import batch_entry
 from commitlake.pipelines.brokers.remoting.client import Client
 from commitlake.pipelines.brokers.remoting.errors import RemotingError
-from commitlake.pipelines.brokers.remoting.frames import decode_frame
+from commitlake.pipelines.brokers.remoting.frames import decode_frame, encode_reply, encode_request
 from commitlake.pipelines.brokers.remoting.pulled_records import message_ids, parse_records
 from commitlake.pipelines.brokers.remoting.pulling import PullRange, offset_at_time, pull_range
 from commitlake.pipelines.brokers.remoting.routes import RemoteQueue, parse_route
 from commitlake.pipelines.errors import BadInput, StoreError
-from tests.brokers.remoting.fake_cluster import STORED_MS, Stored, frame
+from tests.brokers.remoting.fake_cluster import STORED_MS, Stored
 from tests.brokers.remoting.real_cluster import make_certificate
 
 QUEUE = RemoteQueue("T", "broker-a", 0)
@@ -150,8 +150,8 @@ def test_unreachable_advertised_address_is_named(client, cluster, closed_port):
         (struct.pack(">II", 6, 2) + b"[]", "ROCKETMQ_INVALID_REPLY"),
         ((0, {}, b"{}"), "ROCKETMQ_INVALID_REPLY"),
         (None, "ROCKETMQ_UNREACHABLE"),
-        (frame(0, 999), "ROCKETMQ_UNREACHABLE"),  # a reply to another request, then silence
-        (frame(40, 1, flag=0), "ROCKETMQ_UNREACHABLE"),  # a notification, then silence
+        (encode_reply(0, 999), "ROCKETMQ_UNREACHABLE"),  # a reply to another request, then silence
+        (encode_request(40, 1, {}), "ROCKETMQ_UNREACHABLE"),  # a notification, then silence
         ((1, {}, b"", "AclException: Check signature failed"), "ROCKETMQ_ACCESS_DENIED"),
         ((3,), "ROCKETMQ_UNSUPPORTED"),
     ],
