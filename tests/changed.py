@@ -49,7 +49,12 @@ OTHER_TESTS = {
     "benchmarks/": ("tests/test_benchmarks.py",),
     "dags/": ("tests/dags/",),
     "docs/change-feeds.md": ("tests/databases/test_guide.py",),
-    "docs/": ("tests/test_document", "tests/test_quickstart.py", "tests/test_tutorial.py"),
+    "docs/": (
+        "tests/test_document",
+        "tests/test_lake_guides.py",
+        "tests/test_quickstart.py",
+        "tests/test_tutorial.py",
+    ),
     "java/": ("tests/s3/", "tests/storage/body_schemas/"),
     "jobs/": ("tests/jobs/",),
     "schemas/": ("tests/storage/",),

@@ -10,7 +10,9 @@ from tests.conftest import run_job
 from tests.paths import PROJECT
 
 STEP = re.compile(r"(?ms)^```sh\n(.*?)^```\n(?:\n```text\n(.*?)^```\n)?")
-STATEMENT = re.compile(r"(?ms)^cat > (\S+) <<'END'\n(.*?)^END$|^commitlake ((?:\"[^\"]*\"|\\\n|[^\n\"])*)")
+STATEMENT = re.compile(
+    r"(?ms)^cat > (\S+) <<'END'\n(.*?)^END$|^cat (\S+)$|^commitlake ((?:\"[^\"]*\"|\\\n|[^\n\"])*)"
+)
 # Result keys that differ between runs.
 VOLATILE = ("seconds", "store")
 
@@ -20,24 +22,27 @@ def steps_of(page):
     return STEP.findall((PROJECT / page).read_text(encoding="utf-8"))
 
 
-def run_block(script):
+def run_block(script, exit_status=0):
     """Write a block's here-documents to the current directory, run its commands and return their output lines."""
     lines = []
-    for file, content, command in STATEMENT.findall(script):
+    for file, content, printed_file, command in STATEMENT.findall(script):
         if file:
             Path(file).write_text(content, encoding="utf-8")
             sys.modules.pop(Path(file).stem, None)
             continue
+        if printed_file:
+            lines += Path(printed_file).read_text(encoding="utf-8").splitlines()
+            continue
         # The suite's JVM has another working directory.
         words = shlex.split(command.replace("\\\n", " "), comments=True)
         run = run_job([str(Path(word).absolute()) if is_path(word) else word for word in words])
-        assert run.exit_status == 0, f"{command}\n{run.stderr}"
+        assert run.exit_status == exit_status, f"{command}\n{run.stderr}"
         lines += [*run.stderr.splitlines(), *run.lines, json.dumps(run.result)]
     return lines
 
 
 def is_path(word):
-    return word == "store" or (" " not in word and Path(word).exists())
+    return word.split("/")[0] in ("store", "lake") or (" " not in word and Path(word).exists())
 
 
 def is_shown_by(shown, printed):

@@ -18,6 +18,7 @@ from tests.databases.shop import ACCOUNT, LiveShop, live_servers
 from tests.lake.metastore import metastore
 from tests.scenarios.processes import start
 from tests.test_quickstart import blocks_of
+from tests.transcripts import assert_printed, run_block
 
 __all__ = ["cluster"]
 pytestmark = pytest.mark.slow
@@ -36,8 +37,10 @@ def arguments_of(block, addresses):
     return [addresses.get(word, word) for word in shlex.split(command)]
 
 
-def test_example_prints_what_the_page_shows(cluster, tmp_path, monkeypatch, capsys):
-    (existing, update), (loaded, updated, queried) = blocks_of(PAGE, "sql"), blocks_of(PAGE, "text")
+def test_example_prints_what_the_page_shows(cluster, spark, tmp_path, monkeypatch):
+    existing, update, *_ = blocks_of(PAGE, "sql")
+    start_sync, query, *_ = blocks_of(PAGE, "sh")
+    _diagram, loaded, updated, queried, *_ = blocks_of(PAGE, "text")
     port, printed = free_ports(["metastore"])["metastore"], []
     monkeypatch.chdir(tmp_path)
     for name, value in ACCOUNT.items():
@@ -70,7 +73,7 @@ def test_example_prints_what_the_page_shows(cluster, tmp_path, monkeypatch, caps
             "thrift://localhost:9083": f"thrift://127.0.0.1:{port}",
         }
         # The last --every counts, and a short one saves time.
-        sync = stack.enter_context(start(*arguments_of(blocks_of(PAGE, "sh")[0], addresses), "--every", 1))
+        sync = stack.enter_context(start(*arguments_of(start_sync, addresses), "--every", 1))
         stack.callback(lambda: sync.poll() is None and os.killpg(sync.pid, signal.SIGKILL))
         threading.Thread(target=collect, args=[sync.stderr], daemon=True).start()
         await_lines(*loaded.splitlines(), "the tables have caught up with the cluster")
@@ -80,9 +83,7 @@ def test_example_prints_what_the_page_shows(cluster, tmp_path, monkeypatch, caps
         shop.settle()
         await_lines(*updated.splitlines(), since=before)
 
-        capsys.readouterr()
-        exec(blocks_of(PAGE, "python")[0], {})
-        assert capsys.readouterr().out == queried
+        assert_printed(queried, run_block(query))
         assert shop.difference(tmp_path / "lake", "orders") == ""
         sync.terminate()
         assert sync.wait(60) == 0, "\n".join(printed)

@@ -19,7 +19,6 @@ from commitlake.pipelines.workflows.sync import upkeep
 from commitlake.pipelines.workflows.sync.operation import SyncJob
 from commitlake.schemas import COMMITLOG, JOB_RUNS
 from tests.monitoring.metrics.test_metrics import samples
-from tests.test_quickstart import blocks_of
 from tests.workflows.sync.lakes import HEARTBEAT, canal, query
 
 pytestmark = pytest.mark.slow
@@ -213,16 +212,12 @@ def test_rounds_outlast_outages_and_refused_topics(cluster, spark, store, commit
     assert job.run_round().failed_queues == 0
 
 
-def test_columns_as_other_engines_read_them(cluster, spark, store, tmp_path, monkeypatch, capfd):
+def test_columns_as_other_engines_read_them(cluster, spark, store, tmp_path):
     body = {"message": "a", "Body_Error": "b", "message_offset": 2**64, "id": 1, "ID": "c", "a.b": {"x y": 1}}
-    send(cluster, "Orders", *[json.dumps(body | {"status": "paid", "amount": 10.25})] * 2)
+    send(cluster, "Orders", *[json.dumps(body)] * 2)
     Store(spark, store.uri).sync(cluster.address, to=tmp_path / "lake")
     columns = "body_message, body_Body_Error, message_offset_2, id, a_b.x_y, body_error"
     assert query(tmp_path / "lake/Orders", columns) == [("a", "b", 2**64, 1, 1, None)] * 2
-    monkeypatch.chdir(tmp_path)
-    for page in ("README.md", "docs/sync.md"):
-        exec(blocks_of(page, "python")[0], {})
-        assert "│paid│2│20.5│" in capfd.readouterr().out.replace(" ", "")
 
 
 def test_feed_gains_topics_while_a_failing_table_pauses(cluster, spark, store, tmp_path, monkeypatch):
