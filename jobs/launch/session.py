@@ -26,10 +26,11 @@ SMALL_PROFILE = PROFILES / "small.conf"
 # Use only the C1 compiler. That cuts the default code cache to a fifth, which fills within minutes, so restore its size.
 SHORT_RUN = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m"
 # Less inlining makes the C2 compiler several times cheaper, and a larger code cache keeps what it has compiled. Huge pages
-# save page faults, which are slow in virtual machines; Spark ignores that option outside Linux.
+# save page faults, which are slow in virtual machines; Spark ignores that option outside Linux. If the kernel has
+# disabled them, the JVM would say so on stdout, which is reserved for results.
 MANY_QUERIES = (
     "-XX:FreqInlineSize=50 -XX:InlineSmallCode=500 -XX:MaxInlineLevel=6 -XX:ReservedCodeCacheSize=512m "
-    "-XX:+UseTransparentHugePages"
+    "-XX:+UseTransparentHugePages -Xlog:disable -Xlog:all=error:stderr"
 )
 
 

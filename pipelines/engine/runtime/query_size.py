@@ -3,6 +3,7 @@
 Code generation, adaptive planning and shuffles take most of a small query's time, and large queries need all three.
 """
 
+import threading
 from weakref import WeakKeyDictionary
 
 from pyspark.sql import DataFrame, SparkSession
@@ -22,6 +23,8 @@ SMALL_SETTINGS = {
 
 # The settings to restore in each session that is tuned for small data. None stands for Spark's default.
 _replaced: WeakKeyDictionary[SparkSession, dict[str, str | None]] = WeakKeyDictionary()
+# The tables of a round share a session. No thread may continue until another has restored all its settings.
+_restoring = threading.Lock()
 _small_copies: WeakKeyDictionary[SparkSession, SparkSession] = WeakKeyDictionary()
 
 
@@ -35,8 +38,9 @@ def tune_for_small_data(spark: SparkSession) -> None:
 
 def tune_for_large_data(spark: SparkSession) -> None:
     """Undo `tune_for_small_data`, if it was applied. DataFrames that have not run yet get the restored settings."""
-    for name, value in _replaced.pop(spark, {}).items():
-        spark.conf.unset(name) if value is None else spark.conf.set(name, value)
+    with _restoring:
+        for name, value in _replaced.pop(spark, {}).items():
+            spark.conf.unset(name) if value is None else spark.conf.set(name, value)
 
 
 def with_small_settings(rows: DataFrame) -> DataFrame:

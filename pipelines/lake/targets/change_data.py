@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.storage.store.sql_text import quoted_name
 
 CHANGE_FEED_PROPERTY = "delta.enableChangeDataFeed"
@@ -20,6 +21,11 @@ _EXACT_TIMES = dict.fromkeys(("timestampFormat", "timestampNTZFormat"), "yyyy-MM
 def row_hash() -> Column:
     """Hash all columns of a row. Unlike a row with a map, the hash can be compared."""
     return F.sha2(F.to_json(F.struct("*"), _EXACT_TIMES), 256)
+
+
+def has_change_data(version: DeltaSnapshot) -> bool:
+    """Return whether a user has enabled the table's change data feed."""
+    return (version.table_property(CHANGE_FEED_PROPERTY) or "").lower() == "true"
 
 
 def changed_rows(before: DataFrame, after: DataFrame, key: Sequence[str]) -> DataFrame:

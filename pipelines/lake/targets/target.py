@@ -30,7 +30,7 @@ from commitlake.pipelines.engine.spark_internals.delta_transaction import (
 from commitlake.pipelines.engine.spark_internals.sessions import cloned, make_active, moved
 from commitlake.pipelines.errors import CommitConflictError, StoreError
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.lake.targets.change_data import CHANGE_FEED_PROPERTY, changed_rows
+from commitlake.pipelines.lake.targets.change_data import changed_rows, has_change_data
 from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION, named_columns
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.deletion_vectors import (
@@ -354,7 +354,7 @@ class TargetChange:
     def _write_change_data(self) -> list[AddAction] | None:
         """Write the changed rows for Delta's change data feed. None if that is off, or takes them from the data files."""
         base, metadata, definition = self.target.version, self._files.metadata, self.definition
-        if not self._removed or (base.table_property(CHANGE_FEED_PROPERTY) or "").lower() != "true":
+        if not self._removed or not has_change_data(base):
             return None
         if metadata and any(
             metadata[name] != base.metadata[name] for name in ("schemaString", "partitionColumns")

@@ -141,7 +141,10 @@ def _hadoop_checksums(log: Path, newest: DeltaSnapshot, now_ms: int) -> Iterator
     files, table = newest.all_files(), log.parent
     current = {name.rpartition("/")[2] for name in (*(file.name for file in files), *vector_files(files))}
     recent = commit_file(newest.version - COMMITS_PER_OLD_CHECKPOINT)
-    for parent, _, names in os.walk(table):
+    for parent, folders, names in os.walk(table):
+        folders[:] = [
+            each for each in folders if not each.startswith(".")
+        ]  # tombstones and copies of vectors
         for name in (each[1:-4] for each in names if each.startswith(".") and each.endswith(".crc")):
             checksum = Path(parent, f".{name}.crc")
             if name[:20].isdigit() and name[20:] == ".json" and name < recent:

@@ -32,7 +32,7 @@ def properties_sql(text: str) -> str:
     later = "slice({all}, place + 2, size({all}))".format(all="pieces")
     # Spark interprets lambdas, so the usual text avoids them. The quadratic deduplication runs only if it is needed.
     return f"""
-    IF(octet_length({text}) <= {_MAX_PLAIN_BYTES} AND {text} RLIKE r'{_PLAIN_PAIRS}',
+    IF(octet_length({text}) <= {_MAX_PLAIN_BYTES} AND {text} RLIKE CAST(X'{_PLAIN_PAIRS.encode().hex()}' AS STRING),
        str_to_map(trim(TRAILING chr(2) FROM {text}), chr(2), chr(1)),
     transform(array({pieces}), pieces ->
         IF(size(array_distinct(transform(pieces, piece -> {name}))) = size(pieces),

@@ -18,6 +18,7 @@ from commitlake.pipelines.lake.feeds.model.plan import TablePlan
 from commitlake.pipelines.lake.feeds.model.source_table import SourceTable
 from commitlake.pipelines.lake.feeds.ordering.protocols import ChangeOrder
 from commitlake.pipelines.lake.feeds.writing.merging import as_current, identity
+from commitlake.pipelines.lake.targets.change_data import has_change_data
 from commitlake.pipelines.lake.targets.deletion_vectors import marked_among, with_marked_rows
 from commitlake.pipelines.lake.targets.layout import SMALL_TABLE_BYTES, live_bytes
 from commitlake.pipelines.lake.targets.rewriting import (
@@ -152,7 +153,8 @@ def _in_files(
     if not outdated.files:
         return StoredRows([])
     concerned = None if _needs_values(plan, search.changes, order) else stored_keys
-    if live_bytes(outdated.files if concerned is None else outdated.rewritten) > SMALL_TABLE_BYTES:
+    reads_all = concerned is None or has_change_data(change.target.version)
+    if live_bytes(outdated.files if reads_all else outdated.rewritten) > SMALL_TABLE_BYTES:
         tune_for_large_data(change.spark)
     if concerned is None:
         concerned = search.found(as_current(change.read(outdated.files), plan).where(search.may_match))
