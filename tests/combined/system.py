@@ -158,7 +158,13 @@ class System:
     def sync(self, step: steps.Sync) -> None:
         address, lake = self.upstream.cluster.address, self.directory / "lake"
         result = self.master.sync(
-            address, SYNCED, to=lake, take_over=step.take_over, **self._marking, now_ms=self.now_ms
+            address,
+            SYNCED,
+            to=lake,
+            take_over=step.take_over,
+            **self._marking,
+            now_ms=self.now_ms,
+            omit_bodies=not step.take_over,  # so that the table has rows of both kinds
         )
         self.report.lost += result.lost
         # Its result does not list the tables, so operators rely on this metric.
