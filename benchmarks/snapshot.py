@@ -71,9 +71,9 @@ def measure(work: Path, database: MySql, name: str, rows: int) -> None:
     fill(database, name, rows)
     load, found = operation.Snapshots.run, {}
 
-    def load_and_weigh(snapshots: operation.Snapshots, has_canal_topic: bool) -> object:
+    def load_and_weigh(snapshots: operation.Snapshots, *arguments: bool) -> object:
         began = time.perf_counter()
-        result = load(snapshots, has_canal_topic)
+        result = load(snapshots, *arguments)
         found["stored"] = time.perf_counter() - began
         found["heap"], found["python"] = live_heap_mb(spark), psutil.Process().memory_info().rss >> 20
         found["weighing"] = time.perf_counter() - began - found["stored"]
