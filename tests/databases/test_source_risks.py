@@ -54,7 +54,8 @@ def test_tables_at_risk_are_equal_or_reported(shop, cluster, spark, commitlake, 
     request = commitlake(
         "materialize", "--store", store.uri, "--to", lake / "canal", "--reload", "*.stock,*.items"
     )
-    assert {each["table"]: each["code"] for each in request.result["tables"]} == {
+    assert {each["table"]: each.get("code") for each in request.result["tables"]} == {
+        "shop.codes": None,
         "shop.items": UNSUPPORTED,
         "shop.orders": "FEED_SCHEMA_CHANGED",
         "shop.people": UNSUPPORTED,

@@ -42,9 +42,8 @@ def feed_result(
     """List each table with its status, and warn about the problems that are new."""
     tables, errors, at = [], [], problems.FeedLocation(context.store.uri, uri)
     for warning in new_problem_warnings(before, state, definition, at):
-        context.warn_once(
-            warning
-        )  # a check of the server may have recorded and announced it during the refresh
+        # A check of the server may have recorded and announced it during the refresh.
+        context.warn_once(warning)
     for warning in unattributed_warnings(before, state, definition, at):
         context.warn(warning)
     if definition.tables and not any(is_selected(name, definition.tables) for name in state.tables):
