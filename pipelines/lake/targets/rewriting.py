@@ -14,7 +14,14 @@ from commitlake.pipelines.engine.spark_internals.sessions import cloned, compile
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.deletion_vectors import VECTORS_PROPERTY, is_worth_marking
 from commitlake.pipelines.lake.targets.layout import SMALL_TABLE_BYTES, SORTED, Layout, live_bytes
-from commitlake.pipelines.lake.targets.target import FILE, Target, TargetChange, files_named, with_file_names
+from commitlake.pipelines.lake.targets.target import (
+    FILE,
+    Target,
+    TargetChange,
+    file_name,
+    files_named,
+    with_file_names,
+)
 from commitlake.pipelines.storage.store.sql_text import quoted_name, text_literal
 
 # The position of a row in its file, which `with_locations` adds.
@@ -98,11 +105,6 @@ def row_positions(files: Sequence[AddAction], located: DataFrame) -> dict[AddAct
     if sum(map(len, by_name.values())) > MAX_BROADCAST_KEYS:
         return None
     return {file: by_name[name] for file in files if (name := file_name(file)) in by_name}
-
-
-def file_name(file: AddAction) -> str:
-    """Return the value of FILE for a file's rows."""
-    return str(file.fields["path"]).rpartition("/")[2]
 
 
 @dataclass(frozen=True)

@@ -441,10 +441,15 @@ def with_file_names(rows: DataFrame) -> DataFrame:
     return rows.withColumn(FILE, F.substring_index(F.input_file_name(), "/", -1))
 
 
+def file_name(file: AddAction) -> str:
+    """Return the value of FILE for a file's rows."""
+    return str(file.fields["path"]).rpartition("/")[2]
+
+
 def files_named(files: Sequence[AddAction], rows: DataFrame) -> list[AddAction]:
     """Return those of `files` that the column FILE of `rows` names."""
     names = {row[FILE] for row in rows.select(FILE).distinct().collect()}  # one row per file
-    return [file for file in files if file.fields["path"].rpartition("/")[2] in names]
+    return [file for file in files if file_name(file) in names]
 
 
 def row_count(files: Sequence[AddAction]) -> int:

@@ -26,14 +26,13 @@ from commitlake.pipelines.lake.targets.rewriting import (
     ROW,
     OutdatedRows,
     count_keys,
-    file_name,
     is_small,
     marks_rows,
     row_positions,
     scan_session,
     with_locations,
 )
-from commitlake.pipelines.lake.targets.target import FILE, Target, TargetChange, files_named
+from commitlake.pipelines.lake.targets.target import FILE, Target, TargetChange, file_name, files_named
 
 TABLE_PROPERTY = "commitlake.sourceTable"
 _LOCATIONS = t.StructType([t.StructField(FILE, t.StringType()), t.StructField(ROW, t.LongType())])
