@@ -1,4 +1,4 @@
-"""The Java wrapper, with a script in place of Java. The demo's test and the install tests start real drivers through it."""
+"""The Java wrapper, tested with a fake Java. The demo's test and the install tests start real drivers through it."""
 
 import os
 import subprocess
