@@ -74,12 +74,21 @@ def _positioned(
         return any(name in plans and event.span.last_offset >= plans[name].start for name in event.names)
 
     loads = [each for each in events if isinstance(each, RowEvent) and each.load and is_due(each)]
+    # Of overlapping loads, the last barrier wins, and then the first marker, wherever the rounds have ended.
+    loads = [each for each in loads if not _is_outrun(each, plans[each.table].state.extent)]
+    loads.sort(key=lambda each: -each.span.last_offset)
     for load in loads:
         plan = plans[load.table]
         if load.span.first_offset < plan.start:  # the changes since its barrier apply again, on top of it
             plan.checked_to, plan.start = max(plan.checked_to, plan.start), load.span.first_offset
     due = [each for each in events if is_due(each) and not (isinstance(each, RowEvent) and each.load)]
     return [*loads, *order.positioned(due, plans)]
+
+
+def _is_outrun(load: RowEvent, extent: LogExtent) -> bool:
+    """Return whether a table has applied a load that ended before this one, but began no earlier."""
+    has_other = extent.loaded is not None and extent.loaded.offset < load.span.last_offset
+    return has_other and load.span.first_offset <= extent.start_offset + 1
 
 
 def _steps(events: Sequence[TableEvent]) -> list[tuple[tuple[SourcePosition, int, Offset], TableEvent]]:
