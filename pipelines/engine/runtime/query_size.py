@@ -43,16 +43,21 @@ def tune_for_large_data(spark: SparkSession) -> None:
             spark.conf.unset(name) if value is None else spark.conf.set(name, value)
 
 
+def small_session(spark: SparkSession) -> SparkSession:
+    """Return a session with SMALL_SETTINGS, and leave this one, which other threads may use, as it is."""
+    if has_one_partition(spark):
+        return spark
+    if spark not in _small_copies:
+        copy = cloned(spark)
+        tune_for_small_data(copy)
+        _small_copies[spark] = copy
+    return _small_copies[spark]
+
+
 def with_small_settings(rows: DataFrame) -> DataFrame:
-    """Run a query of few rows with SMALL_SETTINGS, and leave its session, which other threads may use, as it is."""
-    spark = rows.sparkSession
-    if not has_one_partition(spark):
-        if spark not in _small_copies:
-            copy = cloned(spark)
-            tune_for_small_data(copy)
-            _small_copies[spark] = copy
-        rows = moved(rows, _small_copies[spark])
-    return rows.coalesce(1)
+    """Run a query of few rows in `small_session`."""
+    spark = small_session(rows.sparkSession)
+    return (rows if spark is rows.sparkSession else moved(rows, spark)).coalesce(1)
 
 
 def has_one_partition(spark: SparkSession) -> bool:

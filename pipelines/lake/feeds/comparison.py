@@ -101,7 +101,11 @@ def _compare(
                 continue
             rows = chosen[name].rows
             found = rows.select(OFFSET, F.lit(0).alias("expected"), F.lit(1).alias("found"))
-            if (changes := changes_of(survey.messages_for(plan.rows), plan, definition)) is not None:
+            if (
+                changes := changes_of(
+                    survey.messages_for(plan.rows, survey.parsed.sparkSession), plan, definition
+                )
+            ) is not None:
                 kept = merged(
                     changes,
                     None if plan.base is None else as_current(rows, plan),

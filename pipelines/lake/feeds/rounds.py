@@ -11,9 +11,11 @@ from functools import partial
 
 from pyspark.sql import DataFrame, SparkSession
 
+from commitlake.pipelines.engine.runtime.query_size import small_session
 from commitlake.pipelines.errors import CommitConflictError, StoreError, describe_failure
 from commitlake.pipelines.lake.feeds.feed_log import FeedLog, can_resume, replay_plan
 from commitlake.pipelines.lake.feeds.late_changes import Search, plan_search, searched
+from commitlake.pipelines.lake.feeds.loaded_messages import LoadedMessages, is_small_load, loaded_messages
 from commitlake.pipelines.lake.feeds.model import problems
 from commitlake.pipelines.lake.feeds.model.events import RowEvent, StatementEvent, UnreadableEvent
 from commitlake.pipelines.lake.feeds.model.feed_state import (
@@ -134,8 +136,12 @@ class FeedRound:
         stops = {
             name: stop for name in names if not self._is_due(name) and (stop := self.state.tables[name].stop)
         }
+        # Code generation and adaptive planning would take most of the time of a table that gets only a small load.
+        others = {name for each in self._events if not is_small_load(each) for name in each.names}
+        small = {name for each in self._events for name in each.names} - others
         for name in sorted(names - stops.keys()):
-            self._changes[name] = TargetChange(self._spark, table_uri(self._uri, name))
+            spark = small_session(self._spark) if name in small else self._spark
+            self._changes[name] = TargetChange(spark, table_uri(self._uri, name))
             if (stop := self._obstacle(name)) is not None:
                 stops[name] = stop
         return stops
@@ -318,22 +324,26 @@ class FeedRound:
                 self._request_replay(name, state)
             del self._plans[name]
         searches = {name: each for name, each in self._searches.items() if name in self._plans}
-        with searched(self._spark, self._log, searches) as earlier:
-            write_one = partial(self._write_table, self._log.has_erasures, earlier)
+        events = (each for plan in self._plans.values() for each in plan.rows)
+        with (
+            searched(self._spark, self._log, searches) as earlier,
+            loaded_messages(self._survey.snapshot, self._spark, events) as loaded,
+        ):
+            write_one = partial(self._write_table, self._log.has_erasures, earlier, loaded)
             for names in write_order(self._plans):
                 with spark_thread_pool(self._spark, table_threads(self._spark)) as pool:
                     results = dict(zip(names, pool.map(write_one, names), strict=True))
                 self._note_results(results, is_interruption)
 
     def _write_table(
-        self, has_erasures: bool, earlier: DataFrame | None, name: TableName
+        self, has_erasures: bool, earlier: DataFrame | None, loaded: LoadedMessages, name: TableName
     ) -> TableOutcome | Exception:
         plan, change, log = self._plans[name], self._changes[name], self._log
         base, owner = None if plan.base is None else self._bases[plan.base], log.snapshot.store.uri
         if self.state.tables[name].lost_from is not None:
             change.mark_diverged()
         try:
-            parsed = self._survey.messages_for(plan.rows)
+            parsed = self._survey.messages_for(plan.rows, change.spark, loaded)
             return write_table(
                 change, plan, base, parsed, log.definition, owner, self._this, has_erasures, earlier
             )

@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial, reduce
 from typing import Any
 
 from pyspark import StorageLevel
@@ -17,9 +18,10 @@ from commitlake.pipelines.lake.feeds.feed_messages import (
     source_queue,
     without_copies,
 )
-from commitlake.pipelines.lake.feeds.formats.loads import ROWS_QUEUE, loaded_rows
+from commitlake.pipelines.lake.feeds.formats.loads import IS_LOADED_ROW
 from commitlake.pipelines.lake.feeds.formats.reader import LOAD, SNAPSHOT, STATEMENT, TRUNCATE, UNREADABLE
 from commitlake.pipelines.lake.feeds.known_formats import FORMATS
+from commitlake.pipelines.lake.feeds.loaded_messages import LoadedMessages
 from commitlake.pipelines.lake.feeds.model.events import (
     Event,
     RowEvent,
@@ -44,7 +46,6 @@ _GROUPED = (
     "topic", "kind", "database", "namespace", "table", "source", "shape", "key", "shape_id", "statement", "lane",
     "origin", "transaction", "is_read", "has_positions",
 )  # fmt: skip
-_IS_LOADED_ROW = f"topic = '{LOADS_TOPIC}' AND queue_id = {ROWS_QUEUE}"
 # Values at which to divide messages, by the lowercase name of their table or else ANY_TABLE.
 Bounds = Mapping[str, Set[int]]
 
@@ -57,15 +58,15 @@ class Survey:
     events: Sequence[Event]
     snapshot: Snapshot
 
-    def messages_for(self, rows: Sequence[RowEvent]) -> DataFrame:
+    def messages_for(
+        self, rows: Sequence[RowEvent], spark: SparkSession, loaded: LoadedMessages | None = None
+    ) -> DataFrame:
         """Return parsed messages that include those of these events. The rows of a load are read only now."""
-        parsed = self.parsed
-        for event in (each for each in rows if each.load is not None):
-            stored = read_messages(
-                self.snapshot, _IS_LOADED_ROW, event.span.first_offset, event.span.last_offset
-            )
-            parsed = parsed.unionByName(loaded_rows(moved(stored, parsed.sparkSession), event), True)
-        return parsed
+        loaded = loaded or LoadedMessages(self.snapshot)
+        frames = [loaded.of(each, spark) for each in rows if each.load is not None]
+        if not frames or len(frames) < len(rows):
+            frames.insert(0, self.parsed if spark is self.parsed.sparkSession else moved(self.parsed, spark))
+        return reduce(partial(DataFrame.unionByName, allowMissingColumns=True), frames)
 
 
 @contextmanager
@@ -121,7 +122,7 @@ def surveyed_range(
     """Like `surveyed`, without going back to the barriers of loads."""
     is_listed = _retained_of(snapshot, definition.topics, min(starts))
     if LOADS_TOPIC in definition.topics:
-        is_listed += f" AND NOT ({_IS_LOADED_ROW})"
+        is_listed += f" AND NOT ({IS_LOADED_ROW})"
     messages, changes = read_messages(snapshot, is_listed, min(starts), end), definition.changes
     with _cached(spark, changes, messages) as parsed:
         groups = summarize(parsed, starts)

@@ -84,6 +84,40 @@ def test_changes_during_the_read_win(harness, monkeypatch):
     assert refresh(feed) == {"shop.t": "FEED_ROWS_MISSING", "shop.empty": "FEED_MESSAGE_UNREADABLE"}
 
 
+def test_small_loads_that_share_a_barrier_keep_their_rows_apart(harness):
+    feed = Feed(harness())
+    feed.append(person("INSERT", (1, "gone before the read")))
+    changed, quiet, empty, killed = (Reading(feed, name) for name in ("t", "quiet", "empty", "quiet"))
+    for number, each in enumerate((changed, quiet, empty, killed)):
+        each.id += number
+    text = f'"id":{changed.id},'
+    feed.append(quiet.part((1, text)), changed.part((2, "b"), (3, "c")), killed.part((9, "x")))
+    feed.append(update(2, "newer"), quiet.part((2, "y")), changed.end(), quiet.end(), empty.end())
+    for options in ({}, {"rebuild": True}):
+        assert refresh(feed, **options) == {"shop.t": "ok", "shop.quiet": "ok", "shop.empty": "ok"}
+        assert [feed.rows(f"shop/{name}") for name in ("t", "quiet", "empty")] == [
+            [(2, "newer"), (3, "c")],
+            [(1, text), (2, "y")],
+            [],
+        ]
+
+
+@pytest.mark.parametrize("refreshes_between", [False, True])
+def test_load_that_began_first_may_end_last(harness, refreshes_between):
+    feed = Feed(harness())
+    feed.append(person("INSERT", (1, "a")))
+    slow = Reading(feed)
+    feed.append(slow.part((1, "a"), (2, "b"), (3, "c")), update(2, "newer"), person("DELETE", (3, "c")))
+    fast = Reading(feed)
+    feed.append(fast.part((1, "a"), (2, "newer")), fast.end(), update(1, "newest"))
+    if refreshes_between:
+        assert refresh(feed) == {"shop.t": "ok"}
+    feed.append(slow.end())
+    for options in ({}, {"rebuild": True}):
+        assert (refresh(feed, **options), feed.rows()) == ({"shop.t": "ok"}, [(1, "newest"), (2, "newer")])
+        assert differences(feed) == [0]
+
+
 def test_statement_near_the_read_needs_another_load(harness):
     feed, wider = Feed(harness()), {"id": "int", "name": "varchar(20)", "age": "int"}
     feed.append(person("INSERT", (1, "a")))

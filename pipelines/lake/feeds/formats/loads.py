@@ -22,6 +22,9 @@ from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
 from commitlake.pipelines.lake.feeds.model.units import Offset, SourceMs
 
 ROWS_QUEUE, MARKERS_QUEUE = 0, 1
+IS_LOADED_ROW = f"topic = '{LOADS_TOPIC}' AND queue_id = {ROWS_QUEUE}"
+# A row's values are all in quotes, so only the envelope can match, wherever an erasure's remainder has its fields.
+LOAD_ID_SQL = """try_cast(regexp_extract(body_text, '"id":([0-9]+),') AS bigint)"""
 # No message of Canal has this shape id, unless its hash is 0.
 _SHAPE_ID = 0
 
@@ -34,6 +37,10 @@ class LoadedTable:
     table: str
     columns: Mapping[str, str]
     key: tuple[str, ...]
+
+    @property
+    def name(self) -> tuple[str, str]:
+        return self.database, self.table
 
     def envelope(self, load_id: int) -> dict[str, object]:
         """Return the fields of a message with rows, other than `data`."""
@@ -70,17 +77,20 @@ def load_event(marker: str, offset: Offset) -> RowEvent | None:
 
 
 def loaded_rows(messages: DataFrame, event: RowEvent) -> DataFrame:
-    """Pick a load's rows from the view `messages`, with the columns of a parsed message. Its marker has their header."""
+    """Pick a load's rows, with the columns of a parsed message. Its marker has their header.
+
+    Args:
+        messages: Their `physical_offset`, `body_text` and `load_id`.
+    """
     assert event.load is not None
     database, table = event.sent_as[1]
     header = {
         "kind": SNAPSHOT, "database": database, "table": table, "origin": LOADS_TOPIC, "lane": "", "op": "INIT",
         "place": event.load.barrier, "shape_id": _SHAPE_ID, "time_ms": 0, "stamp": 0, "digest": 0,
     }  # fmt: skip
-    # A row's values are all in quotes, so only the envelope can match, wherever an erasure's remainder has its fields.
-    own = messages.where(F.col("body_text").contains(f'"id":{event.load.id},'))
-    return own.select(
+    return messages.where(f"load_id = {event.load.id}L").select(
         F.col("physical_offset").alias("offset"),
         F.expr(canal.body_sql("body_text")).alias("body"),
+        F.lit(None).cast("string").alias("namespace"),
         *(F.lit(value).alias(name) for name, value in header.items()),
     )

@@ -129,8 +129,10 @@ def write_table(
 def _merged(
     changes: DataFrame, stored: DataFrame | None, plan: TablePlan, order: ChangeOrder, cache: ExitStack
 ) -> DataFrame:
-    """Return the cached result of `merged`. Most rows of a large load have no change, and so need not be sorted."""
+    """Return the cached result of `merged`. Most rows of a load have no change, and so need not be sorted."""
     is_small = has_one_partition(changes.sparkSession)
+    if stored is None and len(plan.rows) == 1 and (load := plan.rows[0].load):
+        return cached(cache, unmerged(changes.coalesce(1) if load.rows <= SMALL_ROWS else changes, plan))
     if not any(each.load and each.load.rows > SMALL_ROWS for each in plan.rows):
         return cached(cache, merged(changes, stored, plan, order, is_small))
     loaded, later = cached(cache, changes).where("is_snapshot"), changes.where("NOT is_snapshot")
