@@ -65,6 +65,7 @@ SIZES: Mapping[str, str] = {
     "sync_disk": "--messages 100000 --rounds 6",
     "old_store": "--days 7,30",
     "snapshot": "--rows 1000000,5000000",
+    "small_tables": "--tables 200",
     "verify": "--rows 1000000,5000000",
     "paimon": "--size 1000000",
 }

@@ -37,6 +37,7 @@ SMALL = {
     "sync_disk": "--messages 2000 --rounds 3",
     "old_store": "--days 0.15 --rounds 1 --warm-ups 0",
     "snapshot": "--rows 2000",
+    "small_tables": "--tables 3 --rows 10",
     "verify": "--rows 2000",
     "paimon": "--cases json,steady --size 1000 --warm-up 0 --seconds 2",
     "lookups": "--messages 2000 --rounds 1",

@@ -1,6 +1,7 @@
 """`sync --snapshot` with a real MySQL and a real Canal."""
 
 import json
+import re
 import time
 from contextlib import ExitStack, suppress
 from operator import itemgetter
@@ -135,6 +136,33 @@ def test_loaded_values_equal_those_of_canal(shop, cluster, spark, commitlake, tm
             secret.encode()
             not in stored + repr((run, refusal, store.sql("SELECT * FROM job_runs").rows.collect())).encode()
         )
+
+
+def test_small_tables_are_loaded_together_without_one_that_fails(shop, cluster, spark, commitlake, tmp_path):
+    store, lake = (
+        Store.create(spark, tmp_path / "store", settings={"maxMessageSize": 20_000}),
+        tmp_path / "lake",
+    )
+    names = [f"t{n}" for n in range(7)]
+    for n, name in enumerate(names):
+        shop.run.sql(f"CREATE TABLE {name} (id INT PRIMARY KEY, c{n} TEXT)")
+        shop.run.sql(*(f"INSERT INTO {name} VALUES ({key}, REPEAT('{n}', 4000))" for key in range(n)))
+    shop.run.sql("UPDATE t6 SET c6 = REPEAT('x', 20000) WHERE id = 1")
+    shop.start_canal()
+    shop.run.sql("INSERT INTO t1 VALUES (9, 'new')")
+    shop.settle()
+    arguments = [*sync_arguments(store, cluster, lake, shop), "--snapshot-connections", 1]
+
+    run = commitlake(*arguments)
+    assert (run.exit_status, run.result["loaded_tables"]) == (1, 6), run
+    assert "shop.t0, shop.t1, shop.t2: reading a snapshot" in run.stderr
+    assert re.search("snapshot of shop.t6: .*a row does not fit a message", run.stderr)
+    assert {shop.difference(lake, name) for name in names[:6]} == {""}
+
+    shop.run.sql("SET sql_log_bin = 0", "DELETE FROM t6 WHERE id = 1", "SET sql_log_bin = 1")
+    assert commitlake(*arguments).result["loaded_tables"] == 1
+    assert (problems(store, lake), shop.difference(lake, "t6")) == ({}, "")
+    assert not list(tmp_path.glob("store/_staging/*"))
 
 
 def test_canal_is_not_blamed_for_a_broker_that_cannot_be_read(shop, cluster, spark, commitlake, tmp_path):

@@ -6,20 +6,22 @@ from itertools import takewhile
 from commitlake.pipelines.engine.spark_internals.jdbc import JdbcConnection
 from commitlake.pipelines.lake.feeds.formats.loads import LoadedTable
 from commitlake.pipelines.lake.feeds.formats.mysql_types import parse_type
+from commitlake.pipelines.lake.targets.feed_directory import TableName
 from commitlake.pipelines.workflows.mysql.catalog import OF_TABLE, quoted
 
 # The limits of one range. Each is one short query, so a load holds back neither ALTER TABLE nor InnoDB's purge for long.
 RANGE_ROWS, RANGE_BYTES = 250_000, 64 * 1024**2
+ALL_KEYS = "TRUE"
 # How to turn the hexadecimal text of a key's value into a literal. Other types do not compare as they sort.
 _TEXT = "_utf8mb4 X'{}'"
 _LITERALS = dict.fromkeys(("text", "date", "datetime", "instant"), _TEXT) | {"binary": "X'{}'"}
 _NUMBERS = ("integer", "decimal")
 
 
-def estimate(connection: JdbcConnection, table: LoadedTable) -> tuple[int, int]:
+def estimate(connection: JdbcConnection, name: TableName) -> tuple[int, int]:
     """Return the table's number of rows according to MySQL's statistics, and the number per range."""
     sql = f"SELECT table_rows AS n, avg_row_length AS size FROM information_schema.tables {OF_TABLE}"
-    found = next(iter(connection.rows(sql, table.database, table.table)), {})
+    found = next(iter(connection.rows(sql, *name)), {})
     row_bytes = max(1, int(found.get("size") or 0))
     return int(found.get("n") or 0), max(1, min(RANGE_ROWS, RANGE_BYTES // row_bytes))
 
@@ -35,7 +37,7 @@ def key_ranges(connection: JdbcConnection, table: LoadedTable, rows: int) -> Ite
     )
     # The outer query converts only the one row.
     select = f"SELECT {', '.join(texts)} FROM (SELECT {', '.join(columns)} FROM {quoted(table.database, table.table)}"
-    remaining = "TRUE"
+    remaining = ALL_KEYS
     while columns and (
         found := connection.rows(
             f"{select} WHERE {remaining} ORDER BY {', '.join(columns)} LIMIT {rows - 1}, 1) AS t"

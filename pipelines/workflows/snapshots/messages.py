@@ -1,8 +1,8 @@
-"""Pack the rows of a MySQL table into the messages that Canal would write for them."""
+"""Pack the rows of MySQL tables into the messages that Canal would write for them."""
 
 import json
-from collections.abc import Iterator
-from functools import partial
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial, reduce
 
 import numpy as np
 import pyarrow as pa
@@ -10,48 +10,55 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.lake.feeds.formats.loads import ROWS_QUEUE, LoadedTable
+from commitlake.pipelines.lake.feeds.formats.loads import ROWS_QUEUE
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
 
 # A message gets rows until it has this size. An erasure searches a message once for each of its rows.
 MESSAGE_BYTES = 32 * 1024
 
 
-def as_messages(texts: DataFrame, table: LoadedTable, load_id: int, limit_bytes: int) -> DataFrame:
-    """Return the input of a put, without a shuffle. `count` is a message's number of rows.
+def as_messages(
+    tables: Sequence[DataFrame], envelopes: Sequence[Mapping[str, object]], limit_bytes: int, tasks: int
+) -> DataFrame:
+    """Return the input of a put, without a shuffle. A message has `count` rows of the table with the index `source`.
 
     Args:
-        texts: The rows, as `read_texts` returns them.
+        tables: The rows, as `read_texts` returns them.
+        envelopes: The other fields of each table's messages.
         limit_bytes: The largest body that the store accepts. A row that needs a larger one fails the query.
+        tasks: The most tasks to use. Each reads one partition at a time, and so has one connection.
     """
-    prefix = json.dumps(table.envelope(load_id), separators=(",", ":"))[:-1] + ',"data":['
-    room = limit_bytes - len(prefix) - len("]}")
-    share = max(1, min(MESSAGE_BYTES, room // 2))
-    objects = texts.select(F.to_json(F.struct("*"), {"ignoreNullFields": "false"}).alias("row"))
-    packed = objects.mapInArrow(partial(_packed, share), "rows string, count int, size int")
+    prefixes = [json.dumps(each, separators=(",", ":"))[:-1] + ',"data":[' for each in envelopes]
+    share = max(1, min(MESSAGE_BYTES, (limit_bytes - max(map(len, prefixes)) - len("]}")) // 2))
+    row = F.to_json(F.struct("*"), {"ignoreNullFields": "false"}).alias("row")
+    objects = reduce(DataFrame.union, (each.select(F.lit(n), row) for n, each in enumerate(tables)))
+    packed = objects.coalesce(tasks).mapInArrow(partial(_packed, share), "source int, rows string, count int")
+    body = F.concat(F.array(*map(F.lit, prefixes))[F.col("source")], F.col("rows"), F.lit("]}"))
     return packed.select(
         F.lit(LOADS_TOPIC).alias("topic"),
         F.lit(ROWS_QUEUE).alias("queue_id"),
+        "source",
         "count",
-        F.concat(F.lit(prefix), _within(F.col("rows"), room), F.lit("]}")).cast("binary").alias("body"),
+        _within(body.cast("binary"), limit_bytes).alias("body"),
     )
 
 
-def _within(rows: Column, room: int) -> Column:
+def _within(body: Column, limit_bytes: int) -> Column:
     reason = "a row does not fit a message. Raise the store's maxMessageSize with `commitlake settings`"
-    return F.when(F.col("size") > room, F.raise_error(F.lit(reason))).otherwise(rows)
+    return F.when(F.length(body) > limit_bytes, F.raise_error(F.lit(reason))).otherwise(body)
 
 
 def _packed(share: int, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """Join adjacent rows with commas. Spark's own functions could do that only with a shuffle."""
+    """Join a table's adjacent rows with commas. Spark's own functions could do that only with a shuffle."""
     for batch in batches:
-        rows = batch.column(0)
+        sources, rows = batch.column(0).to_numpy(), batch.column(1)
         starts = message_starts(pc.binary_length(rows).to_numpy().astype(np.int64) + 1, share)
+        starts = np.union1d(starts, np.flatnonzero(np.diff(sources)) + 1)
         joined = pc.binary_join(
             pa.ListArray.from_arrays(pa.array(starts, pa.int32()), rows), pa.scalar(",", rows.type)
         )
-        counts, sizes = pa.array(np.diff(starts), pa.int32()), pc.binary_length(joined).cast(pa.int32())
-        yield pa.RecordBatch.from_arrays([joined, counts, sizes], ["rows", "count", "size"])
+        firsts, counts = pa.array(sources[starts[:-1]]), pa.array(np.diff(starts), pa.int32())
+        yield pa.RecordBatch.from_arrays([firsts, joined, counts], ["source", "rows", "count"])
 
 
 def message_starts(sizes: np.ndarray, share: int) -> np.ndarray:

@@ -3,11 +3,11 @@
 import math
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import takewhile
 
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.formatting import duration, listed, plural
@@ -26,7 +26,7 @@ from commitlake.pipelines.messaging.consume.options import expect_number
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_make_topics, read_topics
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
-from commitlake.pipelines.workflows.backoff import Backoff
+from commitlake.pipelines.workflows.backoff import Backoff, Failure
 from commitlake.pipelines.workflows.mysql.catalog import describe, garbled_label_column
 from commitlake.pipelines.workflows.mysql.risks import ServerRisks, TableRisks
 from commitlake.pipelines.workflows.mysql.source import MysqlSource, connected, query_errors
@@ -39,7 +39,8 @@ from commitlake.pipelines.workflows.snapshots.choice import (
     next_load_ms,
     tables_to_load,
 )
-from commitlake.pipelines.workflows.snapshots.loading import Loader
+from commitlake.pipelines.workflows.snapshots.groups import grouped, share_of_range
+from commitlake.pipelines.workflows.snapshots.loading import Loader, TableLoad
 from commitlake.pipelines.workflows.snapshots.watching import RECHECK_SECONDS, DatabaseWatch
 from commitlake.schemas import ERASURES
 
@@ -129,7 +130,7 @@ class Snapshots:
         return self._backoff.errors
 
     def run(self, lacks_canal_topic: bool, has_caught_up: bool = True) -> SnapshotResult | None:
-        """Load the tables that need it, one after the other. If none does, it connects only once in RECHECK_SECONDS.
+        """Load the tables that need it. If none does, it connects only once in RECHECK_SECONDS.
 
         Args:
             has_caught_up: Whether the store has all that the cluster had in this round.
@@ -227,15 +228,20 @@ class Snapshots:
         )
         with connected(context.spark, watch.source) as (connection, secured):
             loader = Loader(context, connection, secured, self._connections, self.appending, ids[-1])
-            for name in takewhile(lambda _: not self.is_ending, names):
+            found = {name: _problems(state, definition, name) for name in names}
+            groups = deque(self._groups(loader, names))
+            while groups and not self.is_ending:
                 if time.monotonic() - since > _BARRIER_SECONDS:
                     barrier = self._log_end()
                     await_visibility(connection.rows)
                     since = time.monotonic()
+                group = groups.popleft()
                 load = partial(
-                    self._load, loader, name, barrier, _problems(state, definition, name), watch.risks
+                    self._load, loader, {name: found[name] for name in group}, barrier, watch.risks
                 )
-                loaded += bool(self._backoff.attempt(_name_of(name), load))
+                count, again = self._attempt(group, load)
+                loaded += count
+                groups.extendleft(reversed(again))
             if loaded and not can_read_lag(connection.rows):
                 context.warn_once(
                     f"MySQL at {secured.host} shows no sign of being a replica, but the account may not check that, and a "
@@ -243,14 +249,62 @@ class Snapshots:
                 )
         return loaded
 
+    def _attempt(self, group: list[TableName], load: Callable[[], int]) -> tuple[int, list[list[TableName]]]:
+        """Return the number of loaded tables, and the groups to try instead. Halving isolates a table that fails."""
+        name, half = _name_of(group[0]), len(group) // 2
+        outcome = self._backoff.guard(name, load)()
+        if isinstance(outcome, Failure) and half and outcome.error.code != "COMMIT_CONFLICT":
+            self._context.info(f"{len(group)} tables are read again in two groups: {outcome.error}")
+            return 0, [group[:half], group[half:]]
+        self._backoff.record(name, outcome)
+        return 0 if isinstance(outcome, Failure) else outcome, []
+
+    def _groups(self, loader: Loader, names: Sequence[TableName]) -> list[list[TableName]]:
+        """A table that has failed before, or that cannot be counted, is loaded alone and so reports its own error."""
+
+        def share(name: TableName) -> float | None:
+            if len(names) > 1 and _name_of(name) not in self.errors:
+                with suppress(StoreError), query_errors(loader.source):
+                    return share_of_range(loader.connection, name)
+            return None
+
+        return grouped({name: share(name) for name in names})
+
     def _load(
-        self, loader: Loader, name: TableName, barrier: int, found: Sequence[Problem], server: ServerRisks
-    ) -> bool:
-        """Return False if the table does not exist or is refused."""
+        self, loader: Loader, found: Mapping[TableName, Sequence[Problem]], barrier: int, server: ServerRisks
+    ) -> int:
+        """Load the tables that `found` has the problems of, and return how many of them exist and are not refused."""
+        context = self._context
+        loads = [each for name in found if (each := self._plan(loader, name, found[name], server))]
+        if not loads:
+            return 0
+        context.info(f"{listed([each.label for each in loads])}: reading a snapshot")
+        with query_errors(loader.source):
+            counts, self._settled_at = loader.load(loads, barrier)
+        has_erasures = not context.store.snapshot().is_empty(ERASURES)
+        for each, rows in zip(loads, counts, strict=True):
+            earlier = self._unapplied.get(each.table.name)
+            self._unapplied[each.table.name] = Loaded(
+                Offset(self._settled_at),
+                SourceMs(context.now_ms),
+                0 if earlier is None else earlier.repeats + 1,
+            )
+            context.info(f"{each.label}: stored a snapshot of {plural(rows, 'row')}")
+            if rows and has_erasures:
+                context.warn(
+                    f"the snapshot of {each.label} has every row that MySQL has, including those of people whom you erased "
+                    "from the store but not from the database. If there may be any, run that `erase` again"
+                )
+        return len(loads)
+
+    def _plan(
+        self, loader: Loader, name: TableName, found: Sequence[Problem], server: ServerRisks
+    ) -> TableLoad | None:
+        """Return None if the table does not exist or is refused."""
         context, label = self._context, ".".join(name)
         if (whole := describe(loader.connection, name)) is None:
             self._refused[name] = time.monotonic(), found
-            return False
+            return None
         known = stored_plan(name, Target(context.spark, table_uri(self._uri, name)), LOG_START)
         table = as_canal_sends_it(whole, known.state)
         left_out = listed([each for each in whole.columns if each not in table.columns])
@@ -261,24 +315,11 @@ class Snapshots:
                 f"within {duration(1000 * RECHECK_SECONDS)}"
             )
             self._refused[name] = time.monotonic(), found
-            return False
+            return None
         if left_out:
             context.warn_once(f"the snapshot of {label} leaves out {left_out}, as Canal's messages do")
         legacy_text = tuple(server.tables[name].charsets) if name in server.tables else None
-        context.info(f"{label}: reading a snapshot")
-        with query_errors(loader.source):
-            rows, self._settled_at = loader.load(table, whole, barrier, legacy_text)
-        earlier = self._unapplied.get(name)
-        self._unapplied[name] = Loaded(
-            Offset(self._settled_at), SourceMs(context.now_ms), 0 if earlier is None else earlier.repeats + 1
-        )
-        context.info(f"{label}: stored a snapshot of {plural(rows, 'row')}")
-        if rows and not context.store.snapshot().is_empty(ERASURES):
-            context.warn(
-                f"the snapshot of {label} has every row that MySQL has, including those of people whom you erased from the "
-                "store but not from the database. If there may be any, run that `erase` again"
-            )
-        return True
+        return TableLoad(table, whole, legacy_text)
 
     def _log_end(self) -> int:
         return read_log_offsets(self._context.store.snapshot()).next_offset

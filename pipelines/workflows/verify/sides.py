@@ -79,7 +79,7 @@ class Sides:
     def of_source(self, projection: Sequence[str], suspects: Suspects | None = None) -> tuple[DataFrame, int]:
         """Read MySQL now, and keep a projection of its rows on the executors' disks. Also return the number of rows."""
         lookups = None if suspects is None else self._lookups(suspects.keys)
-        expected, per_range = estimate(self.connection, self.table)
+        expected, per_range = estimate(self.connection, self.table.name)
         conditions = key_ranges(self.connection, self.table, per_range) if lookups is None else iter(lookups)
         parts, title = [], f"comparing {self.table.database}.{self.table.table}"
         with self.context.progress(title, (expected or None) if lookups is None else None) as advance:
