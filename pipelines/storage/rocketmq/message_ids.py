@@ -74,7 +74,10 @@ def _v4_hex(host: str) -> str:
 
 
 def _v4_groups_hex(address: str) -> str:
-    return f"array_join(transform(split({address}, '[.]'), part -> lpad(hex(try_cast(part AS INT)), 2, '0')), '')"
+    """Return SQL that encodes a dotted quad as hex. It has no lambda, which Spark would interpret for every message."""
+    parts = (f"substring_index(substring_index({address}, '.', {n}), '.', -1)" for n in range(1, 5))
+    digits = (f"lpad(hex(try_cast({part} AS INT)), 2, '0')" for part in parts)
+    return f"concat_ws('', {', '.join(digits)})"
 
 
 def _v6_hex(host: str) -> str:

@@ -17,8 +17,10 @@ _PIECES = """
            piece -> instr(piece, chr(1)) > 1 AND instr(piece, chr(1)) < length(piece))
 """
 # Matches the usual text, which has only whole pairs, each name once, and nothing that may not be UTF-8.
-_WORD = r"[^\x01\x02\uFFFD]++"
-_PLAIN_PAIRS = rf"(?s)\A(?:({_WORD})\x01{_WORD}(?!.*\x02\1\x01)(?:\x02|\z))++\z"
+# Java runs a greedy repetition of one character faster than a possessive one.
+_WORD = r"(?>[^\x01\x02\uFFFD]+)"
+_NAME_IS_NOT_REPEATED = r"(?=(?:\x02(?!\1\x01)[^\x02]*)*+\z)"
+_PLAIN_PAIRS = rf"\A(?:({_WORD})\x01{_WORD}{_NAME_IS_NOT_REPEATED}(?:\x02|\z))++\z"
 # That match takes quadratic time.
 _MAX_PLAIN_BYTES = 1000
 _NAME = "substring_index({piece}, chr(1), 1)"
@@ -59,7 +61,7 @@ def messages_sql(raw_properties: str | None = None) -> str:
 SELECT
     {_log_columns({"properties": "properties"})}{outer},
     properties['TAGS'] AS tags,
-    coalesce(filter(split(properties['KEYS'], ' '), word -> word <> ''), array()) AS keys,
+    coalesce(array_remove(split(properties['KEYS'], ' '), ''), array()) AS keys,
     {message_id_sql("store_host", "physical_offset")} AS message_id,
     properties['UNIQ_KEY'] AS unique_key,
     {timestamp_sql("store_timestamp")} AS store_time,
