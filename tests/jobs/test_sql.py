@@ -29,6 +29,18 @@ def test_rows_as_json_lines(commitlake, golden_a):
     assert sum(row["n"] for row in rows) == 217
 
 
+def test_json_keeps_microseconds(commitlake, golden_a):
+    times = "TIMESTAMP '2026-03-02 20:15:00.123456Z', TIMESTAMP '2026-03-02 20:15:00Z'"
+    query = f"""SELECT array({times}) AS at, TIMESTAMP_NTZ '2026-03-02 20:15:00.000100' AS local,
+        '2026-03-02T20:15:00.123000Z' AS text"""
+    (line,) = run_sql(commitlake, golden_a, query, "--output", "json").lines
+    assert json.loads(line) == {
+        "at": ["2026-03-02T20:15:00.123456Z", "2026-03-02T20:15:00.000Z"],
+        "local": "2026-03-02T20:15:00.000100",
+        "text": "2026-03-02T20:15:00.123000Z",
+    }
+
+
 def test_rows_as_csv(commitlake, golden_a):
     query = (
         "SELECT topic, x'00ff' AS body, array(1, 2) AS a, null AS nothing FROM topics WHERE topic = 'TxTopic'"

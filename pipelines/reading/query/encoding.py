@@ -3,6 +3,7 @@
 import csv
 import io
 import re
+import uuid
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
@@ -12,14 +13,22 @@ from pyspark.sql import types as T
 
 from commitlake.pipelines.storage.store.sql_text import quoted_name
 from commitlake.pipelines.storage.views.text import base64_text
+from commitlake.pipelines.times import JSON_TIME_FORMATS
 
 _FORMULA = re.compile(r"[\t\r]|\s*[=+@-]")
 
 
 def json_lines(rows: DataFrame) -> Iterator[str]:
     """Yield one JSON object per row, with binary as base64, times in ISO 8601 and explicit nulls."""
-    objects = rows.select(F.to_json(F.struct("*"), {"ignoreNullFields": "false"}))
+    objects = rows.select(_as_json(F.struct("*"), ignoreNullFields="false"))
     return (f"{row[0]}\n" for row in objects.toLocalIterator(prefetchPartitions=True))
+
+
+def _as_json(value: Column, **options: str) -> Column:
+    """Write times to the millisecond, and to the microsecond only if they have any. No pattern of Spark's does that."""
+    mark = uuid.uuid4().hex  # tells the end of a time from text that looks like one
+    formats = {name: each.replace("SSSSSS", f"SSSSSS'{mark}'") for name, each in JSON_TIME_FORMATS.items()}
+    return F.regexp_replace(F.to_json(value, options | formats), f"(?:000)?{mark}", "")
 
 
 @dataclass
@@ -79,5 +88,5 @@ def _as_text(field: T.StructField) -> Column:
     if isinstance(field.dataType, T.BinaryType):
         return base64_text(value)
     if isinstance(field.dataType, T.ArrayType | T.MapType | T.StructType | T.VariantType):
-        return F.to_json(value)
+        return _as_json(value)
     return value.cast("string")
