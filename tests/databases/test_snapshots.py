@@ -156,7 +156,8 @@ def test_small_tables_are_loaded_together_without_one_that_fails(shop, cluster, 
     run = commitlake(*arguments)
     assert (run.exit_status, run.result["loaded_tables"]) == (1, 6), run
     assert "shop.t0, shop.t1, shop.t2: reading a snapshot" in run.stderr
-    assert re.search("snapshot of shop.t6: .*a row does not fit a message", run.stderr)
+    assert re.search("snapshot of shop.t6: A row needs .* set maxMessageSize=32768`", run.stderr)
+    assert run.result["error_code"] == "RECORD_TOO_LARGE"
     assert {shop.difference(lake, name) for name in names[:6]} == {""}
 
     shop.run.sql("SET sql_log_bin = 0", "DELETE FROM t6 WHERE id = 1", "SET sql_log_bin = 1")

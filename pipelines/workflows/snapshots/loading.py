@@ -30,7 +30,7 @@ from commitlake.pipelines.workflows.mysql.catalog import describe
 from commitlake.pipelines.workflows.mysql.ranges import ALL_KEYS, count_rows, estimate, key_ranges
 from commitlake.pipelines.workflows.mysql.reading import read_texts
 from commitlake.pipelines.workflows.mysql.source import MysqlSource
-from commitlake.pipelines.workflows.snapshots.messages import as_messages
+from commitlake.pipelines.workflows.snapshots.messages import as_messages, size_errors
 from commitlake.pipelines.workflows.snapshots.staging import STAGED, Staging, staging
 
 T = TypeVar("T")
@@ -173,7 +173,8 @@ class Loader:
         envelopes = [each.table.envelope(each.id) for each in loads]
         messages = as_messages(texts, envelopes, limit_bytes, self.connections)
         sums = (F.expr(f"sum(IF(source = {n}, count, 0)) AS rows{n}") for n in range(len(loads)))
-        listing = staged.add(messages.observe(counted, *sums).drop("source", "count"))
+        with size_errors(self.context.store.uri, limit_bytes):
+            listing = staged.add(messages.observe(counted, *sums).drop("source", "count"))
         found = counted.get
         return listing, [found[f"rows{n}"] or 0 for n in range(len(loads))]
 

@@ -1,7 +1,9 @@
 """Pack the rows of MySQL tables into the messages that Canal would write for them."""
 
 import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial, reduce
 
 import numpy as np
@@ -10,11 +12,13 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.errors import Command, StoreError, describe_failure
 from commitlake.pipelines.lake.feeds.formats.loads import ROWS_QUEUE
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
 
 # A message gets rows until it has this size. An erasure searches a message once for each of its rows.
 MESSAGE_BYTES = 32 * 1024
+_TOO_LARGE = "bytes in the message of a row: "
 
 
 def as_messages(
@@ -44,8 +48,25 @@ def as_messages(
 
 
 def _within(body: Column, limit_bytes: int) -> Column:
-    reason = "a row does not fit a message. Raise the store's maxMessageSize with `commitlake settings`"
-    return F.when(F.length(body) > limit_bytes, F.raise_error(F.lit(reason))).otherwise(body)
+    reason = F.concat(F.lit(_TOO_LARGE), F.length(body).cast("string"))
+    return F.when(F.length(body) > limit_bytes, F.raise_error(reason)).otherwise(body)
+
+
+@contextmanager
+def size_errors(store_uri: str, limit_bytes: int) -> Iterator[None]:
+    """Turn the failure of a query of `as_messages` at too large a row into a StoreError."""
+    try:
+        yield
+    except Exception as failure:
+        if (found := re.search(f"{_TOO_LARGE}([0-9]+)", describe_failure(failure))) is None:
+            raise
+        size = int(found[1])
+        remedy = Command.of("settings", store_uri, "set", f"maxMessageSize={1 << size.bit_length()}")
+        raise StoreError(
+            f"A row needs a message of {size:,} bytes, but the store accepts at most {limit_bytes:,}. Run {remedy}.",
+            code="RECORD_TOO_LARGE",
+            remedy=remedy,
+        ) from None
 
 
 def _packed(share: int, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:

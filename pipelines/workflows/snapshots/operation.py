@@ -254,7 +254,9 @@ class Snapshots:
         name, half = _name_of(group[0]), len(group) // 2
         outcome = self._backoff.guard(name, load)()
         if isinstance(outcome, Failure) and half and outcome.error.code != "COMMIT_CONFLICT":
-            self._context.info(f"{len(group)} tables are read again in two groups: {outcome.error}")
+            self._context.info(
+                f"a group of small tables is divided and read again, after an error: {outcome.error}"
+            )
             return 0, [group[:half], group[half:]]
         self._backoff.record(name, outcome)
         return 0 if isinstance(outcome, Failure) else outcome, []
