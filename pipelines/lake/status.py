@@ -32,8 +32,8 @@ class TargetStatus:
         problem: Why its position is unknown, if it is.
         is_feed: Whether `uri` is the directory of a change feed.
         table_problems: Why tables of that feed may differ from their sources. Only its first topic has them.
-        proofs: The name of each table of that feed that has a proof, its time, and the period of its scheduled
-            comparisons, if any. Only its first topic has them.
+        proofs: The name of each table of that feed, the time of its last proof, and the period of its scheduled
+            comparisons. Either can be None. Only its first topic has them.
     """
 
     uri: str
@@ -43,7 +43,7 @@ class TargetStatus:
     problem: str | None = None
     is_feed: bool = False
     table_problems: tuple[TableProblems, ...] = ()
-    proofs: tuple[tuple[str, int, int | None], ...] = ()
+    proofs: tuple[tuple[str, int | None, int | None], ...] = ()
 
 
 def target_statuses(snapshot: Snapshot) -> list[TargetStatus]:
@@ -99,8 +99,8 @@ def _status(snapshot: Snapshot, registration: Registration) -> TargetStatus | No
     described = table_problems(state, target.definition, FeedLocation(snapshot.store.uri, uri))
     needed = 0 if state.awaits_replay else state.needed_from(offset)  # a replay reads the whole log
     proofs = tuple(
-        (".".join(name), state.proved_ms[name], state.periods_ms.get(name))
+        (".".join(name), state.proved_ms.get(name), state.periods_ms.get(name))
         for name in listed_tables(state, target.definition)
-        if name in state.proved_ms and not state.tables[name].is_dropped
+        if not state.tables[name].is_dropped
     )
     return TargetStatus(uri, topic, True, needed, is_feed=True, table_problems=described, proofs=proofs)

@@ -27,7 +27,8 @@ TIMED = canal_rows("INSERT", [{"id": "1", "at": "2026-01-01 00:00:00"}], table="
 def prove(spark, feed, proofs):
     def record(change):
         state, target = FeedState.of(change.target), change.target
-        state.proved_ms |= proofs
+        state.proved_ms |= {name: time_ms for name, time_ms in proofs.items() if time_ms is not None}
+        state.periods_ms |= dict.fromkeys(proofs, 3_600_000)
         change.define(target.definition, target.owner, target.rows.schema, {FEED_PROPERTY: state.to_json()})
         change.commit()
 
@@ -43,6 +44,13 @@ def test_tables_have_status_rows_lag_and_proof(harness, spark, tmp_path):
     feed.put({"id": 1}, topic="Orders")
     feed.refresh(deletion_vectors=True)
     store.materialize("Orders", to=tmp_path / "Orders")
+    prove(spark, feed, {("shop", "t"): None})
+    periods = {
+        (name, labels[1]): value
+        for (name, *labels), value in samples(store.metrics().text).items()
+        if "feed_table" in name
+    }
+    assert periods == {("feed_table_verify_period_seconds", "shop.t"): 3600}
     prove(spark, feed, {("shop", "t"): START_MS, ("shop", "gone"): START_MS})
     feed.put(person("DELETE", (2, "bob")), canal_ddl("DROP TABLE gone", "gone"))
     feed.refresh()

@@ -87,13 +87,15 @@ groups:
 
       # Only sync --verify-every gives a table a period, so a single run of verify causes no alert.
       - alert: CommitlakeFeedTableUnproved
-        expr: time() - commitlake_feed_table_last_proof_timestamp_seconds - commitlake_feed_table_verify_period_seconds > 604800
+        expr: >-
+          time() - commitlake_feed_table_last_proof_timestamp_seconds - commitlake_feed_table_verify_period_seconds > 604800
+          or (commitlake_feed_table_verify_period_seconds unless commitlake_feed_table_last_proof_timestamp_seconds)
         for: 15m
         labels:
           severity: warning
         annotations:
           summary: >-
-            The table {{ $labels.table }} in {{ $labels.target }} was due to be proved over a week ago.
+            The table {{ $labels.table }} in {{ $labels.target }} has no proof, or its next one is a week overdue.
             Check that sync still runs with --verify-every, and run commitlake verify for the cause.
 
       # The count cannot be used: a loss usually follows an outage, so there is no earlier sample to compare it with.

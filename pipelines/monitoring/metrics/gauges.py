@@ -32,7 +32,7 @@ GAUGES: Mapping[str, tuple[str, tuple[str, ...]]] = {
         ("target", "table"),
     ),
     "feed_table_verify_period_seconds": (
-        "The period with which sync compares a proved table with its database. Absent if it never has.",
+        "The period with which sync compares a table with its database. Absent if it never has.",
         ("target", "table"),
     ),
     "archive_lost_messages": (
@@ -105,7 +105,8 @@ def _samples(store: StoreReadings) -> Iterator[tuple]:
             yield "archive_last_loss_timestamp_seconds", topic, noticed_ms / 1000
     yield from (("feed_table_problems", *row) for row in store.feed_tables)
     for uri, table, proved_ms, period_ms in store.proofs:
-        yield "feed_table_last_proof_timestamp_seconds", uri, table, proved_ms / 1000
+        if proved_ms is not None:
+            yield "feed_table_last_proof_timestamp_seconds", uri, table, proved_ms / 1000
         if period_ms is not None:
             yield "feed_table_verify_period_seconds", uri, table, period_ms / 1000
     for job, status, ended in store.jobs:

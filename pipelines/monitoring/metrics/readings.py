@@ -59,7 +59,7 @@ class StoreReadings:
         erasures: The number of incomplete erasures, and the time at which the oldest was requested.
         archive_losses: Rows of (topic, number of messages lost upstream, the time when that was last noticed or None).
         feed_tables: Rows of (feed's URI, table, status, number of problems) for the tables that have any.
-        proofs: Rows of (feed's URI, table, time of its last proof, period or None) for the tables that have one.
+        proofs: Rows of (feed's URI, table, time of its last proof or None, period or None).
     """
 
     read_ms: int
@@ -75,7 +75,7 @@ class StoreReadings:
     erasures: Backlog = Backlog()
     archive_losses: Sequence[tuple] = ()
     feed_tables: Sequence[tuple] = ()
-    proofs: Sequence[tuple[str, str, int, int | None]] = ()
+    proofs: Sequence[tuple[str, str, int | None, int | None]] = ()
 
 
 def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:

@@ -81,6 +81,9 @@ def test_alerts_fire_only_for_an_unhealthy_store(promtool, rules, tmp_path):
     cases = [case({"a": HEALTHY}, ()), case({"a": FAILING}, alerts - absent), case({}, absent)]
     once = replace(FAILING, proofs=[("/lake/canal", "shop.orders", -90 * 86_400_000, None)])
     cases.append(case({"a": once}, alerts - absent - {"CommitlakeFeedTableUnproved"}))
+    for period_ms, firing in ((None, ()), (86_400_000, ["CommitlakeFeedTableUnproved"])):
+        never = replace(HEALTHY, proofs=[*HEALTHY.proofs, ("/lake/canal", "shop.carts", None, period_ms)])
+        cases.append(case({"a": never}, firing))
     (tmp_path / "cases.json").write_text(json.dumps({"rule_files": [str(rules)], "tests": cases}))
     checked = promtool("test", "rules", tmp_path / "cases.json")
     assert checked.returncode == 0, checked
