@@ -167,13 +167,14 @@ class Loader:
     ) -> _Part:
         """Read the same ranges of each table."""
         settings, counted = self.context.store.settings, Observation()
-        limit_bytes = min(settings["maxMessageSize"], settings.segment_bytes - _RECORD_BYTES)
+        segment_limit_bytes = settings.segment_bytes - _RECORD_BYTES
+        limit_bytes = min(settings["maxMessageSize"], segment_limit_bytes)
         make_active(spark)
         texts = [read_texts(spark, self.source, each.table, ranges) for each in loads]
         envelopes = [each.table.envelope(each.id) for each in loads]
         messages = as_messages(texts, envelopes, limit_bytes, self.connections)
         sums = (F.expr(f"sum(IF(source = {n}, count, 0)) AS rows{n}") for n in range(len(loads)))
-        with size_errors(self.context.store.uri, limit_bytes):
+        with size_errors(self.context.store.uri, limit_bytes, segment_limit_bytes):
             listing = staged.add(messages.observe(counted, *sums).drop("source", "count"))
         found = counted.get
         return listing, [found[f"rows{n}"] or 0 for n in range(len(loads))]

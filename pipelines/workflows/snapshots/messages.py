@@ -53,14 +53,23 @@ def _within(body: Column, limit_bytes: int) -> Column:
 
 
 @contextmanager
-def size_errors(store_uri: str, limit_bytes: int) -> Iterator[None]:
-    """Turn the failure of a query of `as_messages` at too large a row into a StoreError."""
+def size_errors(store_uri: str, limit_bytes: int, segment_limit_bytes: int) -> Iterator[None]:
+    """Turn the failure of a query of `as_messages` at too large a row into a StoreError.
+
+    Args:
+        segment_limit_bytes: The largest body that fits a segment of the log. No setting raises it.
+    """
     try:
         yield
     except Exception as failure:
         if (found := re.search(f"{_TOO_LARGE}([0-9]+)", describe_failure(failure))) is None:
             raise
-        size = int(found[1])
+        if (size := int(found[1])) > segment_limit_bytes:
+            raise StoreError(
+                f"A row needs a message of {size:,} bytes, but this store's segments hold at most {segment_limit_bytes:,}. "
+                "Leave the table out with --tables, or create a store with a larger mappedFileSizeCommitLog.",
+                code="RECORD_TOO_LARGE",
+            ) from None
         remedy = Command.of("settings", store_uri, "set", f"maxMessageSize={1 << size.bit_length()}")
         raise StoreError(
             f"A row needs a message of {size:,} bytes, but the store accepts at most {limit_bytes:,}. Run {remedy}.",

@@ -312,9 +312,9 @@ class Snapshots:
         left_out = listed([each for each in whole.columns if each not in table.columns])
         has_partial_images = lacks_columns(server, server.tables.get(name, TableRisks()))
         if (refusal := _refusal(loader, table, whole, known, found, has_partial_images)) is not None:
+            when = f"within {duration(1000 * RECHECK_SECONDS)}" if self.is_repeating else "by the next run"
             context.warn_once(
-                f"{label} is not loaded, so it gets only Canal's changes and is inexact: {refusal}. It is checked again "
-                f"within {duration(1000 * RECHECK_SECONDS)}"
+                f"{label} is not loaded, so it gets only Canal's changes and is inexact: {refusal}. It is checked again {when}"
             )
             self._refused[name] = time.monotonic(), found
             return None

@@ -26,6 +26,7 @@ from commitlake.pipelines.workflows.snapshots.choice import (
     tables_to_load,
 )
 from commitlake.pipelines.workflows.snapshots.loading import read_completely
+from commitlake.pipelines.workflows.snapshots.messages import size_errors
 
 FEED = Definition(f"Binlog,{LOADS_TOPIC}", changes="canal", tables=("!*.left_out",))
 
@@ -121,3 +122,12 @@ def test_read_that_a_limit_shortens_fails():
     with pytest.raises(StoreError) as raised:
         read(1500, [1000, 1000], [1500, 1501])
     assert raised.value.code == "DATABASE_QUERY_FAILED"
+
+
+@pytest.mark.parametrize(
+    ("size", "advice"), [(5000, "set maxMessageSize=8192`"), (9000, "larger mappedFileSizeCommitLog")]
+)
+def test_large_row_names_the_limit_that_it_exceeds(size, advice):
+    with pytest.raises(StoreError, match=advice) as rejection, size_errors("store", 4096, 8000):
+        raise RuntimeError(f"bytes in the message of a row: {size}")
+    assert (rejection.value.code, rejection.value.remedy is None) == ("RECORD_TOO_LARGE", size > 8000)
