@@ -9,6 +9,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.errors import Command, StoreError
 from commitlake.pipelines.lake.feeds.feed_log import FeedLog, replay_plan
 from commitlake.pipelines.lake.feeds.known_formats import FORMATS
+from commitlake.pipelines.lake.feeds.loaded_messages import loaded_messages
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, Round, is_selected
 from commitlake.pipelines.lake.feeds.model.plan import TablePlan
 from commitlake.pipelines.lake.feeds.model.units import LOG_START
@@ -96,26 +97,22 @@ def _compare(
                 log.has_all_of(stored[each].state) for each in related
             )
             plans[name] = TablePlan() if is_whole else replay_plan(plan, tables[name], log, None)
-        for name, plan in plan_round(events, plans, definition.changes).items():
-            if name not in chosen:
-                continue
-            rows = chosen[name].rows
-            found = rows.select(OFFSET, F.lit(0).alias("expected"), F.lit(1).alias("found"))
-            if (
-                changes := changes_of(
-                    survey.messages_for(plan.rows, survey.parsed.sparkSession), plan, definition
-                )
-            ) is not None:
-                kept = merged(
-                    changes,
-                    None if plan.base is None else as_current(rows, plan),
-                    plan,
-                    FORMATS[definition.changes].change_order,
-                ).where("is_kept")
-                found = found.union(kept.select("offset", F.lit(1), F.lit(0)))
-            counts = found.where(F.col(OFFSET) >= plan.start).groupBy(OFFSET).sum("expected", "found")
-            # Erasing a row's last change also removes the row, although an earlier change remains.
-            differs = "expected < found" if log.has_erasures else "expected != found"
-            yield TableComparison(
-                chosen[name].uri, counts.toDF(OFFSET, "expected", "found").where(differs).localCheckpoint()
-            )
+        planned = plan_round(events, plans, definition.changes)
+        compared = {name: plan for name, plan in planned.items() if name in chosen}
+        rows = (each for plan in compared.values() for each in plan.rows)
+        with loaded_messages(log.snapshot, spark, rows) as loaded:
+            for name, plan in compared.items():
+                messages = survey.messages_for(plan.rows, survey.parsed.sparkSession, loaded)
+                yield TableComparison(chosen[name].uri, _differences(log, messages, plan, chosen[name].rows))
+
+
+def _differences(log: FeedLog, messages: DataFrame, plan: TablePlan, rows: DataFrame) -> DataFrame:
+    found = rows.select(OFFSET, F.lit(0).alias("expected"), F.lit(1).alias("found"))
+    if (changes := changes_of(messages, plan, log.definition)) is not None:
+        current = None if plan.base is None else as_current(rows, plan)
+        kept = merged(changes, current, plan, FORMATS[log.definition.changes].change_order).where("is_kept")
+        found = found.union(kept.select("offset", F.lit(1), F.lit(0)))
+    counts = found.where(F.col(OFFSET) >= plan.start).groupBy(OFFSET).sum("expected", "found")
+    # Erasing a row's last change also removes the row, although an earlier change remains.
+    differs = "expected < found" if log.has_erasures else "expected != found"
+    return counts.toDF(OFFSET, "expected", "found").where(differs).localCheckpoint()

@@ -59,10 +59,9 @@ class Survey:
     snapshot: Snapshot
 
     def messages_for(
-        self, rows: Sequence[RowEvent], spark: SparkSession, loaded: LoadedMessages | None = None
+        self, rows: Sequence[RowEvent], spark: SparkSession, loaded: LoadedMessages
     ) -> DataFrame:
         """Return parsed messages that include those of these events. The rows of a load are read only now."""
-        loaded = loaded or LoadedMessages(self.snapshot)
         frames = [loaded.of(each, spark) for each in rows if each.load is not None]
         if not frames or len(frames) < len(rows):
             frames.insert(0, self.parsed if spark is self.parsed.sparkSession else moved(self.parsed, spark))
