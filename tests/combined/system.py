@@ -207,7 +207,13 @@ class System:
         )
 
     def feed(self, step: steps.RefreshFeed) -> None:
-        self._materialize(FEED, rebuild=step.rebuild, reload=f"*.{VISITS}" if step.reload else None)
+        reload, cancel = (f"*.{VISITS}" if is_given else None for is_given in (step.reload, step.cancel))
+        try:
+            self._materialize(FEED, rebuild=step.rebuild, reload=reload, cancel_reload=cancel)
+        except StoreError as rejection:
+            if not (self.report.was_killed and str(rejection).startswith("--cancel-reload")):
+                raise
+            self._materialize(FEED, rebuild=step.rebuild)  # the killed attempt has withdrawn the request
 
     def take_over(self, step: steps.TakeOver) -> None:
         store = self.model.master

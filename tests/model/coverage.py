@@ -52,6 +52,7 @@ SITUATIONS = {
     "a rebuild of the Canal feed keeps rows of expired messages",
     "a Canal feed follows a truncation",
     "a Canal feed that awaits a reload follows another log",
+    "a request for a reload is withdrawn",
     "a Canal feed from another log keeps rows of messages that expired before their segment",
     "an inferred schema gains a field",
     "an inferred schema widens amount",

@@ -112,18 +112,24 @@ class RefreshUpsert(Refresh):
 
 @dataclass(frozen=True)
 class RefreshFeed(Refresh):
-    """With `reload`, it also requests a reload of VISITS. The model has no MySQL to load from, so the request stays."""
+    """With `reload`, it also requests a reload of VISITS. There is no MySQL to load from, so only `cancel` ends that."""
 
     name, reads, writes = FEED, {"binlog", "erasures"}, {FEED}
     reload: bool = False
+    cancel: bool = False
 
     @classmethod
     def choose(cls, model, chance):
         step = super().choose(model, chance) if FEED in model.targets else None
-        return step and replace(step, reload=len(model.master.log) % 2 == 0)
+        length = len(model.master.log)
+        if step and model.targets[FEED].awaits_reload and length % 3 == 0:
+            return replace(step, cancel=True)
+        return step and replace(step, reload=length % 2 == 0)
 
     def apply(self, model, observed):
-        model.targets[FEED].awaits_reload |= self.reload
+        feed = model.targets[FEED]
+        feed.awaits_reload = self.reload or (feed.awaits_reload and not self.cancel)
+        model.note("a request for a reload is withdrawn", self.cancel)
         super().apply(model, observed)
 
 
