@@ -100,6 +100,7 @@ def test_small_loads_that_share_a_barrier_keep_their_rows_apart(harness):
             [(1, text), (2, "y")],
             [],
         ]
+    assert differences(feed) == [0, 0, 0]
 
 
 @pytest.mark.parametrize("refreshes_between", [False, True])
