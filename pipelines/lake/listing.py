@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from commitlake.pipelines.errors import Command, describe_failure, with_period
-from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model import problems, table_status
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState
 from commitlake.pipelines.lake.names import FoundTable, OpenFeed, named_tables
 from commitlake.pipelines.lake.status import TargetStatus, backlogs, resumes_at
@@ -131,17 +131,19 @@ def _inspect_feed_table(
     if not feed.target.belongs_to(store_uri):
         return None
     entry, directory = state.tables[found.source], found.registration.uri
-    own = problems.problems_of(state, found.source, definition)
+    own = table_status.problems_of(state, found.source, definition)
     # Until Canal mentions a table that was loaded, any of its topics may be the table's.
     topics = _shown(entry.topics) or table.topics
     table = replace(
         table,
         topics=topics,
-        status=problems.status_of(entry, own),
+        status=table_status.status_of(entry, own),
         proved_ms=state.proved_ms.get(found.source),
     )
     if own:
-        text = problems.explain(state, found.source, definition, problems.FeedLocation(store_uri, directory))
+        text = table_status.explain(
+            state, found.source, definition, table_status.FeedLocation(store_uri, directory)
+        )
         table = replace(table, code=problems.CAUSES[own[0].kind].code, problem=text)
     if entry.is_written:
         table = _with_contents(

@@ -10,7 +10,7 @@ from pyspark.sql import SparkSession
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.lake.catalog import catalog_names, directory_names, in_naming_order
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState
-from commitlake.pipelines.lake.feeds.model.problems import listed_tables
+from commitlake.pipelines.lake.feeds.model.table_status import listed_tables
 from commitlake.pipelines.lake.targets.feed_directory import open_feed, state_uri, table_uri
 from commitlake.pipelines.lake.targets.registry import Registration, own_registrations
 from commitlake.pipelines.lake.targets.target import Target

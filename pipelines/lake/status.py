@@ -7,7 +7,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import describe_failure
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState
-from commitlake.pipelines.lake.feeds.model.problems import (
+from commitlake.pipelines.lake.feeds.model.table_status import (
     FeedLocation,
     TableProblems,
     listed_tables,

@@ -10,7 +10,7 @@ from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.lake.feeds.formats.sources import unmatched_warnings
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, TableEntry
 from commitlake.pipelines.lake.feeds.model.notices import new_problem_warnings
-from commitlake.pipelines.lake.feeds.model.problems import FeedLocation, problems_of
+from commitlake.pipelines.lake.feeds.model.table_status import FeedLocation, problems_of
 from commitlake.pipelines.lake.feeds.results import RefreshTotals, feed_result
 from commitlake.pipelines.lake.targets.columns import RESERVED, portable_schema
 from commitlake.pipelines.lake.targets.definition import Definition

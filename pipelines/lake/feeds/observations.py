@@ -6,7 +6,7 @@ from functools import partial
 from pyspark.sql import types as t
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model import problems, table_status
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, Problem, is_selected
 from commitlake.pipelines.lake.feeds.model.notices import (
     new_problem_warnings,
@@ -55,7 +55,7 @@ def edit_state(context: JobContext, uri: str, edit: StateEdit, warns: bool = Tru
         return feed.definition, before, state
 
     definition, before, state = change_target(context.spark, state_uri(uri), apply)
-    at = problems.FeedLocation(context.store.uri, uri)
+    at = table_status.FeedLocation(context.store.uri, uri)
     for warning in new_problem_warnings(before, state, definition, at) if warns else ():
         context.warn_once(warning)
     return state
@@ -99,7 +99,7 @@ def request_reload(definition: Definition, patterns: Sequence[str], state: FeedS
         if not any(is_selected(name, [pattern]) for name in selected):
             raise BadInput(
                 f"--reload has {pattern!r}; expected a pattern for DATABASE.TABLE that matches one of the feed's tables: "
-                f"{problems.labels(selected) or 'it has none'}.",
+                f"{table_status.labels(selected) or 'it has none'}.",
                 code="INVALID_OPTION",
             )
     for name in (each for each in selected if is_selected(each, patterns)):
@@ -117,14 +117,14 @@ def cancel_reload(patterns: Sequence[str], state: FeedState, _: Offset) -> None:
         for name in sorted(state.observed)
         if (
             requests := [
-                each for each in problems.observed_problems(state, name) if each.kind == problems.RELOAD
+                each for each in table_status.observed_problems(state, name) if each.kind == problems.RELOAD
             ]
         )
     }
     if not patterns or not (chosen := [name for name in waiting if is_selected(name, patterns)]):
         raise BadInput(
             f"--cancel-reload is {','.join(patterns)!r}; expected a pattern that matches a table whose reload was "
-            f"requested: {problems.labels([*waiting]) or 'the feed has none'}.",
+            f"requested: {table_status.labels([*waiting]) or 'the feed has none'}.",
             code="INVALID_OPTION",
         )
     for name in chosen:

@@ -10,7 +10,7 @@ from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.errors import CommitConflictError, describe_failure
 from commitlake.pipelines.lake.feeds.feed_log import FeedLog, round_starts
 from commitlake.pipelines.lake.feeds.formats.sources import unmatched_warnings
-from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model import problems, table_status
 from commitlake.pipelines.lake.feeds.model.events import RowEvent
 from commitlake.pipelines.lake.feeds.model.feed_state import (
     FeedState,
@@ -357,7 +357,7 @@ def _reconfigure(
     context.wrote = True
     if definition.tables != stored.tables and (left_out := _left_out(state, definition)):
         context.warn(
-            f"{problems.labels(left_out)}: not in --tables, so the tables keep their rows but get no more changes"
+            f"{table_status.labels(left_out)}: not in --tables, so the tables keep their rows but get no more changes"
         )
     return True
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 
 from commitlake.pipelines.errors import StoreError, describe_failure
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model import problems, table_status
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState, Problem, is_selected
 from commitlake.pipelines.lake.feeds.model.notices import (
     awaits_load,
@@ -40,7 +40,7 @@ def feed_result(
     offset: int,
 ) -> MaterializeResult:
     """List each table with its status, and warn about the problems that are new."""
-    tables, errors, at = [], [], problems.FeedLocation(context.store.uri, uri)
+    tables, errors, at = [], [], table_status.FeedLocation(context.store.uri, uri)
     for warning in new_problem_warnings(before, state, definition, at):
         # A check of the server may have recorded and announced it during the refresh.
         context.warn_once(warning)
@@ -48,15 +48,15 @@ def feed_result(
         context.warn(warning)
     if definition.tables and not any(is_selected(name, definition.tables) for name in state.tables):
         context.warn_once(f"no table of {uri} matches --tables {','.join(definition.tables)!r} yet")
-    affected = problems.problems_by_table(state, definition)
-    for name in problems.listed_tables(state, definition):
+    affected = table_status.problems_by_table(state, definition)
+    for name in table_status.listed_tables(state, definition):
         entry, found = state.tables[name], affected.get(name, [])
-        table = FeedTable(".".join(name), table_uri(uri, name), problems.status_of(entry, found))
+        table = FeedTable(".".join(name), table_uri(uri, name), table_status.status_of(entry, found))
         table = replace(table, written=totals.written[name], deleted=totals.deleted[name])
         if found:
-            text = problems.describe(found, definition.changes, at, [name])
+            text = table_status.describe(found, definition.changes, at, [name])
             table = replace(table, code=problems.CAUSES[found[0].kind].code, problem=text)
-        if entry.stop and problems.is_stopped(entry):
+        if entry.stop and table_status.is_stopped(entry):
             errors.append(_stop_error(context, name, table, entry.stop, at, totals.failures.get(name)))
         tables.append(table)
     for notice in _notices(uri, definition, before, state, totals):
@@ -77,11 +77,11 @@ def _stop_error(
     name: TableName,
     table: FeedTable,
     stop: Problem,
-    at: problems.FeedLocation,
+    at: table_status.FeedLocation,
     failure: Exception | None,
 ) -> StoreError:
-    text = problems.summary([name], True, table.problem or "")
-    error = StoreError(text, code=table.code, remedy=problems.remedy_of(stop, at, [name]))
+    text = table_status.summary([name], True, table.problem or "")
+    error = StoreError(text, code=table.code, remedy=table_status.remedy_of(stop, at, [name]))
     if failure is not None:
         error.__cause__ = failure
         # Only this has the exception's text, which can differ in each attempt.
@@ -92,13 +92,13 @@ def _stop_error(
 def _notices(
     uri: str, definition: Definition, before: FeedState, state: FeedState, totals: RefreshTotals
 ) -> Iterator[str]:
-    earlier, affected = (problems.problems_by_table(each, definition) for each in (before, state))
+    earlier, affected = (table_status.problems_by_table(each, definition) for each in (before, state))
     if solved := [name for name in earlier if not (name in affected or awaits_load(earlier[name]))]:
-        yield f"no problems remain in {problems.labels(solved)}"
+        yield f"no problems remain in {table_status.labels(solved)}"
     new = sorted(name for name in totals.written if name not in before.tables)
     unseen = [name for name in new if not state.tables[name].has_start]
     if unseen and not TRAITS[definition.changes].sends_snapshots and LOADS_TOPIC not in definition.topics:
-        yield f"any rows that predate the feed are missing from {problems.labels(unseen)}; `sync --snapshot` loads them"
+        yield f"any rows that predate the feed are missing from {table_status.labels(unseen)}; `sync --snapshot` loads them"
     if totals.written:
         rows = describe_rows(totals.written.total(), totals.deleted.total())
         yield f"{uri}: {rows} in {plural(len(totals.written), 'table')}"

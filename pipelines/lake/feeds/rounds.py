@@ -16,7 +16,7 @@ from commitlake.pipelines.errors import CommitConflictError, StoreError, describ
 from commitlake.pipelines.lake.feeds.feed_log import FeedLog, can_resume, replay_plan
 from commitlake.pipelines.lake.feeds.late_changes import Search, plan_search, searched
 from commitlake.pipelines.lake.feeds.loaded_messages import LoadedMessages, is_small_load, loaded_messages
-from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model import problems, table_status
 from commitlake.pipelines.lake.feeds.model.events import RowEvent, StatementEvent, UnreadableEvent
 from commitlake.pipelines.lake.feeds.model.feed_state import (
     ROUND,
@@ -74,7 +74,7 @@ class FeedRound:
         self._spark, self._uri, self._log, self._position = spark, uri, log, position
         self._this, self._survey = this, survey
         self._events = resolved(survey.events, state.tables, state.exact_names)
-        self._observed = {name: problems.observed_problems(state, name) for name in state.observed}
+        self._observed = {name: table_status.observed_problems(state, name) for name in state.observed}
         self._changes: dict[TableName, TargetChange] = {}
         self._bases: dict[TableName, Target] = {}
         self._plans: dict[TableName, TablePlan] = {}

@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from commitlake.pipelines.formatting import listed
-from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model import problems, table_status
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState, Problem, is_selected
 from commitlake.pipelines.lake.feeds.model.units import Offset
 from commitlake.pipelines.lake.targets.definition import Definition
@@ -49,7 +49,7 @@ def apply_check(check: DatabaseCheck, definition: Definition, state: FeedState, 
             found = [*_of_settings(check.risks, table, offset), *_of_text(state, name, table, offset)]
             _replace(state, name, [*found, *_of_capture(check, state, name, offset)], offset)
     for name in check.lost_keys:
-        if all(each.kind != problems.NEW_KEY for each in problems.problems_of(state, name, definition)):
+        if all(each.kind != problems.NEW_KEY for each in table_status.problems_of(state, name, definition)):
             state.observe(name, Problem(problems.NEW_KEY, offset))
 
 
@@ -120,7 +120,7 @@ def _of_capture(check: DatabaseCheck, state: FeedState, name: TableName, offset:
         return
     if check.risks.tables[name].cascades:  # those explain such a change, and the table is reported for them
         return
-    kinds = {each.kind for each in problems.observed_problems(state, name)}
+    kinds = {each.kind for each in table_status.observed_problems(state, name)}
     has_changed = check.changed_ms.get(name, 0) > max(entry.loaded.ended_ms, state.proved_ms.get(name, 0))
     if problems.UNCAPTURED in kinds or (has_changed and entry.stop is None and problems.RELOAD not in kinds):
         yield Problem(problems.UNCAPTURED, offset)

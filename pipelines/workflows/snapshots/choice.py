@@ -4,7 +4,7 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from commitlake.pipelines.lake.feeds.formats.loads import LoadedTable
-from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model import problems, table_status
 from commitlake.pipelines.lake.feeds.model.feed_state import (
     FeedState,
     Loaded,
@@ -32,9 +32,12 @@ def tables_to_load(
     def needs_load(name: TableName) -> bool:
         if (entry := feed.tables.get(name)) is None:
             return True
-        found, observed = problems.problems_of(feed, name, definition), problems.observed_problems(feed, name)
+        found, observed = (
+            table_status.problems_of(feed, name, definition),
+            table_status.observed_problems(feed, name),
+        )
         if (
-            problems.is_stopped(entry)
+            table_status.is_stopped(entry)
             or entry.must_replay
             or any(each.kind == problems.MIXED for each in found)
         ):

@@ -15,7 +15,8 @@ from commitlake.pipelines.lake.feeds.formats import sources
 from commitlake.pipelines.lake.feeds.formats.loads import MARKERS_QUEUE, LoadedTable
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState, Loaded, Problem
 from commitlake.pipelines.lake.feeds.model.plan import TablePlan
-from commitlake.pipelines.lake.feeds.model.problems import RELOAD, problems_of
+from commitlake.pipelines.lake.feeds.model.problems import RELOAD
+from commitlake.pipelines.lake.feeds.model.table_status import problems_of
 from commitlake.pipelines.lake.feeds.model.units import LOG_START, Offset, SourceMs
 from commitlake.pipelines.lake.feeds.observations import edit_state
 from commitlake.pipelines.lake.feeds.writing.tables import stored_plan
@@ -314,7 +315,8 @@ class Snapshots:
         if (refusal := _refusal(loader, table, whole, known, found, has_partial_images)) is not None:
             when = f"within {duration(1000 * RECHECK_SECONDS)}" if self.is_repeating else "by the next run"
             context.warn_once(
-                f"{label} is not loaded, so it gets only Canal's changes and is inexact: {refusal}. It is checked again {when}"
+                f"{label} is not loaded, so it gets only Canal's changes and is inexact: {refusal}. It is checked "
+                f"again {when}"
             )
             self._refused[name] = time.monotonic(), found
             return None

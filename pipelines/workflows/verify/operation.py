@@ -8,7 +8,7 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.lake.feeds.formats import sources
 from commitlake.pipelines.lake.feeds.known_formats import FORMATS
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, is_selected
-from commitlake.pipelines.lake.feeds.model.problems import FeedLocation, explain
+from commitlake.pipelines.lake.feeds.model.table_status import FeedLocation, explain
 from commitlake.pipelines.lake.feeds.model.units import Offset
 from commitlake.pipelines.lake.feeds.observations import edit_state
 from commitlake.pipelines.lake.feeds.request import FeedRequest, feed_location

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from commitlake.pipelines.formatting import listed, plural
-from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model import problems, table_status
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, Problem, is_selected
 from commitlake.pipelines.lake.feeds.model.units import LOG_START, Offset
 from commitlake.pipelines.lake.targets.definition import Definition
@@ -97,7 +97,9 @@ def record(verdict: TableVerdict, name: TableName, began_ms: int, state: FeedSta
         return
     state.compared_ms[name] = began_ms
     earlier = [each for each in state.observed.get(name, ()) if each.kind in problems.DIFFERENCES]
-    current = [each for each in problems.observed_problems(state, name) if each.kind in problems.DIFFERENCES]
+    current = [
+        each for each in table_status.observed_problems(state, name) if each.kind in problems.DIFFERENCES
+    ]
     state.withdraw(name, [each for each in earlier if verdict.status != "unproved" or each not in current])
     if verdict.status == "proved":
         state.proved_ms[name] = began_ms
@@ -124,7 +126,7 @@ def due_tables(
     """
 
     def last_ms(name: TableName) -> int:
-        lapsed = {*state.observed.get(name, ())} - {*problems.observed_problems(state, name)}
+        lapsed = {*state.observed.get(name, ())} - {*table_status.observed_problems(state, name)}
         is_reloaded = any(each.kind in (problems.DIFFERS, problems.DIFFERS_ERASED) for each in lapsed)
         return -1 if is_reloaded else state.compared_ms.get(name, -1)
 
@@ -132,5 +134,5 @@ def due_tables(
         name: last_ms(name)
         for name, entry in state.tables.items()
         if name[0] in databases and is_selected(name, definition.tables) and last_ms(name) < before_ms
-        if entry.is_written and not (entry.is_dropped or problems.is_stopped(entry))
+        if entry.is_written and not (entry.is_dropped or table_status.is_stopped(entry))
     }

@@ -15,7 +15,7 @@ from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import listed
 from commitlake.pipelines.lake.feeds.formats.reader import ROWS, STATEMENT, TRUNCATE
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState, TableEntry
-from commitlake.pipelines.lake.feeds.model.problems import is_stopped
+from commitlake.pipelines.lake.feeds.model.table_status import is_stopped
 from commitlake.pipelines.lake.feeds.survey import parsed_messages
 from commitlake.pipelines.lake.targets.feed_directory import TableName, state_uri
 from commitlake.pipelines.lake.targets.target import Target

@@ -3,7 +3,7 @@
 import pytest
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model import problems, table_status
 from commitlake.pipelines.lake.feeds.model.feed_state import (
     LOADS_TOPIC,
     FeedState,
@@ -20,7 +20,7 @@ from commitlake.pipelines.workflows.snapshots.choice import tables_to_load
 from commitlake.pipelines.workflows.verify.verdicts import TableVerdict, record
 
 FEED, NAME = Definition(f"Binlog,{LOADS_TOPIC}", changes="canal"), ("shop", "t")
-AT = problems.FeedLocation("store", "lake/canal")
+AT = table_status.FeedLocation("store", "lake/canal")
 
 
 class Table:
@@ -37,7 +37,7 @@ class Table:
         self.offset += 100
         edit(*arguments, self.state, self.offset)
         self.state = FeedState.from_json(self.state.to_json(), "lake")
-        kinds = [each.kind for each in problems.problems_of(self.state, NAME, FEED)]
+        kinds = [each.kind for each in table_status.problems_of(self.state, NAME, FEED)]
         return kinds, bool(tables_to_load(self.state, FEED, [NAME], None))
 
     def check(self, table=None, changed_ms=0, **settings):
@@ -131,7 +131,7 @@ def test_proof_shows_that_a_statement_changed_nothing():
 def test_request_can_be_withdrawn():
     table = Table()
     table.edit(request_reload, FEED, ["shop.t"])
-    assert "--cancel-reload shop.t`" in problems.explain(table.state, NAME, FEED, AT)
+    assert "--cancel-reload shop.t`" in table_status.explain(table.state, NAME, FEED, AT)
     assert table.edit(cancel_reload, ["shop.*"]) == ([], False)
     with pytest.raises(BadInput, match="the feed has none"):
         table.edit(cancel_reload, ["shop.t"])
@@ -160,15 +160,15 @@ def test_warning_has_only_the_new_problem_and_names_the_table_to_reload():
 
 def test_advice_to_reload_is_given_once():
     table = Table(Problem(problems.UNKNOWN_ROW, 50), Problem(problems.VALUE, 60, "v"))
-    assert problems.explain(table.state, NAME, FEED, AT).count("--snapshot") == 1
+    assert table_status.explain(table.state, NAME, FEED, AT).count("--snapshot") == 1
 
 
 def test_proved_table_that_stays_inexact_is_explained():
     table = Table()
     table.check(TableRisks(cascades=["a"]))
-    assert "proof" not in problems.explain(table.state, NAME, FEED, AT)
+    assert "proof" not in table_status.explain(table.state, NAME, FEED, AT)
     assert table.edit(record, TableVerdict("shop.t", equal=1), NAME, 3000) == ([problems.CASCADE], False)
-    assert "proof" in problems.explain(table.state, NAME, FEED, AT)
+    assert "proof" in table_status.explain(table.state, NAME, FEED, AT)
 
 
 def test_cascade_is_not_blamed_on_canals_filter():

@@ -7,7 +7,7 @@ import pytest
 from commitlake import BadInput
 from commitlake.pipelines.lake.feeds.formats.loads import LoadedTable
 from commitlake.pipelines.lake.feeds.formats.mysql_types import parse_type
-from commitlake.pipelines.lake.feeds.model import problems
+from commitlake.pipelines.lake.feeds.model import problems, table_status
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, Loaded, Problem, TableEntry
 from commitlake.pipelines.lake.feeds.model.source_table import SourceColumn, SourceTable
 from commitlake.pipelines.lake.targets.definition import Definition
@@ -35,7 +35,7 @@ def loaded(state, offset):
 def outlook(state):
     """Return the table's problems, and whether it gets a reload and, before its period ends, a comparison."""
     return (
-        [each.kind for each in problems.problems_of(state, NAME, CANAL)],
+        [each.kind for each in table_status.problems_of(state, NAME, CANAL)],
         bool(tables_to_load(state, CANAL, [NAME], None)),
         bool(due_tables(state, CANAL, ["shop"], 0)),
     )

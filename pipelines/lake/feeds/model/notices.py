@@ -3,11 +3,8 @@
 from collections.abc import Iterator, Sequence
 
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, Problem
-from commitlake.pipelines.lake.feeds.model.problems import (
-    NOT_LOADED,
-    ROLLBACK,
-    UNKNOWN_ROW,
-    UNREADABLE,
+from commitlake.pipelines.lake.feeds.model.problems import NOT_LOADED, ROLLBACK, UNKNOWN_ROW, UNREADABLE
+from commitlake.pipelines.lake.feeds.model.table_status import (
     FeedLocation,
     describe,
     is_stopped,
