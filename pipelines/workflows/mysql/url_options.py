@@ -7,7 +7,7 @@ from commitlake.pipelines.errors import BadInput
 # None stands for TLS if the server offers it.
 _MODES = {
     "disabled": "disable", "preferred": None, "required": "trust",
-    "verify_ca": "verify-ca", "verify_identity": "verify-full",
+    "verify_ca": "verify-ca", "verify_identity": "verify-full", "verify_full": "verify-full",
     **{each: each for each in ("disable", "trust", "verify-ca", "verify-full")},
     "false": "disable", "0": "disable", "true": "verify-full", "1": "verify-full",
 }  # fmt: skip

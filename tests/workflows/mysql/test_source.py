@@ -41,6 +41,7 @@ def test_password_is_not_shown(monkeypatch):
         ("mysql://db/shop?sslMode=PREFERRED", None),
         ("mysql://db/shop?sslMode=REQUIRED&useSSL=false", "trust"),
         ("mysql://db/shop?sslMode=VERIFY_IDENTITY", "verify-full"),
+        ("mysql://db/shop?sslMode=VERIFY_FULL", "verify-full"),
         ("mysql://db/shop?characterEncoding=utf8&amp;useSSL=false", "disable"),
         ("mysql://db/shop?useSSL=true&serverTimezone=GMT%2B8", "verify-full"),
         ("mysql://db/shop?useSSL=true&verifyServerCertificate=false", "trust"),
