@@ -89,13 +89,12 @@ def _status(snapshot: Snapshot, registration: Registration) -> TargetStatus | No
             return TargetStatus(uri, topic, problem="it no longer exists")
         if not target.belongs_to(snapshot.store.uri):
             return None
-        position = target.position
+        position, state = target.position, FeedState.of(target) if is_feed(target) else None
     except Exception as failure:
         return TargetStatus(uri, topic, problem=f"it cannot be read ({describe_failure(failure)})")
     offset = resumes_at(snapshot, position)
-    if not is_feed(target):
+    if state is None:
         return TargetStatus(uri, topic, bool(target.definition.upsert_key), offset)
-    state = FeedState.of(target)
     described = table_problems(state, target.definition, FeedLocation(snapshot.store.uri, uri))
     needed = 0 if state.awaits_replay else state.needed_from(offset)  # a replay reads the whole log
     proofs = tuple(

@@ -10,6 +10,8 @@ from commitlake.pipelines.lake import sql as lake_sql
 from commitlake.pipelines.lake.catalog import catalog_names
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState
 from commitlake.pipelines.lake.listing import LakeTable, list_tables
+from commitlake.pipelines.lake.status import target_statuses
+from commitlake.pipelines.lake.targets import stored_json
 from commitlake.pipelines.lake.targets.feed_directory import FEED_PROPERTY, state_uri
 from commitlake.pipelines.lake.targets.target import Target, change_target
 from commitlake.pipelines.monitoring.report import lake
@@ -173,3 +175,16 @@ def test_report_lists_problems_first_and_as_text():
         for text in ("2 tables, 1 with a problem.", "B, C", "1,234", "Column &lt;b&gt; appeared.")
     )
     assert "#sql-" not in page.partition("<section")[2].partition("</section>")[0]
+
+
+@pytest.mark.slow
+def test_feed_of_a_newer_release_does_not_hide_other_targets(harness, tmp_path, monkeypatch):
+    feed = Feed(harness())
+    feed.put(person("INSERT", (1, "ann")))
+    feed.put({"id": 1}, topic="Orders")
+    feed.refresh()
+    feed.store.materialize("Orders", to=tmp_path / "Orders")
+    monkeypatch.setattr(stored_json, "VERSION", stored_json.VERSION - 1)
+    found = {each.topic: each.problem for each in target_statuses(feed.store.snapshot())}
+    assert found["Orders"] is None
+    assert "A newer release of commitlake has written" in found["Feed"]
