@@ -73,7 +73,8 @@ def main() -> None:
             assert sum(pq.read_metadata(each).num_rows for each in files) == options.rows
         connections = most_connections(database) - idle
     print(
-        f"{options.tables} tables of {options.rows:,} rows: {seconds:.0f} s, {connections} connections at once"
+        f"{options.tables} tables of {options.rows:,} rows: {seconds:.0f} s, or {seconds / options.tables:.2f} s per table, "
+        f"with {connections} connections at once"
     )
     keep(f"sync: snapshot of {options.tables} small tables", seconds, "s")
 

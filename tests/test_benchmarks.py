@@ -61,6 +61,7 @@ ALONE = {
 }
 # The runner, and the modules that the benchmarks share.
 NO_BENCHMARKS = {"bench", "canal_messages", "figures", "wheel"}
+FIGURE = re.compile(r"\d (?:(?:s|messages/s|queries/s|requests|connections|bytes per message)\b|×)")
 
 
 # The others take minutes of a processor, however few the messages are: they measure many things one after the other.
@@ -129,5 +130,4 @@ def test_benchmark_prints_its_figures(
     # Saves `started` eight JVMs. `commands` runs as __main__, so it still starts real processes.
     monkeypatch.setattr(commands, "expect_done", run_in_this_process)
     runpy.run_path(str(script), run_name="__main__")
-    figures = re.findall(r"\d (?:s\b|messages/s\b|queries/s\b|requests\b|×)", capsys.readouterr().out)
-    assert len(figures) >= 3
+    assert len(FIGURE.findall(capsys.readouterr().out)) >= 3
