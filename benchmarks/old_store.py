@@ -51,7 +51,8 @@ def commit_counts(work: Path) -> dict[Path, int]:
 
 
 def measure(work: Path, stack: ExitStack, ages: list[float], rounds: int, warm_ups: int) -> None:
-    spark, cluster = session("commitlake benchmark"), stack.enter_context(fake_cluster())
+    spark = session("commitlake benchmark", has_many_queries=True)
+    cluster = stack.enter_context(fake_cluster())
     for topic in ("Orders", "Binlog"):
         cluster.create(topic, brokers="a")
     homes = {days: work / f"{days:g} days" for days in (0.0, *ages)}

@@ -67,7 +67,8 @@ def plain_copy_seconds(spark: SparkSession, url: str, rows: int, work: Path) -> 
 
 
 def measure(work: Path, database: MySql, name: str, rows: int) -> None:
-    spark, url = session("commitlake benchmark"), f"jdbc:mysql://127.0.0.1:{database.port}/{name}"
+    spark = session("commitlake benchmark", has_many_queries=True)
+    url = f"jdbc:mysql://127.0.0.1:{database.port}/{name}"
     fill(database, name, rows)
     load, found = operation.Snapshots.run, {}
 

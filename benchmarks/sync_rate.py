@@ -33,6 +33,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.figures import keep
 from benchmarks.peer.orders import COLUMNS
 from commitlake.jobs.launch.run import Run
+from commitlake.jobs.launch.size_of_work import Workload
 from commitlake.pipelines.workflows.sync import operation
 from tests.brokers.remoting.real_cluster import ADMIN, RealCluster, real_cluster
 
@@ -103,7 +104,9 @@ def measure(work: Path, servers: RealCluster, options: argparse.Namespace, every
     servers.do("create", topic=topic, queues=1 if is_feed else QUEUES)
     work.mkdir()
     with ExitStack() as stack:
-        run = Run("sync", str(work / "store"), quiet=True, at_end=stack)
+        run = Run(
+            "sync", str(work / "store"), quiet=True, workload=Workload(has_many_queries=True), at_end=stack
+        )
         job = operation.SyncJob(run, servers.namesrv, str(work / "lake"), topic)
         for index in range(1 + options.warm_ups + options.rounds):
             send(servers, topic, bodies(number), number, work / "bodies.txt")

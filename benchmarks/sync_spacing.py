@@ -51,7 +51,7 @@ def data_bytes(table: Path) -> int:
 
 
 def measure(work: Path, stack: ExitStack, rows: int, every: float, rounds: int) -> None:
-    spark = session("commitlake benchmark", False, False, **REPEATING_SETTINGS)
+    spark = session("commitlake benchmark", has_many_queries=True, **REPEATING_SETTINGS)
     cluster, large, keys = (
         stack.enter_context(fake_cluster()),
         work / "lake/canal/shop/orders",

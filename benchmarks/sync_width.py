@@ -46,7 +46,8 @@ def next_job_id(spark: SparkSession) -> int:
 
 
 def measure(work: Path, stack: ExitStack, count: int, rounds: int, warm_ups: int) -> None:
-    spark, cluster = session("commitlake benchmark"), stack.enter_context(fake_cluster())
+    spark = session("commitlake benchmark", has_many_queries=True)
+    cluster = stack.enter_context(fake_cluster())
     for topic in ("Binlog", *(f"T{index}" for index in range(count))):
         cluster.create(topic, brokers="a")
     job = SyncJob(
