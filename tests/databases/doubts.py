@@ -18,8 +18,9 @@ def unprovable_tables(recording, routing, has_outage=False):
         together = defaultdict(list)
         for each in messages:
             together[each.batch].append(each)
+        partitioned = {each.table for each in messages if each.queue}
         for group in together.values():
-            reasons |= _unordered_statements(group) | _unordered_keys(group)
+            reasons |= _unordered_statements(group, partitioned) | _unordered_keys(group)
         _follow_renames(reasons, messages)
     else:
         reasons |= _swapped_with_empty_copy(recording.routings[routing])
@@ -58,14 +59,24 @@ def _named_tables(message):
     return {each if "." in each else f"shop.{each}" for each in words if each not in keywords}
 
 
-def _unordered_statements(group):
-    """A batch is ordered only within a queue. `es` is when a statement began to wait for its locks."""
+def _unordered_statements(group, partitioned):
+    """A batch is ordered only within a partition. `es` is when a statement began to wait for its locks.
+
+    A message does not name its partition, and two can share a queue. So for the `partitioned` tables, only `ts` orders it.
+    """
     reasons = {}
     for statement in (each for each in group if each.payload["type"] in REPLACES_ROWS):
         named = _named_tables(statement)
         for other in group:
             if other.table in named and (other.topic, other.queue) != (statement.topic, statement.queue):
                 reasons[other.table] = f"`{statement.statement}` shares its batch with another queue"
+            elif (
+                other.table in named
+                and other.rows
+                and named & partitioned
+                and other.payload["ts"] == statement.payload["ts"]
+            ):
+                reasons[other.table] = f"`{statement.statement}` may share its queue with another partition"
     return reasons
 
 

@@ -233,6 +233,78 @@ def test_round_may_end_between_a_new_column_and_its_rows():
     ]
 
 
+@pytest.mark.parametrize("is_one_round", [True, False])
+@pytest.mark.parametrize(
+    ("sql", "newer"),
+    [
+        ("ALTER TABLE t ADD c int", WIDER),
+        (
+            "ALTER TABLE t MODIFY id bigint",
+            canal_rows("INSERT", [{"id": "1", "name": "a"}], id="bigint", name="varchar(20)"),
+        ),
+    ],
+)
+def test_rows_that_overtake_a_statement_and_older_rows_need_a_replay(sql, newer, is_one_round):
+    early = [[(1, batch(1, row()), 1)], [(2, batch(4, newer), 1)]]
+    older, statement = (3, batch(2, row()), 0), (4, batch(3, canal_ddl(sql)), 0)
+    late = [[older, statement]] if is_one_round else [[older], [statement]]
+    assert planned(*early, *late)["shop.t"].is_disordered
+    assert not planned(*early, [statement])["shop.t"].is_disordered
+    assert outcome(planned([*early[0], *early[1], older, statement])["shop.t"]) == ([1, 3, 2], [])
+
+
+CREATE = canal_ddl("CREATE TABLE t (id int, name varchar(20), PRIMARY KEY (id))")
+ADD, DROP = canal_ddl("ALTER TABLE t ADD c int"), canal_ddl("ALTER TABLE t DROP c")
+
+
+@pytest.mark.parametrize(
+    ("earlier", "sent", "expected"),
+    [
+        ([], [row(), CREATE, row()], [1, 3]),
+        ([CREATE], [WIDER, ADD, row()], [3, 1]),
+        ([CREATE], [ADD, DROP, WIDER], [3]),
+        ([CREATE], [row(), canal_ddl("TRUNCATE t"), row()], [3]),
+        ([CREATE], [row(), canal_ddl("DROP TABLE t"), CREATE, row()], [4]),
+        ([WIDER], [canal_ddl("DROP TABLE t"), CREATE, WIDER], [3]),
+        ([CREATE], [row(), canal_ddl(CREATE["sql"].replace("CREATE", "CREATE OR REPLACE")), row()], [3]),
+    ],
+)
+def test_partitions_that_share_a_queue_are_ordered_by_their_columns(earlier, sent, expected):
+    first = [(0, batch(1, each), 0) for each in earlier]
+    plan = planned(first, [(number, batch(2, each), 0) for number, each in enumerate(sent, 1)])["shop.t"]
+    assert (outcome(plan), plan.is_disordered) == ((expected, []), False)
+
+
+@pytest.mark.parametrize(("queue", "expected"), [(0, []), (1, [problems.UNORDERED])])
+def test_queue_does_not_order_a_truncation_if_the_table_has_several_partitions(queue, expected):
+    first, truncation = [(1, batch(1, row()), queue)], (2, batch(2, canal_ddl("TRUNCATE t")), 0)
+    later = (3, batch(2, row()), 0)
+    assert outcome(planned(first, [truncation, later])["shop.t"])[1] == expected
+    assert planned([*first, truncation], [later])["shop.t"].is_disordered == bool(expected)
+
+
+def test_round_may_end_between_a_harmless_statement_and_a_row_of_its_queue():
+    first = [(1, batch(1, row()), 1), (2, batch(2, canal_ddl("ALTER TABLE t MODIFY name varchar(50)")), 0)]
+    assert not planned(first, [(3, batch(2, row()), 0)])["shop.t"].is_disordered
+
+
+def test_statement_that_arrives_after_a_later_swap_needs_a_replay():
+    assert planned([*BOTH, (3, batch(4, SWAP), 0)], [(4, batch(3, ADD), 1)])["shop.t"].is_disordered
+
+
+def test_partitions_that_share_a_queue_are_ordered_by_their_times():
+    sent = [(1, batch(2, row(), 201), 0), (2, batch(2, canal_ddl("TRUNCATE t"), 200), 0)]
+    assert outcome(planned(sent)["shop.t"]) == ([1], [])
+    assert planned(sent[:1], sent[1:])["shop.t"].is_disordered
+
+
+def test_round_that_ends_between_rows_and_the_creation_of_their_table_needs_a_replay():
+    first = [(1, batch(2, row()), 0)]
+    assert planned(first, [(2, batch(2, CREATE), 0)])["shop.t"].is_disordered
+    replaced = [(2, batch(2, canal_ddl("DROP TABLE t")), 0), (3, batch(2, CREATE), 0)]
+    assert not planned(first, replaced)["shop.t"].is_disordered
+
+
 def test_table_keeps_its_name_in_another_database():
     rename = canal_ddl("ALTER TABLE t RENAME TO backup.t") | {"database": "backup"}
     plans = planned([(1, row(), 0), (2, rename, 0), (3, row(database="backup"), 0)])

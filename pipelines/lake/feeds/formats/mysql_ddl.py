@@ -1,6 +1,7 @@
 """Parse the MySQL statements that change a table's name, columns, key or rows."""
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from commitlake.pipelines.lake.feeds.formats.mysql_tokens import MysqlSyntaxError, TokenReader, tokenize
 from commitlake.pipelines.lake.feeds.formats.mysql_types import read_column
@@ -60,8 +61,10 @@ def parse_ddl(sql: str, database: str = UNQUALIFIED) -> list[Statement]:
 
 
 def _statement(tokens: TokenReader, database: str) -> Iterator[Statement]:
-    if tokens.accept("CREATE TABLE", "CREATE OR REPLACE TABLE"):
+    if tokens.accept("CREATE TABLE"):
         yield _create(tokens, database)
+    elif tokens.accept("CREATE OR REPLACE TABLE"):
+        yield replace(_create(tokens, database), replaces=True)
     elif tokens.accept("ALTER TABLE", "ALTER ONLINE TABLE"):
         tokens.accept("IF EXISTS")
         yield from _alter(tokens, _table(tokens, database), database)

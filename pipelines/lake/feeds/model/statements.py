@@ -40,12 +40,13 @@ class _OnTable:
 
 @dataclass
 class CreateTable(_OnTable):
-    """CREATE TABLE, with its columns or `like` another table."""
+    """CREATE TABLE, with its columns or `like` another table. `replaces` is MariaDB's OR REPLACE."""
 
     columns: list[ColumnDefinition] = field(default_factory=list)
     key: list[str] = field(default_factory=list)
     like: TableName | None = None
     may_exist: bool = False
+    replaces: bool = False
 
 
 @dataclass

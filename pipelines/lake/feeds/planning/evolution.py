@@ -90,7 +90,7 @@ def alter(plan: TablePlan, statement: AlterTable, at: Moment) -> None:
     named = {
         name: state.column(name) for name in (*statement.dropped, *statement.changed, *statement.renamed)
     }
-    if is_late and not _commutes(plan, statement):
+    if (is_late and not _commutes(plan, statement)) or (at.is_late and _may_have_changed_back(state)):
         plan.disorder(at.offset)
         return
     for name in statement.dropped:
@@ -108,6 +108,11 @@ def alter(plan: TablePlan, statement: AlterTable, at: Moment) -> None:
     state.key = [each.name if each else name for name, each in zip(state.key, keys, strict=True)]
     remaining = [name for name in state.key if state.column(name)]
     set_key(plan, remaining if statement.key is None else statement.key, at, is_declared=True)
+
+
+def _may_have_changed_back(state: SourceTable) -> bool:
+    """Return whether the table has a problem that older rows cause by arriving after rows with newer columns."""
+    return any(each.kind in (problems.LOST_COLUMN, problems.NEW_TYPE) for each in state.problems)
 
 
 def _commutes(plan: TablePlan, statement: AlterTable) -> bool:

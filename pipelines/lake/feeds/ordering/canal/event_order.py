@@ -58,6 +58,20 @@ def is_obsolete(plan: TablePlan, event: RowEvent) -> bool:
 def check_rows(plan: TablePlan, event: RowEvent) -> None:
     if plan.state.is_dropped:
         plan.disorder(event.span.first_offset)  # they are repeats, or their CREATE TABLE is still to come
+    elif _follows_newer_rows(plan, event) and event.shape is not None:
+        # They bring back the types from before a statement that is still to come. Its arrival then causes a replay.
+        for each in event.shape.fields:
+            column = plan.state.column(each.name)
+            if column and column.is_confirmed and each.is_sized and column.type.sql != each.type.sql:
+                plan.state.report(Problem(problems.NEW_TYPE, event.span.first_offset, column.name))
+
+
+def _follows_newer_rows(plan: TablePlan, event: RowEvent) -> bool:
+    """Return whether the table will take its columns from these rows, although it has applied newer ones."""
+    span, newest = event.span, plan.watermark.stamp
+    if plan.replayed_to is not None or span.last_offset < plan.checked_to:
+        return False
+    return 0 < span.last_stamp < newest and span.first_position >= plan.state.history.changed_at
 
 
 def check_keyless_rows(plan: TablePlan, event: RowEvent) -> None:

@@ -59,7 +59,9 @@ def before(tables: Outlines, event: StatementEvent) -> Outlines:
     """Add what a statement shows about the tables before it: the names that it begins by taking were free."""
     first_uses: dict[TableName, bool] = {}
     for each in event.statements:
-        first_uses.setdefault(each.table, isinstance(each, CreateTable) and not each.may_exist)
+        first_uses.setdefault(
+            each.table, isinstance(each, CreateTable) and not (each.may_exist or each.replaces)
+        )
         first_uses.setdefault(each.names[-1], True)
     return {**tables, **{name: ABSENT for name, is_taken in first_uses.items() if is_taken}}
 
@@ -80,7 +82,7 @@ def _apply(tables: dict[TableName, Outline], statement: Statement) -> bool:
         case CreateTable(like=like):
             defined = {each.name.lower(): _kind(each.type) for each in statement.columns} or None
             tables[statement.table] = Outline(True, tables.get(like, Outline()).columns if like else defined)
-            return not old.exists
+            return statement.replaces or not old.exists
         case DropTable():
             tables[statement.table] = ABSENT
         case RenameTable(to=to):

@@ -13,18 +13,24 @@ from commitlake.pipelines.lake.feeds.model import problems, stamps
 from commitlake.pipelines.lake.feeds.model.events import RowEvent, StatementEvent, TableEvent
 from commitlake.pipelines.lake.feeds.model.feed_state import Problem
 from commitlake.pipelines.lake.feeds.model.plan import TablePlan
-from commitlake.pipelines.lake.feeds.model.source_table import SourceTable
-from commitlake.pipelines.lake.feeds.model.statements import CreateTable, OpaqueChange
-from commitlake.pipelines.lake.feeds.model.units import NEVER, Offset, SourcePosition, Stamp
-from commitlake.pipelines.lake.feeds.ordering.canal.marks import Mark, follows_restart, precedes
-from commitlake.pipelines.lake.feeds.ordering.canal.outlines import Outline, can_precede, has_same_effect
+from commitlake.pipelines.lake.feeds.model.statements import AlterTable, OpaqueChange
+from commitlake.pipelines.lake.feeds.model.units import Offset, SourcePosition
+from commitlake.pipelines.lake.feeds.ordering.canal import lateness
+from commitlake.pipelines.lake.feeds.ordering.canal.marks import (
+    Mark,
+    is_partitioned,
+    precedes,
+)
+from commitlake.pipelines.lake.feeds.ordering.canal.outlines import (
+    Outline,
+    can_precede,
+    has_same_effect,
+)
 from commitlake.pipelines.lake.feeds.ordering.canal.statement_order import EARLIER_ROUND, Step, ordered_steps
 from commitlake.pipelines.lake.targets.feed_directory import TableName
 
 # As the index of the step that some rows follow: they precede all of their table's.
 _START = -1
-# Problems that a late statement may explain.
-_OF_MISSING_STATEMENTS = (problems.UNORDERED, problems.LOST_COLUMN, problems.DISORDER)
 
 
 @dataclass
@@ -41,97 +47,37 @@ def in_binlog_order(events: Sequence[TableEvent], plans: Mapping[TableName, Tabl
         (each for each in events if isinstance(each, RowEvent)), key=lambda each: each.span.first_offset
     )
     for event in rows:
-        _check_late_rows(plans[event.table], event)
-    statements = [_flagged_if_late(each, plans) for each in events if isinstance(each, StatementEvent)]
+        lateness.check_late_rows(plans[event.table], event)
+    statements = [
+        lateness.flagged_if_late(each, plans) for each in events if isinstance(each, StatementEvent)
+    ]
     if not statements:
         return list(rows)
+    lateness.check_creations(statements, plans)
 
     applied = dict(
         sorted(
             (each for plan in plans.values() for each in plan.state.history.statements), key=lambda x: x[1]
         )
     )
-    replayed = {each.span.first_offset for each in statements if _is_replayed(each, plans)}
+    replayed = {each.span.first_offset for each in statements if lateness.is_replayed(each, plans)}
     steps = ordered_steps(statements, _outlines(rows, statements, plans), applied, replayed)
     _date_repeats(steps, rows, plans)
+    lanes = [each for plan in plans.values() for each in plan.state.canal.lanes]
+    may_mix = is_partitioned([*lanes, *(each.lane for each in events)])
     placed = [
-        each for name in plans for each in _place(name, [one for one in rows if one.table == name], steps)
+        each
+        for name in plans
+        for each in _place(name, [one for one in rows if one.table == name], steps, may_mix)
     ]
     for step in steps:
         if step.repeats == EARLIER_ROUND:
-            _check_late_repeat(step.event, applied[step.event.digest], plans)
+            lateness.check_late_repeat(step.event, applied[step.event.digest], plans)
     result = _positioned(steps, placed)
     if not any(step.is_contested for step in steps):
         return [*statements, *rows]
     _bar_replays(steps, events, plans, replayed)
     return result
-
-
-def _is_replayed(event: StatementEvent, plans: Mapping[TableName, TablePlan]) -> bool:
-    """Return whether the stored rows on top of which a replay runs already reflect a statement."""
-    return any(
-        event.span.first_offset < (plans[name].replayed_to or 0) for name in event.names if name in plans
-    )
-
-
-def _check_late_rows(plan: TablePlan, event: RowEvent) -> None:
-    """Rows must follow the statements of earlier rounds, and any key update that arrived before the row that it moved."""
-    state, mark = plan.state, Mark.of(event)
-    if plan.replayed_to is not None or event.span.last_offset < plan.checked_to:
-        return
-    last = (
-        Mark(state.canal.statement_lane, state.history.statements[-1][1], NEVER)
-        if state.history.statements
-        else None
-    )
-    is_before_move = (
-        0 < mark.stamp <= state.canal.early_move_stamp and len({*state.canal.lanes, mark.lane}) > 1
-    )
-    is_after = last is None or precedes(last, mark)
-    if is_after is None and _shows_last_statement(state, event):
-        is_after = True
-        state.extent.bar_replays_through(event.span.last_offset)
-    if is_before_move or not is_after:
-        plan.disorder(mark.offset)
-
-
-def _shows_last_statement(state: SourceTable, event: RowEvent) -> bool:
-    """Return whether rows have a column that the last statement introduced, which is the only one of their batch."""
-    of_batch = [
-        each for _, each in state.history.statements if stamps.may_share_batch(each, event.span.first_stamp)
-    ]
-    has_new_column = any(each.since == state.history.statement_at for each in state.columns)
-    return len(of_batch) == 1 and has_new_column and Outline.of_table(state).admits(event.shape)
-
-
-def _flagged_if_late(event: StatementEvent, plans: Mapping[TableName, TablePlan]) -> StatementEvent:
-    """Flag a statement that may precede what an earlier round has applied."""
-
-    def is_late_for(plan: TablePlan) -> bool:
-        lanes = filter(None, (*plan.state.canal.lanes, plan.state.canal.statement_lane))
-        return not all(precedes(Mark(lane, plan.applied.stamp, NEVER), Mark.of(event)) for lane in lanes)
-
-    if _is_replayed(event, plans):
-        return event
-    late = [plans[name] for name in event.names if name in plans and is_late_for(plans[name])]
-    creates = any(isinstance(each, CreateTable) and not each.may_exist for each in event.statements)
-    for plan in late:
-        if creates or any(each.kind in _OF_MISSING_STATEMENTS for each in plan.state.problems):
-            plan.disorder(event.span.first_offset)
-    return replace(event, is_late=bool(late))
-
-
-def _check_late_repeat(
-    event: StatementEvent, first_stamp: Stamp, plans: Mapping[TableName, TablePlan]
-) -> None:
-    """An earlier round may have applied repeats of rows that precede the statement, if it got that far into the repeats."""
-    for plan in (plans[name] for name in event.names if name in plans):
-        newest = plan.applied.stamp
-        is_first_delivery = stamps.may_share_batch(first_stamp, newest) or follows_restart(
-            newest, event.span.first_stamp
-        )
-        if newest > first_stamp > 0 and not is_first_delivery:
-            plan.disorder(event.span.first_offset)
 
 
 def _outlines(
@@ -140,8 +86,10 @@ def _outlines(
     """Return the tables before the statements. Rows that precede all of their table's statements are the newest evidence."""
     tables = {name: Outline.of_table(plan.state) for name, plan in plans.items()}
     for event in rows:
-        own = (each for each in statements if event.table in each.names)
+        own = [each for each in statements if event.table in each.names]
         is_current = plans[event.table].replayed_to is None and tables[event.table].exists is not False
+        if first := min(own, key=lambda each: each.span.first_offset, default=None):
+            is_current &= not _is_tied(event, first) or can_precede(first, event.table, event.shape)
         if event.shape and is_current and all(_precedes(event, each) for each in own):
             tables[event.table] = Outline.of_rows(event.shape)
     return tables
@@ -172,10 +120,14 @@ def _precedes(rows: RowEvent, statement: StatementEvent) -> bool | None:
     return verdicts.pop() if len(verdicts) == 1 else None
 
 
-def _place(name: TableName, rows: Sequence[RowEvent], steps: Sequence[Step]) -> list[_Rows]:
-    """Find the place of a table's rows, which are in the log's order. Flag the steps that stay unordered with some."""
+def _place(name: TableName, rows: Sequence[RowEvent], steps: Sequence[Step], may_mix: bool) -> list[_Rows]:
+    """Find the place of a table's rows, which are in the log's order. Flag the steps that stay unordered with some.
+
+    Args:
+        may_mix: Whether Canal is known to have several partitions, which may then share a queue.
+    """
     own = [index for index, step in enumerate(steps) if name in step.event.names]
-    placed = [_Rows(event, _places(event, own, steps)) for event in rows]
+    placed = [_Rows(event, _places(event, own, steps, may_mix)) for event in rows]
     for lane in {event.lane for event in rows}:
         _keep_lane_order([each for each in placed if each.event.lane == lane])
     for each in placed:
@@ -184,21 +136,55 @@ def _place(name: TableName, rows: Sequence[RowEvent], steps: Sequence[Step]) -> 
     return placed
 
 
-def _places(event: RowEvent, own: Sequence[int], steps: Sequence[Step]) -> list[int]:
+def _places(event: RowEvent, own: Sequence[int], steps: Sequence[Step], may_mix: bool) -> list[int]:
     is_before = {index: _precedes(event, steps[index].event) for index in own}
-    first = max((index for index in own if is_before[index] is False), default=_START)
-    end = min((index for index in own if is_before[index]), default=len(steps))
-    if end < first:  # the stamps contradict the queues
-        steps[first].is_doubtful = steps[first].is_contested = True
-    places = [first, *(index for index in own if first < index < end)]
-    if len(places) == 1:
-        return places
+    places, fitting = _between(event, is_before, steps)
+    if may_mix or not fitting:
+        tied = [
+            index for index in own if _is_tied(event, steps[index].event) and not steps[index].is_replayed
+        ]
+        # The columns of a CREATE can differ from those of its rows, which is too little to give the rows to a former table.
+        replacing = [index for index in tied if is_before[index] is False and not _only_alters(steps[index])]
+        unknown = dict.fromkeys(index for index in tied if may_mix or index not in replacing)
+        wider, wider_fitting = _between(event, is_before | unknown, steps)
+        if wider_fitting and wider_fitting != fitting:
+            places, fitting = wider, wider_fitting
+            for index in replacing:
+                steps[index].is_doubtful |= fitting[-1] < index
     for index in places[1:]:
         steps[index].is_contested = True
-    fitting = [place for place, later in pairwise(places) if _fits_before(event, steps[later])]
-    if steps[places[-1]].after.get(event.table, Outline()).admits(event.shape):
-        fitting.append(places[-1])
     return fitting or places
+
+
+def _is_tied(rows: RowEvent, statement: StatementEvent) -> bool:
+    """Return whether rows have the statement's batch and send time."""
+    first, last = rows.span.first_stamp, rows.span.last_stamp
+    return 0 < first <= statement.span.first_stamp <= last and stamps.may_share_batch(first, last)
+
+
+def _only_alters(step: Step) -> bool:
+    return all(isinstance(each, AlterTable | OpaqueChange) for each in step.event.statements)
+
+
+def _between(
+    event: RowEvent, is_before: Mapping[int, bool | None], steps: Sequence[Step]
+) -> tuple[list[int], list[int]]:
+    """Return the places that the order with each step leaves, and those of them where the table has the rows' columns."""
+    first = max((index for index, each in is_before.items() if each is False), default=_START)
+    end = min((index for index, each in is_before.items() if each), default=len(steps))
+    if end < first:  # the stamps contradict the queues
+        steps[first].is_doubtful = steps[first].is_contested = True
+    places = [first, *(index for index in is_before if first < index < end)]
+    fitting = [place for place, later in pairwise(places) if _fits_before(event, steps[later])]
+    if _fits_after(event, steps, places[-1], end):
+        fitting.append(places[-1])
+    return places, fitting
+
+
+def _fits_after(event: RowEvent, steps: Sequence[Step], place: int, end: int) -> bool:
+    if place == _START:
+        return end == len(steps) or _fits_before(event, steps[end])
+    return steps[place].after.get(event.table, Outline()).admits(event.shape)
 
 
 def _fits_before(event: RowEvent, step: Step) -> bool:

@@ -29,6 +29,7 @@ class Step:
         latest_ms: For a repeat, the latest source time of the rows that precede the statement.
         is_doubtful: Whether its place, or whether it is a repeat, is unknown.
         is_contested: Whether the log's order did not settle what it applies to.
+        is_replayed: Whether the stored rows already reflect it, so that `before` does too.
     """
 
     event: StatementEvent
@@ -38,6 +39,7 @@ class Step:
     latest_ms: SourceMs | None = None
     is_doubtful: bool = False
     is_contested: bool = False
+    is_replayed: bool = False
 
 
 def ordered_steps(
@@ -56,8 +58,8 @@ def ordered_steps(
     for batch in _batches(events):
         orders = _possible_orders(batch, tables) if len({each.lane for each in batch}) > 1 else [batch]
         for event in orders[0] if orders else batch:
-            step = Step(event, tables, tables)
-            if event.span.first_offset not in replayed:
+            step = Step(event, tables, tables, is_replayed=event.span.first_offset in replayed)
+            if not step.is_replayed:
                 step = _next_step(steps, event, tables, applied)
             step.before = before(step.before, event)
             step.is_doubtful |= len(orders) != 1
