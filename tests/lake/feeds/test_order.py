@@ -249,6 +249,7 @@ def test_rows_that_overtake_a_statement_and_older_rows_need_a_replay(sql, newer,
     older, statement = (3, batch(2, row()), 0), (4, batch(3, canal_ddl(sql)), 0)
     late = [[older, statement]] if is_one_round else [[older], [statement]]
     assert planned(*early, *late)["shop.t"].is_disordered
+    assert planned(*early, [older, statement, (5, batch(1, canal_ddl(sql), 900), 0)])["shop.t"].is_disordered
     assert not planned(*early, [statement])["shop.t"].is_disordered
     assert outcome(planned([*early[0], *early[1], older, statement])["shop.t"]) == ([1, 3, 2], [])
 

@@ -2,7 +2,7 @@
 
 import heapq
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import count
 
 from commitlake.pipelines.lake.feeds.model import stamps
@@ -142,7 +142,9 @@ def _next_step(
     if first == EARLIER_ROUND:
         return Step(event, {}, tables, first)
     own = {name: steps[first].after[name] for name in event.names if name in steps[first].after}
-    return Step(event, steps[first].before, {**tables, **own}, first)
+    # The repeat applies in place of its first copy, so it is late if that was.
+    repeat = replace(event, is_late=event.is_late or steps[first].event.is_late)
+    return Step(repeat, steps[first].before, {**tables, **own}, first)
 
 
 def _renames(event: StatementEvent) -> bool:
