@@ -103,7 +103,7 @@ prepare-slow: setup-dev airflow package minio ## Install or update the servers a
 	@scripts/test_jars.sh kafka benchmarks/peer/kafka/pom.xml
 	@scripts/test_jars.sh paimon benchmarks/peer/paimon/pom.xml
 
-soak: setup-dev $(if $(filter calendar combined models sync,$(ARGS)),,databases) ## Run the soak test; pass options in ARGS
+soak: setup-dev $(if $(filter calendar combined models sync rounds,$(ARGS)),,databases) ## Run the soak test; pass options in ARGS
 	$(VENV)/python -m tests.soak $(ARGS)
 
 bench: setup ## Run the benchmarks and chart the results (two to four hours)

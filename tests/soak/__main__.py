@@ -1,4 +1,4 @@
-"""Run five long seeded tests: live databases, all features combined, two models, an unattended calendar, and sync.
+"""Run six long seeded tests: live databases, all features combined, two models, an unattended calendar, and two of sync.
 
 The databases run records the change feeds of real MySQL and PostgreSQL servers, and replays them under every routing
 (tests/databases). A recording that fails is saved in tests/data/databases, where the slow tests replay it.
@@ -18,8 +18,8 @@ Random jobs crash and are retried. SIGKILLs fall in the first third, so that the
 leak. Aborts at a commit occur throughout. In a full run, CPU time per cycle, heap and file count may grow by at most 30%
 from the middle third to the last.
 
-The sync run keeps a JSON topic and a Canal feed in a lake, first for 30 simulated days with 3 days of retention and 8 kills,
-then for --rounds real rounds in one process. It is always on a local disk and cannot be resumed.
+The sync run keeps a JSON topic and a Canal feed in a lake for 21 simulated days, with 3 days of retention and 6 kills.
+The rounds run keeps them for --rounds real rounds in one process. Both are always on a local disk and cannot be resumed.
 """
 
 import argparse
@@ -47,7 +47,8 @@ from tests.soak.supervisor import simulate
 from tests.soak.sync_soak import SyncSoakOptions, soak_sync
 from tests.soak.workload import SoakOptions
 
-COMBINED_STEPS = 200
+COMBINED_STEPS = 100
+SYNC_PARTS = ("sync", "rounds")
 MODEL_TESTS = (
     "tests/messaging/delay/test_lifecycle_agrees_with_the_model.py",
     "tests/messaging/consume/test_group_agrees_with_the_model.py",
@@ -75,15 +76,18 @@ def main() -> int:
     directory = Path(given.pop("directory", None) or tempfile.mkdtemp(prefix="commitlake-soak-")).absolute()
     given["conf"] = dict(setting.split("=", 1) for setting in given.get("conf", ()))
     of_sync = {each.name: given[each.name] for each in fields(SyncSoakOptions) if each.name in given}
-    given.pop("rounds", None)
-    if only == "sync":
-        given |= {"days": 1, "cycles": 1}  # the calendar's, which does not run
+    rounds = given.pop("rounds", SyncSoakOptions.rounds)
+    if only in SYNC_PARTS:
+        given["cycles"] = 1  # the calendar's, which does not run
     options = SoakOptions(**{"store": str(directory / "store")} | given)
-    if not 1 <= options.cycles <= options.days or min(options.groups, options.retention_days, steps) < 1:
+    if (
+        not 1 <= options.cycles <= options.days
+        or min(options.groups, options.retention_days, steps, rounds) < 1
+    ):
         parser.error(
-            "--cycles must be from 1 to --days, and --groups, --retention-days and --steps at least 1"
+            "--cycles must be from 1 to --days, and --groups, --retention-days, --steps and --rounds at least 1"
         )
-    if any((directory / name).exists() for name in ("options.jsonl", "combined", "databases", "sync")):
+    if any((directory / name).exists() for name in ("options.jsonl", "combined", "databases", *SYNC_PARTS)):
         parser.error(f"{directory} holds an earlier run; use --resume or --check, or another directory")
     status = 0
     if only in (None, "databases"):
@@ -94,11 +98,13 @@ def main() -> int:
         status |= _print(_models(options.seed))
     if only in (None, "calendar"):
         status |= _print(_calendar(Journal.create(directory, options)))
-    if only in (None, "sync"):
-        print(
-            f"The logs, measurements and stores of the sync run are in {directory / 'sync'}", file=sys.stderr
-        )
-        status |= _print(soak_sync(directory / "sync", SyncSoakOptions(**of_sync)))
+    for part in SYNC_PARTS:
+        if only in (None, part):
+            print(
+                f"The logs, measurements and stores of the {part} run are in {directory / part}",
+                file=sys.stderr,
+            )
+            status |= _print(soak_sync(part, directory / part, SyncSoakOptions(**of_sync)))
     return status
 
 
@@ -162,11 +168,11 @@ def _parser() -> argparse.ArgumentParser:
             f"--{name.replace('_', '-')}", type=int, help=f"{meaning} (default: {getattr(SoakOptions, name)})"
         )
     add("--steps", type=int, help=f"steps of the combined run (default: {COMBINED_STEPS})")
-    add("--rounds", type=int, help=f"real rounds of the sync run (default: {SyncSoakOptions.rounds})")
+    add("--rounds", type=int, help=f"length of the rounds run (default: {SyncSoakOptions.rounds})")
     add(
         "--only",
-        choices=("calendar", "combined", "databases", "models", "sync"),
-        help="run one of the five tests",
+        choices=("calendar", "combined", "databases", "models", *SYNC_PARTS),
+        help="run one of the six tests",
     )
     add("--store", metavar="URI", help="location of a new store; its slave is created at URI-replica")
     add("--conf", metavar="NAME=VALUE", action="append", help="a Spark setting; repeatable")

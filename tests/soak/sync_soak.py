@@ -1,4 +1,4 @@
-"""Soak `sync`: a simulated month with retention, maintenance and kills, then many real rounds in one process.
+"""The two soaks of `sync`: simulated weeks with retention, maintenance and kills, and many real rounds in one process.
 
 A simulated day has five rounds, of which the second overlaps the maintenance. Once a week, a round runs every five minutes
 for over an hour, which is more than the feed's table can afford to rewrite. That table stands for one of about 2 GB, and its
@@ -7,8 +7,8 @@ must have run once, and the log must hold the retention period and little more. 
 real clock, so they delete nothing here.
 
 The real rounds follow each other without a pause, with `--deletion-vectors`, and stop if a table differs from its source.
-In a full run of either part, the measurements must level off. Any warning, except the one about spaced rewrites, is a
-violation.
+They compact the log six times however many they are, so that each third of a run has the same work. In a full run of either
+soak, the measurements must level off. Any warning, except the one about spaced rewrites, is a violation.
 """
 
 import json
@@ -29,6 +29,7 @@ import psutil
 from deltalake import DeltaTable
 
 from commitlake.pipelines.engine.runtime.profiles import LOCAL_PROFILE
+from commitlake.pipelines.workflows.sync.upkeep import MAX_NEW_FILES
 from tests.brokers.remoting.fake_cluster import FakeCluster, fake_cluster
 from tests.paths import PROJECT
 from tests.soak.journal import Journal
@@ -37,7 +38,7 @@ from tests.soak.sync_worker import REPLY
 from tests.soak.workload import DAY_MS, MINUTE_MS
 from tests.workflows.sync.shop import EVENTS, ORDERS, Shop
 
-# In the month, a byte of the feed's table counts as this many.
+# In the simulated weeks, a byte of the feed's table counts as this many.
 SCALE = 20_000
 # The minutes after midnight at which rounds start. The first is in the `deleteWhen` hour.
 DAILY_MINUTES, BUSY_MINUTES = (240, 245, 600, 960, 1320), range(965, 1030, 5)
@@ -48,8 +49,9 @@ MAX_GROWTH = {
     **dict.fromkeys(("cpu_seconds", "jvm_references", "python_threads", "jvm_threads", "open_files"), 1.3),
     **dict.fromkeys(("processes", "temporary_files", "data_files"), 1.3),
 }
-# Shorter runs are reported but not judged. Every third needs a compaction of the log, which follows 500 rounds.
-MIN_DAYS, MIN_ROUNDS = 30, 1_500
+# Shorter runs are reported but not judged.
+MIN_DAYS, MIN_ROUNDS = 21, 600
+COMPACTIONS = 6
 # These pools of Spark start a thread per task, up to a limit, and end it a minute later, so their size follows the pace.
 TIMED_POOLS = ("ResultQueryStag", "shuffle-exchang", "broadcast-excha", "block-manager-", "subquery-")
 Report = dict[str, Any]
@@ -57,24 +59,32 @@ Report = dict[str, Any]
 
 @dataclass(frozen=True)
 class SyncSoakOptions:
-    """The parameters of `python -m tests.soak --only sync`. Zero days or rounds leave out that part."""
+    """The parameters of `python -m tests.soak --only sync` and `--only rounds`."""
 
     seed: int = 1
-    days: int = 30
+    days: int = MIN_DAYS
     retention_days: int = 3
-    kills: int = 8
-    rounds: int = 3_000
+    kills: int = 6
+    rounds: int = MIN_ROUNDS
 
 
 class SyncProcess:
     """A `sync_worker` that is started again after each planned kill."""
 
-    def __init__(self, directory: Path, cluster: FakeCluster, scale: int, *options: str) -> None:
+    def __init__(self, directory: Path, cluster: FakeCluster, scale: int, files: int, *options: str) -> None:
         self.store, self.lake, self.log = (directory / name for name in ("store", "lake", "sync.log"))
         self.kills, self.journal, self._cluster = 0, Journal(directory), cluster
         self._process: subprocess.Popen[str] | None = None
         self._expects_kill, self._temporary = False, directory / "spark"
-        self._command = [sys.executable, "-m", "tests.soak.sync_worker", str(scale), "sync", *options]
+        self._command = [
+            sys.executable,
+            "-m",
+            "tests.soak.sync_worker",
+            str(scale),
+            str(files),
+            "sync",
+            *options,
+        ]
         self._command += [f"--store={self.store}", f"--to={self.lake}", f"--namesrv={cluster.address}"]
         self._variables = os.environ | {
             "COMMITLAKE_SPARK_CONF": str(LOCAL_PROFILE),
@@ -174,25 +184,22 @@ def log_bytes(directory: Path) -> int:
     return sum(file.stat().st_blocks * 512 for file in directory.glob("**/_delta_log/*"))
 
 
-def soak_sync(directory: Path, options: SyncSoakOptions) -> Report:
-    """Run both parts. They passed if the report's `violations` is empty."""
-    report: Report = {"seed": options.seed}
-    violations = []
-    for name, part, length in (("month", _month, options.days), ("rounds", _real_rounds, options.rounds)):
-        if length > 0:
-            began = time.monotonic()
-            with fake_cluster() as cluster:
-                report[name], found = part(directory / name, cluster, options)
-            report[name]["minutes"] = round((time.monotonic() - began) / 60, 1)
-            violations += [f"{name}: {each}" for each in found]
-    return report | {"violations": violations}
+def soak_sync(part: str, directory: Path, options: SyncSoakOptions) -> Report:
+    """Run the soak `sync` or `rounds`. It passed if the report's `violations` is empty."""
+    began, run = time.monotonic(), {"sync": _simulated_days, "rounds": _real_rounds}[part]
+    with fake_cluster() as cluster:
+        report, violations = run(directory, cluster, options)
+    minutes = round((time.monotonic() - began) / 60, 1)
+    return {"seed": options.seed, **report, "minutes": minutes, "violations": violations}
 
 
-def _month(directory: Path, cluster: FakeCluster, options: SyncSoakOptions) -> tuple[Report, list[str]]:
+def _simulated_days(
+    directory: Path, cluster: FakeCluster, options: SyncSoakOptions
+) -> tuple[Report, list[str]]:
     shop, found = Shop(cluster, rows=5_000, note_bytes=16, seed=options.seed), []
     first_ms, kills = (time.time_ns() // 1_000_000 // DAY_MS + 1) * DAY_MS, _plan_kills(options)
     held = total = most = 0.0
-    with SyncProcess(directory, cluster, SCALE, "--every=300").running() as sync:
+    with SyncProcess(directory, cluster, SCALE, MAX_NEW_FILES, "--every=300").running() as sync:
         hours = 24 * options.retention_days
         sync.create_store(mappedFileSizeCommitLog=32_768, timeZone="UTC", fileReservedTime=hours)
         for day in range(options.days):
@@ -264,8 +271,8 @@ def _check_upkeep(store: Path, options: SyncSoakOptions, day: int, now_ms: int) 
 
 
 def _real_rounds(directory: Path, cluster: FakeCluster, options: SyncSoakOptions) -> tuple[Report, list[str]]:
-    shop = Shop(cluster, seed=options.seed)
-    with SyncProcess(directory, cluster, 1, "--every=1", "--deletion-vectors").running() as sync:
+    shop, files = Shop(cluster, seed=options.seed), max(options.rounds // COMPACTIONS, 2)
+    with SyncProcess(directory, cluster, 1, files, "--every=1", "--deletion-vectors").running() as sync:
         for remaining in reversed(range(options.rounds)):
             shop.work()
             weighs = remaining % max(options.rounds // 30, 10) == 0

@@ -1,9 +1,9 @@
 """Run `commitlake sync --every`, with each round started by a line on stdin instead of by the timer.
 
-    python -m tests.soak.sync_worker SCALE ARGUMENT...
+    python -m tests.soak.sync_worker SCALE FILES ARGUMENT...
 
 A line is a JSON object with the arguments of `Rounds.run`. The command ends when stdin does. For the limits on replaced
-files, each byte counts as SCALE bytes.
+files, each byte counts as SCALE bytes. The log is compacted whenever it has FILES new files.
 """
 
 import gc
@@ -21,6 +21,7 @@ from py4j.finalizer import ThreadSafeFinalizer
 from commitlake.jobs.launch import cli, remote_options
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.lake.targets import cleanup, replaced, spacing, upkeep
+from commitlake.pipelines.workflows.sync import upkeep as sync_upkeep
 from tests.soak.crashes import around_commits, kill_worker
 from tests.soak.worker import live_heap_mb
 
@@ -85,7 +86,7 @@ class Rounds:
         return measured
 
 
-def main(scale: int, arguments: list[str]) -> None:
+def main(scale: int, files: int, arguments: list[str]) -> None:
     rounds, allowed_bytes = Rounds(), replaced.allowed_bytes
     replacements = [
         (remote_options, "repeat", rounds.repeat),
@@ -98,6 +99,7 @@ def main(scale: int, arguments: list[str]) -> None:
         ),
         (replaced, "_RESERVE_BYTES", replaced._RESERVE_BYTES // scale),
         (upkeep, "CHEAP_BYTES", upkeep.CHEAP_BYTES // scale),
+        (sync_upkeep, "MAX_NEW_FILES", files),
     ]
     with ExitStack() as patches, around_commits(rounds.at_commit):
         for replacement in replacements:
@@ -106,4 +108,4 @@ def main(scale: int, arguments: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]), sys.argv[2:])
+    main(int(sys.argv[1]), int(sys.argv[2]), sys.argv[3:])
