@@ -69,9 +69,8 @@ def flagged_if_late(event: StatementEvent, plans: Mapping[TableName, TablePlan])
 
     def is_late_for(plan: TablePlan) -> bool:
         lanes = {*plan.state.canal.lanes, plan.state.canal.statement_lane} - {""}
-        if (
-            event.span.first_offset < plan.checked_to
-        ):  # a load applies it again, with what followed it in its lane
+        # A load applies the statement again, together with the later messages of its lane.
+        if event.span.first_offset < plan.checked_to:
             lanes -= {event.lane}
         return not all(precedes(Mark(lane, plan.applied.stamp, NEVER), Mark.of(event)) for lane in lanes)
 

@@ -142,7 +142,7 @@ def _next_step(
     if first == EARLIER_ROUND:
         return Step(event, {}, tables, first)
     own = {name: steps[first].after[name] for name in event.names if name in steps[first].after}
-    # The repeat applies in place of its first copy, so it is late if that was.
+    # The repeat is applied instead of the first copy, so it inherits the `is_late` flag of that copy.
     repeat = replace(event, is_late=event.is_late or steps[first].event.is_late)
     return Step(repeat, steps[first].before, {**tables, **own}, first)
 
