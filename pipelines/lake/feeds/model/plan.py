@@ -73,6 +73,10 @@ class TablePlan:
         """Return whether an earlier round has applied a change that the source made after this moment."""
         return at.is_late or at.position < self.applied.position
 
+    def applies_again(self, offset: Offset) -> bool:
+        """Return whether the round is a replay, or a load makes it apply the message at this offset again."""
+        return self.replayed_to is not None or offset < self.checked_to
+
     def disorder(self, offset: Offset) -> None:
         self.is_disordered = True
         self.state.report(Problem(problems.DISORDER, offset))

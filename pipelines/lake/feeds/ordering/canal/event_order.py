@@ -69,7 +69,7 @@ def check_rows(plan: TablePlan, event: RowEvent) -> None:
 def _follows_newer_rows(plan: TablePlan, event: RowEvent) -> bool:
     """Return whether the table will take its columns from these rows, although it has applied newer ones."""
     span, newest = event.span, plan.watermark.stamp
-    if plan.replayed_to is not None or span.last_offset < plan.checked_to:
+    if plan.applies_again(span.last_offset):
         return False
     return 0 < span.last_stamp < newest and span.first_position >= plan.state.history.changed_at
 

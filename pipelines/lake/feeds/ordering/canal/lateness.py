@@ -32,7 +32,7 @@ def is_replayed(event: StatementEvent, plans: Mapping[TableName, TablePlan]) -> 
 def check_late_rows(plan: TablePlan, event: RowEvent) -> None:
     """Rows must follow the statements of earlier rounds, and any key update that arrived before the row that it moved."""
     state, mark = plan.state, Mark.of(event)
-    if plan.replayed_to is not None or event.span.last_offset < plan.checked_to:
+    if plan.applies_again(event.span.last_offset):
         return
     last = _last_statement(state)
     is_before_move = (
@@ -91,15 +91,20 @@ def flagged_if_late(event: StatementEvent, plans: Mapping[TableName, TablePlan])
     return replace(event, is_late=bool(late))
 
 
+def first_statement(statements: Sequence[StatementEvent], name: TableName) -> StatementEvent | None:
+    """Return the first statement in the log that names a table."""
+    own = (each for each in statements if name in each.names)
+    return min(own, key=lambda each: each.span.first_offset, default=None)
+
+
 def check_creations(statements: Sequence[StatementEvent], plans: Mapping[TableName, TablePlan]) -> None:
     """A statement cannot give a table a name that is in use, so rows that were sent with it have overtaken it."""
     for name, plan in plans.items():
-        own = (each for each in statements if name in each.names)
-        if (event := min(own, key=lambda each: each.span.first_offset, default=None)) is None:
+        event = first_statement(statements, name)
+        if event is None or plan.applies_again(event.span.first_offset):
             continue
         is_tied = plan.state.history.has_rows and 0 < event.span.first_stamp == plan.applied.stamp
-        is_new = plan.replayed_to is None and event.span.first_offset >= plan.checked_to
-        if is_tied and is_new and before({}, event).get(name) == ABSENT:
+        if is_tied and before({}, event).get(name) == ABSENT:
             plan.disorder(event.span.first_offset)
 
 

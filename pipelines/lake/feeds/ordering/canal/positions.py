@@ -14,18 +14,10 @@ from commitlake.pipelines.lake.feeds.model.events import RowEvent, StatementEven
 from commitlake.pipelines.lake.feeds.model.feed_state import Problem
 from commitlake.pipelines.lake.feeds.model.plan import TablePlan
 from commitlake.pipelines.lake.feeds.model.statements import AlterTable, OpaqueChange
-from commitlake.pipelines.lake.feeds.model.units import Offset, SourcePosition
+from commitlake.pipelines.lake.feeds.model.units import SourcePosition
 from commitlake.pipelines.lake.feeds.ordering.canal import lateness
-from commitlake.pipelines.lake.feeds.ordering.canal.marks import (
-    Mark,
-    is_partitioned,
-    precedes,
-)
-from commitlake.pipelines.lake.feeds.ordering.canal.outlines import (
-    Outline,
-    can_precede,
-    has_same_effect,
-)
+from commitlake.pipelines.lake.feeds.ordering.canal.marks import Mark, is_partitioned, precedes
+from commitlake.pipelines.lake.feeds.ordering.canal.outlines import Outline, can_precede, has_same_effect
 from commitlake.pipelines.lake.feeds.ordering.canal.statement_order import EARLIER_ROUND, Step, ordered_steps
 from commitlake.pipelines.lake.targets.feed_directory import TableName
 
@@ -76,7 +68,7 @@ def in_binlog_order(events: Sequence[TableEvent], plans: Mapping[TableName, Tabl
     result = _positioned(steps, placed)
     if not any(step.is_contested for step in steps):
         return [*statements, *rows]
-    _bar_replays(steps, events, plans, replayed)
+    _bar_replays(steps, events, plans)
     return result
 
 
@@ -88,7 +80,7 @@ def _outlines(
     for event in rows:
         own = [each for each in statements if event.table in each.names]
         is_current = plans[event.table].replayed_to is None and tables[event.table].exists is not False
-        if first := min(own, key=lambda each: each.span.first_offset, default=None):
+        if first := lateness.first_statement(own, event.table):
             is_current &= not _is_tied(event, first) or can_precede(first, event.table, event.shape)
         if event.shape and is_current and all(_precedes(event, each) for each in own):
             tables[event.table] = Outline.of_rows(event.shape)
@@ -253,15 +245,12 @@ def _at(step: Step, position: int) -> StatementEvent:
 
 
 def _bar_replays(
-    steps: Sequence[Step],
-    events: Sequence[TableEvent],
-    plans: Mapping[TableName, TablePlan],
-    replayed: Collection[Offset],
+    steps: Sequence[Step], events: Sequence[TableEvent], plans: Mapping[TableName, TablePlan]
 ) -> None:
     """Keep a replay on top of expired messages' rows from reading these events again, since it could not place them."""
     for plan in plans.values():
         plan.state.extent.bar_replays_through(max(each.span.last_offset for each in events))
     for step in steps:  # such a replay finds these only in tables that release 0.4.0 wrote
-        if step.is_contested and step.event.span.first_offset in replayed:
+        if step.is_contested and step.is_replayed:
             for name in plans.keys() & {*step.event.names}:
                 plans[name].state.report(Problem(problems.UNORDERED, step.event.span.first_offset))
