@@ -171,11 +171,12 @@ def test_refreshes_continue_after_delete_optimize_and_vacuum(lake):
     assert lake.sql("SELECT count(*), count_if(id = 4) FROM events") == [[21, 0]]
 
 
-def test_one_sync_did_all_that_without_a_warning(lake):
+def test_one_sync_did_all_that_and_warned_only_of_a_character_set(lake):
     lake.running.terminate()
     assert lake.running.wait() == 0
     assert json.loads(lake.running.stdout.read())["loaded_tables"] == 4
-    assert [line for line in lake.lines if line.startswith("warning")] == []
+    [warning] = [line for line in lake.lines if line.startswith("warning")]
+    assert warning.startswith("warning: shop.kinds (western): Canal damages latin1 text")
 
 
 def test_update_stops_a_table_until_a_rebuild_restores_its_rows(lake):
