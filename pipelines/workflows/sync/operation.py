@@ -234,6 +234,8 @@ class SyncJob:
         # By name, the derived tables that await a merge. It can take minutes, so the round does not wait for it.
         self._unmerged: dict[str, Table] = {}
         self._has_caught_up = False
+        # How many rounds in a row began with no refresh running, and left nothing to archive or load.
+        self._timely_rounds = 0
         self._unreported = _Unreported()
         # Topics that were archived earlier, but are not among those requested.
         self._left_out = frozenset[str]()
@@ -322,15 +324,22 @@ class SyncJob:
             loaded_tables=None if self._snapshots is None else ended.loaded_tables,
         )
         if outage is not None or errors:
-            self._has_caught_up = False
+            self._has_caught_up, self._timely_rounds = False, 0
             raise round_failure(outage, errors, result)
-        is_busy = {*self._steps.uncollected} - _BACKGROUND or (
-            self._steps.overlaps_rounds and ended.loaded_tables
-        )
-        if not (self._has_caught_up or result.lag or is_busy):
+        self._say_if_caught_up(result)
+        return result
+
+    def _say_if_caught_up(self, result: SyncResult) -> None:
+        """A busy source starts a refresh in every round, so it is enough that those of the previous round have ended."""
+        has_loaded = self._steps.overlaps_rounds and result.loaded_tables
+        if result.lag or has_loaded or _SNAPSHOTS in self._steps.uncollected:
+            self._timely_rounds = 0
+        elif not self._has_caught_up and (self._timely_rounds > 1 or not self._is_busy()):
             self._has_caught_up = True
             self._context.info("the tables have caught up with the cluster")
-        return result
+
+    def _is_busy(self) -> bool:
+        return not _BACKGROUND.issuperset(self._steps.uncollected)
 
     def _errors(self) -> list[tuple[str, StoreError]]:
         """Return the text and error of each failing step and stopped table."""
@@ -356,6 +365,7 @@ class SyncJob:
         context = self._context
         self._had_outage |= not is_whole_cluster
         self._steps.collect_ended()
+        self._timely_rounds = 0 if self._is_busy() else self._timely_rounds + 1
         self._record_comparison()
         can_maintain = self._steps.can_start(_MAINTENANCE)
         is_due = can_maintain and self._backoff.attempt(

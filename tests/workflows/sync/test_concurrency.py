@@ -1,5 +1,6 @@
 """A round shares one scan among its topics, and refreshes their tables concurrently."""
 
+import itertools
 import json
 import os
 import signal
@@ -18,6 +19,7 @@ from commitlake.pipelines.workflows.backoff import Backoff
 from commitlake.pipelines.workflows.sync import operation, steps, upkeep
 from commitlake.pipelines.workflows.sync.lake import Lake
 from commitlake.pipelines.workflows.sync.operation import SyncJob
+from tests.databases.servers import wait_until
 from tests.workflows.sync.lakes import canal, query
 from tests.workflows.sync.test_sync import failed_round, send, spark_jobs
 
@@ -93,6 +95,34 @@ def test_slow_feed_and_maintenance_continue_during_later_rounds(cluster, job, tm
         last = job.run_round()
         assert (last.written, last.maintain, job.await_steps()) == (2, maintained, False)
     assert query(lake / "canal/shop/carts", "id, item", "id") == [(1, "tea"), (2, "tea")]
+
+
+@pytest.mark.slow
+def test_busy_feed_has_caught_up_once_a_refresh_ends_between_rounds(cluster, job, monkeypatch, capsys):
+    write_table, released, keys = rounds.write_table, threading.Event(), itertools.count()
+    monkeypatch.setattr(steps, "PATIENCE_SECONDS", 0)
+    monkeypatch.setattr(rounds, "write_table", lambda *arguments: released.wait() and write_table(*arguments))
+
+    def has_caught_up():
+        send(cluster, "Binlog", canal("INSERT", {"id": str(next(keys)), "item": "tea"}))
+        job.run_round()
+        assert not job.is_idle()
+        return "caught up" in capsys.readouterr().err
+
+    def finish_refresh():
+        released.set()
+        assert wait_until(job.is_idle, 120)
+        released.clear()
+
+    with job.repeating(1):
+        try:
+            assert [has_caught_up(), has_caught_up()] == [False, False]
+            finish_refresh()  # without the second round's message
+            assert not has_caught_up()
+            finish_refresh()
+            assert has_caught_up()
+        finally:
+            released.set()
 
 
 def test_outcomes_take_effect_on_the_collecting_thread(spark, store):
