@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from commitlake.pipelines.brokers.archive.operation import (
+    DEFAULT_MAX_MESSAGES,
     ArchiveResult,
     expect_valid_names,
     parse_topics,
@@ -59,6 +60,8 @@ from commitlake.schemas import Table
 SUMMED = ("archived", "lost", "written", "deleted", "body_errors")
 # Tables do not need a dispatch, so a repeating command saves its time in most rounds.
 DISPATCH_SECONDS = 30
+# In a repeating command, the messages that arrive during an archiving of at most this long are not a backlog.
+BRIEF_ARCHIVE_SECONDS = 30
 _MAINTENANCE, _SNAPSHOTS, _CATALOG = "maintenance", "the snapshots", "the catalog"
 _VERIFY = "the comparison with MySQL"
 # The tables can have caught up while these steps are running.
@@ -230,11 +233,12 @@ class SyncJob:
         self._verified: Verified | None = None
         self._had_outage = False
         self._last_archive: ArchiveResult | None = None
+        self._has_backlog = True
         self._dispatched = -math.inf
         # By name, the derived tables that await a merge. It can take minutes, so the round does not wait for it.
         self._unmerged: dict[str, Table] = {}
         self._has_caught_up = False
-        # How many rounds in a row began with no refresh running, and left nothing to archive or load.
+        # How many rounds in a row began with no refresh running, and left no backlog or load.
         self._timely_rounds = 0
         self._unreported = _Unreported()
         # Topics that were archived earlier, but are not among those requested.
@@ -332,7 +336,7 @@ class SyncJob:
     def _say_if_caught_up(self, result: SyncResult) -> None:
         """A busy source starts a refresh in every round, so it is enough that those of the previous round have ended."""
         has_loaded = self._steps.overlaps_rounds and result.loaded_tables
-        if result.lag or has_loaded or _SNAPSHOTS in self._steps.uncollected:
+        if self._has_backlog or has_loaded or _SNAPSHOTS in self._steps.uncollected:
             self._timely_rounds = 0
         elif not self._has_caught_up and (self._timely_rounds > 1 or not self._is_busy()):
             self._has_caught_up = True
@@ -349,10 +353,13 @@ class SyncJob:
 
     def _archive(self) -> tuple[ArchiveResult | None, StoreError | None]:
         """Return the counts and the cluster's failure, if any. There are no counts if it has never answered."""
-        outage = None
+        outage, began, self._has_backlog = None, time.monotonic(), True
         try:
             with nullcontext() if self._snapshots is None else self._snapshots.appending():
                 self._last_archive = run_archive(self._context, self._request)
+            is_brief = self._steps.overlaps_rounds and time.monotonic() - began <= BRIEF_ARCHIVE_SECONDS
+            is_cut_short = self._last_archive.archived >= DEFAULT_MAX_MESSAGES
+            self._has_backlog = self._last_archive.lag > 0 and (is_cut_short or not is_brief)
         except PartialFailureError as failure:
             self._last_archive, outage = failure.result, failure
         except RemotingError as failure:
@@ -392,7 +399,7 @@ class SyncJob:
             return
         lacks_canal_topic = is_whole_cluster and not self._lake.has_feed("canal")
         loaded_before = self._unreported.loaded_tables
-        is_archived = is_whole_cluster and self._last_archive is not None and not self._last_archive.lag
+        is_archived = is_whole_cluster and not self._has_backlog
         step = partial(self._snapshots.run, lacks_canal_topic, is_archived)
         self._steps.start(_SNAPSHOTS, step, self._apply_snapshots)
         self._steps.collect()

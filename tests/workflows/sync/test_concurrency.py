@@ -5,7 +5,8 @@ import json
 import os
 import signal
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
+from types import SimpleNamespace
 
 import pytest
 
@@ -123,6 +124,25 @@ def test_busy_feed_has_caught_up_once_a_refresh_ends_between_rounds(cluster, job
             assert has_caught_up()
         finally:
             released.set()
+
+
+@pytest.mark.slow
+def test_messages_that_arrive_during_a_brief_round_are_no_backlog(cluster, job, monkeypatch, capsys):
+    """Without a backlog, the snapshots' step also looks for tables of which Canal sends nothing."""
+    pull, told = cluster.a._pull, []
+    job._snapshots = SimpleNamespace(
+        run=lambda _, has_caught_up: told.append(has_caught_up), appending=nullcontext, errors={}
+    )
+    monkeypatch.setattr(steps, "PATIENCE_SECONDS", 120)
+    send(cluster, "Orders", '{"id": 1}')
+    monkeypatch.setattr(
+        cluster.a, "_pull", lambda *asked: (cluster.a.add("Orders", 0, "{}"), pull(*asked))[1]
+    )
+    with job.repeating(1):
+        for brief_seconds, has_caught_up in ((0, False), (3600, True)):
+            monkeypatch.setattr(operation, "BRIEF_ARCHIVE_SECONDS", brief_seconds)
+            assert job.run_round().lag > 0
+            assert ("caught up" in capsys.readouterr().err, told[-1]) == (has_caught_up, has_caught_up)
 
 
 def test_outcomes_take_effect_on_the_collecting_thread(spark, store):
