@@ -15,7 +15,7 @@ from commitlake.pipelines.lake.targets import stored_json
 from commitlake.pipelines.lake.targets.definition import Definition
 from tests.paths import DATA
 
-pytestmark = [pytest.mark.quick, pytest.mark.parametrize("release", ["8b6253d", "6c2f4db"])]
+pytestmark = [pytest.mark.quick, pytest.mark.parametrize("release", ["8b6253d", "6c2f4db", "b16f8c4"])]
 
 FORMATS = {
     "commitlake.definition": (Definition.from_json, Definition.to_json),
@@ -61,11 +61,12 @@ def test_newer_state_is_refused(name, release):
     assert raised.value.code == "TARGET_FORMAT_TOO_NEW"
 
 
-def test_released_feed_has_no_proofs_and_keeps_new_ones(release):
+def test_released_feed_keeps_its_proofs_and_new_ones(release):
     state = FeedState.from_json(released("commitlake.feed", release)[-1], "lake")
-    assert state.proved_ms == {}
-    state.proved_ms["shop", "a.b"] = 1_700_000_000_000
-    assert FeedState.from_json(state.to_json(), "lake").proved_ms == {("shop", "a.b"): 1_700_000_000_000}
+    proofs = dict(state.proved_ms)
+    assert len(proofs) == {"b16f8c4": 6}.get(release, 0)
+    state.proved_ms["shop", "a.b"] = proofs["shop", "a.b"] = 1_700_000_000_000
+    assert FeedState.from_json(state.to_json(), "lake").proved_ms == proofs
 
 
 def test_every_attribute_is_stored(release):

@@ -1,7 +1,6 @@
 """Stores written by the last two releases keep working, and those of a newer format are rejected."""
 
 import json
-import re
 import shlex
 import sys
 import tarfile
@@ -10,7 +9,9 @@ from pathlib import Path
 import pytest
 from deltalake import DeltaTable
 
+from commitlake import Store
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.storage.log.archive_positions import Outages
 from commitlake.pipelines.storage.store.format_upgrade import require_format
 from commitlake.pipelines.storage.store.format_version import EXTENDED_FORMAT, FORMAT_PROPERTY
 from commitlake.pipelines.storage.store.sql_text import delta_table
@@ -93,47 +94,6 @@ def assert_follow_up(commitlake: Commitlake, steps: list[dict]) -> None:
 
 
 @pytest.mark.slow
-def test_released_feed_names_its_repair_once(commitlake: Commitlake, unpack_release) -> None:
-    unpack_release("8b6253d")
-    table, refresh = "lake/canal/shop/orders", ("materialize", "--store", "store", "--to", "lake/canal")
-    rows = query(table, "*", "ALL")
-    DeltaTable(table).delete()  # as a misapplied statement left it
-    (command,) = re.findall("`commitlake (.* --rebuild)`", commitlake(*refresh, "--take-over").stderr)
-    assert "--rebuild" not in commitlake(*refresh).stderr
-    assert commitlake(*shlex.split(command)).exit_status == 0
-    assert query(table, "*", "ALL") == rows != []
-
-
-@pytest.mark.slow
-def test_released_lake_continues(commitlake: Commitlake, unpack_release) -> None:
-    """The lake has the first half of three recorded feeds, and the follow-up commands put the rest."""
-    case = unpack_release("8b6253d")
-    sources = {
-        f"{feed}/{name.replace('.', '/')}": table
-        for feed, recordings in case["equal_to_source"].items()
-        for each in recordings
-        for name, table in recording(each).tables.items()
-    }
-    earlier = {path: query(path, "*", "ALL") for path in sources if Path(path).exists()}
-    assert len(earlier) == 15
-
-    assert_follow_up(commitlake, case["follow_up"])
-
-    assert [path for path, rows in earlier.items() if query(path, "*", "ALL") == rows] == []
-    for path, table in sources.items():
-        assert_equals_source(path, table)
-    assert query("lake/Events", "id, version, total, buyer.name, coupon") == [
-        *((n % 4, n, n + 0.5, f"b{n}", None) for n in range(6)),
-        (1, 2, 1.5, None, None),
-        (9, 9, None, None, "c"),
-    ]
-    # The release deleted key 1 at version 5, so its tombstone must reject version 2.
-    assert query("newest", "id, version", "id") == [(0, 4), (2, 2), (3, 3), (9, 9)]
-    amounts = [(0, 9.5), (1, 1.25), (2, 2.25), (4, 4.25), (5, 5.25)]
-    assert query("current", "id, amount", "id") == amounts
-
-
-@pytest.mark.slow
 def test_released_lake_with_snapshots_continues(commitlake: Commitlake, unpack_release) -> None:
     """The lake has a loaded table with deletion vectors, an unfinished round and load, and a feed with `--source`."""
     case = unpack_release("6c2f4db")
@@ -153,3 +113,31 @@ def test_released_lake_with_snapshots_continues(commitlake: Commitlake, unpack_r
     for name, table in recording("debezium-mysql-a").tables.items():
         assert_equals_source(f"east/east_{name.replace('.', '/')}", table)
     assert query("newest", "id, version", "id") == [(0, 4), (2, 2), (3, 3), (9, 9)]
+
+
+@pytest.mark.slow
+def test_released_lake_with_proofs_continues(spark, commitlake: Commitlake, unpack_release) -> None:
+    """The lake has proofs, problems that only MySQL showed, a waiting reload, an unfinished load and omitted bodies."""
+    case = unpack_release("b16f8c4")
+    assert Outages.read(StoreTables(spark, "store").snapshot(), ["Binlog", "Events"]).current == {"Events"}
+    (vector,) = Path("lake/canal/shop/orders/_delta_log/.deletion_vectors").glob("*.bin")
+    DeltaTable("lake/canal/shop/orders").vacuum(0, dry_run=False, enforce_retention_duration=False, full=True)
+    assert not Path("lake/canal/shop/orders", vector.name).exists()
+
+    *refreshes, rebuild = case["follow_up"]
+    assert "--rebuild" in rebuild["command"]
+    for steps in (refreshes, [rebuild]):
+        assert_follow_up(commitlake, steps)
+        differing = [
+            path for path, table in case["sources"].items() if difference(scan(path).to_pylist(), table)
+        ]
+        assert differing == ["lake/canal/shop/stock", "lake/canal/shop/visits"]
+    proved = [each.source_table for each in Store(spark, "store").tables().tables if each.proved_ms]
+    assert proved == [f"shop.{name}" for name in ("carts", "codes", "items", "notes", "orders", "stock")]
+    # Only the body that is not JSON is kept.
+    assert query("lake/Events", "id, total, coupon, message.body_text") == [
+        *((n, n + 0.5, None, None) for n in range(4)),
+        (None, None, None, "not JSON"),
+        *((n, n + 0.5, None, None) for n in range(4, 7)),
+        (7, None, "c", None),
+    ]

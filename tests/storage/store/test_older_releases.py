@@ -1,11 +1,18 @@
 """Stores written before the last two releases keep working. Unlike test_formats.py, this file is not in the core set."""
 
+import re
+import shlex
+from pathlib import Path
+
 import pytest
+from deltalake import DeltaTable
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import Commitlake
+from tests.lake.feeds.recordings import assert_equals_source, recording
 from tests.storage.store.test_formats import assert_follow_up, unpack_release  # noqa: F401
+from tests.workflows.sync.lakes import query
 
 
 @pytest.mark.slow
@@ -22,3 +29,44 @@ def test_released_store_keeps_working(
     case = unpack_release(release)
     assert StoreTables(spark, "store").format_version == format_version
     assert_follow_up(commitlake, case["follow_up"])
+
+
+@pytest.mark.slow
+def test_released_feed_names_its_repair_once(commitlake: Commitlake, unpack_release) -> None:  # noqa: F811
+    unpack_release("8b6253d")
+    table, refresh = "lake/canal/shop/orders", ("materialize", "--store", "store", "--to", "lake/canal")
+    rows = query(table, "*", "ALL")
+    DeltaTable(table).delete()  # as a misapplied statement left it
+    (command,) = re.findall("`commitlake (.* --rebuild)`", commitlake(*refresh, "--take-over").stderr)
+    assert "--rebuild" not in commitlake(*refresh).stderr
+    assert commitlake(*shlex.split(command)).exit_status == 0
+    assert query(table, "*", "ALL") == rows != []
+
+
+@pytest.mark.slow
+def test_released_lake_continues(commitlake: Commitlake, unpack_release) -> None:  # noqa: F811
+    """The lake has the first half of three recorded feeds, and the follow-up commands put the rest."""
+    case = unpack_release("8b6253d")
+    sources = {
+        f"{feed}/{name.replace('.', '/')}": table
+        for feed, recordings in case["equal_to_source"].items()
+        for each in recordings
+        for name, table in recording(each).tables.items()
+    }
+    earlier = {path: query(path, "*", "ALL") for path in sources if Path(path).exists()}
+    assert len(earlier) == 15
+
+    assert_follow_up(commitlake, case["follow_up"])
+
+    assert [path for path, rows in earlier.items() if query(path, "*", "ALL") == rows] == []
+    for path, table in sources.items():
+        assert_equals_source(path, table)
+    assert query("lake/Events", "id, version, total, buyer.name, coupon") == [
+        *((n % 4, n, n + 0.5, f"b{n}", None) for n in range(6)),
+        (1, 2, 1.5, None, None),
+        (9, 9, None, None, "c"),
+    ]
+    # The release deleted key 1 at version 5, so its tombstone must reject version 2.
+    assert query("newest", "id, version", "id") == [(0, 4), (2, 2), (3, 3), (9, 9)]
+    amounts = [(0, 9.5), (1, 1.25), (2, 2.25), (4, 4.25), (5, 5.25)]
+    assert query("current", "id, amount", "id") == amounts
