@@ -39,6 +39,7 @@ from commitlake.pipelines.workflows.snapshots.operation import (
     Snapshots,
     parse_sources,
 )
+from commitlake.pipelines.workflows.sync.catching_up import CatchUp
 from commitlake.pipelines.workflows.sync.failures import round_failure
 from commitlake.pipelines.workflows.sync.lake import Lake
 from commitlake.pipelines.workflows.sync.naming import update_catalog
@@ -237,9 +238,7 @@ class SyncJob:
         self._dispatched = -math.inf
         # By name, the derived tables that await a merge. It can take minutes, so the round does not wait for it.
         self._unmerged: dict[str, Table] = {}
-        self._has_caught_up = False
-        # How many rounds in a row began with no refresh running, and left no backlog or load.
-        self._timely_rounds = 0
+        self._catch_up = CatchUp()
         self._unreported = _Unreported()
         # Topics that were archived earlier, but are not among those requested.
         self._left_out = frozenset[str]()
@@ -328,19 +327,13 @@ class SyncJob:
             loaded_tables=None if self._snapshots is None else ended.loaded_tables,
         )
         if outage is not None or errors:
-            self._has_caught_up, self._timely_rounds = False, 0
+            self._catch_up = CatchUp()
             raise round_failure(outage, errors, result)
-        self._say_if_caught_up(result)
-        return result
-
-    def _say_if_caught_up(self, result: SyncResult) -> None:
-        """A busy source starts a refresh in every round, so it is enough that those of the previous round have ended."""
-        has_loaded = self._steps.overlaps_rounds and result.loaded_tables
-        if self._has_backlog or has_loaded or _SNAPSHOTS in self._steps.uncollected:
-            self._timely_rounds = 0
-        elif not self._has_caught_up and (self._timely_rounds > 1 or not self._is_busy()):
-            self._has_caught_up = True
+        has_loaded = self._steps.overlaps_rounds and ended.loaded_tables > 0
+        is_behind = self._has_backlog or has_loaded or _SNAPSHOTS in self._steps.uncollected
+        if self._catch_up.end_round(is_behind, self._is_busy()):
             self._context.info("the tables have caught up with the cluster")
+        return result
 
     def _is_busy(self) -> bool:
         return not _BACKGROUND.issuperset(self._steps.uncollected)
@@ -372,7 +365,7 @@ class SyncJob:
         context = self._context
         self._had_outage |= not is_whole_cluster
         self._steps.collect_ended()
-        self._timely_rounds = 0 if self._is_busy() else self._timely_rounds + 1
+        self._catch_up.begin_round(self._is_busy())
         self._record_comparison()
         can_maintain = self._steps.can_start(_MAINTENANCE)
         is_due = can_maintain and self._backoff.attempt(
@@ -399,8 +392,7 @@ class SyncJob:
             return
         lacks_canal_topic = is_whole_cluster and not self._lake.has_feed("canal")
         loaded_before = self._unreported.loaded_tables
-        is_archived = is_whole_cluster and not self._has_backlog
-        step = partial(self._snapshots.run, lacks_canal_topic, is_archived)
+        step = partial(self._snapshots.run, lacks_canal_topic, not self._has_backlog)
         self._steps.start(_SNAPSHOTS, step, self._apply_snapshots)
         self._steps.collect()
         if self._unreported.loaded_tables > loaded_before:
