@@ -9,6 +9,7 @@ from pyspark.sql import SparkSession
 from commitlake.jobs.launch.archive_building import build_if_missing
 from commitlake.pipelines.brokers.broker_files.data_source import FILTER_PUSHDOWN, register_data_source
 from commitlake.pipelines.engine.runtime.class_archive import class_archive
+from commitlake.pipelines.engine.runtime.delta_session import expect_delta
 from commitlake.pipelines.engine.runtime.profiles import (
     JAVA_OPTIONS,
     active_profile,
@@ -21,6 +22,7 @@ from commitlake.pipelines.engine.runtime.query_logs import QUERY_LOGGERS
 from commitlake.pipelines.engine.runtime.resources import PROFILES
 from commitlake.pipelines.engine.runtime.session import start_session, starts_jvm
 from commitlake.pipelines.engine.spark_internals.jvm import is_running
+from commitlake.pipelines.engine.spark_internals.process import forward_sigterm
 
 SMALL_PROFILE = PROFILES / "small.conf"
 # Use only the C1 compiler. That cuts the default code cache to a fifth, which fills within minutes, so restore its size.
@@ -54,11 +56,15 @@ def session(
         more: Spark settings to apply in every case.
 
     Raises:
-        StoreError: If the session cannot start.
+        StoreError: If the session cannot start, or lacks Delta Lake.
     """
     settings = merge_settings(_startup_settings(is_small, is_short, has_many_queries), more)
     archive = class_archive(settings) if starts_jvm() else None
+    is_submitted = not is_running() and not starts_jvm()
     spark = start_session(app_name, settings)
+    expect_delta(spark)
+    if is_submitted:
+        forward_sigterm(spark)
     if archive is not None:
         atexit.register(build_if_missing, archive)  # not earlier, or it would compete with this command
     # Lets rocketmq_store skip files. A custom profile may not set it.

@@ -1,15 +1,18 @@
-"""Identify the session's JVM process through /proc, so that another process can check whether it exited. Linux only.
+"""The session's JVM process: its identity, so that another process can check whether it exited, and its SIGTERM.
 
-Process ids are reused, so an identity consists of the boot id, PID namespace, process id and start time.
+An identity needs Linux's /proc. Process ids are reused, so it consists of the boot id, PID namespace, process id and
+start time.
 """
 
+import atexit
 import os
 import re
+from contextlib import suppress
 from pathlib import Path
 
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.engine.spark_internals.jvm import jvm
+from commitlake.pipelines.engine.spark_internals.jvm import Py4JError, jvm
 
 _PROC = Path("/proc")
 
@@ -37,6 +40,28 @@ def has_mapped(spark: SparkSession, file: Path) -> bool | None:
     except OSError:
         return None
     return any(line.endswith(f" {file.resolve()}") for line in maps.splitlines())
+
+
+def forward_sigterm(spark: SparkSession) -> None:
+    """Make the JVM send SIGTERM on to this process, instead of stopping Spark under a running job.
+
+    The process that spark-submit starts is the JVM, and Python is its child. The JVM still exits when Python does.
+    """
+    java = jvm(spark).java
+    signal_class = jvm(spark).sun.misc.Signal
+    sigterm = signal_class("TERM")
+    # A handler that calls `ProcessHandle.destroy`, which sends SIGTERM. It needs neither a jar nor a callback server.
+    handler = java.beans.EventHandler.create(
+        java.lang.Class.forName("sun.misc.SignalHandler"),
+        java.lang.ProcessHandle.of(os.getpid()).get(),
+        "destroy",
+    )
+    before = signal_class.handle(sigterm, handler)
+
+    @atexit.register
+    def restore() -> None:
+        with suppress(Py4JError, OSError):  # the JVM may have died
+            signal_class.handle(sigterm, before)
 
 
 def _process_id(spark: SparkSession) -> str:

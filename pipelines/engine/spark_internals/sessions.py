@@ -1,10 +1,19 @@
-"""Clone SparkSessions and move DataFrames between them, to keep SQL settings isolated."""
+"""Inspect and clone SparkSessions, and move DataFrames between them to keep SQL settings isolated."""
 
 from pyspark.sql import DataFrame, SparkSession
 
-from commitlake.pipelines.engine.spark_internals.jvm import java_session, jvm
+from commitlake.pipelines.engine.spark_internals.jvm import is_class, java_session, jvm, per_application_by
 
+DELTA_EXTENSION = "io.delta.sql.DeltaSparkSessionExtension"
+DELTA_CATALOG = "org.apache.spark.sql.delta.catalog.DeltaCatalog"
 _WHOLE_STAGE_CODEGEN, _EXPRESSION_CODEGEN = "spark.sql.codegen.wholeStage", "spark.sql.codegen.factoryMode"
+
+
+@per_application_by(lambda _: None)
+def delta_version(spark: SparkSession) -> str | None:
+    """Return the version of the Delta jars on the driver's class path, or None if there are none."""
+    package = jvm(spark).io.delta.package
+    return str(package.VERSION()) if is_class(package) else None
 
 
 def cloned(spark: SparkSession) -> SparkSession:

@@ -117,10 +117,3 @@ def _expect_supported(spark: SparkSession, job: str) -> None:
             "store.messages. Use the CLI, spark-submit or commitlake.spark_session().",
             code="SPARK_CONNECT_UNSUPPORTED",
         )
-    if "DeltaSparkSessionExtension" not in (spark.conf.get("spark.sql.extensions", None) or ""):
-        raise BadInput(
-            "This Spark session was started without Delta Lake. Use commitlake.spark_session(), or add the Delta jars and "
-            "set `spark.sql.extensions=io.delta.sql.DeltaSparkSessionExtension` and "
-            "`spark.sql.catalog.spark_catalog=org.apache.spark.sql.delta.catalog.DeltaCatalog`.",
-            code="DELTA_NOT_CONFIGURED",
-        )

@@ -16,6 +16,7 @@ from commitlake.pipelines.brokers.archive.operation import archive
 from commitlake.pipelines.brokers.export_store.operation import export_store
 from commitlake.pipelines.brokers.import_store.operation import import_store
 from commitlake.pipelines.brokers.publish.operation import publish
+from commitlake.pipelines.engine.runtime.delta_session import expect_delta
 from commitlake.pipelines.lake.listing import tables
 from commitlake.pipelines.lake.sql import sql
 from commitlake.pipelines.maintenance.erase.operation import erase
@@ -61,6 +62,7 @@ from commitlake.pipelines.storage.metadata.operation import (
 from commitlake.pipelines.storage.provisioning.change_settings import change_settings, show_settings
 from commitlake.pipelines.storage.provisioning.create import create_store
 from commitlake.pipelines.storage.store.cache import StoreCache
+from commitlake.pipelines.storage.store.connect import is_connect
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.bodies import with_plain_bodies
 from commitlake.pipelines.storage.views.read import STANDALONE
@@ -87,6 +89,8 @@ class Store(StoreTables):
     """
 
     def __init__(self, spark: SparkSession, uri: str | Path, as_of: int | str | None = None) -> None:
+        if not is_connect(spark):
+            expect_delta(spark)
         super().__init__(spark, os.fspath(uri), as_of)
 
     @classmethod

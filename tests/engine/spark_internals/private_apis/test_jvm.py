@@ -1,9 +1,12 @@
 """Private APIs of py4j, sessions, Hadoop file systems and Python workers."""
 
 import os
+import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
+from importlib.metadata import version
 from pathlib import Path
 
 import pyarrow as pa
@@ -228,6 +231,25 @@ def test_process_has_mapped(spark, tmp_path, monkeypatch):
     assert process.has_mapped(spark, modules) is None
 
 
+def test_process_forward_sigterm(spark, monkeypatch):
+    """Uses the JDK's sun.misc.Signal."""
+    received, restorers = threading.Event(), []
+    monkeypatch.setattr(process.atexit, "register", restorers.append)
+    before = signal.signal(signal.SIGTERM, lambda *_: received.set())
+    try:
+        process.forward_sigterm(spark)
+        os.kill(
+            jvm.jvm(spark).java.lang.management.ManagementFactory.getRuntimeMXBean().getPid(), signal.SIGTERM
+        )
+        while not received.wait(0.05):
+            pass
+    finally:
+        for restore in restorers:
+            restore()
+        signal.signal(signal.SIGTERM, before)
+    assert spark.range(2).count() == 2
+
+
 def test_python_workers_without_spark_archives(spark):
     """Uses where Spark's archives lie on the path of a worker."""
 
@@ -253,6 +275,11 @@ def test_python_workers_main(spark):
 
     (row,) = spark.range(0, 1, 1, 1).mapInArrow(name, "name string").collect()
     assert row.name == "run_task_with_quick_ack"
+
+
+def test_sessions_delta_version(spark):
+    """Uses io.delta.VERSION."""
+    assert sessions.delta_version.__wrapped__(spark) == version("delta-spark")
 
 
 def test_sessions_cloned(spark):
