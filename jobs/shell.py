@@ -21,7 +21,16 @@ if TYPE_CHECKING:
 
 ENDS = ("exit", "quit")
 # Commands that need their own process.
-UNAVAILABLE = ("demo", "install_dags", "install_jars", "package", "register", "shell", "submit")
+UNAVAILABLE = (
+    "demo",
+    "install_dags",
+    "install_jars",
+    "install_profile",
+    "package",
+    "register",
+    "shell",
+    "submit",
+)
 
 
 @job_for_any_store

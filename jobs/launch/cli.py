@@ -31,7 +31,7 @@ COMMAND_GROUPS = {
     "RocketMQ cluster": ("archive", "publish"),
     "Erase": ("erase",),
     "Migrate and replicate": ("import_store", "export_store", "backup", "replicate", "promote"),
-    "Deploy": ("submit", "package", "install_dags", "install_jars"),
+    "Deploy": ("submit", "package", "install_dags", "install_jars", "install_profile"),
 }
 _GROUP_OF = {name: group for group, names in COMMAND_GROUPS.items() for name in names}
 JOBS = tuple(_GROUP_OF)

@@ -43,6 +43,7 @@ EXAMPLES = {
     "package": "package --to dist",
     "install_dags": "install_dags --to ~/airflow/dags",
     "install_jars": "install_jars --to jars",
+    "install_profile": "install_profile --to commitlake.conf",
     "tail": "tail --store demo/store --topic OrderTopic -n 5",
     "metrics": "metrics --store demo/store",
     "shell": "shell --store demo/store",

@@ -16,7 +16,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from commitlake.pipelines.engine.runtime.log_store_jar import BUNDLED_JAR, log_store_jar
-from commitlake.pipelines.engine.runtime.profiles import parse_profile, resolve_paths
+from commitlake.pipelines.engine.runtime.profiles import parse_profile, resolve_paths, rewrite_profile
 from commitlake.pipelines.engine.runtime.resources import HOME, IS_CHECKOUT, PACKAGE, PROFILES
 from commitlake.pipelines.errors import BadInput
 
@@ -109,12 +109,11 @@ def write_profile(directory: Path, cluster_manager: str) -> Path:
     """
     sections = []
     for source in (PROFILES / "cluster.conf", PROFILES / f"{cluster_manager}.conf"):
-        text, written = source.read_text(encoding="utf-8"), parse_profile(source)
-        for name, value in resolve_paths(written).items():
-            if value.startswith("dist/"):
-                value = directory.as_uri() + value.removeprefix("dist")
-            text = text.replace(f"  {written[name]}\n", f"  {value}\n")
-        sections.append(text)
+        settings = {
+            name: directory.as_uri() + value.removeprefix("dist") if value.startswith("dist/") else value
+            for name, value in resolve_paths(parse_profile(source)).items()
+        }
+        sections.append(rewrite_profile(source, settings))
     path = directory / f"{cluster_manager}.conf"
     path.write_text("\n".join(sections), encoding="utf-8")
     return path

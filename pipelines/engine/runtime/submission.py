@@ -9,12 +9,12 @@ from pathlib import Path
 from commitlake.pipelines.engine.runtime.class_archive import SPARK_HOME, ClassArchive, class_archive
 from commitlake.pipelines.engine.runtime.launcher import launcher_settings, launcher_variables
 from commitlake.pipelines.engine.runtime.profiles import (
-    active_profile,
+    find_profile,
     merge_settings,
     parse_profile,
     resolve_paths,
 )
-from commitlake.pipelines.engine.runtime.resources import JOB_SCRIPTS, PROFILES
+from commitlake.pipelines.engine.runtime.resources import JOB_SCRIPTS
 from commitlake.pipelines.errors import BadInput
 
 
@@ -73,7 +73,7 @@ def plan_submission(
         BadInput: If the job, the profile or the cluster bundle that the profile needs does not exist.
     """
     script = _job_script(job.replace("-", "_"))
-    path = _find_profile(profile) if profile else active_profile()
+    path = find_profile(profile)
     written = parse_profile(path)
     settings = merge_settings(resolve_paths(written), overrides)
     if (
@@ -112,14 +112,3 @@ def _job_script(job: str) -> Path:
     if job not in scripts:
         raise BadInput(f"Cannot submit {job!r}; expected one of {', '.join(scripts)}.", code="JOB_NOT_FOUND")
     return scripts[job]
-
-
-def _find_profile(profile: str) -> Path:
-    bundled = PROFILES / f"{profile.removeprefix('spark-conf/').removesuffix('.conf')}.conf"
-    for path in (Path(profile), bundled):
-        if path.is_file():
-            return path
-    raise BadInput(
-        f"The profile {profile!r} does not exist; expected a properties file, `local` or `ticks`.",
-        code="PROFILE_NOT_FOUND",
-    )

@@ -1,6 +1,7 @@
-"""`submit`, `package` and `install_dags`, without starting Spark."""
+"""`submit`, `package`, `install_profile` and `install_dags`, without starting Spark."""
 
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -42,12 +43,37 @@ def test_submit_resolves_paths_and_passes_job_arguments() -> None:
         ("submit --print --profile missing dispatch", "PROFILE_NOT_FOUND"),
         ("submit --print --profile cluster dispatch", "BUNDLE_NOT_FOUND"),
         ("submit --print --conf name dispatch", "USAGE"),
+        ("install_profile --profile missing", "PROFILE_NOT_FOUND"),
         ("package --packages-from .", "PACKAGE_NOT_FOUND"),
     ],
 )
 def test_bad_submit_arguments_are_rejected(arguments: str, code: str) -> None:
     run = run_job(arguments.split())
     assert (run.exit_status, run.result["error_code"]) == (2, code)
+
+
+def test_installed_profile_has_absolute_paths():
+    run = run_job(["install_profile", "--profile", "ticks", "--to", "a b/own.conf"])
+    written, bundled = (
+        parse_profile(Path("a b/own.conf")),
+        parse_profile(PROJECT / "spark-conf" / "ticks.conf"),
+    )
+    changed = {name: value for name, value in written.items() if bundled[name] != value}
+    assert f"={PROJECT}/spark-conf/log4j2.properties " in changed.pop("spark.driver.extraJavaOptions")
+    assert changed == {"spark.pyspark.python": sys.executable, "spark.jars": ",".join(map(str, delta_jars()))}
+    spark_submit, _, profile, script = shlex.split(run.stderr.splitlines()[-1])
+    assert (spark_submit, profile) == (run.result["spark_submit"], str(Path("a b/own.conf").absolute()))
+    assert Path(spark_submit).is_file()
+    assert Path(script).is_file()
+
+
+def test_edited_profile_is_overwritten_only_with_force():
+    assert [run_job(["install_profile"]).exit_status for _ in range(2)] == [0, 0]
+    Path("commitlake.conf").write_text("mine")
+    assert run_job(["install_profile"]).result["error_code"] == "PROFILE_EXISTS"
+    assert Path("commitlake.conf").read_text() == "mine"
+    assert run_job(["install_profile", "--force"]).exit_status == 0
+    assert "spark.jars" in parse_profile(Path("commitlake.conf"))
 
 
 def test_cluster_mode_does_not_name_this_interpreter(tmp_path: Path) -> None:
