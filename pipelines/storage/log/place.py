@@ -249,6 +249,8 @@ def _turn_queues(
     turns_taken = {
         topic: CounterRange(turns[topic], turns[topic] + taken) for topic, taken in split.turns.items()
     }
+    # A topic whose rows are all parked has no counter of its own, but a sharding key still needs its queue count.
+    turns_taken = {topic: NO_TURNS for topic, _ in split.parked_for} | turns_taken
     rows = Counter(split.rows_by_queue) + split.parked
     for (topic, turn), parked in split.parked_turns.items():
         rows[topic, (turns[topic] + turn) % queue_nums[topic]] -= parked

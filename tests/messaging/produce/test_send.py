@@ -36,3 +36,15 @@ def test_message_is_rejected_without_a_spark_job(spark, harness, settings, body,
 def test_body_at_the_limit_is_sent(harness):
     store = harness(maxMessageSize="1024")
     assert store.job("send", START_MS, "--topic", "T", "é" * 512).result["appended"] == 1
+
+
+@pytest.mark.slow
+def test_delayed_message_goes_to_the_queue_of_its_sharding_key(harness):
+    """The append has no message in the target topic itself."""
+    store = harness()
+    sent = store.job("send", START_MS, "--topic", "T", "--sharding-key", "7", "--delay", "1m", "body").result
+    assert (sent["physical_offset"], sent["queue_id"]) == (
+        0,
+        ord("7") % store.store.topics.where("topic = 'T'").first().write_queue_nums,
+    )
+    store.assert_log_invariants()
