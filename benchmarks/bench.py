@@ -34,6 +34,7 @@ PAGE = PROJECT / "build" / "bench.html"
 SIZES: Mapping[str, str] = {
     "commands": "--rounds 3 --checkout",
     "small_jobs": "--aged 300x1,5000x200",
+    "inbox": "--files 100,1000,10000",
     "started": "--messages 2000000 --rounds 1",
     "rocketmq": "--messages 2000000 --rounds 3",
     "put_messages": "--messages 1000000 --rounds 3 --warm-ups 8",

@@ -159,15 +159,15 @@ def python_page() -> Iterator[str]:
             results[name] = value
             continue
         yield f"## {name}"
-        if inspect.isfunction(value) or name in ("Store", "Cluster"):
+        if inspect.isfunction(value) or name in ("Store", "Cluster", "Producer"):
             yield signature(name, value if inspect.isfunction(value) else value.__init__)
         yield docstring(value)
         if isinstance(value, type) and issubclass(value, Enum):
             yield "Values: " + ", ".join(f"`{member}`" for member in value.__members__) + "."
-        for member in vars(value) if name == "Store" else ():
+        for member in vars(value) if name in ("Store", "Producer") else ():
             if not member.startswith("_"):
                 method = getattr(value, member)
-                yield from (f"### Store.{member}", signature(member, method), docstring(method))
+                yield from (f"### {name}.{member}", signature(member, method), docstring(method))
     yield from (
         "## Results",
         "Results are frozen dataclasses. `as_dict()` returns the fields that the CLI prints.",

@@ -24,7 +24,7 @@ def with_parameters(path: str, value: object) -> Iterator[str]:
     if (
         inspect.isfunction(value)
         or inspect.ismethod(value)
-        or value in (commitlake.Store, commitlake.Cluster)
+        or value in (commitlake.Store, commitlake.Cluster, commitlake.Producer)
     ):
         yield from (f"{path}({each})" for each in inspect.signature(value).parameters)
 

@@ -17,6 +17,7 @@ SMALL = {
     "bytes_kept": "--messages 2000",
     "commands": "--rounds 1 --only plain,sql,deliver",
     "small_jobs": "--rounds 1 --warm-ups 0 --aged 3x2",
+    "inbox": "--files 3 --rounds 1 --warm-ups 0",
     "consume": "--messages 2000 --rounds 1 --warm-ups 0",
     "deliver": "--messages 2000 --rounds 1 --warm-ups 0",
     "ingest": "--files 3 --rounds 1 --warm-ups 0",

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from commitlake.api.cluster import Cluster as Cluster
+    from commitlake.api.producer import Producer as Producer
     from commitlake.api.session import spark_session as spark_session
     from commitlake.api.store import Store as Store
     from commitlake.pipelines.brokers.archive.operation import ArchiveResult as ArchiveResult
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from commitlake.pipelines.messaging.consume.subscribe import SubscribeResult as SubscribeResult
     from commitlake.pipelines.messaging.consume.unsubscribe import UnsubscribeResult as UnsubscribeResult
     from commitlake.pipelines.messaging.delay.operation import DeliverResult as DeliverResult
+    from commitlake.pipelines.messaging.inbox.operation import InboxResult as InboxResult
     from commitlake.pipelines.messaging.inputs.options import InputOptions as InputOptions
     from commitlake.pipelines.messaging.produce.cancel import CancelResult as CancelResult
     from commitlake.pipelines.messaging.produce.operation import PutResult as PutResult
@@ -80,6 +82,7 @@ _MODULE_OF = {
     "spark_session": "api.session",
     "Store": "api.store",
     "Cluster": "api.cluster",
+    "Producer": "api.producer",
     "InputOptions": "pipelines.messaging.inputs.options",
     "Message": "pipelines.messaging.consume",
     "ConsumeStatus": "pipelines.messaging.consume",
@@ -104,6 +107,7 @@ _MODULE_OF = {
     "FilterSyntaxError": "pipelines.reading.filter",
     "PutResult": "pipelines.messaging.produce.operation",
     "SendResult": "pipelines.messaging.produce.send",
+    "InboxResult": "pipelines.messaging.inbox.operation",
     "CancelResult": "pipelines.messaging.produce.cancel",
     "EndTransactionsResult": "pipelines.messaging.transaction.operation",
     "CheckTransactionsResult": "pipelines.messaging.transaction.operation",

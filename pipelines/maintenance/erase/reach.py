@@ -8,11 +8,13 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.lake.targets.registry import all_registrations, own_registrations
 from commitlake.pipelines.maintenance.erase.predicate import Predicate
+from commitlake.pipelines.storage.log.append_ids import INBOX_PREFIX
 from commitlake.pipelines.storage.rocketmq.upstream import is_archived
 from commitlake.pipelines.storage.store.epochs import read_epochs
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
+from commitlake.pipelines.storage.store.row_filter import starts_with
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.schemas import CONSUMER_OFFSETS, INGESTIONS, PUBLISH_POSITIONS, REMAINDERS
+from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, INGESTIONS, PUBLISH_POSITIONS, REMAINDERS
 
 MAX_NAMED = 10
 _NOT_IN_REMAINDERS = re.compile(r"\b(keys|unique_key|properties|flag|born_host)\b", re.IGNORECASE)
@@ -54,10 +56,23 @@ def unsearched(snapshot: Snapshot, predicate: Predicate) -> Iterator[str]:
                 f"the rows that earlier erasures kept from shared messages of {topics}, which have lost their {named[1]}. "
                 "To include them, erase again with --topic and a predicate on the body's fields"
             )
+    if _has_inbox(snapshot):
+        yield (
+            "the files that wait in this store's inbox, and those in the inbox's directory _quarantine. Erase again after "
+            "the waiting files are put, and clean the quarantine yourself"
+        )
     for uri in sorted(
         all_registrations(snapshot).keys() - {each.uri for each in own_registrations(snapshot)}
     ):
         yield f"{uri} was materialized before this store was moved or copied. Run `commitlake materialize --rebuild` for it"
+
+
+def _has_inbox(snapshot: Snapshot) -> bool:
+    """Return whether a retained message came from an inbox. The store has no other record of its inboxes."""
+    near, is_drained = starts_with("append_id", INBOX_PREFIX), rf"\A{INBOX_PREFIX}[0-9a-f]{{32}}:"
+    if not snapshot.may_have(COMMITLOG, near):
+        return False
+    return not snapshot.read(COMMITLOG, near).where(F.col("append_id").rlike(is_drained)).isEmpty()
 
 
 def _names(names: DataFrame) -> str:

@@ -57,7 +57,7 @@ def level_lists_by_unit(
     )
 
 
-def seconds_until(time_of_day: Column, now_ms: int, zone: str = "UTC") -> Column:
+def seconds_until(time_of_day: Column, now_ms: int | Column, zone: str = "UTC") -> Column:
     """Return the seconds until the next `HH:mm:ss` in `zone`, or null for invalid text. Ignores the session's zone.
 
     The current second gives 0, and an earlier time means tomorrow. Daylight saving follows java.time, as Spark does:
@@ -66,9 +66,9 @@ def seconds_until(time_of_day: Column, now_ms: int, zone: str = "UTC") -> Column
     # Computed from hours, minutes and seconds: to_timestamp of the time alone would depend on today's date.
     parts = [F.regexp_extract(time_of_day, TIME_OF_DAY_PATTERN, group).try_cast("int") for group in (1, 2, 3)]
     second_of_day = parts[0] * 3600 + parts[1] * 60 + parts[2]
-    now = now_ms // 1000
+    now = F.floor(F.lit(now_ms) / 1000)
     # Local wall-clock time, expressed as epoch seconds in UTC.
-    local_now = F.unix_seconds(F.from_utc_timestamp(F.timestamp_seconds(F.lit(now)), zone))
+    local_now = F.unix_seconds(F.from_utc_timestamp(F.timestamp_seconds(now), zone))
     midnight = local_now - F.pmod(local_now, F.lit(DAY_SECONDS))
 
     def seconds_away(day: int) -> Column:

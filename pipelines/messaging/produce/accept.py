@@ -48,7 +48,9 @@ def accepted(rows: DataFrame, source: MessageInput, rules: AcceptRules) -> DataF
     plain_body, stored, sizes = _stored_columns(source, rules)
     messages = messages.withColumn("plain_body", plain_body).withColumns(stored)
     if may_divert(source):
-        messages = messages.transform(with_diversion, source, rules.settings, rules.now_ms, rules.has_begun)
+        messages = messages.transform(
+            with_diversion, source, rules.settings, rules.now_ms, rules.has_begun, rules.delays_from_birth
+        )
         messages = messages.withColumn("transaction_key", _transaction_key(source))
     messages = messages.withColumns(sizes).withColumn("reason", _reason(source, rules))
     return _with_schema_violations(with_notices(messages, source), source.columns, rules)

@@ -86,7 +86,12 @@ def cancels_by_key(source: MessageInput) -> Column:
 
 
 def with_diversion(
-    rows: DataFrame, source: MessageInput, settings: Settings, now_ms: int, has_begun: bool = False
+    rows: DataFrame,
+    source: MessageInput,
+    settings: Settings,
+    now_ms: int,
+    has_begun: bool = False,
+    from_birth: bool = False,
 ) -> DataFrame:
     """Choose the system topic in which each scheduled or transactional message waits, and compute its due time.
 
@@ -94,6 +99,7 @@ def with_diversion(
         rows: Typed input rows with `stored_properties`.
         has_begun: Whether an interrupted put is being resumed. A request to cancel a scheduled message then goes to the
             timer topic even if it is late, because consumers would otherwise receive it as an ordinary message.
+        from_birth: Whether delays count from `born_timestamp`, for messages that were sent some time before their put.
 
     Returns:
         The rows, with superseded properties removed from `stored_properties` and these columns added:
@@ -105,7 +111,12 @@ def with_diversion(
         - `level_list`: The delay levels to wait through in turn, from `deliver_through` or `deliver_at_time`.
         - `list_seconds`: The seconds until `deliver_at_time`.
     """
-    requested = _ScheduleRequest(source, settings, now_ms)
+    sent_ms = F.lit(now_ms).cast("long")
+    from_birth = from_birth and "born_timestamp" in source.columns
+    if from_birth:
+        # A sender's clock may be ahead, but no message is sent after its put.
+        sent_ms = F.least(clamp_time(F.col("born_timestamp")), sent_ms)
+    requested = _ScheduleRequest(source, settings, sent_ms)
     levels = settings.delay_levels_ms
     topic = F.col("topic")
     listed = rows.withColumns(
@@ -114,7 +125,7 @@ def with_diversion(
         {"requested_level": requested.level, "requested_time": requested.time, "is_half": requested.is_half}
     )
     if "deliver_window" in source.columns:
-        listed = _with_window(listed, settings, now_ms)
+        listed = _with_window(listed, settings, now_ms, sent_ms)
     by_key = cancels_by_key(source)
     if "cancel_unique_key" in source.columns:
         # Other records carry out a request by key. Its own goes to a past slot, where it cannot hit a later message.
@@ -158,23 +169,25 @@ def with_diversion(
         F.coalesce("born_timestamp", F.lit(now_ms)) if "born_timestamp" in source.columns else F.lit(now_ms)
     )
     half_due = half_due_ms(born, immunity_seconds(stored), settings["transactionTimeOut"])
+    due_at_ms = F.when(F.col("is_half"), half_due).when(
+        is_timed, out_ms + F.lit(settings["timerPrecisionMs"])
+    )
+    level_ms = level_delay_ms(F.col("requested_level"), levels)
     return listed.withColumns(
         {
             "parked_topic": F.when(F.col("is_half"), HALF_TOPIC)
             .when(is_delayed, SCHEDULE_TOPIC)
             .when(is_timed, TIMER_TOPIC),
             "parked_queue": F.when(is_delayed, level - 1).otherwise(F.lit(0)),
-            "due_at_ms": F.when(F.col("is_half"), half_due).when(
-                is_timed, out_ms + F.lit(settings["timerPrecisionMs"])
-            ),
-            "due_after_ms": F.when(is_delayed, level_delay_ms(F.col("requested_level"), levels)),
+            "due_at_ms": due_at_ms.when(is_delayed, sent_ms + level_ms) if from_birth else due_at_ms,
+            "due_after_ms": F.when(is_delayed, level_ms),
             "diverting_pairs": pairs,
             "stored_properties": cleaned,
         }
     )
 
 
-def _with_window(rows: DataFrame, settings: Settings, now_ms: int) -> DataFrame:
+def _with_window(rows: DataFrame, settings: Settings, now_ms: int, sent_ms: Column) -> DataFrame:
     """Postpone each message that would be due outside its daily `deliver_window` until the window next opens."""
     level, time, precision_ms = (
         F.col("requested_level"),
@@ -183,12 +196,16 @@ def _with_window(rows: DataFrame, settings: Settings, now_ms: int) -> DataFrame:
     )
     after_levels = F.aggregate(
         F.coalesce("level_list", F.array(level)),
-        F.lit(now_ms).cast("long"),
+        sent_ms,
         lambda total, each: total + level_delay_ms(each, settings.delay_levels_ms),
     )
     # Null beyond the calendar, where time zone conversion would overflow. Validation rejects such a row.
     after_timer = F.when(time <= LAST_MS, timer_out_ms(time, precision_ms) + precision_ms)
-    due_ms = F.when(level > 0, after_levels).when(time > now_ms, after_timer).otherwise(now_ms)
+    due_ms = (
+        F.when(level > 0, F.greatest(after_levels, F.lit(now_ms)))
+        .when(time > now_ms, after_timer)
+        .otherwise(now_ms)
+    )
     opening = F.col("opening_ms")
     return (
         rows.withColumn("scheduled_ms", due_ms)
@@ -212,10 +229,10 @@ def _closed(properties: Column) -> Column:
 class _ScheduleRequest:
     """Column expressions for the schedule that each row requests, built from only the columns that the input has."""
 
-    def __init__(self, source: MessageInput, settings: Settings, now_ms: int) -> None:
+    def __init__(self, source: MessageInput, settings: Settings, sent_ms: Column) -> None:
         self._has = source.columns.__contains__
         self._settings = settings
-        self._now_ms = now_ms
+        self._sent_ms = sent_ms
 
     def _raw(self, name: str) -> Column:
         """Extract a property from `properties_raw`; null if absent."""
@@ -231,10 +248,10 @@ class _ScheduleRequest:
 
     @property
     def list_seconds(self) -> Column:
-        """The seconds from now until the time of day in the row's `deliver_at_time` column; null if that is not set."""
+        """The seconds from the send until the time of day in the row's `deliver_at_time` column; null if that is not set."""
         if not self._has("deliver_at_time"):
             return F.lit(None).cast("int")
-        return seconds_until(F.col("deliver_at_time"), self._now_ms, self._settings["timeZone"])
+        return seconds_until(F.col("deliver_at_time"), self._sent_ms, self._settings["timeZone"])
 
     @property
     def level_list(self) -> Column:
@@ -258,7 +275,7 @@ class _ScheduleRequest:
     @property
     def time(self) -> Column:
         """The requested delivery time in epoch milliseconds. As in RocketMQ, a delay overrides an absolute time."""
-        now = F.lit(self._now_ms)
+        now = self._sent_ms
         times = [
             now + clamp_time(self._requested("TIMER_DELAY_SEC").try_cast("long")) * 1000,
             now + clamp_time(self._requested("TIMER_DELAY_MS").try_cast("long")),

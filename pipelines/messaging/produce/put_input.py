@@ -65,6 +65,7 @@ class PutOptions:
     Attributes:
         is_resolved: Whether the rows are cancellations of messages that are known to be pending, even if overdue.
         reserve_batch: Called with the id of each batch before its first append.
+        delays_from_birth: Whether delays count from each row's `born_timestamp` instead of from the put.
     """
 
     input: InputOptions = field(default_factory=InputOptions)
@@ -77,6 +78,7 @@ class PutOptions:
     body_schemas: Mapping[str, SchemaHistory] | None = None
     is_resolved: bool = False
     reserve_batch: Callable[[str], object] | None = None
+    delays_from_birth: bool = False
 
     @property
     def selects(self) -> bool:
@@ -156,6 +158,7 @@ def put_input(
         new_are_multi_tag=topics.new_are_multi_tag,
         has_begun=options.is_resolved,
         body_schemas=options.body_schemas,
+        delays_from_birth=options.delays_from_birth,
     )
     with ExitStack() as cleanup:
         with spark_thread_pool(context.spark) as thread, context.progress("counting", None, "rows"):

@@ -1,14 +1,14 @@
 """The send operation: put and dispatch a single message."""
 
-import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import partial
 
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
-from commitlake.pipelines.errors import BadInput, with_period
+from commitlake.pipelines.messaging.produce.message_row import expect_body_fits, invalid_message, message_row
 from commitlake.pipelines.messaging.produce.operation import put_messages
 from commitlake.pipelines.messaging.produce.put_input import InvalidRowsError, expect_accepts_puts
 from commitlake.pipelines.messaging.produce.put_topics import PutTopics
@@ -16,13 +16,13 @@ from commitlake.pipelines.storage.log.park import target_queue
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id
-from commitlake.pipelines.storage.rocketmq.names import SEND_FORBIDDEN, topic_name_violation
 from commitlake.pipelines.storage.rocketmq.record import BLANK_BYTES
-from commitlake.pipelines.storage.rocketmq.times import FARTHEST_MS
 from commitlake.pipelines.storage.store.context import JobContext, resolve_time
 from commitlake.pipelines.storage.store.result import OperationResult
-from commitlake.pipelines.times import format_time, parse_duration_ms
+from commitlake.pipelines.times import format_time
 from commitlake.schemas import COMMITLOG
+
+_COLUMN_TYPES = {"properties": "map<string,string>", "delay_ms": "long", "deliver_at_ms": "long"}
 
 
 @dataclass(frozen=True)
@@ -85,40 +85,26 @@ def send(
     Raises:
         BadInput: If the message is invalid or the store does not accept puts.
     """
-    if delay is not None and deliver_at is not None:
-        raise BadInput("Pass either --delay or --deliver-at, not both.", code="INVALID_OPTION")
-    words = [keys] if isinstance(keys, str) else list(keys)
-    texts = [
+    row = message_row(
         topic,
-        tags,
-        sharding_key,
-        *words,
-        *(text for pair in (properties or {}).items() for text in pair),
-    ]
-    if not isinstance(body, str | bytes) or not all(isinstance(text, str | None) for text in texts):
-        raise BadInput(
-            "The body must be str or bytes, and the topic, tags, keys, sharding key and properties must be strings.",
-            code="INVALID_OPTION",
-        )
+        body,
+        tags=tags,
+        keys=keys,
+        properties=properties,
+        sharding_key=sharding_key,
+        delay=delay,
+        deliver_at=deliver_at,
+        now_ms=context.now_ms,
+        resolve=partial(resolve_time, context, "--deliver-at"),
+    )
     _expect_sendable(context, topic, body)
-    unique_key = uuid.uuid4().hex.upper()
-    values = {
-        "topic string": topic,
-        "body string" if isinstance(body, str) else "body binary": body,
-        "tags string": tags,
-        "keys string": " ".join(words) or None,
-        "properties map<string,string>": dict(properties) if properties else None,
-        "unique_key string": unique_key,
-        "sharding_key string": sharding_key,
-        "delay_ms long": _delay_ms(delay) or None,
-        "deliver_at_ms long": resolve_time(context, "--deliver-at", deliver_at),
-    }
-    row = {column: value for column, value in values.items() if value is not None}
-    message = frame_of(context.spark, [tuple(row.values())], ", ".join(row))
+    types = _COLUMN_TYPES | {"body": "string" if isinstance(body, str) else "binary"}
+    schema = ", ".join(f"{name} {types.get(name, 'string')}" for name in row)
+    message = frame_of(context.spark, [tuple(row.values())], schema)
     try:
         put = put_messages(context, message, dispatch=True, force_clock=force_clock)
     except InvalidRowsError as failure:
-        raise _invalid(failure.reasons[0]) from None
+        raise invalid_message(failure.reasons[0]) from None
     record = (
         context.store.snapshot().read(COMMITLOG).where(F.col("physical_offset") == F.lit(put.first_offset))
     )
@@ -134,40 +120,23 @@ def send(
             f"scheduled: the first `deliver` or `run_cycle` after {format_time(stored.due_ms)} delivers it"
         )
     return SendResult(
-        put.appended, unique_key=unique_key, topic=topic, send_status=put.send_status, **stored.asDict()
+        put.appended,
+        unique_key=row["unique_key"],
+        topic=topic,
+        send_status=put.send_status,
+        **stored.asDict(),
     )
 
 
 def _expect_sendable(context: JobContext, topic: str, body: str | bytes) -> None:
-    """Reject an invalid topic or oversized body on the driver. The put checks them too, but only with Spark jobs."""
-    if violation := topic_name_violation(topic):
-        raise _invalid(violation)
-    if topic in SEND_FORBIDDEN:
-        raise _invalid(f"topic {topic} is a system topic, which producers cannot send to")
-    # The remaining checks read the store, which starts the session.
+    """Reject an unwritable topic or oversized body on the driver. The put checks them too, but only with Spark jobs."""
     snapshot, settings = context.store.snapshot(), context.store.settings
     expect_accepts_puts(snapshot)
-    size_bytes = len(body.encode(errors="replace") if isinstance(body, str) else body)
     limit_bytes, setting = min(
         (settings.max_message_bytes, "maxMessageSize"),
         (settings.segment_bytes - BLANK_BYTES, "mappedFileSizeCommitLog minus 8"),
     )
-    if size_bytes > limit_bytes:
-        raise _invalid(f"body is {size_bytes} bytes; the limit is {limit_bytes} ({setting})")
+    expect_body_fits(body, limit_bytes, setting)
     topics = PutTopics(read_topics(snapshot), settings, read_groups(snapshot).keys())
     if violation := topics.violations([topic]).get(topic):
-        raise _invalid(violation)
-
-
-def _invalid(reason: str) -> BadInput:
-    return BadInput(f"The message is invalid: {with_period(reason)}", code="INVALID_ROWS")
-
-
-def _delay_ms(delay: str | timedelta | None) -> int:
-    if delay is None:
-        return 0
-    text = f"{delay.total_seconds():.3f}s" if isinstance(delay, timedelta) else str(delay)
-    delay_ms = parse_duration_ms(text, name="--delay")
-    if delay_ms > FARTHEST_MS:
-        raise BadInput(f"--delay is {delay}; expected at most {FARTHEST_MS}ms.", code="INVALID_DURATION")
-    return delay_ms
+        raise invalid_message(violation)

@@ -14,6 +14,12 @@ from commitlake.pipelines.engine.spark_internals.catalyst import number_of
 from commitlake.pipelines.messaging.inputs.messages import MessageInput
 from commitlake.pipelines.messaging.inputs.values import quoted
 from commitlake.pipelines.messaging.produce.divert import may_divert
+from commitlake.pipelines.messaging.produce.message_row import (
+    BLANK_PROPERTY,
+    SEPARATOR_IN_PROPERTY,
+    SEPARATOR_IN_VALUE,
+    SYSTEM_TOPIC,
+)
 from commitlake.pipelines.messaging.produce.schedule_violations import (
     diversion_violations,
     time_range_violation,
@@ -86,6 +92,7 @@ class AcceptRules:
             even if that message has become due.
         is_whole: Whether an earlier run appended all of this input, so that repeating the put writes nothing.
         body_schemas: The schemas that bodies must fit, by topic. None disables the check.
+        delays_from_birth: Whether delays count from each row's `born_timestamp` instead of from the put.
     """
 
     settings: Settings
@@ -102,6 +109,7 @@ class AcceptRules:
     has_begun: bool = False
     is_whole: bool = False
     body_schemas: Mapping[str, SchemaHistory] | None = None
+    delays_from_birth: bool = False
 
 
 def violations_of(source: MessageInput, rules: AcceptRules, properties_bytes: Column) -> list[Column]:
@@ -232,7 +240,7 @@ def _topic_violations(rules: AcceptRules) -> list[Column]:
         ),
         F.when(
             topic.isin(*sorted(SEND_FORBIDDEN)),
-            F.format_string("topic %s is a system topic, which producers cannot send to", topic),
+            F.format_string(SYSTEM_TOPIC, topic),
         ),
     )
     valid_names = [name for name in rules.topics if _is_valid_name(name)]
@@ -296,15 +304,11 @@ def _property_violations(source: MessageInput) -> list[Column]:
             F.map_entries("properties"),
             lambda e: (F.trim(e["key"]) == "") | (F.coalesce(F.trim(e["value"]), F.lit("")) == ""),
         )
-        violations.append(
-            F.when(blank, F.lit("a property has a blank name or value, which RocketMQ does not allow"))
-        )
+        violations.append(F.when(blank, F.lit(BLANK_PROPERTY)))
         unsafe = F.exists(
             F.map_entries("properties"), lambda e: e["key"].rlike("[\x01\x02]") | e["value"].contains("\x02")
         )
-        violations.append(
-            F.when(unsafe, F.lit("a property contains a separator byte: 0x01 in its name, or 0x02 anywhere"))
-        )
+        violations.append(F.when(unsafe, F.lit(SEPARATOR_IN_PROPERTY)))
         if has("unique_key"):
             inside = F.col("properties")["UNIQ_KEY"]
             differs = F.coalesce(inside != F.col("unique_key"), F.lit(False))
@@ -314,7 +318,7 @@ def _property_violations(source: MessageInput) -> list[Column]:
             violations.append(
                 F.when(
                     F.col(name).contains("\x02"),
-                    F.lit(f"{name} has a byte 0x02, which is the property separator"),
+                    F.lit(SEPARATOR_IN_VALUE % name),
                 )
             )
     if has("properties_raw"):

@@ -16,6 +16,8 @@ from commitlake.pipelines.storage.store.row_filter import RowFilter, starts_with
 
 # Prefix of the batch ids of trace messages. The rest of the id names the traced batch.
 TRACE_PREFIX = "trace:"
+# Prefix of the batch ids under which an inbox is drained. 32 hex digits follow.
+INBOX_PREFIX = "inbox-"
 
 _NAME = re.compile(r"[\w.:@/+-]{1,200}")
 _RANGE = r"[0-9]+-[0-9]+"

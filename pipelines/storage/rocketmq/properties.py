@@ -12,22 +12,10 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.catalyst import after_last, occurrences, parts_between
 from commitlake.pipelines.engine.spark_internals.jvm import per_application
+from commitlake.pipelines.storage.rocketmq.limits import LONGEST as LONGEST
+from commitlake.pipelines.storage.rocketmq.limits import RESERVED_PROPERTIES as RESERVED_PROPERTIES
 
 NAME_END, PROPERTY_END = "\x01", "\x02"
-# Maximum size of a properties string in bytes, because its length is stored as a signed short.
-LONGEST = 32_767
-
-# Names that MessageConst reserves (docs/rocketmq/store.md 1.9), except those that an input may set as properties.
-RESERVED_PROPERTIES = (
-    "KEYS", "TAGS", "WAIT", "DELAY", "RETRY_TOPIC", "REAL_TOPIC", "REAL_QID", "TRAN_MSG", "PGROUP", "MIN_OFFSET",
-    "MAX_OFFSET", "BUYER_ID", "ORIGIN_MESSAGE_ID", "TRANSFER_FLAG", "CORRECTION_FLAG", "MQ2_FLAG", "RECONSUME_TIME",
-    "MAX_RECONSUME_TIMES", "CONSUME_START_TIME", "MSG_REGION", "TRACE_ON", "EXTEND_UNIQ_INFO", "DUP_INFO",
-    "TRAN_PREPARED_QUEUE_OFFSET", "INSTANCE_ID", "CORRELATION_ID", "REPLY_TO_CLIENT", "TTL", "ARRIVE_TIME",
-    "PUSH_REPLY_TIME", "CLUSTER", "MSG_TYPE", "POP_CK", "POP_CK_OFFSET", "1ST_POP_TIME", "INNER_MULTI_QUEUE_OFFSET",
-    "TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS", "TIMER_OUT_MS", "TIMER_ENQUEUE_MS", "TIMER_DEQUEUE_MS",
-    "TIMER_ROLL_TIMES", "TIMER_DELAY_LEVEL", "__BORNHOST", "BORN_TIMESTAMP", "DLQ_ORIGIN_TOPIC",
-    "DLQ_ORIGIN_MESSAGE_ID", "__CRC32#", "TIMING-LIST",
-)  # fmt: skip
 
 
 def property_value(properties: Column, name: str) -> Column:

@@ -6,11 +6,9 @@ An imported record may contain any 64-bit value as a timestamp, and one such row
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
-# A put accepts times in the years 1970 to 9999, in epoch milliseconds.
-FIRST_MS, LAST_MS = 0, 253_402_300_799_999
-
-# Times and delays are clamped to this magnitude, so that a thousand of them can be added within 64 bits.
-FARTHEST_MS = 2**53
+from commitlake.pipelines.storage.rocketmq.limits import FARTHEST_MS as FARTHEST_MS
+from commitlake.pipelines.storage.rocketmq.limits import FIRST_MS as FIRST_MS
+from commitlake.pipelines.storage.rocketmq.limits import LAST_MS as LAST_MS
 
 # The range that Python's datetime can represent in every time zone.
 _FIRST_SHOWN_MS, _LAST_SHOWN_MS = -62_135_510_400_000, 253_402_214_399_999

@@ -1,0 +1,79 @@
+"""The layout of an inbox, and the file operations that its writers and its drain share. It must not import Spark."""
+
+import fcntl
+import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.uris import local_path, redact_uri
+
+# The files that a drain is putting, those that it has put and is deleting, and those that it could not put.
+BATCH, DONE, QUARANTINE = "_batch", "_done", "_quarantine"
+LOCK_FILE = ".drain.lock"
+# A drain holds a file in memory, and puts it in one append.
+MAX_FILE_BYTES = 32 * 1024**2
+
+# The names that `Producer` writes. The last part keeps the clones of a virtual machine from replacing each other's files.
+OWN_NAME = re.compile(r"(?P<producer>commitlake-[0-9a-f]{16}-)(?P<sequence>[0-9]{12})-[0-9a-f]{16}\.jsonl")
+OWN_TEMPORARY_NAME = re.compile(r"\.commitlake-[0-9a-f]{16}\.tmp")
+
+
+def inbox_path(inbox: str | os.PathLike[str]) -> Path:
+    """Return the absolute path of an inbox. Raises BadInput if it is not on a mounted file system."""
+    given = os.fspath(inbox)
+    if not (path := local_path(given)):
+        raise BadInput(
+            f"The inbox is {redact_uri(given)!r}; expected a directory on a local or mounted file system.",
+            code="INVALID_PATH",
+        )
+    return Path(os.path.abspath(path))
+
+
+def create_directory(path: Path) -> None:
+    """Create a directory and its missing parents durably."""
+    if not path.is_dir():
+        create_directory(path.parent)
+        path.mkdir(exist_ok=True)
+        flush_path(path.parent)
+
+
+def write_durably(path: Path, content: bytes, modified_ns: int | None = None) -> None:
+    """Write a file and flush it to the disk. Its name is durable only once the directory is flushed too."""
+    with path.open("wb") as file:
+        file.write(content)
+        file.flush()
+        if modified_ns is not None:
+            os.utime(file.fileno(), ns=(modified_ns, modified_ns))
+        _flush(file.fileno())
+
+
+def flush_path(path: Path) -> None:
+    """Flush a file, or the names in a directory, to the disk."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        _flush(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _flush(descriptor: int) -> None:
+    os.fsync(descriptor)
+    # On macOS, fsync leaves the data in the drive's cache. Network file systems do not have this call.
+    if (full_sync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
+        with suppress(OSError):
+            fcntl.fcntl(descriptor, full_sync)
+
+
+@contextmanager
+def reporting_file_errors(inbox: Path, consequence: str) -> Iterator[None]:
+    """Raise StoreError instead of the operating system's error. `consequence` says what became of the messages."""
+    try:
+        yield
+    except OSError as failure:
+        raise StoreError(
+            f"Cannot use the inbox {inbox}: {failure}. {consequence} Check that it is a writable directory with free space.",
+            code="INBOX_UNAVAILABLE",
+        ) from failure

@@ -1,0 +1,78 @@
+"""Add a file of messages to an inbox: durably, atomically, and in the order of this process's sends."""
+
+import base64
+import json
+import os
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.messaging.inbox.directory import (
+    MAX_FILE_BYTES,
+    flush_path,
+    reporting_file_errors,
+    write_durably,
+)
+
+
+class _FileSequence:
+    """Numbers the files of one process. All its producers and threads share the numbers, and therefore one order."""
+
+    def __init__(self) -> None:
+        self._producer, self._count = _token(), 0
+        self._lock = threading.RLock()  # a signal handler may send too
+
+    def publish(self, temporary: Path) -> None:
+        # The drain relies on a file becoming visible only after those with lower numbers.
+        with self._lock:
+            self._count += 1
+            name = f"commitlake-{self._producer}-{self._count:012}-{_token()}.jsonl"
+            temporary.rename(temporary.with_name(name))
+
+
+# By process id, because a server that forks in C does not run Python's hooks. The hook covers the reuse of an id.
+_sequences: dict[int, _FileSequence] = {}
+os.register_at_fork(after_in_child=_sequences.clear)
+
+
+def write_messages(inbox: Path, rows: Sequence[Mapping[str, Any]]) -> None:
+    """Write input rows as one file of JSON Lines, and return once it is durable.
+
+    Raises:
+        BadInput: If the file would be too large.
+        StoreError: If the inbox cannot be written.
+    """
+    content = b"".join(map(_line, rows))
+    if len(content) > MAX_FILE_BYTES:
+        raise BadInput(
+            f"The messages take {len(content):,} bytes as JSON; the limit of an inbox file is {MAX_FILE_BYTES:,}. "
+            "Nothing was sent. Send smaller batches, or use `put_messages`.",
+            code="INPUT_LIMIT_EXCEEDED",
+        )
+    temporary = inbox / f".commitlake-{_token()}.tmp"
+    with reporting_file_errors(inbox, "Nothing was sent."):
+        try:
+            # The kernel's own file times are too coarse to order the sends of different processes.
+            write_durably(temporary, content, time.time_ns())
+            _sequences.setdefault(os.getpid(), _FileSequence()).publish(temporary)
+        except BaseException:
+            with suppress(OSError):
+                temporary.unlink()
+            raise
+    with reporting_file_errors(inbox, "The messages were sent, but may not survive a power failure."):
+        flush_path(inbox)
+
+
+def _line(row: Mapping[str, Any]) -> bytes:
+    fields = dict(row)
+    if isinstance(fields["body"], bytes):
+        fields["body_base64"] = base64.b64encode(fields.pop("body")).decode()
+    return json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode() + b"\n"
+
+
+def _token() -> str:
+    return os.urandom(8).hex()

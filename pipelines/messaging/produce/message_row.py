@@ -1,0 +1,155 @@
+"""Validate the arguments of a send, and turn them into an input row. `Store.send` and `Producer` share this module.
+
+It must not import Spark. violations.py has the same rules as Spark expressions, for the rows of a put.
+"""
+
+import uuid
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import datetime, timedelta
+from typing import Any
+
+from commitlake.pipelines.errors import BadInput, with_period
+from commitlake.pipelines.storage.rocketmq.limits import (
+    FARTHEST_MS,
+    FIRST_MS,
+    LAST_MS,
+    LONGEST,
+    RESERVED_PROPERTIES,
+)
+from commitlake.pipelines.storage.rocketmq.names import SEND_FORBIDDEN, topic_name_violation
+from commitlake.pipelines.times import EPOCH_SECONDS, parse_duration_ms
+
+SYSTEM_TOPIC = "topic %s is a system topic, which producers cannot send to"
+BLANK_PROPERTY = "a property has a blank name or value, which RocketMQ does not allow"
+SEPARATOR_IN_PROPERTY = "a property contains a separator byte: 0x01 in its name, or 0x02 anywhere"
+SEPARATOR_IN_VALUE = "%s has a byte 0x02, which is the property separator"
+
+_PROPERTY_OF_COLUMN = {
+    "tags": "TAGS",
+    "keys": "KEYS",
+    "unique_key": "UNIQ_KEY",
+    "delay_ms": "TIMER_DELAY_MS",
+    "deliver_at_ms": "TIMER_DELIVER_MS",
+}
+
+
+def message_row(
+    topic: str,
+    body: str | bytes,
+    *,
+    tags: str | None = None,
+    keys: str | Sequence[str] = (),
+    properties: Mapping[str, str] | None = None,
+    sharding_key: str | None = None,
+    delay: str | timedelta | None = None,
+    deliver_at: int | str | datetime | None = None,
+    now_ms: int,
+    resolve: Callable[[int | str | datetime], int | None],
+) -> dict[str, Any]:
+    """Return the message columns that the arguments of `send` set, with a new `unique_key`.
+
+    Args:
+        resolve: Converts `deliver_at` to epoch milliseconds.
+
+    Raises:
+        BadInput: If no store would accept the message, whatever its settings and topics.
+    """
+    if delay is not None and deliver_at is not None:
+        raise BadInput("Pass either --delay or --deliver-at, not both.", code="INVALID_OPTION")
+    words = list(keys) if isinstance(keys, Iterable) and not isinstance(keys, str) else [keys]
+    _expect_text(body, [topic, tags, sharding_key], words, properties or {})
+    if violation := topic_name_violation(topic):
+        raise invalid_message(violation)
+    if topic in SEND_FORBIDDEN:
+        raise invalid_message(SYSTEM_TOPIC % topic)
+    values = {
+        "topic": topic,
+        "body": body,
+        "tags": tags,
+        "keys": " ".join(words) or None,
+        "properties": dict(properties) if properties else None,
+        "unique_key": uuid.uuid4().hex.upper(),
+        "sharding_key": sharding_key,
+        "delay_ms": _delay_ms(delay) or None,
+        "deliver_at_ms": None if deliver_at is None else resolve(deliver_at),
+    }
+    row = {column: value for column, value in values.items() if value is not None}
+    if violation := _property_violation(row) or _time_violation(row, now_ms) or _size_violation(row, now_ms):
+        raise invalid_message(violation)
+    return row
+
+
+def expect_body_fits(body: str | bytes, limit_bytes: int, setting: str) -> None:
+    """Raise BadInput if a body exceeds the limit, which the error attributes to `setting`."""
+    size_bytes = len(body.encode() if isinstance(body, str) else body)
+    if size_bytes > limit_bytes:
+        raise invalid_message(f"body is {size_bytes} bytes; the limit is {limit_bytes} ({setting})")
+
+
+def invalid_message(reason: str) -> BadInput:
+    """Build the error for a message that cannot be sent."""
+    return BadInput(f"The message is invalid: {with_period(reason)}", code="INVALID_ROWS")
+
+
+def _expect_text(
+    body: object, optional: Sequence[object], keys: Sequence[object], properties: object
+) -> None:
+    texts = [text for text in optional if text is not None] + list(keys)
+    if isinstance(properties, Mapping):
+        texts += [text for pair in properties.items() for text in pair]
+    has_types = isinstance(body, str | bytes) and isinstance(properties, Mapping)
+    if not has_types or not all(isinstance(text, str) for text in texts):
+        raise BadInput(
+            "The body must be str or bytes, and the topic, tags, keys, sharding key and properties must be strings.",
+            code="INVALID_OPTION",
+        )
+    try:
+        "".join(text for text in (body, *texts) if isinstance(text, str)).encode()
+    except UnicodeEncodeError as failure:
+        character = ord(failure.object[failure.start])
+        raise invalid_message(f"U+{character:04X} is half of a surrogate pair, not a character") from None
+
+
+def _property_violation(row: Mapping[str, Any]) -> str | None:
+    properties = row.get("properties", {})
+    if reserved := [name for name in properties if name in RESERVED_PROPERTIES]:
+        return f"property {', '.join(reserved)} is reserved; use its own argument, such as tags or keys"
+    if "UNIQ_KEY" in properties:
+        return "the property UNIQ_KEY is the unique key, which a send generates; put your own id in keys"
+    if not all(text.strip(" ") for pair in properties.items() for text in pair):
+        return BLANK_PROPERTY
+    if any("\x01" in name or "\x02" in name + value for name, value in properties.items()):
+        return SEPARATOR_IN_PROPERTY
+    return next((SEPARATOR_IN_VALUE % name for name in ("tags", "keys") if "\x02" in row.get(name, "")), None)
+
+
+def _requested_ms(row: Mapping[str, Any], now_ms: int) -> int:
+    return now_ms + row["delay_ms"] if "delay_ms" in row else row.get("deliver_at_ms", now_ms)
+
+
+def _time_violation(row: Mapping[str, Any], now_ms: int) -> str | None:
+    time_ms = _requested_ms(row, now_ms)
+    if not FIRST_MS <= time_ms <= LAST_MS:
+        return f"delivery time is {time_ms}; expected milliseconds since 1970, up to the year 9999"
+    if "deliver_at_ms" in row and time_ms in EPOCH_SECONDS:
+        return f"deliver_at_ms is {time_ms}, which looks like epoch seconds; expected milliseconds or an ISO time"
+    return None
+
+
+def _size_violation(row: Mapping[str, Any], now_ms: int) -> str | None:
+    stored = {name: row.get(column, "") for column, name in _PROPERTY_OF_COLUMN.items()}
+    if (time_ms := _requested_ms(row, now_ms)) > now_ms:
+        stored |= {"TIMER_OUT_MS": time_ms, "REAL_TOPIC": row["topic"], "REAL_QID": 0}
+    pairs = [*stored.items(), *row.get("properties", {}).items()]
+    size_bytes = sum(len(f"{name}\x01{value}\x02".encode()) for name, value in pairs if value != "")
+    return f"properties are {size_bytes} bytes; the limit is {LONGEST}" if size_bytes > LONGEST else None
+
+
+def _delay_ms(delay: str | timedelta | None) -> int:
+    if delay is None:
+        return 0
+    text = f"{delay.total_seconds():.3f}s" if isinstance(delay, timedelta) else str(delay)
+    delay_ms = parse_duration_ms(text, name="--delay")
+    if delay_ms > FARTHEST_MS:
+        raise BadInput(f"--delay is {delay}; expected at most {FARTHEST_MS}ms.", code="INVALID_DURATION")
+    return delay_ms

@@ -1,0 +1,22 @@
+"""Limits on a message's properties and times. A producer checks them too, so this module must not import Spark."""
+
+# Maximum size of a properties string in bytes, because its length is stored as a signed short.
+LONGEST = 32_767
+
+# Names that MessageConst reserves (docs/rocketmq/store.md 1.9), except those that an input may set as properties.
+RESERVED_PROPERTIES = (
+    "KEYS", "TAGS", "WAIT", "DELAY", "RETRY_TOPIC", "REAL_TOPIC", "REAL_QID", "TRAN_MSG", "PGROUP", "MIN_OFFSET",
+    "MAX_OFFSET", "BUYER_ID", "ORIGIN_MESSAGE_ID", "TRANSFER_FLAG", "CORRECTION_FLAG", "MQ2_FLAG", "RECONSUME_TIME",
+    "MAX_RECONSUME_TIMES", "CONSUME_START_TIME", "MSG_REGION", "TRACE_ON", "EXTEND_UNIQ_INFO", "DUP_INFO",
+    "TRAN_PREPARED_QUEUE_OFFSET", "INSTANCE_ID", "CORRELATION_ID", "REPLY_TO_CLIENT", "TTL", "ARRIVE_TIME",
+    "PUSH_REPLY_TIME", "CLUSTER", "MSG_TYPE", "POP_CK", "POP_CK_OFFSET", "1ST_POP_TIME", "INNER_MULTI_QUEUE_OFFSET",
+    "TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS", "TIMER_OUT_MS", "TIMER_ENQUEUE_MS", "TIMER_DEQUEUE_MS",
+    "TIMER_ROLL_TIMES", "TIMER_DELAY_LEVEL", "__BORNHOST", "BORN_TIMESTAMP", "DLQ_ORIGIN_TOPIC",
+    "DLQ_ORIGIN_MESSAGE_ID", "__CRC32#", "TIMING-LIST",
+)  # fmt: skip
+
+# A put accepts times in the years 1970 to 9999, in epoch milliseconds.
+FIRST_MS, LAST_MS = 0, 253_402_300_799_999
+
+# Times and delays are clamped to this magnitude, so that a thousand of them can be added within 64 bits.
+FARTHEST_MS = 2**53

@@ -1,0 +1,42 @@
+"""Drain an inbox without the other steps of a cycle, and look at what it holds."""
+
+import json
+import os
+from pathlib import Path
+
+from commitlake import Store
+from commitlake.api.method import OperationMethod
+from commitlake.pipelines.messaging.inbox.listing import ready_files
+from commitlake.pipelines.messaging.inbox.operation import drain_inbox
+
+
+class DrainingStore(Store):
+    drain = OperationMethod(drain_inbox, "run_cycle")
+
+
+def ready_names(inbox: Path) -> list[str]:
+    return [file.name for file in ready_files(inbox, os.listdir(inbox), lambda *_: None)]
+
+
+def waiting_rows(inbox: Path) -> list[dict]:
+    """Return the rows that a drain would put, in its order."""
+    return [
+        json.loads(line) for name in ready_names(inbox) for line in (inbox / name).read_bytes().splitlines()
+    ]
+
+
+def left_in(inbox: Path) -> list[str]:
+    """List everything in an inbox but its lock file."""
+    return sorted(path.name for path in inbox.iterdir() if path.name != ".drain.lock")
+
+
+def drop(inbox: Path, name: str, content: str | bytes | dict, modified_ms: int | None = None) -> Path:
+    """Leave a file as a program in another language does. A dict is one message, by default to the topic T."""
+    if isinstance(content, dict):
+        content = json.dumps({"topic": "T", **content}) + "\n"
+    inbox.mkdir(exist_ok=True)
+    temporary = inbox / ".writing"
+    temporary.write_bytes(content.encode() if isinstance(content, str) else content)
+    if modified_ms is not None:
+        os.utime(temporary, ns=(modified_ms * 1_000_000,) * 2)
+    return temporary.rename(inbox / name)
