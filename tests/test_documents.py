@@ -65,7 +65,7 @@ def test_alert_times_match_the_rules() -> None:
     rules = (PROJECT / "pipelines" / "monitoring" / "metrics" / "alerts.yml").read_text(encoding="utf-8")
     expected = {}
     for name, condition, held in re.findall(r"(?s)alert: (\w+)(.*?)for: (\d+)m", rules):
-        age = re.search(r"_seconds > (\d+)", condition)
+        age = re.search(r"_seconds(?:\{.*\})? > (\d+)", condition)
         expected[name] = (held, str(int(held) + (int(age[1]) // 60 if age else 0)))
     page = (PROJECT / "docs" / "monitoring.md").read_text(encoding="utf-8")
     rows = re.findall(

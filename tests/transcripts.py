@@ -15,6 +15,8 @@ STATEMENT = re.compile(
 )
 # Result keys that differ between runs.
 VOLATILE = ("seconds", "store")
+# A time in the list of `tables`, which depends on when `sync` ran.
+LISTED_TIME = re.compile(r"(?<=│ )[\d-]{10} [\d:]{8}(?= +│$)")
 
 
 def steps_of(page):
@@ -48,7 +50,7 @@ def is_path(word):
 def is_shown_by(shown, printed):
     """Whether a line of a page matches a printed line. A result line may omit keys."""
     if not (shown.startswith('{"job"') and printed.startswith('{"job"')):
-        return shown.split() == printed.split()
+        return LISTED_TIME.sub("TIME", shown).split() == LISTED_TIME.sub("TIME", printed).split()
     return has_values(json.loads(printed), json.loads(shown))
 
 

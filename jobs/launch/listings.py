@@ -80,9 +80,17 @@ def list_settings(settings: Settings, names: Iterable[str], output: Output, quie
 
 def list_lake_tables(tables: Sequence[LakeTable], output: Output, quiet: bool) -> None:
     """Print the tables, and below them each problem once, with the names of the tables that have it."""
-    heading = ("table", "topic", "status", "rows", "lag", "last proof, UTC")
+    heading = ("table", "topic", "status", "rows", "lag", "last proof, UTC", "complete through, UTC")
     lines = [
-        (each.name, ", ".join(each.topics), each.status, count(each.rows), _lag(each), moment(each.proved_ms))
+        (
+            each.name,
+            ", ".join(each.topics),
+            each.status,
+            count(each.rows),
+            _lag(each),
+            moment(each.proved_ms),
+            moment(each.complete_ms),
+        )
         for each in tables
     ]
     _print(output, quiet, heading, lines, [each.as_dict() for each in tables])

@@ -1,27 +1,40 @@
-"""The tables operation: list a store's tables with their status, size, lag and last proof.
+"""Describe a store's tables: their status, size, lag, last proof and the time through which they are complete.
 
-Everything but the lag comes from Delta logs on the driver. One scan of the commit log gives the lag of all tables.
+Their Delta logs are read on the driver, and all tables share a few scans of the commit log.
 """
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from commitlake.pipelines.errors import Command, describe_failure, with_period
+from pyspark.sql import SparkSession
+
+from commitlake.pipelines.errors import Command, StoreError, describe_failure, with_period
+from commitlake.pipelines.lake.completeness import (
+    FeedSource,
+    TimeEvidence,
+    TimeLimit,
+    complete_through,
+    time_limits,
+)
 from commitlake.pipelines.lake.feeds.model import problems, table_status
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState
 from commitlake.pipelines.lake.names import FoundTable, OpenFeed, named_tables
-from commitlake.pipelines.lake.status import TargetStatus, backlogs, resumes_at
+from commitlake.pipelines.lake.refusals import find_refusals
+from commitlake.pipelines.lake.status import UnreadMessages, resumes_at, unread_messages
 from commitlake.pipelines.lake.targets.feed_directory import is_feed, open_registered
 from commitlake.pipelines.lake.targets.foreign_changes import DAMAGED
 from commitlake.pipelines.lake.targets.resumption import MODIFIED, rebuild_command
 from commitlake.pipelines.lake.targets.target import Target
-from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.patterns import matches
+from commitlake.pipelines.storage.log.archive_positions import read_archive_positions
+from commitlake.pipelines.storage.log.time_marks import ARCHIVED, CHANGED, read_marks, valid_marks
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.result import PYTHON_ONLY, OperationResult
+from commitlake.pipelines.storage.store.role import is_mirror, is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.threads import map_files
-from commitlake.schemas import COMMITLOG, CUTS
 
 
 @dataclass(frozen=True)
@@ -42,6 +55,8 @@ class LakeTable(OperationResult):
         proved_ms: When it was last found to equal its database, in epoch milliseconds. None if it never was.
         code: The error code of its first problem.
         problem: The causes, and what to do about them.
+        complete_ms: It has every message from before this time or, in a change feed, every change that the database
+            committed before it. In epoch milliseconds. None if no time can be proved, or the table is not `ok`.
     """
 
     name: str
@@ -55,6 +70,7 @@ class LakeTable(OperationResult):
     proved_ms: int | None = None
     code: str | None = None
     problem: str | None = None
+    complete_ms: int | None = None
 
 
 @dataclass(frozen=True)
@@ -74,43 +90,107 @@ class TablesResult(OperationResult):
 
 @dataclass(frozen=True)
 class _Inspected:
-    """A table without its lag. `offsets` has, by topic, the physical offset from which it needs messages."""
+    """A table as it describes itself, before it is compared with the log.
+
+    Attributes:
+        reader: The target that has its position, which is the table itself or its feed. None if that is unknown.
+        stopped_at: The offset from which it needs messages, if it is behind its feed.
+    """
 
     table: LakeTable
-    offsets: Mapping[str, int] | None = None
+    reader: Target | None = None
+    stopped_at: int | None = None
+    source: FeedSource | None = None
 
 
-def tables(context: JobContext) -> TablesResult:
-    """List the tables that `sync` and `materialize` keep, with the cause and remedy of any problem. It changes nothing."""
-    found = list_tables(context.store.snapshot(), context.now_ms)
-    return TablesResult(len(found), sum(each.problem is not None for each in found), tuple(found))
+# A table, and the limits of the time through which it is complete.
+DescribedTable = tuple[LakeTable, Sequence[TimeLimit]]
 
 
 def list_tables(snapshot: Snapshot, now_ms: int) -> list[LakeTable]:
     """Describe each table, except those that another store has taken over. Never raises for one."""
-    if not (named := named_tables(snapshot)):
+    return [table for table, _ in describe_tables(snapshot, now_ms)]
+
+
+def describe_tables(registry: Snapshot, now_ms: int, patterns: Sequence[str] = ()) -> list[DescribedTable]:
+    """Describe the tables whose names match. `registry` only names them.
+
+    The log is read last, in a new snapshot, because a running `sync` could otherwise take tables and marks beyond its end.
+    """
+    store = registry.store
+    if not (named := [each for each in named_tables(registry).items() if matches(each[0], patterns)]):
         return []
-    snapshot.version(COMMITLOG)  # pinned and read once, before the threads share them
-    snapshot.rows(CUTS)
-    inspected = map_files(snapshot.store.spark, partial(_inspect, snapshot), list(named.items()))
-    return _with_lag(snapshot, [each for each in inspected if each is not None], now_ms)
+    archived, changed = read_marks(store, ARCHIVED), read_marks(store, CHANGED)
+    inspected = list(filter(None, map_files(store.spark, partial(_inspect, store.uri, store.spark), named)))
+    snapshot, used_queues = Snapshot(store), Counter[str]()
+    for position in read_archive_positions(snapshot).values():
+        used_queues[position.topic] += position.end_offset > 0
+    evidence = TimeEvidence(
+        now_ms,
+        read_unverified_log_offsets(snapshot).next_offset,
+        valid_marks(snapshot, archived, now_ms),
+        valid_marks(snapshot, changed, now_ms),
+        dict(used_queues),
+        is_slave(snapshot) or is_mirror(snapshot),
+    )
+    return _compare_with_log(snapshot, inspected, evidence)
 
 
-def _inspect(snapshot: Snapshot, named: tuple[str, FoundTable]) -> _Inspected | None:
+def _compare_with_log(
+    snapshot: Snapshot, inspected: Sequence[_Inspected], evidence: TimeEvidence
+) -> list[DescribedTable]:
+    """Add each table's lag, its time limits, and the refusal of its next refresh."""
+    refusals = find_refusals(snapshot, {each.reader.uri: each.reader for each in inspected if each.reader})
+    positions = [_positions(snapshot, each) for each in inspected]
+    unread = unread_messages(snapshot, {at for own in positions for at in own})
+    described: list[DescribedTable] = []
+    for each, own in zip(inspected, positions, strict=True):
+        table, waiting = each.table, {at[0]: unread[at] for at in own}
+        if each.reader is not None:
+            table = _with_refusal(_with_lag(table, waiting, evidence.now_ms), refusals.get(each.reader.uri))
+        if table.status == "ok":
+            limits = time_limits(evidence, waiting, each.source)
+        else:
+            limits = [TimeLimit(None, f"The status is {table.status}. {table.problem or ''}".rstrip())]
+        described.append((replace(table, complete_ms=complete_through(limits)), limits))
+    return described
+
+
+def _positions(snapshot: Snapshot, inspected: _Inspected) -> list[tuple[str, int]]:
+    """Return each topic from which a table needs messages, and the physical offset at which it resumes."""
+    if inspected.reader is None or inspected.table.status == "dropped":
+        return []
+    offset = resumes_at(snapshot, inspected.reader.position)
+    offset = offset if inspected.stopped_at is None else min(offset, inspected.stopped_at)
+    return [(topic, offset) for topic in inspected.table.topics]
+
+
+def _with_lag(table: LakeTable, waiting: Mapping[str, UnreadMessages], now_ms: int) -> LakeTable:
+    times = (each.earliest_ms for each in waiting.values() if each.earliest_ms is not None)
+    messages, age_ms = sum(each.messages for each in waiting.values()), now_ms - min(times, default=now_ms)
+    return replace(table, lag_messages=messages, lag_seconds=max(0, age_ms) / 1000)
+
+
+def _with_refusal(table: LakeTable, refusal: StoreError | None) -> LakeTable:
+    if refusal is None or table.status in ("stopped", "dropped"):
+        return table
+    return replace(table, status="stopped", code=refusal.code, problem=with_period(refusal))
+
+
+def _inspect(store_uri: str, spark: SparkSession, named: tuple[str, FoundTable]) -> _Inspected | None:
     name, found = named
     table = LakeTable(name, found.uri, _shown(found.registration.topics))
     try:
         if found.feed is None:
-            return _inspect_target(snapshot, table)
+            return _inspect_target(store_uri, open_registered(spark, table.uri), table)
         table = replace(table, source_table=".".join(found.source))
-        return _inspect_feed_table(snapshot, table, found, found.feed)
+        return _inspect_feed_table(store_uri, table, found, found.feed)
     except Exception as failure:
         problem = with_period(f"It cannot be read: {describe_failure(failure)}")
         return _Inspected(replace(table, status="stopped", code="TARGET_REFRESH_FAILED", problem=problem))
 
 
-def _inspect_target(snapshot: Snapshot, table: LakeTable) -> _Inspected | None:
-    store_uri, target = snapshot.store.uri, open_registered(snapshot.store.spark, table.uri)
+def _inspect_target(store_uri: str, target: Target, table: LakeTable) -> _Inspected | None:
     if target.definition is None:
         forget = Command.of("materialize", store_uri, "--to", table.uri, "--unregister")
         remedy = f"`sync` creates a topic's table again at its next message. Otherwise run {forget}"
@@ -119,14 +199,13 @@ def _inspect_target(snapshot: Snapshot, table: LakeTable) -> _Inspected | None:
         return None
     if is_feed(target):
         FeedState.of(target)  # raises the error that kept its tables from being listed
-    table = _with_contents(table, target, f"Run {rebuild_command(store_uri, table.uri)}")
-    return _Inspected(table, dict.fromkeys(table.topics, resumes_at(snapshot, target.position)))
+    return _Inspected(_with_contents(table, target, f"Run {rebuild_command(store_uri, table.uri)}"), target)
 
 
 def _inspect_feed_table(
-    snapshot: Snapshot, table: LakeTable, found: FoundTable, feed: OpenFeed
+    store_uri: str, table: LakeTable, found: FoundTable, feed: OpenFeed
 ) -> _Inspected | None:
-    state, definition, store_uri = feed.state, feed.target.definition, snapshot.store.uri
+    state, definition = feed.state, feed.target.definition
     assert definition is not None
     if not feed.target.belongs_to(store_uri):
         return None
@@ -147,14 +226,10 @@ def _inspect_feed_table(
         table = replace(table, code=problems.CAUSES[own[0].kind].code, problem=text)
     if entry.is_written:
         table = _with_contents(
-            table, Target(snapshot.store.spark, table.uri), f"Run {rebuild_command(store_uri, directory)}"
+            table, Target(feed.target.spark, table.uri), f"Run {rebuild_command(store_uri, directory)}"
         )
-    offset = resumes_at(snapshot, feed.target.position)
-    if state.must_replay or entry.must_replay:
-        offset = 0
-    elif entry.stop is not None:
-        offset = min(offset, entry.stop.offset)
-    return _Inspected(table, {} if table.status == "dropped" else dict.fromkeys(topics, offset))
+    stopped_at = 0 if state.must_replay or entry.must_replay else entry.stop.offset if entry.stop else None
+    return _Inspected(table, feed.target, stopped_at, FeedSource(definition, entry.source, found.source[0]))
 
 
 def _with_contents(table: LakeTable, target: Target, remedy: str) -> LakeTable:
@@ -186,21 +261,6 @@ def live_rows(target: Target) -> int | None:
         return None
     marked = ((file.fields.get("deletionVector") or {}).get("cardinality", 0) for file in target.files)
     return int(sum(file.stats["numRecords"] for file in target.files) - sum(marked))
-
-
-def _with_lag(snapshot: Snapshot, inspected: Sequence[_Inspected], now_ms: int) -> list[LakeTable]:
-    log_end = read_unverified_log_offsets(snapshot).next_offset
-    behind = sorted({at for each in inspected for at in (each.offsets or {}).items() if at[1] < log_end})
-    statuses = [TargetStatus("", topic, next_offset=offset) for topic, offset in behind]
-    waiting = dict(zip(behind, backlogs(snapshot, statuses), strict=True))
-
-    def with_lag(table: LakeTable, offsets: Mapping[str, int]) -> LakeTable:
-        own = [waiting[at] for at in offsets.items() if at in waiting]
-        oldest_ms = min((earliest_ms for _, earliest_ms in own if earliest_ms is not None), default=now_ms)
-        messages = sum(count for count, _ in own)
-        return replace(table, lag_messages=messages, lag_seconds=max(0, now_ms - oldest_ms) / 1000)
-
-    return [each.table if each.offsets is None else with_lag(each.table, each.offsets) for each in inspected]
 
 
 def _shown(topics: Sequence[str]) -> tuple[str, ...]:

@@ -1,6 +1,7 @@
 """The lag of a store's targets, for retention, metrics and the report."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from pyspark.sql import functions as F
@@ -17,6 +18,7 @@ from commitlake.pipelines.lake.targets.feed_directory import is_feed, open_regis
 from commitlake.pipelines.lake.targets.position import Position, truncated_to
 from commitlake.pipelines.lake.targets.registry import Registration, own_registrations
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.sql_text import text_literal
@@ -46,6 +48,15 @@ class TargetStatus:
     proofs: tuple[tuple[str, int | None, int | None], ...] = ()
 
 
+@dataclass(frozen=True)
+class UnreadMessages:
+    """The number of a topic's messages from some offset on, and their earliest store time and physical offset."""
+
+    messages: int = 0
+    earliest_ms: int | None = None
+    first_offset: int | None = None
+
+
 def target_statuses(snapshot: Snapshot) -> list[TargetStatus]:
     """Return the status of each registered target, except those that another store has taken over. Never raises for one."""
     return [
@@ -58,9 +69,27 @@ def target_statuses(snapshot: Snapshot) -> list[TargetStatus]:
 
 def backlogs(snapshot: Snapshot, statuses: Sequence[TargetStatus]) -> list[tuple[int, int | None]]:
     """Return the number of messages that each target has yet to process, and their earliest store time, in one scan."""
-    if not statuses:
-        return []
-    positions = sorted({(each.topic, each.next_offset) for each in statuses})
+    positions = [(each.topic, each.next_offset) for each in statuses]
+    found = unread_messages(snapshot, positions)
+    return [(found[each].messages, found[each].earliest_ms) for each in positions]
+
+
+def unread_messages(
+    snapshot: Snapshot, positions: Collection[tuple[str, int]]
+) -> dict[tuple[str, int], UnreadMessages]:
+    """Summarize the messages after each pair of topic and offset. One scan finds those that are not cached."""
+    if not positions:
+        return {}
+    log_end = read_unverified_log_offsets(snapshot).next_offset
+    known: dict[tuple[str, int], UnreadMessages] = snapshot.cached("unread messages", (COMMITLOG,), dict)
+    if behind := sorted({each for each in positions if each[1] < log_end} - known.keys()):
+        known |= dict.fromkeys(behind, UnreadMessages()) | _scan_unread(snapshot, behind)
+    return {each: known.get(each, UnreadMessages()) for each in positions}
+
+
+def _scan_unread(
+    snapshot: Snapshot, positions: Sequence[tuple[str, int]]
+) -> dict[tuple[str, int], UnreadMessages]:
     listed = ", ".join(f"struct({text_literal(topic)}, {offset}L)" for topic, offset in positions)
     log = snapshot.read(COMMITLOG, between("physical_offset", min(offset for _, offset in positions)))
     targets = log.sparkSession.range(1).selectExpr(f"inline(array({listed})) AS (topic, next_offset)")
@@ -69,9 +98,22 @@ def backlogs(snapshot: Snapshot, statuses: Sequence[TargetStatus]) -> list[tuple
         .join(F.broadcast(targets), "topic")
         .where(F.col("physical_offset") >= F.col("next_offset"))
     )
-    counts = waiting.groupBy("topic", "next_offset").agg(F.count("*"), F.min("store_timestamp")).collect()
-    found = {(topic, offset): (messages, earliest_ms) for topic, offset, messages, earliest_ms in counts}
-    return [found.get((each.topic, each.next_offset), (0, None)) for each in statuses]
+    summary = F.count("*"), F.min("store_timestamp"), F.min("physical_offset")
+    rows = waiting.groupBy("topic", "next_offset").agg(*summary).collect()
+    return {(topic, offset): UnreadMessages(*values) for topic, offset, *values in rows}
+
+
+def order_dependent_targets(snapshot: Snapshot, topics: Collection[str]) -> list[tuple[str, str]]:
+    """Return the URI and topic of each upsert target of some topics in which the last message of a key wins."""
+    found = []
+    for each in own_registrations(snapshot):
+        with suppress(Exception):  # the refresh of a target that cannot be read reports that
+            definition = (
+                open_registered(snapshot.store.spark, each.uri).definition if each.topic in topics else None
+            )
+            if definition and definition.upsert_key and not (definition.order_by or definition.changes):
+                found.append((each.uri, each.topic))
+    return found
 
 
 def resumes_at(snapshot: Snapshot, position: Position) -> int:

@@ -2,10 +2,11 @@
 
 import json
 import shutil
+from dataclasses import replace
 
 import pytest
 
-from commitlake import BadInput
+from commitlake import BadInput, StoreError
 from commitlake.pipelines.lake import sql as lake_sql
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState
 from commitlake.pipelines.lake.listing import LakeTable, list_tables
@@ -161,6 +162,45 @@ def test_sql_reads_tables_by_their_catalog_names(harness, spark, tmp_path, monke
         ]
     finally:
         spark.sql("DROP DATABASE named CASCADE")
+
+
+@pytest.mark.slow
+def test_table_that_needs_a_rebuild_is_stopped(harness, spark, tmp_path):
+    feed = Feed(harness())
+    store = feed.store
+    feed.put(person("INSERT", (1, "ann")))
+    feed.refresh()
+    for topic in ("Orders", "Carts"):
+        feed.put({"id": 1}, topic=topic)
+        store.materialize(topic, to=tmp_path / topic)
+    store.set_body_schema("Orders", "id BIGINT")
+    feed.put({"id": 2}, topic="Orders")
+
+    def listed():
+        found = store.tables(now_ms=START_MS + 5_000).tables
+        return {each.name: (each.status, each.code, each.complete_ms) for each in found}
+
+    assert listed() == {
+        "lake.carts": ("ok", None, START_MS + 5_000),
+        "lake.orders": ("stopped", "TARGET_SCHEMA_CHANGED", None),
+        "lake.shop_t": ("ok", None, 1000),
+    }
+    with pytest.raises(StoreError) as refused:
+        store.materialize(to=tmp_path / "Orders")
+    (orders,) = store.tables("lake.orders").tables
+    assert (orders.problem, orders.rows, orders.lag_messages) == (str(refused.value), 1, 1)
+    store.materialize(to=tmp_path / "Orders", rebuild=True)
+
+    # As if these two had been derived from another log.
+    for uri in (str(tmp_path / "Carts"), state_uri(feed.to)):
+        change_target(
+            spark, uri, lambda change: change.commit(replace(change.target.position, fingerprint=1))
+        )
+    assert listed() == {
+        "lake.carts": ("stopped", "TARGET_DIVERGED", None),
+        "lake.orders": ("ok", None, START_MS + 5_000),
+        "lake.shop_t": ("stopped", "TARGET_DIVERGED", None),
+    }
 
 
 def test_report_lists_problems_first_and_as_text():

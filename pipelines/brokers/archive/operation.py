@@ -19,6 +19,7 @@ from commitlake.pipelines.brokers.archive.appending import (
     unwritable_topics,
 )
 from commitlake.pipelines.brokers.archive.checkpoints import checkpoint_schedule
+from commitlake.pipelines.brokers.archive.completion import Completion
 from commitlake.pipelines.brokers.archive.cutoffs import QueueProbe, by_topic, oldest_ranges, with_common_end
 from commitlake.pipelines.brokers.archive.merging import merge_topic
 from commitlake.pipelines.brokers.archive.staging import PullRules, staged_ranges
@@ -41,6 +42,7 @@ from commitlake.pipelines.brokers.remoting.pulling import PullRange, fair_shares
 from commitlake.pipelines.brokers.remoting.routes import RemoteQueue
 from commitlake.pipelines.errors import BadInput, as_sentence
 from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.lake.status import order_dependent_targets
 from commitlake.pipelines.maintenance.erase.incoming import record_archived
 from commitlake.pipelines.messaging.consume.options import conflict, expect_number, parse_names
 from commitlake.pipelines.patterns import is_pattern
@@ -50,6 +52,7 @@ from commitlake.pipelines.storage.log.archive_positions import (
     outage_writes,
     read_archive_positions,
 )
+from commitlake.pipelines.storage.log.time_marks import ARCHIVED, TimeMark, record_marks
 from commitlake.pipelines.storage.metadata.permissions import expect_store_writable
 from commitlake.pipelines.storage.metadata.topic_warnings import commit_topics
 from commitlake.pipelines.storage.rocketmq.names import (
@@ -63,6 +66,7 @@ from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.context import JobContext, resolve_time
 from commitlake.pipelines.storage.store.format_upgrade import require_format
 from commitlake.pipelines.storage.store.format_version import EXTENDED_FORMAT
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_unverified_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, OperationResult
 from commitlake.pipelines.storage.store.role import expect_master, expect_not_mirror
@@ -185,6 +189,12 @@ def _reported_topics(_run_id: str) -> set[str]:
     return set()
 
 
+@lru_cache(maxsize=16)
+def _disordered_topics(_run_id: str) -> set[str]:
+    """Return the topics whose targets a run has checked for `_warn_of_disorder`, which opens them."""
+    return set()
+
+
 class _ArchiveRun:
     """Repeats rounds of survey, pull and append until every queue has reached its target or failed."""
 
@@ -207,6 +217,10 @@ class _ArchiveRun:
         self._deadlines: dict[RemoteQueue, float] = {}
         self._schedule = checkpoint_schedule(context.run_id)
         self._is_checkpoint_due = self._schedule.take_turn()
+        self._completion = Completion()
+        # The clock, the positions and the log before the first survey. A fixed clock cannot vouch for the future.
+        self._began_ms = min(context.now_ms, time.time_ns() // 1_000_000)
+        self._at_start: tuple[Positions, LogOffsets] | None = None
 
     def run(self) -> ArchiveResult:
         while True:
@@ -221,6 +235,7 @@ class _ArchiveRun:
                 time.sleep(RETRY_PAUSE_SECONDS)
         self._catch_up_checkpoint()
         self._record_outages()
+        self._record_completion()
         known = self._targets.keys() | self._failures.keys()
         lag = sum(self._positions[queue].lag for queue in known if queue in self._positions)
         result = ArchiveResult(
@@ -237,11 +252,13 @@ class _ArchiveRun:
     def _round(self) -> None:
         self._positions = read_archive_positions(snapshot := self._context.store.snapshot())
         self._outages = Outages.read(snapshot, {topic for topic, _, _ in self._positions}).current
+        self._at_start = self._at_start or (self._positions, read_unverified_log_offsets(snapshot))
         given_up = {queue: failure for queue, failure in self._failures.items() if self._is_given_up(queue)}
         survey = survey_cluster(self._request, self._positions, given_up)
         if self._request.isolates_topics:
             self._fail_unwritable_topics(survey)
         self._failures, self._write_only = survey.failures | given_up, survey.write_only
+        self._completion.note(survey)
         states = {queue: state for queue, state in survey.states.items() if state.address}
         shares, ranges = self._plan_ranges(states)
         if states:
@@ -263,6 +280,17 @@ class _ArchiveRun:
             # Not through the context, for which this would make an idle run one that has written.
             commit(self._context.store, lambda snapshot: Plan(outage_writes(snapshot, changes)))
             self._outages ^= changes.keys()
+
+    def _record_completion(self) -> None:
+        """Mark the topics of which the log now has every message that existed when the run began."""
+        failed = {queue.topic for queue in self._failures}
+        if topics := self._completion.topics(self._request, self._positions, failed):
+            assert self._at_start is not None
+            positions, start = self._at_start
+            is_idle = positions == self._positions
+            log = start if is_idle else read_unverified_log_offsets(self._context.store.snapshot())
+            mark = TimeMark(self._began_ms, log.next_offset, log.append_seq, start.next_offset)
+            record_marks(self._context, ARCHIVED, {(topic,): mark for topic in topics})
 
     def _catch_up_checkpoint(self) -> None:
         """Write a deferred checkpoint when it is due, even if no more messages arrive."""
@@ -395,11 +423,14 @@ class _ArchiveRun:
         reported.update(topics)
 
     def _warn_of_disorder(self) -> None:
-        if topics := sorted(self._appended_topics & {queue.topic for queue in self._failures}):
-            self._context.warn(
-                f"archived {', '.join(topics[:WARNINGS_LISTED])} without the failed queues, whose messages will follow "
-                "newer ones in the log. An upsert target needs --order-by to apply them in the right order"
-            )
+        checked = _disordered_topics(self._context.run_id)
+        if topics := (self._appended_topics & {queue.topic for queue in self._failures}) - checked:
+            checked |= topics
+            for uri, topic in order_dependent_targets(self._context.store.snapshot(), topics):
+                self._context.warn(
+                    f"archived {topic} without the failed queues, whose messages will follow newer ones in the log. "
+                    f"The upsert target {uri} needs --order-by to apply them in the right order"
+                )
 
     def _commit_group_offsets(self, addresses: Mapping[RemoteQueue, str]) -> None:
         """Show the archive's progress to the cluster's consoles. The offsets are never read back."""

@@ -91,11 +91,13 @@ class Survey:
 
     Attributes:
         write_only: Dead-letter topics that `--all-topics` left out because they have never been readable.
+        partly_visible: Topics that may have messages beyond the end offsets of their queues that answered.
     """
 
     states: dict[RemoteQueue, QueueState] = field(default_factory=dict)
     failures: dict[RemoteQueue, RemotingError] = field(default_factory=dict)
     write_only: set[str] = field(default_factory=set)
+    partly_visible: set[str] = field(default_factory=set)
 
 
 def is_user_topic(topic: str, route: Route | None = None) -> bool:
@@ -106,6 +108,13 @@ def is_user_topic(topic: str, route: Route | None = None) -> bool:
         topic.startswith((SYSTEM_PREFIX, RETRY_PREFIX, "RMQ_SYS_")) or topic == "DefaultHeartBeatSyncerTopic"
     )
     return bool(topic) and not is_internal and topic not in FIXED_SYSTEM_TOPICS | own
+
+
+def shows_all_messages(route: Route) -> bool:
+    """Return False if a slave stands in for its master, a broker is missing, or producers have queues that are not read."""
+    return not route.unregistered and all(
+        each.is_master and each.write_queues <= each.read_queues for each in route.brokers.values()
+    )
 
 
 def survey_cluster(
@@ -126,6 +135,7 @@ def survey_cluster(
         else ALL_TOPICS in positions
     )
     routes = _routes(request, known_topics, survey)
+    survey.partly_visible = {route.topic for route in routes if not shows_all_messages(route)}
     by_broker: dict[str, list[tuple[RemoteQueue, BrokerRoute]]] = defaultdict(list)
     for route in routes:
         for queue in route.read_queues:

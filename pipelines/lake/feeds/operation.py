@@ -37,6 +37,7 @@ from commitlake.pipelines.lake.feeds.replays import (
 from commitlake.pipelines.lake.feeds.request import FeedRequest, feed_location, split_list
 from commitlake.pipelines.lake.feeds.results import RefreshTotals, feed_result
 from commitlake.pipelines.lake.feeds.rounds import FeedRound
+from commitlake.pipelines.lake.feeds.source_times import record_source_times
 from commitlake.pipelines.lake.feeds.survey import surveyed
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_directory import (
@@ -319,6 +320,7 @@ def _run_round(
         state.losses = find_losses(log, state, end)
     with surveyed(log.snapshot, spark, definition, starts, end, state.ids) as survey:
         progress.sources |= {each.sent_as[0] for each in survey.events if isinstance(each, RowEvent)}
+        record_source_times(context, survey.events, log.offsets.append_seq)
         work = FeedRound(spark, uri, log, state, terms, this, survey)
         has_tables = work.plan()
         if work.needs_waiting:

@@ -69,6 +69,7 @@ def feed_result(
         failed_targets=len(errors),
         errors=tuple(errors),
         tables=tuple(tables),
+        changed_uris=frozenset(table_uri(uri, name) for name in totals.written),
     )
 
 

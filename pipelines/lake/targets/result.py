@@ -52,6 +52,7 @@ class MaterializeResult(OperationResult):
         tables: Each table of the change feeds, whether or not it changed. None without feeds. A feed counts as one target,
             and each of its stopped tables as a failed one.
         target_errors: By location, the `errors` of whole targets, as opposed to stopped tables.
+        changed_uris: The tables of a change feed that had changes or statements to apply.
     """
 
     targets: int = 0
@@ -66,6 +67,7 @@ class MaterializeResult(OperationResult):
     target_errors: Mapping[str, StoreError] = field(
         default_factory=dict, metadata=PYTHON_ONLY, repr=False, hash=False
     )
+    changed_uris: frozenset[str] = field(default=frozenset(), metadata=PYTHON_ONLY, repr=False, compare=False)
 
     def as_dict(self) -> dict[str, Any]:
         listed = {} if self.tables is None else {"tables": [each.as_dict() for each in self.tables]}

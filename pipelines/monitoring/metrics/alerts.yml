@@ -75,6 +75,17 @@ groups:
             The materialized table {{ $labels.target }} is over an hour behind, and retention waits for it.
             Run commitlake materialize.
 
+      # The largest tables are rewritten about once an hour. An inexact table has the next alert.
+      - alert: CommitlakeTableIncomplete
+        expr: time() - commitlake_table_complete_timestamp_seconds{status!="inexact"} > 7200
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The table {{ $labels.table }} of {{ $labels.broker_name }} is not known to be complete through two hours ago.
+            Run commitlake tables --wait-until=-2h --timeout 0 for the cause.
+
       - alert: CommitlakeFeedTableDiffers
         expr: commitlake_feed_table_problems > 0
         for: 10m

@@ -23,6 +23,10 @@ GAUGES: Mapping[str, tuple[str, tuple[str, ...]]] = {
         "Age of the oldest message that a materialized table lacks, or 0.",
         ("target", "topic"),
     ),
+    "table_complete_timestamp_seconds": (
+        "The time through which a table of the lake is complete, or 0 if none can be proved.",
+        ("table", "status"),
+    ),
     "feed_table_problems": (
         "Reasons why a table of a change feed may differ from its source. Absent for a table without any.",
         ("target", "table", "status"),
@@ -98,6 +102,8 @@ def _samples(store: StoreReadings) -> Iterator[tuple]:
     for uri, topic, waiting in store.targets:
         yield "target_lag_messages", uri, topic, waiting.messages
         yield "target_lag_seconds", uri, topic, age_seconds(waiting)
+    for table, status, complete_ms in store.complete:
+        yield "table_complete_timestamp_seconds", table, status, (complete_ms or 0) / 1000
     yield from (("archive_lag_messages", *row) for row in store.archive_lag)
     for topic, messages, noticed_ms in store.archive_losses:
         yield "archive_lost_messages", topic, messages

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pyspark.sql import Row
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.lake.listing import list_tables
 from commitlake.pipelines.lake.status import backlogs, target_statuses
 from commitlake.pipelines.maintenance.erase.journal import COMPLETE, read_erasures
 from commitlake.pipelines.reading.query.queues import coverage_if_behind
@@ -24,6 +25,7 @@ from commitlake.pipelines.storage.rocketmq.names import (
 )
 from commitlake.pipelines.storage.store.floors import deleted_topics
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
+from commitlake.pipelines.storage.store.role import is_mirror, is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import VIEWS, ViewReader
 from commitlake.schemas import (
@@ -60,6 +62,7 @@ class StoreReadings:
         archive_losses: Rows of (topic, number of messages lost upstream, the time when that was last noticed or None).
         feed_tables: Rows of (feed's URI, table, status, number of problems) for the tables that have any.
         proofs: Rows of (feed's URI, table, time of its last proof or None, period or None).
+        complete: Rows of (name of a table in the lake, status, time through which it is complete or None).
     """
 
     read_ms: int
@@ -76,6 +79,7 @@ class StoreReadings:
     archive_losses: Sequence[tuple] = ()
     feed_tables: Sequence[tuple] = ()
     proofs: Sequence[tuple[str, str, int | None, int | None]] = ()
+    complete: Sequence[tuple[str, str, int | None]] = ()
 
 
 def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
@@ -130,7 +134,14 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
             (each.uri, one.table, one.status, one.count) for each in statuses for one in each.table_problems
         ],
         proofs=[(each.uri, *proof) for each in statuses for proof in each.proofs],
+        complete=_complete(snapshot, now_ms),
     )
+
+
+def _complete(snapshot: Snapshot, now_ms: int) -> list[tuple[str, str, int | None]]:
+    """Leave out the tables that can never have a time, because nothing could end their alert."""
+    tables = [] if is_slave(snapshot) or is_mirror(snapshot) else list_tables(snapshot, now_ms)
+    return [(each.name, each.status, each.complete_ms) for each in tables if each.status != "dropped"]
 
 
 def _undispatched(snapshot: Snapshot) -> Backlog:

@@ -18,6 +18,7 @@ def lake(tables: Sequence[LakeTable]) -> Section:
         ReportColumn("lag_messages", "Lag, messages", "count"),
         ReportColumn("lag_seconds", "Lag, seconds", "seconds"),
         ReportColumn("proved_ms", "Last proof, UTC", "moment"),
+        ReportColumn("complete_ms", "Complete through, UTC", "moment"),
         *([ReportColumn("problems", "Cause and remedy", "lines")] if affected else []),
     ]
     rows = [

@@ -1,9 +1,9 @@
 """Look up single log records by offset, to detect whether two logs have diverged."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-from pyspark.sql import Column, Row
+from pyspark.sql import Column, DataFrame, Row
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
@@ -81,6 +81,21 @@ def last_row(snapshot: Snapshot, before: int, after: int = 0) -> Row | None:
     return known[after, before]
 
 
+def cache_last_rows(snapshot: Snapshot, ends: Collection[int]) -> None:
+    """Find the records that end at these offsets in one query, so that `last_row` needs none for them."""
+    known: dict[tuple[int, int], Row | None] = snapshot.cached("last rows", (COMMITLOG,), dict)
+    if len(missing := [end for end in ends if (0, end) not in known]) < 2:
+        return
+    within = between(
+        "physical_offset", min(missing) - settings_now(snapshot).max_record_bytes, max(missing) - 1
+    )
+    rows = snapshot.read_to_summarize(COMMITLOG, within).where(
+        f"physical_offset + size_bytes IN ({', '.join(map(str, missing))})"
+    )
+    for row in _with_comparable_crc(rows).select(*RECORD_IDENTITY).collect():
+        known[0, row.physical_offset + row.size_bytes] = row
+
+
 def diverging_record(snapshot: Snapshot, point: int, other: Snapshot) -> Row | None:
     """Return this log's last record before offset `point` if the `other` log lacks it or differs there; otherwise None.
 
@@ -119,6 +134,9 @@ def _one_row(
     """Return the first (`min_by`) or last (`max_by`) record in [since, before)."""
     offset = F.col("physical_offset")
     rows = snapshot.read_to_summarize(COMMITLOG, between("physical_offset", since, before - 1))
-    rows = rows.withColumn("body_crc", F.when(has_content(), F.col("body_crc")))
-    found = rows.agg(chosen(F.struct(*RECORD_IDENTITY), offset).alias("row")).first()
+    found = _with_comparable_crc(rows).agg(chosen(F.struct(*RECORD_IDENTITY), offset).alias("row")).first()
     return None if found is None else found.row
+
+
+def _with_comparable_crc(rows: DataFrame) -> DataFrame:
+    return rows.withColumn("body_crc", F.when(has_content(), F.col("body_crc")))

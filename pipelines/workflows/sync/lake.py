@@ -19,11 +19,12 @@ from commitlake.pipelines.lake.feeds.formats.recognition import recognize
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
 from commitlake.pipelines.lake.operation import MaterializeResult
 from commitlake.pipelines.lake.targets.feed_directory import open_feed
-from commitlake.pipelines.lake.targets.registry import own_registrations
+from commitlake.pipelines.lake.targets.registry import own_names, own_registrations
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.lake.topics.refresh import needs_only_new_messages
 from commitlake.pipelines.lake.topics.shared_scan import SharedScan
+from commitlake.pipelines.reading.query.lake_references import DATABASE
 from commitlake.pipelines.storage.body_schemas.versions import SchemaVersion, read_histories
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.store.context import JobContext
@@ -94,6 +95,9 @@ class Lake:
         self._scans = Backoff(context)
         self.spacing: RewriteSpacing | None = None
         self.decisions: dict[str, str] = {}
+        # The locations of the tables that this process has changed, and the names of those that have one.
+        self._changed: set[str] = set()
+        self._names: dict[str, str] = {}
         # By topic, the location chosen for its table, that table's last known position, and the state that it has reached.
         self._tables: dict[str, str] = {}
         self._offsets: dict[str, int] = {}
@@ -144,6 +148,13 @@ class Lake:
         """Return the results of the refreshes that were collected since the last call."""
         results, self._results = self._results, []
         return results
+
+    def changed_names(self) -> tuple[str, ...]:
+        """Return the names in `sql` of the tables that this process has changed."""
+        if unnamed := self._changed - self._names.keys():
+            names = own_names(self._context.store.snapshot())
+            self._names |= {uri: f"{DATABASE}.{names[uri]}" for uri in unnamed & names.keys()}
+        return tuple(sorted(name for uri, name in self._names.items() if uri not in self._retired))
 
     def stopped_tables(self) -> list[StoreError]:
         """Return the error of each stopped table of the feeds."""
@@ -289,6 +300,7 @@ class Lake:
     ) -> None:
         self._results.append(outcome.result)
         self.note_refreshed([outcome.uri])
+        self._changed |= outcome.result.changed_uris
         feed.errors, feed.pause = outcome.result.errors, outcome.pause
         if (outcome.result.next_offset or 0) >= log_end:
             feed.done = states
@@ -317,6 +329,8 @@ class Lake:
             return
         self._results.append(outcome.result)
         self.note_refreshed([outcome.uri])
+        if outcome.result.written or outcome.result.deleted:
+            self._changed.add(outcome.uri)
         next_offset = outcome.result.next_offset
         self._offsets[topic] = next_offset or 0
         if next_offset is not None and next_offset >= log_end:

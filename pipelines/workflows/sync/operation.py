@@ -83,6 +83,7 @@ class SyncResult(OperationResult):
         decisions: By topic, what it has become and where.
         deferred_seconds: With `--every`, how long changes have been waiting for the next rewrite of a large table.
         loaded_tables: With `snapshot`, the tables whose rows were read from the database.
+        changed_tables: The names of the tables that the run has changed, such as `lake.orders`. None if there are none.
     """
 
     topics: int
@@ -98,6 +99,7 @@ class SyncResult(OperationResult):
     decisions: Mapping[str, str] = field(default_factory=dict, metadata=PYTHON_ONLY, repr=False)
     deferred_seconds: float | None = field(default=None, metadata=OMIT_IF_NONE)
     loaded_tables: int | None = field(default=None, metadata=OMIT_IF_NONE)
+    changed_tables: tuple[str, ...] | None = field(default=None, metadata=OMIT_IF_NONE)
 
 
 def sync(
@@ -321,6 +323,7 @@ class SyncJob:
             decisions=dict(sorted(self._lake.decisions.items())),
             deferred_seconds=None if spacing is None else spacing.deferred_seconds or 0.0,
             loaded_tables=None if self._snapshots is None else ended.loaded_tables,
+            changed_tables=self._lake.changed_names() or None,
         )
         if outage is not None or errors:
             self._catch_up = CatchUp()

@@ -17,8 +17,8 @@ from commitlake.pipelines.brokers.export_store.operation import export_store
 from commitlake.pipelines.brokers.import_store.operation import import_store
 from commitlake.pipelines.brokers.publish.operation import publish
 from commitlake.pipelines.engine.runtime.delta_session import expect_delta
-from commitlake.pipelines.lake.listing import tables
 from commitlake.pipelines.lake.sql import sql
+from commitlake.pipelines.lake.tables import tables
 from commitlake.pipelines.maintenance.erase.operation import erase
 from commitlake.pipelines.maintenance.maintain.operation import maintain
 from commitlake.pipelines.maintenance.recovery.backup import backup

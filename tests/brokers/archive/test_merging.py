@@ -7,6 +7,7 @@ import pyarrow as pa
 import pytest
 
 from commitlake import PartialFailureError, Store
+from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.brokers.archive import operation, staging
 from commitlake.pipelines.brokers.archive.cutoffs import QueueProbe, oldest_ranges, with_common_end
 from commitlake.pipelines.brokers.archive.merging import merge_topic, place_chunks
@@ -148,7 +149,9 @@ def test_log_is_in_upstream_order_across_appends_and_runs(cluster, spark, store,
 
 
 @pytest.mark.slow
-def test_topic_waits_for_a_restart_but_not_for_an_outage(cluster, spark, store, monkeypatch, caplog):
+def test_topic_waits_for_a_restart_but_not_for_an_outage(
+    cluster, spark, store, monkeypatch, caplog, tmp_path
+):
     opened = Store(spark, store.uri)
     cluster.create("T")
     sent = [f"{'ab'[time % 2]}0 {time}" for time in range(80)]
@@ -163,4 +166,15 @@ def test_topic_waits_for_a_restart_but_not_for_an_outage(cluster, spark, store, 
     cluster.advertised["broker-b"] = None
     with pytest.raises(PartialFailureError):
         opened.archive(cluster.address, "T")
-    assert (log(opened)[80:], "without the failed queues" in caplog.text) == (["a0 81"], True)
+    assert (log(opened)[80:], "--order-by" in caplog.text) == (["a0 81"], False)
+
+    # Only a target in which the last message wins is at risk, and a repeating run says so once.
+    opened.materialize("T", to=tmp_path / "last", upsert_key="body_text")
+    opened.materialize("T", to=tmp_path / "ordered", upsert_key="body_text", order_by="body")
+    run, warnings = Run("archive", store.uri), []
+    monkeypatch.setattr(run, "warn", warnings.append)
+    for message in ("a0 82", "a0 83"):
+        add(cluster, message)
+        with pytest.raises(PartialFailureError):
+            operation.archive(run, cluster.address, "T")
+    assert [f"{tmp_path}/last needs --order-by" in each for each in warnings] == [True]
