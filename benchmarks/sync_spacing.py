@@ -25,8 +25,8 @@ from benchmarks.sync_width import send
 from commitlake import Store
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.session import session
-from commitlake.jobs.launch.ticks import repeat
 from commitlake.jobs.sync import REPEATING_SETTINGS
+from commitlake.pipelines.workflows.repeating.schedule import Schedule
 from commitlake.pipelines.workflows.sync.operation import SyncJob
 from tests.brokers.remoting.fake_cluster import fake_cluster
 
@@ -77,7 +77,7 @@ def measure(work: Path, stack: ExitStack, rows: int, every: float, rounds: int) 
     step()  # creates the other table
     began, before = time.time(), data_bytes(large)
     with job.repeating(every):
-        repeat(run, every, every * rounds, step)
+        Schedule(every, every * rounds).repeat(run, step)
     beside, own = periods(work / "lake/Orders", began), periods(large, began)
     mean, median, worst = statistics.mean(beside), statistics.median(beside), max(beside)
     print(f"the topic's table: every {mean:.1f} s on average, median {median:.1f} s, worst {worst:.1f} s")

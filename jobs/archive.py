@@ -1,16 +1,16 @@
 """The `archive` command."""
 
-from functools import partial
 from typing import Annotated, Any
 
 import typer
 
 from commitlake.jobs.launch import remote_options as remote
 from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.repeating import Every, For, run_job, schedule_of
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.brokers.archive import operation
 from commitlake.pipelines.brokers.remoting.access import Endpoint
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.workflows.repeating.remote import archive_rounds
 
 
 @job
@@ -47,8 +47,8 @@ def archive(
             "messages as lost.",
         ),
     ] = False,
-    every: remote.Every = None,
-    lasting: remote.For = None,
+    every: Every = None,
+    lasting: For = None,
     namespace: remote.Namespace = None,
     namespace_v2: remote.NamespaceV2 = None,
     tls: remote.Tls = False,
@@ -56,13 +56,10 @@ def archive(
     tls_server_name: remote.TlsServerName = None,
 ) -> dict[str, Any]:
     """Append the new messages of a running RocketMQ cluster's topics to the store."""
-    if recover and every is not None:
-        raise BadInput(
-            "--recover would hide later outages; run it once, without --every.", code="CONFLICTING_OPTIONS"
-        )
-    step = partial(
-        operation.archive,
+    schedule = schedule_of(every, lasting)
+    rounds = archive_rounds(
         run,
+        schedule,
         Endpoint(namesrv, namespace, namespace_v2, tls, tls_ca, tls_server_name),
         topic or (),
         all_topics=all_topics,
@@ -71,7 +68,7 @@ def archive(
         max_messages=max_messages,
         recover=recover,
     )
-    return remote.run_rounds(run, step, every, lasting, ("archived", "lost"))
+    return run_job(run, rounds, schedule)
 
 
 if __name__ == "__main__":

@@ -1,16 +1,15 @@
 """The `import_store` command."""
 
-from dataclasses import replace
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.options import assigned
+from commitlake.jobs.launch.repeating import For, run_job, schedule_of
 from commitlake.jobs.launch.run import Run
-from commitlake.jobs.launch.ticks import expect_interval, repeat
 from commitlake.pipelines.brokers.import_store import operation
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.workflows.repeating.importing import ImportRounds
 
 From = Annotated[str, typer.Option("--from", metavar="DIR", help="The broker's storePathRootDir.")]
 BrokerConf = Annotated[
@@ -31,9 +30,6 @@ Every = Annotated[
     float | None,
     typer.Option("--every", metavar="SECONDS", min=0.1, help="With --follow, repeat at this interval."),
 ]
-For = Annotated[
-    float | None, typer.Option("--for", metavar="SECONDS", min=0, help="With --every, stop after this long.")
-]
 
 
 @job
@@ -45,31 +41,13 @@ def import_store(
     follow: Follow = False,
     every: Every = None,
     lasting: For = None,
-) -> operation.ImportStoreResult:
+) -> operation.ImportStoreResult | dict[str, Any]:
     """Import a RocketMQ store directory. Later runs import only new records."""
-    expect_interval(every, lasting)
-    if every is not None and not follow:
-        raise BadInput("--every repeats the import of a live broker, and needs --follow.", code="USAGE")
-    importer = operation.BrokerImport(
-        run, from_, broker_conf=broker_conf, settings=assigned(set_ or [], "--set"), follow=follow
-    )
+    schedule, settings = schedule_of(every, lasting), assigned(set_ or [], "--set")
     if every is None:
-        return importer.run()
-    total: operation.ImportStoreResult | None = None
-
-    def import_round() -> None:
-        nonlocal total
-        result = importer.run()
-        run.info(f"imported {result.messages:,} messages; lag {result.lag_bytes:,} bytes")
-        if total is not None:
-            result = replace(
-                result, messages=total.messages + result.messages, segments=total.segments + result.segments
-            )
-        total = result
-
-    repeat(run, every, lasting, import_round)
-    assert total is not None
-    return total
+        return operation.import_store(run, from_, broker_conf=broker_conf, settings=settings, follow=follow)
+    rounds = ImportRounds(run, schedule, from_, broker_conf=broker_conf, settings=settings, follow=follow)
+    return run_job(run, rounds, schedule)
 
 
 if __name__ == "__main__":

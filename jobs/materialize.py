@@ -6,13 +6,12 @@ import typer
 
 from commitlake.jobs.launch.catalog_options import Metastore, expect_database, use_metastore
 from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.repeating import Every, For, run_job, schedule_of
 from commitlake.jobs.launch.run import Run
-from commitlake.jobs.launch.ticks import expect_interval, repeat
-from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.lake import operation
 from commitlake.pipelines.lake.targets.locations import is_table_name
 from commitlake.pipelines.workflows import materialize as workflow
-from commitlake.pipelines.workflows.repeating_materialize import RepeatingMaterialize
+from commitlake.pipelines.workflows.repeating.materializing import MaterializeRounds
 
 
 @job
@@ -131,24 +130,11 @@ def materialize(
         ),
     ] = None,
     metastore: Metastore = None,
-    every: Annotated[
-        float | None,
-        typer.Option(metavar="SECONDS", min=0.1, help="Keep running, and refresh at this interval."),
-    ] = None,
-    for_: Annotated[
-        float | None,
-        typer.Option(
-            "--for",
-            metavar="SECONDS",
-            min=0,
-            help="With --every, start no new refresh after this time. Default: run until SIGTERM.",
-        ),
-    ] = None,
-) -> operation.MaterializeResult:
+    every: Every = None,
+    for_: For = None,
+) -> operation.MaterializeResult | dict[str, Any]:
     """Write a topic to a plain Delta table with typed columns, and keep it up to date."""
-    expect_interval(every, for_)
-    if unregister and every is not None:
-        raise BadInput("--unregister takes only --to.", code="CONFLICTING_OPTIONS")
+    schedule = schedule_of(every, for_)
     if database is not None or (to is not None and is_table_name(to) and not unregister):
         use_metastore(run, metastore)
     else:
@@ -162,9 +148,9 @@ def materialize(
     }  # fmt: skip
     if every is None:
         return workflow.materialize(run, topic, to=to, database=database, **options)
-    rounds = RepeatingMaterialize(run, every, topic or None, to, database, options)
-    repeat(run, every, for_, rounds.tick)
-    return rounds.total()
+    return run_job(
+        run, MaterializeRounds(run, schedule, topic, to=to, database=database, **options), schedule
+    )
 
 
 if __name__ == "__main__":

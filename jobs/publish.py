@@ -1,16 +1,16 @@
 """The `publish` command."""
 
-from functools import partial
 from typing import Annotated, Any
 
 import typer
 
 from commitlake.jobs.launch import remote_options as remote
 from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.repeating import Every, For, run_job, schedule_of
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.brokers.publish import operation
 from commitlake.pipelines.brokers.publish.spread import Spread
 from commitlake.pipelines.brokers.remoting.access import Endpoint
+from commitlake.pipelines.workflows.repeating.remote import publish_rounds
 
 
 @job
@@ -52,8 +52,8 @@ def publish(
             "each queue of the store. Default: as in earlier runs, or origin."
         ),
     ] = None,
-    every: remote.Every = None,
-    lasting: remote.For = None,
+    every: Every = None,
+    lasting: For = None,
     namespace: remote.Namespace = None,
     namespace_v2: remote.NamespaceV2 = None,
     tls: remote.Tls = False,
@@ -61,9 +61,10 @@ def publish(
     tls_server_name: remote.TlsServerName = None,
 ) -> dict[str, Any]:
     """Send messages to a running RocketMQ cluster: replay a selection, or relay a topic."""
-    step = partial(
-        operation.publish,
+    schedule = schedule_of(every, lasting)
+    rounds = publish_rounds(
         run,
+        schedule,
         Endpoint(namesrv, namespace, namespace_v2, tls, tls_ca, tls_server_name),
         where=where,
         group=group,
@@ -75,10 +76,7 @@ def publish(
         skip_rejected=skip_rejected,
         spread=spread,
     )
-    # A replay counts its skipped messages afresh in each round.
-    return remote.run_rounds(
-        run, step, every, lasting, ("published", "rejected", *(() if where else ("skipped",)))
-    )
+    return run_job(run, rounds, schedule)
 
 
 if __name__ == "__main__":

@@ -1,12 +1,15 @@
 """The `replicate` command."""
 
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.repeating import Every, For, MetricsHost, MetricsPort, run_job, schedule_of
 from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.monitoring.metrics.server import LOOPBACK
 from commitlake.pipelines.replication.replicate import operation
+from commitlake.pipelines.workflows.repeating.replicating import ReplicationRounds
 
 
 @job
@@ -24,9 +27,19 @@ def replicate(
         bool,
         typer.Option("--from-last-file", help="Start a new slave at the master's last segment."),
     ] = False,
-) -> operation.ReplicateResult:
+    every: Every = None,
+    for_: For = None,
+    metrics_port: MetricsPort = None,
+    metrics_host: MetricsHost = LOOPBACK,
+) -> operation.ReplicateResult | dict[str, Any]:
     """Copy a master's new messages, metadata and offsets to a slave, creating it if needed."""
-    return operation.replicate(run, master=master, replica_id=replica_id, from_last_file=from_last_file)
+    schedule = schedule_of(every, for_, metrics_port)
+    if every is None:
+        return operation.replicate(run, master=master, replica_id=replica_id, from_last_file=from_last_file)
+    rounds = ReplicationRounds(
+        run, schedule, master=master, replica_id=replica_id, from_last_file=from_last_file
+    )
+    return run_job(run, rounds, schedule, metrics_port, metrics_host)
 
 
 if __name__ == "__main__":

@@ -7,16 +7,20 @@ import typer
 from commitlake.jobs.launch import remote_options as remote
 from commitlake.jobs.launch.catalog_options import Metastore, expect_database, use_metastore
 from commitlake.jobs.launch.job import job, main
-from commitlake.jobs.launch.metrics_options import MetricsHost, MetricsPort, expect_repeating
+from commitlake.jobs.launch.repeating import (
+    CONCURRENT_STEPS,
+    Every,
+    For,
+    MetricsHost,
+    MetricsPort,
+    run_job,
+    schedule_of,
+)
 from commitlake.jobs.launch.run import Run
-from commitlake.jobs.launch.ticks import expect_interval
 from commitlake.pipelines.brokers.remoting.access import Endpoint
-from commitlake.pipelines.monitoring.metrics.server import LOOPBACK, serve_metrics
+from commitlake.pipelines.monitoring.metrics.server import LOOPBACK
+from commitlake.pipelines.workflows.repeating.remote import SyncRounds
 from commitlake.pipelines.workflows.snapshots.operation import DEFAULT_CONNECTIONS
-from commitlake.pipelines.workflows.sync.operation import SUMMED, SyncJob, SyncResult
-
-# The small jobs of other tables must not queue behind a large rewrite.
-REPEATING_SETTINGS = {"spark.scheduler.mode": "FAIR"}
 
 
 @job
@@ -84,8 +88,8 @@ def sync(
             help="Leave a JSON body out of its row if the columns hold all of it. Default: as before.",
         ),
     ] = None,
-    every: remote.Every = None,
-    lasting: remote.For = None,
+    every: Every = None,
+    lasting: For = None,
     metrics_port: MetricsPort = None,
     metrics_host: MetricsHost = LOOPBACK,
     group: remote.PullGroup = None,
@@ -96,19 +100,19 @@ def sync(
     tls_server_name: remote.TlsServerName = None,
 ) -> dict[str, Any]:
     """Keep a typed Delta table for every topic of a running RocketMQ cluster, and for every table of its change feeds."""
-    expect_interval(every, lasting)
-    expect_repeating(metrics_port, every)
+    schedule = schedule_of(every, lasting, metrics_port)
     expect_database(database, metastore)
     if database is not None:
         use_metastore(run, metastore)
     endpoint = Endpoint(namesrv, namespace, namespace_v2, tls, tls_ca, tls_server_name)
     if every is not None:
-        run.session_settings |= REPEATING_SETTINGS
-    rounds = SyncJob(
+        run.session_settings |= CONCURRENT_STEPS
+    rounds = SyncRounds(
         run,
+        schedule,
         endpoint,
-        to,
         topic or (),
+        to=to,
         time_zone=time_zone,
         group=group,
         take_over=take_over,
@@ -120,23 +124,7 @@ def sync(
         verify_every=verify_every,
         omit_bodies=omit_bodies,
     )
-    with (
-        serve_metrics(run, metrics_port, metrics_host, job="sync") as round_ended,
-        rounds.repeating(every, lasting),
-    ):
-
-        def step() -> SyncResult:
-            has_succeeded = False
-            try:
-                result = rounds.run_round()
-                has_succeeded = True
-                return result
-            finally:
-                round_ended(has_succeeded)
-
-        return remote.run_rounds(
-            run, step, every, lasting, (*SUMMED, "loaded_tables") if snapshot else SUMMED, rounds
-        )
+    return run_job(run, rounds, schedule, metrics_port, metrics_host)
 
 
 if __name__ == "__main__":

@@ -8,9 +8,9 @@ import typer
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.output import readable_messages, show, show_message_lines
 from commitlake.jobs.launch.run import Run
-from commitlake.jobs.launch.ticks import repeat
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.reading.query import tail as operation
+from commitlake.pipelines.workflows.repeating.schedule import Schedule
 
 
 class TailOutput(StrEnum):
@@ -65,7 +65,9 @@ def tail(
 
     try:
         if follow:
-            repeat(run, every or 1, duration, print_new)
+            schedule = Schedule(every or 1, duration)
+            with schedule.stopping_on_sigterm(run):
+                schedule.repeat(run, print_new)
         else:
             print_new()
     except _StdoutClosedError:

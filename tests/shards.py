@@ -13,6 +13,7 @@ SCENARIOS = (
     "tests/scenarios/test_put.py::test_killed_put_resumes",
     "tests/messaging/delay/test_lifecycle_agrees_with_the_model.py::test_random_histories_match_the_model",
     "tests/messaging/consume/test_consume.py::test_failures_are_retried_then_dead_lettered",
+    "tests/workflows/cycle/test_service.py::test_service_delivers_once_and_then_costs_nothing",
     "tests/messaging/transaction/test_transactions.py::test_end_resolves_the_newest_copy",
     "tests/maintenance/retention/test_expire.py::test_pending_messages_are_rolled_and_delivered_once",
     "tests/maintenance/erase/test_erase.py",

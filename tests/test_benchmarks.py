@@ -20,6 +20,7 @@ SMALL = {
     "inbox": "--files 3 --rounds 1 --warm-ups 0",
     "consume": "--messages 2000 --rounds 1 --warm-ups 0",
     "deliver": "--messages 2000 --rounds 1 --warm-ups 0",
+    "due_to_listener": "--groups 2 --messages 1 --lead 0 --idle 1",
     "ingest": "--files 3 --rounds 1 --warm-ups 0",
     "csv_parsing": "--messages 2000 --rounds 1",
     "bodies": "--messages 2000 --rounds 1",

@@ -92,6 +92,9 @@ class Run(BaseRun):
         self.at_end.callback(root.removeFilter, should_log)
         root.addFilter(should_log)
 
+    def forget_interruptions(self) -> None:
+        self.interruptions = 0
+
     def is_interruption(self, failure: BaseException) -> bool:
         """Return whether Ctrl-C caused the failure."""
         return self.interruptions > 0 or isinstance(failure, KeyboardInterrupt)

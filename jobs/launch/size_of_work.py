@@ -65,6 +65,9 @@ class Workload:
     @classmethod
     def of(cls, job: str, store_uri: str, options: Mapping[str, Any]) -> "Workload":
         """Estimate the workload of a command from its options."""
+        # Each step of these jobs chooses its own settings, so the session must keep those for large data.
+        if job in ("consume", "run_cycle") and options.get("every"):
+            return cls(has_many_queries=True)
         small = is_small(job, store_uri, options)
         # The shell, --watch, --every and --follow keep the session running.
         # In a command with --watch or --follow, --every is only their interval and may have a default.
@@ -99,7 +102,9 @@ def _is_within(limit: int, job: str, store_uri: str, options: Mapping[str, Any])
         return False
     store, *inputs = (Path(place) for place in places if place is not None)
     sizes = [_bytes_in(path) for path in inputs]
-    if job in INCREMENTAL_JOBS and not options.get("rebuild") and not options.get("materialize"):
+    if job in INCREMENTAL_JOBS and not any(
+        map(options.get, ("rebuild", "materialize", "consumers", "maintain"))
+    ):
         dispatched = _last_commit_time(store / "progress" / "_delta_log")
         sizes += [_bytes_in(store / "parked"), _bytes_in(store / "commitlog", newer_than=dispatched)]
     elif job not in LOOKUP_JOBS:

@@ -61,6 +61,7 @@ class Backoff:
     One thread at a time may call its methods. To run a step on another thread, `guard` it and `record` its outcome.
 
     Args:
+        code: The error code of a failure that has none.
         failures: Those of an earlier `Backoff`, to continue from.
         report: Called with the new `errors` whenever they change.
     """
@@ -68,10 +69,13 @@ class Backoff:
     def __init__(
         self,
         context: JobContext,
+        code: str = "SYNC_STEP_FAILED",
+        *,
         failures: StepFailures | None = None,
         report: Callable[[Mapping[str, StoreError]], None] = lambda errors: None,
     ) -> None:
-        self._context, self.failures, self._report = context, failures or StepFailures(), report
+        self._context, self._code, self._report = context, code, report
+        self.failures = failures or StepFailures()
 
     @property
     def errors(self) -> Mapping[str, StoreError]:
@@ -101,7 +105,7 @@ class Backoff:
                     raise
                 # Raises if Spark itself has died, which no later round could recover from.
                 context.spark.range(1).collect()
-                error = as_store_error(failure, code="SYNC_STEP_FAILED")
+                error = as_store_error(failure, code=self._code)
                 return Failure(error, Pause.after_failure(last, started_at))
 
         return guarded

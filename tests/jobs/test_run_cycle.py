@@ -17,7 +17,8 @@ from commitlake.pipelines.messaging.delay.operation import DeliverResult
 from commitlake.pipelines.messaging.produce.operation import PutResult, put_messages
 from commitlake.pipelines.messaging.transaction.check import plan_check
 from commitlake.pipelines.storage.dispatch.operation import DispatchResult
-from commitlake.pipelines.workflows.cycle.operation import CycleResult, _run_round
+from commitlake.pipelines.workflows.cycle.rounds import CycleResult, _run_round
+from commitlake.pipelines.workflows.repeating import runner
 from tests.blocking import press_ctrl_c_in
 from tests.harness import HALF, SCHEDULE, START_MS, StoreHarness, place
 
@@ -118,7 +119,7 @@ def test_ends_changed_after_validation_run_as_validated(
         return put_messages(*arguments, **options)
 
     monkeypatch.setattr(
-        "commitlake.pipelines.workflows.cycle.operation.put_messages", put_while_the_producer_writes
+        "commitlake.pipelines.workflows.cycle.rounds.put_messages", put_while_the_producer_writes
     )
     source = store.input({"topic": "T", "body": "put first"})
     found = store.job("run_cycle", START_MS + 1_000, "--input", source, "--ends", ends).result
@@ -142,7 +143,8 @@ def test_each_tick_of_a_session_checks_an_open_half_once(
     store.put(START_MS, *[{**half, "unique_key": key} for key in ("h1", "h2")])
     monkeypatch.setattr(Run, "now_ms", property(lambda _: next(clock)))
     monkeypatch.setattr(
-        "commitlake.jobs.run_cycle.repeat", lambda run, every, lasting, tick: [tick(), tick()]
+        "commitlake.pipelines.workflows.repeating.schedule.Schedule.repeat",
+        lambda _, run, tick, is_idle: [tick(), tick()],
     )
     ticks = ("--until-quiet", "--every", 1, "--checker", "answers_of_ticks:unknown")
     found = store.job("run_cycle", START_MS, *ticks).result
@@ -166,7 +168,7 @@ def test_session_runs_many_rounds(
             os.kill(os.getpid(), signal.SIGTERM)
         return _run_round(*of_tick)
 
-    monkeypatch.setattr("commitlake.pipelines.workflows.cycle.operation._run_round", a_tick)
+    monkeypatch.setattr("commitlake.pipelines.workflows.cycle.rounds._run_round", a_tick)
     source = store.input({"topic": "T", "body": "b", "delay_level": 1})
     run = store.commitlake(
         "run_cycle", "--store", store.store.uri, "--input", source, "--every", 0.5, "--for", 120, "--quiet"
@@ -190,7 +192,7 @@ def test_next_round_uses_a_changed_setting(
         store.job("settings", START_MS, "set", "transactionCheckMax=3")
         return IDLE_ROUND
 
-    monkeypatch.setattr("commitlake.pipelines.workflows.cycle.operation._run_round", a_round)
+    monkeypatch.setattr("commitlake.pipelines.workflows.cycle.rounds._run_round", a_round)
     store.job("run_cycle", START_MS, "--every", 0.1, "--for", 4)
     assert seen[:2] == [15, 3]
 
@@ -210,7 +212,7 @@ def test_repeating_cycle_stops_on_a_signal(
             press_ctrl_c_in("repeat")
         return IDLE_ROUND
 
-    monkeypatch.setattr("commitlake.pipelines.workflows.cycle.operation._run_round", a_round)
+    monkeypatch.setattr("commitlake.pipelines.workflows.cycle.rounds._run_round", a_round)
     before = signal.getsignal(signal.SIGTERM)
     run = store.commitlake("run_cycle", "--store", store.store.uri, "--every", 600)
     assert run.exit_status == 0, run.stderr
@@ -231,7 +233,7 @@ def test_every_tick_reads_new_files_and_outcomes(
     )
     outcomes = store.input({"unique_key": "h", "state": "UNKNOWN"})
 
-    def three_ticks(run: Run, every: float, lasting: float | None, tick: Callable[[], None]) -> None:
+    def three_ticks(_, run, tick, is_idle):
         tick()
         run.fixed_now_ms = START_MS + 50_000
         outcomes.write_text(outcomes.read_text() + '{"unique_key": "h", "state": "COMMIT"}\n')
@@ -240,9 +242,11 @@ def test_every_tick_reads_new_files_and_outcomes(
         (landing / "a.jsonl").write_text('{"topic": "T", "body": "arrived"}\n')
         tick()
 
-    monkeypatch.setattr("commitlake.jobs.run_cycle.repeat", three_ticks)
+    monkeypatch.setattr("commitlake.pipelines.workflows.repeating.schedule.Schedule.repeat", three_ticks)
     successes = []
-    monkeypatch.setattr("commitlake.jobs.run_cycle.serve_metrics", lambda *_: nullcontext(successes.append))
+    monkeypatch.setattr(
+        runner, "serve_metrics", lambda *_, job: nullcontext(lambda ok, _: successes.append(ok))
+    )
     run = store.job("run_cycle", START_MS + 10_000, "--every", 1, "--input", landing, "--outcomes", outcomes)
     assert (run.result["ticks"], run.result["put_messages"]["appended"], "a.jsonl" in run.stderr) == (
         3,
@@ -250,7 +254,7 @@ def test_every_tick_reads_new_files_and_outcomes(
         True,
     )
     assert [bytes(row.body) for row in store.rows() if row.topic == "T"] == [b"half", b"arrived"]
-    assert successes == [True, False, True]
+    assert successes[:3] == [True, False, True]
 
 
 @pytest.mark.slow

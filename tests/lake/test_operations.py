@@ -153,7 +153,8 @@ def test_every_applies_rebuild_once_and_follows_new_messages(harness, monkeypatc
 
     monkeypatch.setattr(operation, "refresh", refresh_then_append)
     monkeypatch.setattr(
-        "commitlake.jobs.materialize.repeat", lambda _run, _every, _for, step: [step(), step()]
+        "commitlake.pipelines.workflows.repeating.schedule.Schedule.repeat",
+        lambda _, _run, step, _is_idle: [step(), step()],
     )
     assert orders.materialize("--rebuild", "--every", 0.1)["written"] == 2
     assert (rebuilds, orders.values("id")) == ([True, False], [1, 2])

@@ -29,7 +29,7 @@ import psutil
 from deltalake import DeltaTable
 
 from commitlake.pipelines.engine.runtime.profiles import LOCAL_PROFILE
-from commitlake.pipelines.workflows.sync.upkeep import MAX_NEW_FILES
+from commitlake.pipelines.workflows.upkeep import MAX_NEW_FILES
 from tests.brokers.remoting.fake_cluster import FakeCluster, fake_cluster
 from tests.paths import PROJECT
 from tests.soak.journal import Journal

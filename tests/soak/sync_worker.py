@@ -18,10 +18,11 @@ from unittest.mock import patch
 
 from py4j.finalizer import ThreadSafeFinalizer
 
-from commitlake.jobs.launch import cli, remote_options
+from commitlake.jobs.launch import cli
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.lake.targets import cleanup, replaced, spacing, upkeep
-from commitlake.pipelines.workflows.sync import upkeep as sync_upkeep
+from commitlake.pipelines.workflows import upkeep as sync_upkeep
+from commitlake.pipelines.workflows.repeating.schedule import Schedule
 from tests.soak.crashes import around_commits, kill_worker
 from tests.soak.worker import live_heap_mb
 
@@ -29,7 +30,7 @@ REPLY = "REPLY "
 
 
 class Rounds:
-    """Replaces `ticks.repeat`. Only Python's clock is simulated, and it never runs behind the JVM's."""
+    """Replaces `Schedule.repeat`. Only Python's clock is simulated, and it never runs behind the JVM's."""
 
     def __init__(self) -> None:
         self._time_ns, self._monotonic, self._offset_ns = time.time_ns, time.monotonic, 0
@@ -48,9 +49,7 @@ class Rounds:
         if next(self._until_kill) <= 0:
             kill_worker()
 
-    def repeat(
-        self, run: Run, _every: float, _lasting: None, step: Callable[[], None], is_idle: Callable[[], bool]
-    ) -> None:
+    def repeat(self, run: Run, step: Callable[[], None], is_idle: Callable[[], bool]) -> None:
         self._run, self._step, self._is_idle = run, step, is_idle
         for line in sys.stdin:
             print(REPLY + json.dumps(self.run(**json.loads(line))), flush=True)
@@ -89,7 +88,7 @@ class Rounds:
 def main(scale: int, files: int, arguments: list[str]) -> None:
     rounds, allowed_bytes = Rounds(), replaced.allowed_bytes
     replacements = [
-        (remote_options, "repeat", rounds.repeat),
+        (Schedule, "repeat", rounds.repeat),
         (time, "time_ns", rounds.time_ns),
         (time, "time", rounds.time),
         *((each, "monotonic", rounds.monotonic) for each in (time, spacing)),

@@ -53,7 +53,7 @@ def relay(publisher: Publisher, group: str, topic: str, to_topic: str | None, sp
     snapshot = context.store.snapshot()
     selection, queues = Selection(membership.subscriptions[0], ()), queues_of(snapshot, topic)
     client = ClientQueues(selection, queues, StartOptions.for_group(membership.group), context.store, False)
-    tracker, locks = OffsetTracker(context, client, "", None), HeldQueues(context, group)
+    tracker, locks = OffsetTracker(context, client), HeldQueues(context, group)
     position = tracker.locate(snapshot)
     spread = _record_spread(
         context, f"{group} {topic}", spread, any(each in position.committed for each in queues)

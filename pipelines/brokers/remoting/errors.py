@@ -39,7 +39,7 @@ class UnlistedBrokerError(RemotingError):
 
 
 class PartialFailureError(StoreError):
-    """`archive`, `sync` or `publish` could not finish some queues or topics. The others are committed.
+    """A job could not finish some queues, topics or consumer groups. The others are committed.
 
     Attributes:
         result: The counts of the work that was done.

@@ -17,6 +17,7 @@ from commitlake.pipelines.engine.runtime.profiles import (
     merge_settings,
     read_settings,
 )
+from commitlake.pipelines.engine.runtime.task_slots import settings_for_listeners
 from commitlake.pipelines.engine.spark_internals.jvm import is_running
 from commitlake.pipelines.errors import StoreError
 
@@ -62,6 +63,7 @@ def start_session(app_name: str, settings: Mapping[str, str]) -> SparkSession:
     builder = SparkSession.builder.config(map=dict(settings))
     if is_running():
         return builder.getOrCreate()
+    launch_settings = dict(settings)
     variables: dict[str, str | None] = {
         # Workers need the packages of this environment.
         "PYSPARK_PYTHON": os.environ.get("PYSPARK_PYTHON", sys.executable),
@@ -71,9 +73,11 @@ def start_session(app_name: str, settings: Mapping[str, str]) -> SparkSession:
         variables["SPARK_HOME"] = None
         archive = class_archive(settings)
         variables |= launcher_variables(archive)
-        builder = builder.config(map={**launcher_settings(archive)})
+        launch_settings |= launcher_settings(archive)
+        builder = builder.config(map={**launch_settings})
     try:
         with environment(variables):
+            builder = builder.config(map={**settings_for_listeners(launch_settings)})
             spark = builder.appName(settings.get("spark.app.name", app_name)).getOrCreate()
     except PySparkRuntimeError as failure:
         raise StoreError(

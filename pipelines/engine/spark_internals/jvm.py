@@ -1,16 +1,16 @@
 """Access to a session's JVM, for features that Spark's Python API lacks.
 
-Relies on PySpark's private `_jvm`, `_jsparkSession`, `_gateway` and `convert_exception`.
+Relies on PySpark's private `_jvm`, `_jsparkSession`, `_gateway`, `_ensure_initialized` and `convert_exception`.
 """
 
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from functools import lru_cache, wraps
 from typing import Any, ParamSpec, TypeVar
 
 from py4j.java_gateway import JavaClass, JavaMember, JavaPackage, is_instance_of
 from py4j.protocol import Py4JError as Py4JError  # Exported for `except` clauses in other packages.
 from py4j.protocol import Py4JJavaError as Py4JJavaError
-from pyspark import SparkContext
+from pyspark import SparkConf, SparkContext
 from pyspark.errors.exceptions.captured import CapturedException, convert_exception
 from pyspark.sql import SparkSession
 from pyspark.sql.utils import is_remote
@@ -25,6 +25,18 @@ CACHED_RESULTS = 64
 def is_running() -> bool:
     """Return whether this process has a SparkContext. PySpark's public APIs would create one or see only this thread."""
     return SparkContext._active_spark_context is not None
+
+
+def launch_jvm(settings: Mapping[str, str]) -> tuple[dict[str, str], int]:
+    """Launch the JVM of a session that is about to start, unless spark-submit has. Return its settings and cores.
+
+    Only the JVM knows what spark-submit was given, and how many cores a container may use.
+    """
+    SparkContext._ensure_initialized(conf=SparkConf().setAll(list(settings.items())))
+    view: Any = SparkContext._jvm
+    return {**dict(SparkConf().getAll()), **settings}, int(
+        view.java.lang.Runtime.getRuntime().availableProcessors()
+    )
 
 
 def per_application(build: Callable[Arguments, Built]) -> Callable[Arguments, Built]:

@@ -3,7 +3,8 @@
 import math
 import pickle
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from pyspark.sql import functions as F
@@ -15,8 +16,8 @@ from commitlake.pipelines.engine.plugins.loading import (
     load_function,
     load_hook,
 )
-from commitlake.pipelines.engine.plugins.signatures import find_slot
-from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
+from commitlake.pipelines.engine.plugins.signatures import Slot, find_slot
+from commitlake.pipelines.engine.runtime.query_size import has_one_partition, tune_for_large_data
 from commitlake.pipelines.engine.spark_internals.arrow import row_limited_batches
 from commitlake.pipelines.engine.spark_internals.partitioning import repartition_by_id
 from commitlake.pipelines.errors import StoreError
@@ -39,27 +40,53 @@ ARROW_OVERHEAD_BYTES = 256
 MESSAGES_PER_TASK = 32
 
 
-class ListenerDelivery:
-    """Delivers fetch batches to one listener.
+@dataclass(frozen=True)
+class LoadedListener:
+    """A user's listener and hook, ready to be called.
 
     Attributes:
         is_dataframe: The listener takes a DataFrame and runs on the driver.
     """
 
-    def __init__(self, context: JobContext, listener: UserFunction, hook: Any, options: CallOptions) -> None:
-        """Load the listener and hook. Raises BadInput if that fails, or if the options do not suit the listener."""
-        self._context, self.options = context, options
-        self._function = load_driver_function("--listener", listener)
-        self.is_dataframe = takes_a_dataframe(self._function)
-        if not self.is_dataframe:
-            self._function = load_function("--listener", listener)
-            self._context_slot = find_slot("--listener", self._function, CONTEXT)
-        elif options.orderly or options.batch_size > 1 or options.threads > 1 or hook is not None:
+    function: Callable[..., Any]
+    is_dataframe: bool
+    context_slot: Slot
+    hook: Any
+
+    @classmethod
+    def of(cls, listener: UserFunction, hook: Any) -> "LoadedListener":
+        """Load the listener and hook. Raises BadInput if that fails."""
+        function = load_driver_function("--listener", listener)
+        if takes_a_dataframe(function):
+            return cls(function, True, None, hook)
+        function = load_function("--listener", listener)
+        return cls(function, False, find_slot("--listener", function, CONTEXT), load_hook(hook))
+
+    def expect_suitable(self, options: CallOptions) -> None:
+        """Raise BadInput if the options do not apply to this kind of listener."""
+        if self.is_dataframe and (
+            options.orderly or options.batch_size > 1 or options.threads > 1 or self.hook is not None
+        ):
             raise conflict(
                 "A DataFrame listener receives a whole batch, so --orderly, --batch-size, --consume-threads and --hook do "
                 "not apply. Omit them, and pass --no-orderly if the group is configured as orderly."
             )
-        self.hook = load_hook(hook)
+
+
+class ListenerDelivery:
+    """Delivers fetch batches to one listener, in at most `max_tasks` Spark tasks at once."""
+
+    def __init__(
+        self,
+        context: JobContext,
+        listener: LoadedListener,
+        options: CallOptions,
+        max_tasks: int | None = None,
+    ) -> None:
+        listener.expect_suitable(options)
+        self._context, self.options, self._max_tasks = context, options, max_tasks
+        self._function, self._context_slot = listener.function, listener.context_slot
+        self.is_dataframe, self.hook = listener.is_dataframe, listener.hook
 
     def deliver(
         self,
@@ -87,9 +114,12 @@ class ListenerDelivery:
         if not is_direct:
             # Interleave the queues call by call, so that all advance and orderly ones can use several threads.
             call_number = F.floor(batch.distance() / self.options.batch_size)
-            rows = repartition_by_id(rows, self._task_count(batch), F.col("queue")).sortWithinPartitions(
-                call_number, "queue", "queue_offset"
-            )
+            tasks = self._task_count(batch)
+            is_small = tasks == 1 and has_one_partition(context.spark)  # then one stage scans and delivers
+            rows = rows.coalesce(1) if is_small else repartition_by_id(rows, tasks, F.col("queue"))
+            rows = rows.sortWithinPartitions(call_number, "queue", "queue_offset")
+        elif self._max_tasks is not None:
+            rows = rows.coalesce(self._max_tasks)
         listener = Listener(self._function, self._context_slot, self.hook, context.fixed_now_ms)
         source = MessageSource(
             selection.subscription.group,
@@ -131,4 +161,5 @@ class ListenerDelivery:
         Never more than the available cores: each task has its own time limit, so queued tasks would prolong the batch.
         """
         worthwhile = math.ceil(sum(each.messages for each in batch.ranges) / MESSAGES_PER_TASK)
-        return max(min(worthwhile, len(batch.ranges), self._context.spark.sparkContext.defaultParallelism), 1)
+        cores = self._context.spark.sparkContext.defaultParallelism
+        return max(min(worthwhile, len(batch.ranges), cores, self._max_tasks or cores), 1)

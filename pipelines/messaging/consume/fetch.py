@@ -29,6 +29,7 @@ from commitlake.pipelines.storage.log.claims import (
 from commitlake.pipelines.storage.log.redactions import after_redactions
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.progress import followed_rows
+from commitlake.pipelines.storage.store.row_filter import RowFilter, between, one_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.sql_text import text_literal
 from commitlake.pipelines.storage.views.answer import limit_plus_one
@@ -133,7 +134,7 @@ def fetch_batch(
         home: A snapshot of the master, which has the newest retries. Needed only if `snapshot` is of a slave.
     """
     snapshot = after_redactions(snapshot)
-    entries = _in_ranges(followed_rows(snapshot, CONSUME_QUEUE), ranges)
+    entries = _in_ranges(followed_rows(snapshot, CONSUME_QUEUE, _around(ranges)), ranges)
     if selection.has_codes:
         columns = ("physical_offset", "size_bytes", "queue")
         selected = entries.where(selection.of_entry()).select(*columns).toArrow().sort_by("physical_offset")
@@ -163,7 +164,7 @@ def fetch_batch(
         spans = joined_spans([(row["first"], row["last"]) for row in by_segment])
         largest_size = max((row["largest"] for row in by_segment), default=0)
         within = snapshot.read_in_tasks(COMMITLOG, at_offsets(spans)).where(has_content() & has_queue_entry())
-        rows = _in_ranges(within, ranges).where(selection.of_row())
+        rows = _in_ranges(within.where(_around(ranges).condition()), ranges).where(selection.of_row())
     if shared := [each.queue[0] for each in ranges if selection.origin_in(each.queue[0]) is not None]:
         is_own = F.when(F.col("topic") == shared[0], F.col("origin") == selection.origin).otherwise(True)
         rows = with_origin(rows, selection.subscription.group).where(is_own).drop("origin")
@@ -223,8 +224,14 @@ def _sent_back(snapshot: Snapshot, group: str, spans: Sequence[Span]) -> pa.Tabl
     ).toArrow()
 
 
+def _around(ranges: Sequence[QueueRange]) -> RowFilter:
+    """Match the topics and the span of the ranges. Unlike the ranges themselves, this can skip files and row groups."""
+    first, end = min(each.from_offset for each in ranges), max(each.to_offset for each in ranges)
+    return one_of("topic", (each.queue[0] for each in ranges)) & between("queue_offset", first, end - 1)
+
+
 def _in_ranges(rows: DataFrame, ranges: Sequence[QueueRange]) -> DataFrame:
-    """Keep the rows that lie in one of the queue offset ranges.
+    """Of the rows that match `_around(ranges)`, keep those that lie in one of the queue offset ranges.
 
     Adds `queue`, the index of the row's range, and that range's `generation`.
     """
@@ -235,24 +242,13 @@ def _in_ranges(rows: DataFrame, ranges: Sequence[QueueRange]) -> DataFrame:
         indexes = {each.queue[1]: index for index, each in enumerate(ranges) if each.queue[0] == topic}
         by_queue_id = _looked_up([indexes.get(queue_id) for queue_id in range(max(indexes) + 1)], "queue_id")
         queues.append(by_queue_id.cast("int"))
-    queue = queues[0]  # `coarse` excludes all other topics
+    queue = queues[0]  # the rows have no other topics
     for topic, of_topic in zip(topics[1:], queues[1:], strict=True):
         queue = F.when(F.col("topic") == topic, of_topic).otherwise(queue)
-    # A condition on plain columns, which Delta and Parquet can use for data skipping.
-    coarse = (
-        F.col("topic").isin(*topics)
-        & (offset >= min(each.from_offset for each in ranges))
-        & (offset < max(each.to_offset for each in ranges))
-    )
     inside = (offset >= _looked_up([each.from_offset for each in ranges], "queue")) & (
         offset < _looked_up([each.to_offset for each in ranges], "queue")
     )
-    return (
-        rows.where(coarse)
-        .withColumn("queue", queue)
-        .where(inside)
-        .withColumn("generation", _generation(ranges))
-    )
+    return rows.withColumn("queue", queue).where(inside).withColumn("generation", _generation(ranges))
 
 
 def _generation(ranges: Sequence[QueueRange]) -> Column:

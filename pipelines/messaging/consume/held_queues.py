@@ -42,32 +42,40 @@ class HeldQueues:
         self.group = group
         self.left: Mapping[Queue, QueueLock] = {}
         self._held: frozenset[Queue] = frozenset()
+        self._mine: QueueLock | None = None
         # Renewals need an advancing clock even if --now fixes the run's, so elapsed time is added to it.
-        self._began_ms, self._began = context.now_ms, time.monotonic()
+        self._began = context.now_ms, time.monotonic()
         self._ends_ms = 0
         self._is_over = threading.Event()
-        self._renewing = threading.Thread(target=self._renew, name="queue locks", daemon=True)
+        self._renewing: threading.Thread | None = None
 
     def lock(self, queues: Collection[Queue]) -> None:
-        """Lock the queues that are free, and keep renewing the locks until `unlock` or `stop_renewing`."""
-        store = self.context.store
-        make_table(store, QUEUE_LOCKS)
-        process = process_of(self.context.spark)
-        mine = QueueLock(self.context.run_id, process, self._now_ms + LOCK_MS)
-        result = self.context.commit(
+        """Lock the queues that are free, and keep renewing the locks until `unlock` or `stop_renewing`.
+
+        If called again, it releases any other queues. It commits nothing if the run already has the same locks.
+        """
+        context, store = self.context, self.context.store
+        if context.fixed_now_ms is None:  # over days, the two clocks drift apart
+            self._began = context.now_ms, time.monotonic()
+        if self._mine is None or not self._held or self._now_ms >= self._ends_ms:
+            self.stop_renewing()
+            make_table(store, QUEUE_LOCKS)
+            self._mine = QueueLock(context.run_id, process_of(context.spark), self._now_ms + LOCK_MS)
+            self._ends_ms = self._mine.expires_ms
+        mine = self._mine
+        result = context.commit(
             lambda snapshot: plan_lock(
                 snapshot, self.group, queues, mine, lambda lock: is_held(store, lock, self._now_ms)
             )
         ).result
-        self._held, self.left, self._ends_ms = frozenset(result["held"]), result["left"], mine.expires_ms
-        for (topic, queue_id), lock in sorted(self.left.items())[:QUEUES_LISTED]:
-            self.context.info(
-                f"Skipping queue {queue_id} of {topic}: run {lock.holder} of group {self.group} has locked it until "
-                f"{format_time(lock.expires_ms)} or later."
-            )
-        if len(self.left) > QUEUES_LISTED:
-            self.context.info(f"… and {len(self.left) - QUEUES_LISTED:,} more queues")
-        if self._held:
+        if result["left"].keys() != self.left.keys():
+            self._report(result["left"])
+        self._held, self.left = frozenset(result["held"]), result["left"]
+        for holder in result["expired"]:
+            forget_renewals(store, holder)
+        if self._held and self._renewing is None:
+            self._is_over.clear()
+            self._renewing = threading.Thread(target=self._renew, name="queue locks", daemon=True)
             self._renewing.start()
 
     def holds(self, queue: Queue) -> bool:
@@ -76,9 +84,10 @@ class HeldQueues:
 
     def unlock(self) -> None:
         """Release all locks. A failure is only logged, because the locks expire anyway."""
-        if not self._held:
-            return
         self.stop_renewing()
+        held, self._held, self.left = self._held, frozenset(), {}
+        if not held:
+            return
         try:
             commit(self.context.store, partial(plan_unlock, group=self.group, holder=self.context.run_id))
             forget_renewals(self.context.store, self.context.run_id)
@@ -92,12 +101,23 @@ class HeldQueues:
     def stop_renewing(self) -> None:
         """Let the locks expire. Use this instead of `unlock` if Spark tasks may still be calling the listener."""
         self._is_over.set()
-        if self._renewing.is_alive():
+        if self._renewing is not None:
             self._renewing.join()
+        self._renewing = None
+
+    def _report(self, left: Mapping[Queue, QueueLock]) -> None:
+        for (topic, queue_id), lock in sorted(left.items())[:QUEUES_LISTED]:
+            self.context.info(
+                f"Skipping queue {queue_id} of {topic}: run {lock.holder} of group {self.group} has locked it until "
+                f"{format_time(lock.expires_ms)} or later."
+            )
+        if len(left) > QUEUES_LISTED:
+            self.context.info(f"… and {len(left) - QUEUES_LISTED:,} more queues")
 
     @property
     def _now_ms(self) -> int:
-        return self._began_ms + int((time.monotonic() - self._began) * 1_000)
+        began_ms, began = self._began
+        return began_ms + int((time.monotonic() - began) * 1_000)
 
     def _renew(self) -> None:
         while not self._is_over.wait(RENEWED_AFTER_SECONDS):

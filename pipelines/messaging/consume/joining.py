@@ -1,6 +1,7 @@
 """Resolve the group and subscriptions of a consumer run, and create them if they are new."""
 
 import shlex
+import threading
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -26,6 +27,9 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.role import is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
+# All groups are rows of the same tables, so those of one process take turns instead of conflicting.
+_joining = threading.Lock()
+
 
 @dataclass(frozen=True)
 class GroupMembership:
@@ -44,10 +48,11 @@ class GroupMembership:
         """Store the group and subscription if they are new. Does nothing on a slave, whose metadata is the master's."""
         if is_slave(context.store.snapshot()):
             return
-        if self.group.group not in read_groups(context.store.snapshot()):
-            context.commit(lambda snapshot: plan_group(snapshot, self.group.group))
-        if (subscription := self.new_subscription) is not None:
-            context.commit(lambda snapshot: plan_subscribe(snapshot, subscription))
+        with _joining:
+            if self.group.group not in read_groups(context.store.snapshot()):
+                context.commit(lambda snapshot: plan_group(snapshot, self.group.group))
+            if (subscription := self.new_subscription) is not None:
+                context.commit(lambda snapshot: plan_subscribe(snapshot, subscription))
 
 
 def join(
@@ -69,11 +74,7 @@ def join(
     if options.topic is not None:
         expect_topic(snapshot, options.topic)
         if options.filter is not None or not subscriptions:
-            expression = "*" if options.filter is None else options.filter
-            new = Subscription(group, options.topic, (options.filter_type or TAG).upper(), expression, now_ms)
-            expect_subscription(new, snapshot.store.settings)
-            if not options.filter_type:
-                expect_tags(snapshot, new)
+            new = new_subscription(snapshot, group, options, now_ms)
             subscriptions = [new]
     elif not subscriptions:
         raise BadInput(
@@ -92,6 +93,19 @@ def join(
         if each.expression_type == CLASS
     }
     return GroupMembership(config, subscriptions, new, filters)
+
+
+def new_subscription(
+    snapshot: Snapshot, group: str, options: SubscriptionOptions, now_ms: int
+) -> Subscription:
+    """Return the subscription that options with a topic define. Raises BadInput if its filter is invalid."""
+    assert options.topic is not None
+    expression = "*" if options.filter is None else options.filter
+    new = Subscription(group, options.topic, (options.filter_type or TAG).upper(), expression, now_ms)
+    expect_subscription(new, snapshot.store.settings)
+    if not options.filter_type:
+        expect_tags(snapshot, new)
+    return new
 
 
 def _enabled_group(snapshot: Snapshot, group: str, is_broadcasting: bool) -> SubscriptionGroupConfig:

@@ -1,9 +1,11 @@
 """Commit the progress of one client, to `consumer_offsets` or to its offsets file."""
 
+import math
+import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.messaging.consume import offset_files
+from commitlake.pipelines.messaging.consume import offset_files, pacing
 from commitlake.pipelines.messaging.consume.offsets import (
     BlockingMessages,
     Offset,
@@ -29,12 +31,24 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 
 class OffsetTracker:
-    """Reads and commits a client's offsets. `client_id` is empty if the group's clients share one set of offsets."""
+    """Reads and commits a client's offsets.
+
+    Args:
+        defers: Commit at most every `pacing.COMMIT_SECONDS`, if `commit` allows that. Until then, `locate` and `start`
+            continue from the deferred offsets.
+    """
 
     def __init__(
-        self, context: JobContext, client: ClientQueues, client_id: str, offsets_file: str | None
+        self, context: JobContext, client: ClientQueues, offsets_file: str | None = None, defers: bool = False
     ) -> None:
-        self._context, self._client, self._client_id, self._file = context, client, client_id, offsets_file
+        self._context, self.client, self._client_id, self._file = (
+            context,
+            client,
+            client.offsets_id,
+            offsets_file,
+        )
+        self._defers, self._committed_at = defers and offsets_file is None, -math.inf
+        self._deferred: dict[Queue, OffsetAdvance] = {}
         self._group = client.selection.subscription.group
         # The committed offsets as this run last saw them, or the start offset of a queue without one.
         self._expected: dict[Queue, int] = {}
@@ -43,24 +57,37 @@ class OffsetTracker:
         self._beyond_end: set[Queue] = set()
         self._truncations: KnownTruncations | None = None
 
+    @property
+    def has_due_commit(self) -> bool:
+        """Whether `flush` would commit deferred offsets."""
+        return bool(self._deferred) and not self._may_wait
+
+    @property
+    def _may_wait(self) -> bool:
+        return self._defers and time.monotonic() - self._committed_at < pacing.COMMIT_SECONDS
+
     def locate(self, snapshot: Snapshot) -> ConsumerPosition:
         """Return the start and end offset of each of the client's queues, without writing anything."""
-        return self._client.locate(snapshot, self._read(snapshot), self._context.now_ms)
+        return self.client.locate(snapshot, self._read(snapshot), self._context.now_ms)
 
     def start(self, queues: Sequence[Queue]) -> ConsumerPosition:
         """Prepare to consume: determine where each queue resumes, and warn about offsets that are out of range."""
-        options = self._client.start
+        options, self._beyond_end = self.client.start, set()
+        if self._deferred:
+            self._expect_not_truncated(self._context.store.snapshot())
         if options.from_ != From.first:
             self._commit_first_offsets(self._context.store.snapshot())
         snapshot = self._context.store.snapshot()
         self._truncations = KnownTruncations.before(snapshot)
+        self._deferred = self._still_deferred(self._read_stored(snapshot))
         position = self.locate(snapshot)
-        for warning in self._client.warnings(position, queues):
+        for warning in self.client.warnings(position, queues):
             self._context.warn(warning)
         for queue in queues:
             start = position.starts[queue]
             committed = position.committed.get(queue, Offset(start))
-            self._expected[queue] = committed.next_offset
+            deferred = self._deferred.get(queue)
+            self._expected[queue] = committed.next_offset if deferred is None else deferred.was
             if start < committed.next_offset and not options.ignores_offsets:
                 self._beyond_end.add(queue)
             # A replay that ignores offsets must not decide where the group itself starts a new queue.
@@ -74,20 +101,32 @@ class OffsetTracker:
 
     def advance(self, queue: Queue, next_offset: int, generation: int, is_exclusive: bool) -> OffsetAdvance:
         """Build a request to commit an offset."""
-        may_decrease = self._client.orderly or queue in self._beyond_end
-        origin = self._client.selection.origin_in(queue[0])
+        may_decrease = self.client.orderly or queue in self._beyond_end
+        origin = self.client.selection.origin_in(queue[0])
         return OffsetAdvance(
             queue, next_offset, generation, self._expected[queue], is_exclusive, may_decrease, origin
         )
 
-    def commit(self, advances: Sequence[OffsetAdvance]) -> set[Queue]:
+    def commit(self, advances: Sequence[OffsetAdvance], may_defer: bool = False) -> set[Queue]:
         """Commit consumer offsets, together with the initial offsets of queues that have none stored yet.
 
         Returns the queues whose commit was accepted. A queue that was reset or taken over by another consumer is
         rejected, as are all queues once the group has unsubscribed.
         """
-        advances = list((self._uncommitted | {each.queue: each for each in advances}).values())
-        self._uncommitted = {}
+        by_queue = {each.queue: each for each in advances}
+        # A retry queue's positions also depend on its survey, and on the group's other topics.
+        if (
+            may_defer
+            and self._may_wait
+            and not self._uncommitted
+            and all(each.origin is None for each in advances)
+        ):
+            self._deferred |= by_queue
+            return set(by_queue)
+        if by_queue or self._deferred:
+            self._committed_at = time.monotonic()
+        advances = list((self._deferred | self._uncommitted | by_queue).values())
+        self._deferred, self._uncommitted = {}, {}
         if self._file is not None:
             self._expect_not_truncated(self._context.store.snapshot())
             offsets = {each.queue: each.next_offset for each in advances}
@@ -102,8 +141,13 @@ class OffsetTracker:
         return set(recorded)
 
     def flush(self) -> None:
-        """Commit start offsets even if nothing was read, so that `--from` applies only once."""
-        if self._uncommitted:
+        """Commit start offsets even if nothing was read, so that `--from` applies only once, and deferred ones if due."""
+        if self._uncommitted or self.has_due_commit:
+            self.commit(())
+
+    def commit_deferred(self) -> None:
+        """Commit the deferred offsets now."""
+        if self._deferred:
             self.commit(())
 
     def commit_in_flight(
@@ -151,7 +195,7 @@ class OffsetTracker:
         Later, a queue without an offset must therefore be newly created, and is read from its beginning.
         """
         self._truncations = KnownTruncations.before(snapshot)
-        start, selection, committed = self._client.start, self._client.selection, self._read(snapshot)
+        start, selection, committed = self.client.start, self.client.selection, self._read(snapshot)
         queues = queues_started_together(
             snapshot, start, selection, committed, reads_retries=not self._client_id
         )
@@ -174,7 +218,7 @@ class OffsetTracker:
     def _commit_unless_truncated(self, planner: Callable[[Snapshot], Plan[ResultT]]) -> CommitResult[ResultT]:
         def plan(snapshot: Snapshot) -> Plan:
             self._expect_not_truncated(snapshot)
-            if has_unsubscribed(snapshot, self._group, self._client.selection.subscription.topic):
+            if has_unsubscribed(snapshot, self._group, self.client.selection.subscription.topic):
                 return Plan()
             return planner(snapshot)
 
@@ -184,8 +228,22 @@ class OffsetTracker:
         assert self._truncations is not None, "start() has read them"
         self._truncations.expect_no_other(snapshot, self._group)
 
+    def _still_deferred(self, stored: Mapping[Queue, Offset]) -> dict[Queue, OffsetAdvance]:
+        """Return the deferred offsets, except those of queues that were since reset, unsubscribed or taken over."""
+        return {
+            queue: each
+            for queue, each in self._deferred.items()
+            if queue in stored
+            and (stored[queue].next_offset, stored[queue].generation) == (each.was, each.generation)
+        }
+
     def _read(self, snapshot: Snapshot) -> dict[Queue, Offset]:
+        stored = self._read_stored(snapshot)
+        deferred = self._still_deferred(stored)
+        return stored | {queue: Offset(each.next_offset, each.generation) for queue, each in deferred.items()}
+
+    def _read_stored(self, snapshot: Snapshot) -> dict[Queue, Offset]:
         if self._file is None:
-            return read_offsets(snapshot, self._group, self._client_id, self._client.selection.origin)
+            return read_offsets(snapshot, self._group, self._client_id, self.client.selection.origin)
         offsets = offset_files.read_broker_offsets(self._file, snapshot.store.settings["brokerName"])
         return {queue: Offset(offset) for queue, offset in offsets.items()}

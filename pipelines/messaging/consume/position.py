@@ -58,16 +58,23 @@ class ConsumerPosition:
 
 @dataclass(frozen=True)
 class ClientQueues:
-    """The queues that one client reads for one subscription, from the replica `source`."""
+    """The queues that one client reads for one subscription, from the replica `source`.
+
+    Attributes:
+        offsets_id: The client id under which its offsets are stored; empty if the group's clients share them.
+    """
 
     selection: Selection
     queues: Sequence[Queue]
     start: StartOptions
     source: StoreTables
     orderly: bool
+    offsets_id: str = ""
 
     def lock_name(self, queue: Queue) -> Queue:
         """Return the name under which a queue is locked. Runs for different topics may read a retry queue concurrently."""
+        if self.offsets_id:  # each broadcasting client reads the queue
+            return f"{queue[0]}@{self.offsets_id}", queue[1]
         origin = self.selection.origin_in(queue[0])
         return queue if origin is None else (f"{queue[0]}/{origin}", queue[1])
 

@@ -12,6 +12,7 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 class LockedQueues(TypedDict):
     held: list[Queue]
     left: dict[Queue, QueueLock]
+    expired: set[str]
 
 
 def plan_lock(
@@ -23,13 +24,17 @@ def plan_lock(
 ) -> Plan[LockedQueues]:
     """Plan to lock those queues that no other consumer job holds. `is_held` tells whether a lock is still valid.
 
-    The result has `held`, the queues locked, and `left`, the other queues with their locks.
+    The result has `held`, the queues locked, `left`, the other queues with their locks, and `expired`, the runs whose
+    locks the plan removes.
     """
     known = read_locks(snapshot, group)
-    others = {queue: lock for queue, lock in known.items() if lock.holder != mine.holder and is_held(lock)}
+    # A run's locks are all equal, so each run is checked once.
+    valid = {lock for lock in {*known.values()} if lock.holder != mine.holder and is_held(lock)}
+    others = {queue: lock for queue, lock in known.items() if lock in valid}
     held = [queue for queue in queues if queue not in others]
     left = {queue: others[queue] for queue in queues if queue in others}
-    result: LockedQueues = {"held": held, "left": left}
+    expired = {lock.holder for lock in known.values()} - {lock.holder for lock in (mine, *valid)}
+    result: LockedQueues = {"held": held, "left": left, "expired": expired if held else set()}
     if not held:
         return Plan((), result)
     return plan_locks(snapshot, group, {**others, **dict.fromkeys(held, mine)}, result)

@@ -2,7 +2,7 @@
 
 import shlex
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
@@ -26,7 +26,6 @@ from commitlake.pipelines.messaging.consume.offset_tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.offsets import Queue
 from commitlake.pipelines.messaging.consume.options import RunLimits
 from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome, ConsumeCounts, uncommitted
-from commitlake.pipelines.messaging.consume.position import ClientQueues
 from commitlake.pipelines.messaging.consume.tracing import trace_deliveries
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
 from commitlake.pipelines.storage.metadata.groups import DEFAULT_RETRY_MAX_TIMES, SubscriptionGroupConfig
@@ -41,6 +40,7 @@ class ConsumerRun:
     Attributes:
         sends_back: False in broadcasting mode, which has no retries.
         locks: The run's queue locks, or None if it needs none.
+        must_end: Called before each batch. The run ends once it returns True.
     """
 
     context: JobContext
@@ -50,6 +50,7 @@ class ConsumerRun:
     sends_back: bool
     trace: bool
     locks: HeldQueues | None
+    must_end: Callable[[], bool] = lambda: False
     counts: ConsumeCounts = field(default_factory=ConsumeCounts)
 
     @cached_property
@@ -82,9 +83,8 @@ class ConsumerRun:
 class QueueReader:
     """Consumes the messages that one client's queues hold when the reader is created."""
 
-    def __init__(
-        self, run: ConsumerRun, client: ClientQueues, offsets: OffsetTracker, class_filter: ClassFilter | None
-    ) -> None:
+    def __init__(self, run: ConsumerRun, offsets: OffsetTracker, class_filter: ClassFilter | None) -> None:
+        client = offsets.client
         self._run, self._selection, self._offsets, self._class_filter = (
             run,
             client.selection,
@@ -104,6 +104,11 @@ class QueueReader:
         self._pace = pacing.Pace()
         # An unsorted batch that stops early may have delivered offsets beyond an undelivered one. Later batches skip them.
         self._ahead: dict[Queue, np.ndarray] = {}
+
+    @property
+    def reached(self) -> dict[Queue, int]:
+        """The next offset to read in each of the client's queues."""
+        return {**self._position.starts, **self._starts}
 
     def read(self) -> None:
         """Consume until the queues are drained or the run reaches a limit."""
@@ -136,7 +141,7 @@ class QueueReader:
         # With a filter or among other topics' retries, the entries needed for `messages` are unknown.
         if messages is not None and self._selection.is_all and not has_retries:
             entries = min(entries, messages)
-        if not (ranges := self._ranges(entries)):
+        if not (ranges := self._ranges(entries)) or run.must_end():
             return None
         batch = self._fetch(ranges)
         if not is_dataframe and batch.size_bytes > self._pace.max_bytes:
@@ -243,7 +248,9 @@ class QueueReader:
                     [self._ahead.get(queue, offsets[:0]), offsets[indexes == index]]
                 )
         self._starts.update(next_offsets)
-        self._abandon(next_offsets.keys() - self._offsets.commit(advances))
+        self._abandon(
+            next_offsets.keys() - self._offsets.commit(advances, may_defer=not outcome.failed.num_rows)
+        )
 
     def _warn_if_endless(self, suspended: Mapping[Queue, Sequence[int]]) -> None:
         """Warn if a message blocks its queue beyond the default retry limit, which the user may believe to apply."""

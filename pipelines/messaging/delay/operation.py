@@ -1,7 +1,7 @@
 """The deliver operation: append due scheduled messages to their target topics."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from commitlake.pipelines.messaging.delay.deliver import next_due_ms, plan_deliver
@@ -38,6 +38,19 @@ def deliver(context: JobContext) -> DeliverResult:
     Raises:
         BadInput: If the store is a slave.
     """
+    result = deliver_due(context)
+    return replace(result, next_due_ms=next_delivery_ms(context, result))
+
+
+def next_delivery_ms(context: JobContext, delivered: DeliverResult) -> int | None:
+    """Return when the next pending message is due, given the latest result of `deliver_due`."""
+    snapshot = context.store.snapshot()
+    due_times = () if is_mirror(snapshot) else (next_due_ms(snapshot, context.now_ms), delivered.next_due_ms)
+    return min((due_ms for due_ms in due_times if due_ms is not None), default=None)
+
+
+def deliver_due(context: JobContext) -> DeliverResult:
+    """Like `deliver`, but save the queries for `next_due_ms`, which then covers only POP messages."""
     snapshot = context.store.snapshot()
     expect_master(snapshot)
     if is_mirror(snapshot):
@@ -60,9 +73,7 @@ def deliver(context: JobContext) -> DeliverResult:
         context.info(f"{result['hops']:,} messages advanced to the next level of their list")
     snapshot = context.store.snapshot()
     revived, next_revive_ms = _revive(context) if unread_revive_ranges(snapshot) else (0, None)
-    due_times = (next_due_ms(snapshot, context.now_ms), next_revive_ms)
-    earliest = min((due_ms for due_ms in due_times if due_ms is not None), default=None)
-    return DeliverResult(result["delivered"] + revived, result["skipped"], earliest)
+    return DeliverResult(result["delivered"] + revived, result["skipped"], next_revive_ms)
 
 
 def _revive(context: JobContext) -> tuple[int, int | None]:

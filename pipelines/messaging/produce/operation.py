@@ -148,7 +148,8 @@ def put_messages(
         transaction_arg: The second argument of `local_transaction`. Must be picklable.
         hook: An object with `send_message_before` and `send_message_after` methods.
         trace: Record a trace of each message in `RMQ_SYS_TRACE_TOPIC`.
-        wait_for_replicas_ms: How long to wait for `inSyncReplicas` replicas to have the messages.
+        wait_for_replicas_ms: How long to wait for `inSyncReplicas` replicas to have the messages. By default, a
+            SYNC_MASTER waits for up to a minute if a slave keeps running.
         force_clock: Allow a fixed clock that is more than `clockAheadMaxSec` ahead of the log.
 
     Raises:

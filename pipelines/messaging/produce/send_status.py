@@ -8,10 +8,13 @@ from tenacity import RetryError, Retrying, retry_if_result, stop_after_delay, wa
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.replicas import is_acknowledged, read_slaves
 from commitlake.pipelines.storage.store.role import settings_now
+from commitlake.pipelines.storage.store.running_slaves import has_running_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 # Polling interval for the replicas table. A slave acknowledges with a commit, so faster polling gains little.
 POLL_SECONDS = 0.25
+# How long a SYNC_MASTER waits by default for a slave that keeps running.
+RUNNING_SLAVE_WAIT_MS = 60_000
 
 
 class SendStatus(StrEnum):
@@ -31,7 +34,8 @@ class SendStatus(StrEnum):
 def await_replicas(context: JobContext, end: Callable[[], int], wait_ms: int | None) -> SendStatus:
     """Wait up to `wait_ms` for enough slaves to acknowledge the offset that `end` returns.
 
-    If `wait_ms` is None, a SYNC_MASTER checks once and an ASYNC_MASTER returns SEND_OK without checking.
+    If `wait_ms` is None, a SYNC_MASTER waits only for a slave that keeps running, and an ASYNC_MASTER returns SEND_OK
+    without checking.
     """
     snapshot = context.store.snapshot()
     if wait_ms is None and settings_now(snapshot)["brokerRole"] != "SYNC_MASTER":
@@ -39,7 +43,9 @@ def await_replicas(context: JobContext, end: Callable[[], int], wait_ms: int | N
     offset = end()
     if is_acknowledged(snapshot, offset):
         return SendStatus.SEND_OK
-    if wait_ms:
+    if wait_ms is None and has_running_slave(snapshot):
+        wait_ms = RUNNING_SLAVE_WAIT_MS
+    elif wait_ms:
         context.info(f"waiting at most {wait_ms:,} ms for slaves to acknowledge offset {offset:,}")
     poll = Retrying(
         stop=stop_after_delay((wait_ms or 0) / 1_000),

@@ -4,7 +4,7 @@ import time
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field
 
 from pyspark.sql import SparkSession
@@ -83,12 +83,23 @@ class BaseRun(ABC):
         return committed
 
     @abstractmethod
+    def info(self, text: str) -> None: ...
+
+    @abstractmethod
     def warn(self, text: str) -> None: ...
 
     def warn_once(self, text: str, key: str | None = None) -> None:
         if (key or text) not in self._warned:
             self._warned.add(key or text)
             self.warn(text)
+
+    def progress(
+        self, what: str, total: int | None, unit: str = "rows"
+    ) -> AbstractContextManager[Callable[[int], None]]:
+        return nullcontext(lambda _: None)
+
+    def forget_interruptions(self) -> None:  # noqa: B027
+        """Continue normally after a Ctrl-C that has interrupted no work."""
 
     def is_interruption(self, failure: BaseException) -> bool:
         return isinstance(failure, KeyboardInterrupt)

@@ -32,6 +32,16 @@ groups:
           summary: >-
             Group {{ $labels.group }} is over 10,000 messages behind on {{ $labels.topic }} of {{ $labels.broker_name }}.
 
+      - alert: CommitlakeConsumerStuck
+        expr: time() - commitlake_consumer_last_success_timestamp_seconds > 300
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Group {{ $labels.group }} has not finished a turn on {{ $labels.broker_name }} for 5 minutes.
+            Read the warnings of the job that runs it.
+
       - alert: CommitlakeTransactionStuck
         expr: commitlake_oldest_open_transaction_age_seconds > 3600
         for: 5m

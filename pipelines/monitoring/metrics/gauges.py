@@ -13,6 +13,11 @@ GAUGES: Mapping[str, tuple[str, tuple[str, ...]]] = {
     "dispatch_lag_messages": ("Messages that await dispatch.", ()),
     "dispatch_lag_seconds": ("Age of the oldest message that awaits dispatch, or 0.", ()),
     "consumer_lag_messages": ("Dispatched messages that a group has not consumed.", ("group", "topic")),
+    "consumer_last_success_timestamp_seconds": (
+        "When the job that serves the metrics last found a group idle or finished a turn of it, or 0.",
+        ("group",),
+    ),
+    "replica_lag_bytes": ("Bytes of a master's log that a slave has not acknowledged.", ("replica",)),
     "scheduled_messages": ("Delayed and timed messages that await delivery.", ()),
     "oldest_overdue_message_age_seconds": ("Time since the oldest undelivered message became due, or 0.", ()),
     "open_transactions": ("Half messages that are not committed, rolled back or discarded.", ()),
@@ -98,6 +103,9 @@ def _samples(store: StoreReadings) -> Iterator[tuple]:
     yield "oldest_incomplete_erasure_age_seconds", age_seconds(store.erasures)
     yield "metrics_timestamp_seconds", store.read_ms / 1000
     yield from (("consumer_lag_messages", *row) for row in store.consumer_lag)
+    for group, succeeded_ms in store.group_successes.items():
+        yield "consumer_last_success_timestamp_seconds", group, succeeded_ms / 1000
+    yield from (("replica_lag_bytes", *row) for row in store.replica_lag)
     yield from (("dead_letters", *row) for row in store.dead_letters)
     for uri, topic, waiting in store.targets:
         yield "target_lag_messages", uri, topic, waiting.messages

@@ -4,18 +4,22 @@ Readings hold times rather than ages, so they stay valid, and cached, until a ta
 """
 
 from collections import Counter
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 
-from pyspark.sql import Row
+from pyspark.sql import DataFrame, Row
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.query_size import with_small_settings
+from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.lake.listing import list_tables
 from commitlake.pipelines.lake.status import backlogs, target_statuses
 from commitlake.pipelines.maintenance.erase.journal import COMPLETE, read_erasures
-from commitlake.pipelines.reading.query.queues import coverage_if_behind
+from commitlake.pipelines.messaging.consume.retry_positions import is_position_row
+from commitlake.pipelines.reading.query.queues import coverage_if_behind, read_queues
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.log.archive_positions import read_archive_positions, read_losses
+from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
     HALF_TOPIC,
@@ -25,15 +29,21 @@ from commitlake.pipelines.storage.rocketmq.names import (
 )
 from commitlake.pipelines.storage.store.floors import deleted_topics
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
+from commitlake.pipelines.storage.store.progress import followed_by
+from commitlake.pipelines.storage.store.replicas import read_slaves
 from commitlake.pipelines.storage.store.role import is_mirror, is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.groups import CONSUMER_PROGRESS
 from commitlake.pipelines.storage.views.read import VIEWS, ViewReader
+from commitlake.pipelines.storage.views.topics import TOPIC_STATUS
 from commitlake.schemas import (
     COMMITLOG,
     CONSUME_QUEUE,
     CONSUMER_OFFSETS,
+    ERASURES,
     FAILURES,
     TABLES_BY_NAME,
+    Table,
 )
 
 
@@ -53,6 +63,8 @@ class StoreReadings:
         undispatched: The number of messages that are not in their queues yet, and their earliest store time.
         scheduled: The number of pending delayed and timed messages, and their earliest due time.
         transactions: The number of open transactions, and the earliest time at which a producer created one.
+        group_successes: When each consumer group of the job that serves the metrics last succeeded, or 0.
+        replica_lag: Rows of (replica id, bytes of the log that this slave has not acknowledged).
         consumer_lag: Rows of (group, topic, number of unconsumed messages).
         dead_letters: Rows of (group, number of dead letters that have not been redriven).
         jobs: Rows of (job, status, end time of the latest such run in epoch seconds).
@@ -75,6 +87,8 @@ class StoreReadings:
     jobs: Sequence[tuple]
     targets: Sequence[tuple[str, str, Backlog]] = ()
     archive_lag: Sequence[tuple] = ()
+    replica_lag: Sequence[tuple[str, int]] = ()
+    group_successes: Mapping[str, int] = field(default_factory=dict)
     erasures: Backlog = Backlog()
     archive_losses: Sequence[tuple] = ()
     feed_tables: Sequence[tuple] = ()
@@ -87,10 +101,9 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
     reader = ViewReader(snapshot)
 
     def aggregate(name: str, keys: Sequence[str], *values: str) -> list[Row]:
-        tables = [TABLES_BY_NAME[table] for table in sorted(_tables_under(name))]
         return snapshot.cached(
             f"metrics of {name}",
-            tables,
+            _tables_of(name),
             lambda: reader.frame(name).groupBy(*keys).agg(*map(F.expr, values)).collect(),
         )
 
@@ -118,9 +131,7 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
         undispatched=_undispatched(snapshot),
         scheduled=backlog("scheduled_messages", "due_ms", SCHEDULE_TOPIC, TIMER_TOPIC),
         transactions=backlog("half_messages", "born_timestamp", HALF_TOPIC),
-        consumer_lag=aggregate("consumer_progress", ("group", "topic"), "sum(CAST(lag AS DOUBLE))")
-        if has_groups
-        else [],
+        consumer_lag=_consumer_lag(snapshot) if has_groups else [],
         dead_letters=aggregate("dead_letters", ("group",), "count_if(NOT redriven)") if has_dead else [],
         jobs=aggregate("job_runs", ("job", "status"), "max(started_ms / 1000 + seconds)"),
         targets=[
@@ -128,6 +139,10 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
             for each, waiting in zip(statuses, backlogs(snapshot, statuses), strict=True)
         ],
         archive_lag=[(topic, lag) for topic, lag in archive_lag.items() if topic],
+        replica_lag=[
+            (name, max(offsets.next_offset - each.acked_offset, 0))
+            for name, each in ({} if is_slave(snapshot) else read_slaves(snapshot)).items()
+        ],
         erasures=Backlog(len(incomplete), min(incomplete, default=None)),
         archive_losses=[(topic, *read_losses(snapshot, topic)) for topic in archive_lag if topic],
         feed_tables=[
@@ -144,12 +159,49 @@ def _complete(snapshot: Snapshot, now_ms: int) -> list[tuple[str, str, int | Non
     return [(each.name, each.status, each.complete_ms) for each in tables if each.status != "dropped"]
 
 
+def _consumer_lag(snapshot: Snapshot) -> list[Row]:
+    """Sum `consumer_progress` by group and topic.
+
+    The driver knows the queues' offsets, so the view gets those instead of scanning `consume_queue`. It reads the log
+    only for erased messages, and for the retries of a group whose topics are at different positions.
+    """
+
+    def query() -> list[Row]:
+        spark, frames = snapshot.store.spark, dict[str, DataFrame]()
+        if not followed_by(snapshot, CONSUME_QUEUE).is_invalidated:
+            queues = {*read_unverified_log_offsets(snapshot).next_queue_offsets}
+            queues |= {
+                (name, number)
+                for name, each in read_topics(snapshot).items()
+                for number in range(each.read_queue_nums)
+            }
+            rows = [
+                (*queue, each.min_offset, each.max_offset)
+                for queue, each in read_queues(snapshot, queues).items()
+            ]
+            frames[TOPIC_STATUS.name] = frame_of(
+                spark, rows, "topic STRING, queue_id INT, min_offset LONG, max_offset LONG"
+            )
+        has_positions = any(map(is_position_row, snapshot.rows(CONSUMER_OFFSETS)))
+        if reads_no_messages := bool(frames) and not has_positions and snapshot.is_empty(ERASURES):
+            frames[COMMITLOG.name] = frame_of(spark, [], COMMITLOG.columns)
+        progress = ViewReader(snapshot, frames).frame(CONSUMER_PROGRESS.name)
+        lag = progress.groupBy("group", "topic").agg(F.expr("sum(CAST(lag AS DOUBLE))"))
+        return (with_small_settings(lag) if reads_no_messages else lag).collect()
+
+    return snapshot.cached("consumer lag", _tables_of(CONSUMER_PROGRESS.name), query)
+
+
 def _undispatched(snapshot: Snapshot) -> Backlog:
     dispatched = coverage_if_behind(snapshot, CONSUME_QUEUE)
     if dispatched is None:
         return Backlog()
     pending = snapshot.read_after(COMMITLOG, dispatched).where(has_queue_entry())
     return Backlog(*pending.agg(F.count("*"), F.min("store_timestamp")).collect()[0])
+
+
+def _tables_of(name: str) -> list[Table]:
+    return [TABLES_BY_NAME[table] for table in sorted(_tables_under(name))]
 
 
 def _tables_under(name: str) -> set[str]:

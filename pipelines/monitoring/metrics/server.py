@@ -2,10 +2,11 @@
 
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Executor, Future
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 
 from prometheus_client import start_http_server
 from prometheus_client.core import GaugeMetricFamily
@@ -28,9 +29,10 @@ _BUSY_PART, _MAX_REFRESH_SECONDS = 0.2, 600
 def serve_metrics(
     context: JobContext, port: int | None, host: str = LOOPBACK, *, job: str = "run_cycle"
 ) -> Iterator[Callable[..., None]]:
-    """Serve `/metrics` while the block runs. Yields a callback to invoke after each round, with False if it failed.
+    """Serve `/metrics` while the block runs. Yields a callback to invoke after each round.
 
-    The store is read in the background, so neither a round nor a scrape waits for it.
+    The callback takes whether the round has succeeded, and when each of the job's consumer groups last did. The store is
+    read in the background, so neither a round nor a scrape waits for it.
 
     Args:
         port: The TCP port. 0 picks a free one, and None disables the server.
@@ -41,7 +43,7 @@ def serve_metrics(
         BadInput: If the address cannot be bound.
     """
     if port is None:
-        yield lambda has_succeeded=True: None
+        yield lambda *_: None
         return
     live = _LiveMetrics(context, job)
     try:
@@ -54,7 +56,7 @@ def serve_metrics(
     try:
         context.info(f"serving metrics at http://{host}:{server.server_port}/metrics")
         with spark_thread_pool(context.spark, 1) as pool:
-            yield lambda has_succeeded=True: live.round_ended(pool, has_succeeded)
+            yield partial(live.round_ended, pool)
     finally:
         server.shutdown()
         server.server_close()
@@ -65,16 +67,18 @@ class _LiveMetrics:
 
     def __init__(self, context: JobContext, job: str) -> None:
         self._context, self._job = context, job
-        self._broker = context.store.settings["brokerName"]
-        self._store = StoreTables(
-            context.spark, context.store.uri
-        )  # with its own cache, for the background thread
+        # With its own cache, for the background thread. The first round may yet have to create the store.
+        self._store, self._broker = StoreTables(context.spark, context.store_uri), ""
+        self._groups: Mapping[str, int] = {}
         self._readings: StoreReadings | None = None
         self._succeeded_ms = 0
         self._refresh: Future[None] | None = None
         self._due = -math.inf
 
-    def round_ended(self, pool: Executor, has_succeeded: bool) -> None:
+    def round_ended(
+        self, pool: Executor, has_succeeded: bool = True, groups: Mapping[str, int] | None = None
+    ) -> None:
+        self._groups = groups or {}
         if has_succeeded:
             self._succeeded_ms = self._context.now_ms
         is_idle = self._refresh is None or self._refresh.done()
@@ -84,6 +88,7 @@ class _LiveMetrics:
     def collect(self) -> list[GaugeMetricFamily]:
         if (readings := self._readings) is None:
             return gauges({})
+        readings = replace(readings, group_successes=self._groups)
         if not self._succeeded_ms:
             return gauges({self._broker: readings})
         # A run is added to `job_runs` only when it ends.
@@ -94,6 +99,7 @@ class _LiveMetrics:
     def _read(self) -> None:
         began = time.monotonic()
         try:
+            self._broker = self._store.settings["brokerName"]
             self._readings = take_readings(self._store.snapshot(), self._context.now_ms)
         except (
             Exception

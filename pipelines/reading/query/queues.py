@@ -2,7 +2,7 @@
 
 import difflib
 import shlex
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from pyspark.sql import DataFrame
@@ -66,13 +66,8 @@ def read_queues(snapshot: Snapshot, queues: Collection[tuple[str, int]]) -> dict
     log_offsets = read_unverified_log_offsets(snapshot)
     followed = coverage_if_behind(snapshot, CONSUME_QUEUE)
     ends = {queue: log_offsets.next_of(*queue) for queue in queues}
-    if followed is not None:
-        # A queue is readable up to its first undispatched message.
-        is_of_topics = F.col("topic").isin(*sorted({topic for topic, _ in queues}))
-        waiting = snapshot.read_after(COMMITLOG, followed).where(is_of_topics & has_queue_entry())
-        # Collects one row per queue.
-        for row in waiting.groupBy("topic", "queue_id").agg(F.min("queue_offset").alias("first")).collect():
-            ends[row.topic, row.queue_id] = row["first"]
+    # A queue is readable up to its first undispatched message.
+    ends |= {queue: first for queue, (first, _) in _undispatched_queues(snapshot).items()}
     found = {}
     for topic, queue_id in queues:
         end = ends[topic, queue_id]
@@ -81,6 +76,22 @@ def read_queues(snapshot: Snapshot, queues: Collection[tuple[str, int]]) -> dict
             topic, queue_id, min(start, end), end, log_offsets.min_offset, followed is None
         )
     return found
+
+
+def _undispatched_queues(snapshot: Snapshot) -> Mapping[tuple[str, int], tuple[int, int]]:
+    """Return the first offset and the number of each queue's undispatched messages. A job's consumers share the query."""
+    if (followed := coverage_if_behind(snapshot, CONSUME_QUEUE)) is None:
+        return {}
+
+    def find() -> Mapping[tuple[str, int], tuple[int, int]]:
+        waiting = snapshot.read_after(COMMITLOG, followed).where(has_queue_entry())
+        # Collects one row per queue.
+        rows = waiting.groupBy("topic", "queue_id").agg(F.min("queue_offset"), F.count("*")).collect()
+        return {(topic, queue_id): (first, count) for topic, queue_id, first, count in rows}
+
+    return snapshot.store.cache.get_or_compute(
+        ("undispatched",), (followed, snapshot.identity(COMMITLOG)), find
+    )
 
 
 def coverage_if_behind(snapshot: Snapshot, derived: Table) -> int | None:
@@ -102,12 +113,14 @@ def awaiting_dispatch(snapshot: Snapshot, topics: Collection[str] | None = None)
 
     The default is all topics except those that park scheduled and half messages, which dispatch does not release.
     """
-    followed = coverage_if_behind(snapshot, CONSUME_QUEUE)
-    if followed is None:
+    if topics is not None:
+        return sum(
+            count for (topic, _), (_, count) in _undispatched_queues(snapshot).items() if topic in topics
+        )
+    if (followed := coverage_if_behind(snapshot, CONSUME_QUEUE)) is None:
         return 0
     pending = snapshot.read_after(COMMITLOG, followed).where(has_queue_entry())
-    topic = F.col("topic")
-    return pending.where(~is_parking_topic(topic) if topics is None else topic.isin(*topics)).count()
+    return pending.where(~is_parking_topic(F.col("topic"))).count()
 
 
 def scheduled_since_dispatch(snapshot: Snapshot) -> int:

@@ -1,5 +1,6 @@
 """In-memory cache of values computed from a store's tables."""
 
+import threading
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
@@ -16,13 +17,21 @@ class StoreCache:
 
     def __init__(self) -> None:
         self._entries: dict[tuple[str, ...], tuple[Versions, Any]] = {}
+        self._computing: dict[tuple[tuple[str, ...], Versions], threading.RLock] = {}
 
     def get_or_compute(self, key: tuple[str, ...], versions: Versions, compute: Callable[[], T]) -> T:
-        """Return the value cached for these versions, computing it on a miss."""
+        """Return the value cached for these versions, computing it on a miss. Concurrent misses compute it once."""
         cached_versions, value = self._entries.get(key, ((), None))
-        if cached_versions != versions:
-            value = compute()
-            self._entries[key] = versions, value
+        if cached_versions == versions:
+            return cast(T, value)
+        with self._computing.setdefault((key, versions), threading.RLock()):
+            try:
+                cached_versions, value = self._entries.get(key, ((), None))
+                if cached_versions != versions:
+                    value = compute()
+                    self._entries[key] = versions, value
+            finally:
+                self._computing.pop((key, versions), None)
         return cast(T, value)
 
     def put(self, key: tuple[str, ...], versions: Versions, value: object) -> None:

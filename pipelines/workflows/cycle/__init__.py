@@ -1,1 +1,1 @@
-"""The `run_cycle` operation, which appends, dispatches and delivers messages and resolves transactions in one run."""
+"""The `run_cycle` operation, which runs the whole queue: once, or as a service with its consumer groups."""

@@ -1,79 +1,20 @@
-"""The run_cycle operation: the recurring jobs of a store, in order and in one Spark session."""
+"""The run_cycle operation."""
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
-from functools import partial
+from collections.abc import Sequence
 from typing import Any
 
 from pyspark.sql import DataFrame
 
-from commitlake.pipelines.errors import BadInput, StoreError
-from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.lake.operation import MaterializeResult, refresh_registered
-from commitlake.pipelines.lake.targets.result import FailureWarnings
-from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
-from commitlake.pipelines.messaging.delay.operation import DeliverResult, deliver
+from commitlake.pipelines.brokers.remoting.errors import PartialFailureError
 from commitlake.pipelines.messaging.inputs.files import InputPaths
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.inputs.requests import RequestSource
-from commitlake.pipelines.messaging.produce.operation import PutResult, expect_clock_near_log, put_messages
-from commitlake.pipelines.messaging.transaction.operation import (
-    CheckTransactionsResult,
-    EndTransactionsResult,
-    apply_end_requests,
-    check_halves,
-    spooled_requests,
-)
-from commitlake.pipelines.messaging.transaction.requests import read_end_requests
-from commitlake.pipelines.messaging.transaction.state_source import (
-    CHECK_TIMEOUT_SECONDS,
-    Checkers,
-    state_source,
-)
-from commitlake.pipelines.storage.dispatch.operation import DispatchResult, dispatch
-from commitlake.pipelines.storage.log.append_ids import expect_batch_id
+from commitlake.pipelines.messaging.transaction.state_source import CHECK_TIMEOUT_SECONDS, Checkers
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, OperationResult
-from commitlake.pipelines.storage.store.role import expect_master
-from commitlake.schemas import COMMITLOG
-
-# Limit of `until_quiet`. A message with several delay levels advances one level per round, so rounds soon append nothing
-# unless messages become due as fast as rounds complete.
-MAX_ROUNDS = 100
-# Result fields that describe a state, which every round reports afresh.
-_GAUGES = ("dispatched_to", "next_due_ms", "refused", "next_offset", "send_status")
-# Errors that an input causes, but that are not BadInput because a part of it may be stored.
-_INPUT_ERRORS = ("INPUT_CHANGED", "BATCH_NOT_RESUMABLE", "INGEST_STATE_UNKNOWN")
-
-
-@dataclass(frozen=True, kw_only=True)
-class CycleResult(OperationResult):
-    """The outcome of a cycle: each step's result, summed over all rounds.
-
-    Attributes:
-        put_messages: Result of the put; None without an input.
-        dispatch: Result of the dispatches.
-        deliver: Result of delivering due messages.
-        end_transactions: Result of the end requests; None without `ends`.
-        check_transactions: Result of the checks; None without `checker` or `outcomes`.
-        materialize: Result of refreshing the materialized tables; None without `materialize`.
-        rounds: Number of rounds.
-        ticks: Number of cycles that `run_cycle --every` ran; otherwise None.
-    """
-
-    put_messages: PutResult | None = field(default=None, metadata=OMIT_IF_NONE)
-    dispatch: DispatchResult
-    deliver: DeliverResult
-    end_transactions: EndTransactionsResult | None = field(default=None, metadata=OMIT_IF_NONE)
-    check_transactions: CheckTransactionsResult | None = field(default=None, metadata=OMIT_IF_NONE)
-    materialize: MaterializeResult | None = field(default=None, metadata=OMIT_IF_NONE)
-    rounds: int
-    ticks: int | None = field(default=None, metadata=OMIT_IF_NONE)
-
-    def followed_by(self, later: "CycleResult") -> "CycleResult":
-        """Return the combined result of this cycle and a later one."""
-        return _combined(self, later)
+from commitlake.pipelines.workflows.cycle.rounds import Cycle
+from commitlake.pipelines.workflows.cycle.rounds import CycleResult as CycleResult
+from commitlake.pipelines.workflows.cycle.service import QueueService
+from commitlake.pipelines.workflows.repeating.schedule import Schedule
 
 
 def run_cycle(
@@ -92,6 +33,9 @@ def run_cycle(
     until_quiet: bool = False,
     force_clock: bool = False,
     materialize: bool = False,
+    inbox: str | None = None,
+    consumers: str | None = None,
+    maintain: bool = False,
 ) -> CycleResult:
     """Put new messages, then run a round: dispatch, deliver, end and check transactions, and dispatch again.
 
@@ -112,196 +56,38 @@ def run_cycle(
         until_quiet: Repeat the round until it appends nothing, at most 100 times.
         force_clock: See `put_messages`.
         materialize: Finally refresh the registered materialized tables. One that fails is logged and counted.
+        inbox: A local directory to which `Producer` sends. Its files are put first, and then deleted.
+        consumers: A TOML file that lists consumer groups. After the round, they consume their messages concurrently.
+        maintain: Run the daily maintenance and compact small files, if either is due.
 
     Raises:
         BadInput: If an argument or input is invalid, or the store is a slave.
+        PartialFailureError: If a group or the maintenance failed. The other steps ran, and its `result` has the counts.
     """
-    cycle = Cycle(
-        messages=messages,
-        input_options=input_options,
-        batch_id=batch_id,
-        on_bad=on_bad,
-        skip_change_commits=skip_change_commits,
-        ends=ends,
-        checker=checker,
-        outcomes=outcomes,
-        producer_group=producer_group,
-        check_timeout_seconds=check_timeout_seconds,
-        until_quiet=until_quiet,
-        force_clock=force_clock,
-        materialize=materialize,
+    options: dict[str, Any] = {
+        "input_options": input_options,
+        "batch_id": batch_id,
+        "on_bad": on_bad,
+        "skip_change_commits": skip_change_commits,
+        "ends": ends,
+        "checker": checker,
+        "outcomes": outcomes,
+        "producer_group": producer_group,
+        "check_timeout_seconds": check_timeout_seconds,
+        "until_quiet": until_quiet,
+        "force_clock": force_clock,
+        "materialize": materialize,
+        "inbox": inbox,
+    }
+    if consumers is None and not maintain:
+        return Cycle(messages=messages, **options).run(context)
+    service = QueueService(
+        context, Schedule(None), messages, consumers=consumers, maintain=maintain, **options
     )
-    return cycle.run(context)
-
-
-@dataclass(frozen=True, kw_only=True)
-class Cycle:
-    """The steps of a cycle. The attributes are the arguments of `run_cycle`."""
-
-    messages: DataFrame | InputPaths | None
-    input_options: InputOptions | None
-    batch_id: str | None
-    on_bad: str
-    skip_change_commits: bool
-    ends: RequestSource | None
-    checker: Checkers | None
-    outcomes: RequestSource | None
-    producer_group: str | Sequence[str] | None
-    check_timeout_seconds: float
-    until_quiet: bool
-    force_clock: bool
-    materialize: bool
-    spacing: RewriteSpacing | None = None
-    _failures: FailureWarnings = field(default_factory=FailureWarnings)
-
-    def run(self, context: JobContext) -> CycleResult:
-        """Run the steps whose input is valid, and then raise the first input error, if any."""
-        result, errors = self.run_valid_steps(context)
-        if not errors:
-            return result
-        for error in errors[1:]:
-            context.warn(f"Skipped another invalid input. {error}")
-        if delivered := result.deliver.delivered:
-            context.warn(f"Delivered {plural(delivered, 'due message')} despite the invalid input.")
-        raise errors[0]
-
-    def run_valid_steps(
-        self, context: JobContext, *, always_puts: bool = False
-    ) -> tuple[CycleResult, list[StoreError]]:
-        """Run the steps whose input is valid. Return their result, and the errors of the skipped steps.
-
-        Args:
-            always_puts: Put the messages even if the transaction requests are invalid. By default they are not put,
-                because the caller will repeat the failed cycle, and not every put is idempotent.
-        """
-        expect_batch_id(self.batch_id)
-        expect_master(context.store.snapshot())
-        if self.messages is not None and not self.force_clock:
-            expect_clock_near_log(context)  # a mistyped clock must not deliver messages early
-        errors: list[StoreError] = []
-        with (
-            spooled_requests(context, self.ends) as ends,
-            spooled_requests(context, self.outcomes) as outcomes,
-        ):
-
-            def transaction_steps() -> dict[str, Callable[[], Any]]:
-                # Checks are skipped along with invalid end requests, or they could discard a message whose COMMIT is
-                # in that file.
-                with _collecting_input_errors(errors):
-                    steps: dict[str, Callable[[], Any]] = {}
-                    if ends is not None:
-                        requests = read_end_requests(context.spark, ends)
-                        steps["end_transactions"] = partial(apply_end_requests, context, requests)
-                    if self.checker is not None or outcomes is not None or self.producer_group is not None:
-                        source = state_source(
-                            context, self.checker, outcomes, self.producer_group, self.check_timeout_seconds
-                        )
-                        steps["check_transactions"] = lambda: check_halves(context, source, checked_to)
-                    return steps
-                return {}
-
-            def run_round(steps: dict[str, Callable[[], Any]]) -> CycleResult:
-                if steps:
-                    with _collecting_input_errors(errors):
-                        return _run_round(context, steps, last_append)
-                return _run_round(context, {}, last_append)
-
-            # Validates the request files and the checker before anything is put.
-            first_steps = transaction_steps()
-            put = None
-            if always_puts or not errors:
-                with _collecting_input_errors(errors):
-                    put = self._put(context)
-            # Check each half message at most once per cycle. With a short transactionCheckInterval, every round would
-            # otherwise check it again, and `until_quiet` would continue until the message is discarded.
-            checked_to = last_append = _last_append(context)
-            result = run_round(first_steps)
-            while (
-                self.until_quiet
-                and result.rounds < MAX_ROUNDS
-                and (latest := _last_append(context)) != last_append
-            ):
-                last_append = latest
-                result = result.followed_by(run_round(transaction_steps()))
-        refreshed = refresh_registered(context, spacing=self.spacing) if self.materialize else None
-        if refreshed is not None:
-            self._failures.warn_of_new(context, refreshed)
-        return replace(result, put_messages=put, materialize=refreshed), errors
-
-    def _put(self, context: JobContext) -> PutResult | None:
-        if self.messages is None:
-            return None
-        put = put_messages(
-            context,
-            self.messages,
-            batch_id=self.batch_id,
-            on_bad=self.on_bad,
-            skip_change_commits=self.skip_change_commits,
-            force_clock=True,  # the cycle has checked the clock
-            **vars(self.input_options or InputOptions()),
-        )
-        context.info(
-            f"put: {put.appended:,} messages appended, {put.already:,} already stored, {put.rejected:,} rejected; "
-            f"the log ends at byte {put.next_offset:,}"
-        )
-        return put
-
-
-@contextmanager
-def _collecting_input_errors(errors: list[StoreError]) -> Iterator[None]:
-    """Add an error that is caused by a step's input to `errors`, once, instead of raising it."""
-    try:
-        yield
-    except StoreError as failure:
-        if not isinstance(failure, BadInput) and failure.code not in _INPUT_ERRORS:
-            raise
-        if str(failure) not in map(str, errors):
-            errors.append(failure)
-
-
-def _run_round(
-    context: JobContext, transaction_steps: dict[str, Callable[[], Any]], last_append: int
-) -> CycleResult:
-    """Dispatch, deliver due messages, run `transaction_steps` (keyed by CycleResult field), and dispatch again.
-
-    `last_append` is the log's last append before the round. An idle round skips the second dispatch, which would list
-    every derived table again.
-    """
-    dispatched = dispatch(context)
-    delivered = deliver(context)
-    reasons = " (cancelled, undeliverable, or delivered before an import)" if delivered.skipped else ""
-    context.info(
-        f"deliver: {delivered.delivered:,} messages delivered, {delivered.skipped:,} skipped{reasons}"
-    )
-    results = {}
-    for name, step in transaction_steps.items():
-        results[name] = step()
-        counts = ", ".join(f"{count:,} {key}" for key, count in results[name].as_dict().items())
-        context.info(f"{name}: {counts}".replace("_", " "))
-    if dispatched.queue_entries or _last_append(context) != last_append:
-        dispatched = _combined(dispatched, dispatch(context))
-    context.info(
-        f"dispatch: {dispatched.queue_entries:,} queue entries and {dispatched.index_entries:,} keys, "
-        f"up to byte {dispatched.dispatched_to:,} of the log"
-    )
-    return CycleResult(dispatch=dispatched, deliver=delivered, rounds=1, **results)
-
-
-def _combined(earlier: Any, later: Any, name: str = "") -> Any:
-    """Merge the results of two rounds field by field: counts are summed, and positions take the later value."""
-    if name in _GAUGES or earlier is None:
-        return later
-    if name in ("first_offset", "already") or later is None:
-        return earlier
-    if name == "rejected":  # each put also counts the rows of its input that earlier puts quarantined
-        return max(earlier, later)
-    if isinstance(earlier, MaterializeResult):
-        return earlier.followed_by(later)
-    if isinstance(earlier, OperationResult):
-        values = {key: _combined(value, getattr(later, key), key) for key, value in vars(earlier).items()}
-        return replace(earlier, **values)
-    return earlier + later
-
-
-def _last_append(context: JobContext) -> int:
-    return context.store.snapshot().transaction_version(COMMITLOG)
+    with service.running():
+        first, last = service.run_round().result, service.finish()
+    assert first is not None
+    result = first if last.result is None else first.followed_by(last.result)
+    if last.failure is not None:
+        raise PartialFailureError(str(last.failure), code=last.failure.code, result=result) from last.failure
+    return result

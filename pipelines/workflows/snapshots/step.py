@@ -150,7 +150,7 @@ class _Step:
             )
             for each in settings.databases
         ]
-        self._backoff = Backoff(self._context, memory.failures, settings.report)
+        self._backoff = Backoff(self._context, failures=memory.failures, report=settings.report)
         self._refused, self._unapplied = dict(memory.refused), dict(memory.unapplied)
         self._settled_at = memory.settled_at
 

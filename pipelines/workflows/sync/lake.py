@@ -33,6 +33,7 @@ from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.workflows.backoff import Backoff, Pause
 from commitlake.pipelines.workflows.materialize import expect_erasures_applied
+from commitlake.pipelines.workflows.steps import Steps
 from commitlake.pipelines.workflows.sync.decision import ChangeFeed, describe
 from commitlake.pipelines.workflows.sync.directories import FEED_FORMATS, LakeDirectory
 from commitlake.pipelines.workflows.sync.naming import LakeContents
@@ -44,7 +45,6 @@ from commitlake.pipelines.workflows.sync.refreshes import (
     TableGone,
     TableRefreshed,
 )
-from commitlake.pipelines.workflows.sync.steps import Steps
 from commitlake.schemas import COMMITLOG, CUTS
 
 

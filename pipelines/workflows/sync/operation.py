@@ -35,20 +35,14 @@ from commitlake.pipelines.storage.store.store import StoreTables, absolute
 from commitlake.pipelines.workflows.backoff import Backoff
 from commitlake.pipelines.workflows.snapshots.operation import DEFAULT_CONNECTIONS, Snapshots, parse_sources
 from commitlake.pipelines.workflows.snapshots.step import STEP_NAME, SnapshotResult
+from commitlake.pipelines.workflows.steps import Steps
 from commitlake.pipelines.workflows.sync.catching_up import CatchUp
 from commitlake.pipelines.workflows.sync.failures import round_failure
 from commitlake.pipelines.workflows.sync.lake import Lake
+from commitlake.pipelines.workflows.sync.maintenance import Maintained, maintain
 from commitlake.pipelines.workflows.sync.naming import update_catalog
 from commitlake.pipelines.workflows.sync.refreshes import RefreshOptions
-from commitlake.pipelines.workflows.sync.steps import Steps
-from commitlake.pipelines.workflows.sync.upkeep import (
-    Dispatched,
-    Maintained,
-    compact,
-    dispatch,
-    is_maintenance_due,
-    maintain,
-)
+from commitlake.pipelines.workflows.upkeep import Dispatched, compact, dispatch, is_maintenance_due
 from commitlake.pipelines.workflows.verify.schedule import Verified, Verifier, parse_period
 from commitlake.pipelines.workflows.verify.waiting import STALLED
 from commitlake.schemas import Table

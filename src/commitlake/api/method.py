@@ -2,7 +2,7 @@
 
 import inspect
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
 
@@ -10,6 +10,8 @@ from commitlake.api.run import LibraryRun, Result
 from commitlake.pipelines.monitoring.execution.locations import enable_file_systems
 from commitlake.pipelines.storage.store.context import JobContext
 
+# The attribute of a method that calls any function as the method calls its operation.
+_CALL = "_call"
 Arguments = ParamSpec("Arguments")
 Returned = TypeVar("Returned", covariant=True)
 
@@ -39,25 +41,34 @@ class OperationMethod(Generic[Arguments, Result]):
     ) -> None:
         signature = inspect.signature(operation)
         context, *parameters = signature.parameters.values()
-        function: Callable[..., Result] = operation
 
-        @wraps(operation)
-        def method(target: OperationTarget, *args: Any, now_ms: int | None = None, **kwargs: Any) -> Result:
+        def call(
+            function: Callable[..., Result],
+            target: OperationTarget,
+            /,
+            *args: Any,
+            now_ms: int | None = None,
+            **kwargs: Any,
+        ) -> Result:
             # Bound first, so that a wrong call is a plain TypeError and not a failed run.
-            call = signature.replace(parameters=parameters).bind(*args, **kwargs)
-            for name, value in call.arguments.items():
+            bound = signature.replace(parameters=parameters).bind(*args, **kwargs)
+            for name, value in bound.arguments.items():
                 if isinstance(value, os.PathLike):
-                    call.arguments[name] = os.fspath(value)
-            run = target._prepare(job or operation.__name__, call)
+                    bound.arguments[name] = os.fspath(value)
+            run = target._prepare(job or operation.__name__, bound)
             run.parameters = [parameter.name for parameter in public]
             if now_ms is not None:
                 run.fix_clock("now_ms", now_ms)
 
             def invoke(context: JobContext) -> Result:
-                enable_file_systems(context.spark, call.arguments)
-                return function(context, *call.args, **call.kwargs)
+                enable_file_systems(context.spark, bound.arguments)
+                return function(context, *bound.args, **bound.kwargs)
 
             return run.execute(invoke)
+
+        @wraps(operation)
+        def method(target: OperationTarget, *args: Any, **kwargs: Any) -> Result:
+            return call(operation, target, *args, **kwargs)
 
         clock = inspect.Parameter("now_ms", context.KEYWORD_ONLY, default=None, annotation=int | None)
         public = [
@@ -67,6 +78,14 @@ class OperationMethod(Generic[Arguments, Result]):
         ]
         method.__signature__ = signature.replace(parameters=sorted(public, key=lambda p: p.kind))  # type: ignore[attr-defined]
         self._method: Any = method
+        vars(method)[_CALL] = call
 
     def __get__(self, target: OperationTarget | None, owner: type) -> BoundOperation[Arguments, Result]:
         return self._method.__get__(target, owner)
+
+
+def call_instead(
+    method: Any, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> Any:
+    """Call a bound `OperationMethod`, with `function` in place of its operation."""
+    return getattr(method, _CALL)(function, method.__self__, *args, **kwargs)

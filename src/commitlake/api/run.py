@@ -3,7 +3,7 @@
 import logging
 import time
 from collections.abc import Callable, Collection, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, TypeVar
@@ -68,11 +68,6 @@ class LibraryRun(BaseRun):
 
     def warn(self, text: str) -> None:
         log.warning(with_argument_names(text, self.parameters))
-
-    def progress(
-        self, what: str, total: int | None, unit: str = "rows"
-    ) -> AbstractContextManager[Callable[[int], None]]:
-        return nullcontext(lambda _: None)
 
     def execute(self, operation: Callable[[JobContext], Result]) -> Result:
         """Run the operation and record it in `job_runs` as the CLI does. Every failure raises a `StoreError`."""

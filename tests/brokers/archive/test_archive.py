@@ -198,7 +198,7 @@ def test_repeating_run_defers_its_checkpoints(cluster, open_store, commitlake, m
     cluster.create("T", brokers="a")
     saved = []
 
-    def rounds(_run, _every, _for, one_round, _is_idle):
+    def rounds(_, _run, one_round, _is_idle):
         def run_round(*added):
             cluster.a.add("T", 0, *added)
             one_round()
@@ -213,7 +213,7 @@ def test_repeating_run_defers_its_checkpoints(cluster, open_store, commitlake, m
         monkeypatch.setattr(checkpoints, "CHECKPOINT_SECONDS", 0)
         run_round()
 
-    monkeypatch.setattr("commitlake.jobs.launch.remote_options.repeat", rounds)
+    monkeypatch.setattr("commitlake.pipelines.workflows.repeating.schedule.Schedule.repeat", rounds)
     run = commitlake(
         "archive", "--store", store.uri, "--namesrv", cluster.address, "--topic", "T", "--every", 1
     )
@@ -244,13 +244,15 @@ def test_outage_is_recorded_although_nothing_was_written(cluster, open_store, co
     cluster.advertised["broker-b"] = None
     assert commitlake(*arguments).exit_status == 1
 
-    def fail_twice_then_succeed_twice(_run, _every, _for, one_round, _is_idle):
+    def fail_twice_then_succeed_twice(_, _run, one_round, _is_idle):
         for number in range(4):
             if number == 2:
                 cluster.advertised.clear()
             one_round()
 
-    monkeypatch.setattr("commitlake.jobs.launch.remote_options.repeat", fail_twice_then_succeed_twice)
+    monkeypatch.setattr(
+        "commitlake.pipelines.workflows.repeating.schedule.Schedule.repeat", fail_twice_then_succeed_twice
+    )
     assert commitlake(*arguments, "--every", 1).exit_status == 0
     runs = store.job_runs.where("job = 'archive'").orderBy("started_ms").collect()
     assert [run.status for run in runs] == ["ok", "failed", "failed", "ok"]

@@ -3,7 +3,6 @@
 import pytest
 
 from commitlake import PartialFailureError, Store, StoreError
-from commitlake.jobs.launch import remote_options
 from commitlake.pipelines.brokers.publish import relay, replay
 from commitlake.pipelines.storage.rocketmq.published import PUBLISHED_BY
 from tests.harness import START_MS, raw
@@ -131,7 +130,10 @@ def test_replay_knows_its_copies_after_a_failover(cluster, harness, spark, tmp_p
 
 
 def test_misspelt_topic_is_reported_once(cluster, harness, monkeypatch):
-    monkeypatch.setattr(remote_options, "repeat", lambda _run, _every, _for, step, _is_idle: [step(), step()])
+    monkeypatch.setattr(
+        "commitlake.pipelines.workflows.repeating.schedule.Schedule.repeat",
+        lambda _, _run, step, _is_idle: [step(), step()],
+    )
     scenario = harness()
     scenario.append({"topic": "Orders", "body": b"first"})
     selection = ("publish", START_MS, "--namesrv", cluster.address, "--where", "topic = 'Order'")

@@ -9,7 +9,6 @@ import pyarrow.parquet as pq
 import pytest
 from deltalake import DeltaTable
 
-from commitlake.jobs import materialize as materialize_job
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.lake.feeds import rounds
@@ -214,7 +213,10 @@ def test_failing_table_is_reported_once_in_a_repeating_run(harness, monkeypatch)
         raise OSError(f"the disk is full in attempt {next(attempts)}")
 
     monkeypatch.setattr(rounds, "write_table", fail)
-    monkeypatch.setattr(materialize_job, "repeat", lambda run, every, lasting, step: [step(), step()])
+    monkeypatch.setattr(
+        "commitlake.pipelines.workflows.repeating.schedule.Schedule.repeat",
+        lambda _, _run, step, _is_idle: [step(), step()],
+    )
     run = feed.harness.job("materialize", START_MS, "--every", 1, exit_status=1)
     assert (run.result["error_code"], next(attempts)) == ("TARGET_REFRESH_FAILED", 2)
     assert (run.stderr.count("shop.t is not being updated"), run.stderr.count("the disk is full")) == (1, 1)

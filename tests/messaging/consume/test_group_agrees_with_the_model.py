@@ -223,11 +223,11 @@ def overtaken(meanwhile: Callable[[str], None]) -> Iterator[set[str]]:
         owner = reader if moment == FAILURES else OffsetTracker
         own = getattr(owner, moment)
 
-        def overtaken_reader(*arguments: Any) -> Any:
+        def overtaken_reader(*arguments: Any, **options: Any) -> Any:
             if moment not in seen:
                 seen.add(moment)
                 meanwhile(moment)
-            return own(*arguments)
+            return own(*arguments, **options)
 
         return patch.object(owner, moment, overtaken_reader)
 

@@ -8,7 +8,7 @@ import pytest
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.consume import reader
-from commitlake.pipelines.messaging.consume.operation import speculation_warning
+from commitlake.pipelines.messaging.consume.consumer import speculation_warning
 from commitlake.pipelines.messaging.consume.options import CallOptions, RunLimits, StartOptions
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 

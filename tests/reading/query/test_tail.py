@@ -27,14 +27,16 @@ def test_follow_prints_each_new_message_once(commitlake, harness, monkeypatch):
     scenario = harness()
     scenario.put(START_MS, {"topic": "T", "body": "old"})
 
-    def poll_around_a_put(run, every, duration, poll):
+    def poll_around_a_put(_, run, poll):
         poll()
         scenario.put(START_MS + 1, {"topic": "T", "body": "a"}, {"topic": "T", "body": "b"})
         poll()
         poll()
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("commitlake.jobs.tail.repeat", poll_around_a_put)
+    monkeypatch.setattr(
+        "commitlake.pipelines.workflows.repeating.schedule.Schedule.repeat", poll_around_a_put
+    )
     run = commitlake(
         "tail", "--store", scenario.store.uri, "--topic", "T", "-n", 0, "--follow", "--output", "json"
     )

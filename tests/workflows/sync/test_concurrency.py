@@ -9,14 +9,15 @@ import pytest
 
 from commitlake import Store
 from commitlake.jobs.launch.run import Run
-from commitlake.jobs.launch.ticks import repeat
 from commitlake.pipelines.lake.feeds import rounds
 from commitlake.pipelines.lake.topics import shared_scan
 from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
+from commitlake.pipelines.workflows import steps, upkeep
 from commitlake.pipelines.workflows.backoff import Backoff
+from commitlake.pipelines.workflows.repeating.schedule import Schedule
 from commitlake.pipelines.workflows.snapshots.operation import Snapshots
 from commitlake.pipelines.workflows.snapshots.step import load_snapshots
-from commitlake.pipelines.workflows.sync import operation, steps, upkeep
+from commitlake.pipelines.workflows.sync import operation
 from commitlake.pipelines.workflows.sync.lake import Lake
 from commitlake.pipelines.workflows.sync.operation import SyncJob
 from tests.blocking import press_ctrl_c_in
@@ -81,7 +82,7 @@ def test_slow_feed_and_maintenance_continue_during_later_rounds(cluster, job, tm
     monkeypatch.setattr(steps, "PATIENCE_SECONDS", 0.2)
     monkeypatch.setattr(rounds, "write_table", lambda *arguments: released.wait() and write_table(*arguments))
     monkeypatch.setattr(operation, "is_maintenance_due", lambda *_: next(due, False))
-    monkeypatch.setattr(upkeep, "maintain_and_record", lambda _: released.wait() and maintained)
+    monkeypatch.setattr(upkeep, "maintain_and_record", lambda *_: released.wait() and maintained)
     with job.repeating(1):
         try:
             for number in (1, 2):
@@ -174,6 +175,6 @@ def test_ctrl_c_between_rounds_interrupts_running_steps():
         press_ctrl_c_in("repeat")
 
     run = Run("sync", "unused", quiet=True)
-    repeat(run, 60, None, press_soon, is_idle=lambda: True)
+    Schedule(60).repeat(run, press_soon, is_idle=lambda: True)
     with pytest.raises(KeyboardInterrupt):
-        repeat(run, 60, None, press_soon, is_idle=lambda: False)
+        Schedule(60).repeat(run, press_soon, is_idle=lambda: False)

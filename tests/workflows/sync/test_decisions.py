@@ -21,7 +21,7 @@ from commitlake.pipelines.workflows.sync.decision import (
     json_outcome,
 )
 from commitlake.pipelines.workflows.sync.directories import choose_directory
-from commitlake.pipelines.workflows.sync.upkeep import last_maintenance_hour
+from commitlake.pipelines.workflows.upkeep import last_maintenance_hour
 from tests.workflows.sync.lakes import HEARTBEAT, canal
 
 

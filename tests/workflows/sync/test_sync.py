@@ -14,8 +14,7 @@ from commitlake.pipelines.lake.names import directory_names
 from commitlake.pipelines.lake.status import backlogs, target_statuses
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.workflows import backoff
-from commitlake.pipelines.workflows.sync import upkeep
+from commitlake.pipelines.workflows import backoff, upkeep
 from commitlake.pipelines.workflows.sync.operation import SyncJob
 from commitlake.schemas import COMMITLOG, JOB_RUNS
 from tests.monitoring.metrics.test_metrics import samples

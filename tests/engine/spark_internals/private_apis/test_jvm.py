@@ -131,6 +131,13 @@ def test_jvm_is_running(spark):
     assert subprocess.run([sys.executable, "-c", asked], capture_output=True, text=True).stdout == "False\n"
 
 
+def test_jvm_launch_jvm(spark):
+    """Uses SparkContext._ensure_initialized, which keeps a JVM that is running."""
+    settings, cores = jvm.launch_jvm({"spark.app.name": "other"})
+    assert (settings["spark.master"], settings["spark.app.name"]) == (spark.sparkContext.master, "other")
+    assert 1 <= cores <= os.cpu_count()
+
+
 def test_jvm_jvm(spark):
     """Uses SparkSession._jvm."""
     assert jvm.jvm(spark).java.lang.Math.max(1, 2) == 2

@@ -1,9 +1,9 @@
-"""Decide which maintenance is due and run it, so that `sync` needs no other scheduled job."""
+"""Decide which maintenance is due and run it, so that a job that keeps running needs no scheduled one."""
 
 import json
 import time
 import uuid
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import count
@@ -20,13 +20,12 @@ from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.row_filter import between, equal_to
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.times import time_zone
-from commitlake.pipelines.workflows.sync.refreshes import Refresher
 from commitlake.schemas import COMMITLOG, JOB_RUNS, TABLES, Table
 
 # Each round with messages adds a file to the log and to its tables. This many are compacted at any hour.
 MAX_NEW_FILES = 500
 _JOB = "maintain"
-# The key that marks the results which `sync` has recorded.
+# The key that marks the results which another job has recorded.
 _BY = "run_by"
 
 
@@ -36,15 +35,6 @@ class Dispatched:
 
     ended_at: float
     unmerged: Sequence[Table]
-
-
-@dataclass(frozen=True)
-class Maintained:
-    """The daily maintenance has run, after a dispatch and a refresh of the left-out tables at `released`."""
-
-    released: frozenset[str]
-    dispatched: Dispatched
-    result: MaintainResult
 
 
 def last_maintenance_hour(settings: Settings, now_ms: int) -> int:
@@ -95,19 +85,12 @@ def dispatch(context: JobContext) -> Dispatched:
     return Dispatched(time.monotonic(), unmerged)
 
 
-def maintain(context: JobContext, refresher: Refresher, left_out: Collection[str]) -> Maintained:
-    """The step that runs the daily maintenance. `left_out` has the topics that are no longer synced."""
-    # Retention waits for these two, and for the idle tables that the round has refreshed.
-    released, dispatched = refresher.release_left_out(left_out), dispatch(context)
-    return Maintained(released, dispatched, maintain_and_record(context))
-
-
-def maintain_and_record(context: JobContext) -> MaintainResult:
+def maintain_and_record(context: JobContext, job: str) -> MaintainResult:
     """Maintain the store, and record that in `job_runs` as the command does. Later runs and the metrics find it there."""
     started_ms, started = context.now_ms, time.monotonic()
     result = maintain_as_scheduled(context)
     seconds = round(time.monotonic() - started, 3)
-    line = {"job": _JOB, "status": "ok", "store": context.store.uri, "seconds": seconds, _BY: "sync"}
+    line = {"job": _JOB, "status": "ok", "store": context.store.uri, "seconds": seconds, _BY: job}
     row = (
         _JOB,
         uuid.uuid4().hex,

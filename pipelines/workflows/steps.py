@@ -32,12 +32,17 @@ class _Started(Generic[T]):
 class Steps:
     """Runs named steps on a thread pool, each under the `backoff`. Only one thread may call its methods.
 
+    Args:
+        threads: The size of the pool. By default, it suits the tables of a lake.
+
     Attributes:
         overlaps_rounds: Whether `collect` may return while steps are running.
     """
 
-    def __init__(self, spark: SparkSession, backoff: Backoff) -> None:
+    def __init__(self, spark: SparkSession, backoff: Backoff, threads: int | None = None) -> None:
         self._spark, self.backoff, self.overlaps_rounds = spark, backoff, False
+        # One more thread than tables, for the maintenance or a slow table.
+        self._threads = threads or table_threads(spark) + 1
         self._pool: ThreadPoolExecutor | None = None
         self._started: dict[str, _Started[Any]] = {}
         # The steps started since the last `collect`, and when the first of them was.
@@ -51,8 +56,7 @@ class Steps:
             yield
             return
         try:
-            # One more thread, for the maintenance or a slow table.
-            with spark_thread_pool(self._spark, table_threads(self._spark) + 1) as self._pool:
+            with spark_thread_pool(self._spark, self._threads) as self._pool:
                 yield
         finally:
             self._pool, self._started, self._new = None, {}, []
@@ -78,6 +82,10 @@ class Steps:
         self._started[name] = _Started(future, apply)
         self._new.append(future)
 
+    def when_ended(self, name: str, notify: Callable[[], None]) -> None:
+        """Call `notify`, on any thread, as soon as a started step can be collected."""
+        self._started[name].future.add_done_callback(lambda _: notify())
+
     def run(self, steps: Mapping[str, Callable[[], T]]) -> dict[str, T]:
         """Run steps to their end, and return their results. Those that fail or are paused are left out."""
         futures = {name: self._submit(name, step) for name, step in steps.items() if self.can_start(name)}
@@ -100,8 +108,14 @@ class Steps:
             wait(new, max(PATIENCE_SECONDS, (time.monotonic() - self._since) / 2), FIRST_EXCEPTION)
         self.collect_ended()
 
+    def collect_first(self) -> None:
+        """Wait until any step has ended, and apply the results of those that have."""
+        wait(self._futures(), return_when=FIRST_COMPLETED)
+        self.collect_ended()
+
     def collect_ended(self) -> None:
         """Like `collect`, without waiting."""
+        self._new = [each for each in self._new if not each.done()]
         for name in [name for name, each in self._started.items() if each.future.done()]:
             step = self._started.pop(name)
             outcome = step.future.result()

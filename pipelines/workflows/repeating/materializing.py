@@ -1,9 +1,10 @@
 """Repeat `materialize` in a long-running job, in which a failing target or catalog does not stop the others."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.lake import operation
 from commitlake.pipelines.lake.catalog import LakeCatalog
 from commitlake.pipelines.lake.feeds.operation import materialize_feed
@@ -14,40 +15,42 @@ from commitlake.pipelines.lake.topics.refresh import RefreshRequest
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.workflows.backoff import Backoff
 from commitlake.pipelines.workflows.materialize import materialize
+from commitlake.pipelines.workflows.repeating.runner import RepeatingJob, Round
+from commitlake.pipelines.workflows.repeating.schedule import Schedule
 
 
-class RepeatingMaterialize:
-    """Runs one refresh per interval of `materialize --every`. The first applies `options`, which are the operation's."""
+class MaterializeRounds(RepeatingJob[MaterializeResult]):
+    """Repeats `materialize`. Only the first round applies these arguments."""
 
     def __init__(
         self,
         context: JobContext,
-        every: float,
-        topics: Sequence[str] | None,
-        to: str | None,
-        database: str | None,
-        options: Mapping[str, Any],
+        schedule: Schedule,
+        topic: str | Sequence[str] | None = None,
+        *,
+        to: str | None = None,
+        database: str | None = None,
+        **options: Any,
     ) -> None:
+        topics = [topic] if isinstance(topic, str) else topic or None
         self._context, self._topics, self._to, self._options = context, topics, to, options
-        self._spacing, self._backoff, self._failures = (
-            RewriteSpacing(context, every),
-            Backoff(context),
-            FailureWarnings(),
-        )
-        self._total: MaterializeResult | None = None
+        if options.get("unregister"):
+            raise BadInput("--unregister takes only --to.", code="CONFLICTING_OPTIONS")
+        assert schedule.every is not None
+        self._spacing = RewriteSpacing(context, schedule.every)
+        self._backoff, self._failures = Backoff(context), FailureWarnings()
         self._catalog = None if database is None else LakeCatalog(context, database)
         if database is not None:
-            operation.expect_feed(context, to, options["changes"])
+            operation.expect_feed(context, to, options.get("changes"))
         # With nothing to check or change, even the first refresh is spaced, as a scheduler's runs with --for 0 need.
         is_given = (each is not None and each is not False for each in (topics, to, *options.values()))
         self._has_options = any(is_given) or False in map(options.get, ("deletion_vectors", "omit_bodies"))
 
-    def tick(self) -> None:
+    def run_round(self) -> Round[MaterializeResult]:
         """Reload the store's settings, refresh the targets and name their new tables."""
         context = self._context
         context.store.read_settings_again()
         result = self._refresh()
-        self._total = result if self._total is None else self._total.followed_by(result)
         self._failures.warn_of_new(context, result)
         if self._catalog is not None:
             self._backoff.attempt(
@@ -55,16 +58,11 @@ class RepeatingMaterialize:
             )
             for error in self._backoff.errors.values():
                 context.warn_once(str(error))
+        failure = closing_error(result) if result.errors else self._backoff.errors.get("catalog")
+        return Round(result, failure, is_reported=True)
 
-    def total(self) -> MaterializeResult:
-        """Return the sum of the ticks. Raises the failures of the last one."""
-        result = self._total
-        assert result is not None
-        if result.errors:
-            raise closing_error(result)
-        for error in self._backoff.errors.values():
-            raise error
-        return result
+    def combine(self, total: MaterializeResult, later: MaterializeResult) -> MaterializeResult:
+        return total.followed_by(later)
 
     def _refresh(self) -> MaterializeResult:
         context, to, spacing = self._context, self._to, self._spacing

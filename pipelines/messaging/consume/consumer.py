@@ -1,0 +1,260 @@
+"""A consumer of one group, which reads its queues in turns. `consume` is a single turn."""
+
+import os
+import shlex
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import cached_property
+
+from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
+from commitlake.pipelines.messaging.consume.assignment import assign_queues, retry_topics_of
+from commitlake.pipelines.messaging.consume.delivery import ListenerDelivery, LoadedListener
+from commitlake.pipelines.messaging.consume.filter_checks import filter_warnings
+from commitlake.pipelines.messaging.consume.held_queues import HeldQueues
+from commitlake.pipelines.messaging.consume.joining import GroupMembership, join
+from commitlake.pipelines.messaging.consume.offset_tracker import OffsetTracker
+from commitlake.pipelines.messaging.consume.offsets import Queue, read_retry_positions
+from commitlake.pipelines.messaging.consume.options import From, RunLimits, StartOptions, SubscriptionOptions
+from commitlake.pipelines.messaging.consume.position import ClientQueues
+from commitlake.pipelines.messaging.consume.reader import ConsumerRun, QueueReader
+from commitlake.pipelines.messaging.consume.result import ConsumeResult
+from commitlake.pipelines.messaging.consume.retry_survey import RetryRouting, needs_survey, survey_retries
+from commitlake.pipelines.messaging.consume.source import consumer_stores
+from commitlake.pipelines.messaging.consume.subscriptions import Selection
+from commitlake.pipelines.messaging.produce.put_traces import expect_trace_topic
+from commitlake.pipelines.reading.query.queues import awaiting_dispatch
+from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
+from commitlake.pipelines.storage.metadata.topics import read_topics
+from commitlake.pipelines.storage.store.context import JobContext, resolve_time
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import StoreTables
+
+
+class Consumer:
+    """Delivers a group's messages to a listener. Its locks last from a turn until `close`.
+
+    Args:
+        is_lasting: The consumer takes many turns. It then locks all its queues once, and commits their offsets at
+            most every `pacing.COMMIT_SECONDS`.
+
+    Attributes:
+        has_joined: Whether a turn has stored the group and its subscription.
+        skips_nothing: Start at the first message despite `--from last`, because the topic is newer than the consumer.
+        reached: For each queue of the last turn, the next offset to read. A retry queue has one per topic.
+
+    Raises:
+        BadInput: If the arguments contradict each other.
+    """
+
+    def __init__(self, context: JobContext, arguments: ConsumerArguments, is_lasting: bool = False) -> None:
+        self._context, self.arguments, self._is_lasting = context, arguments, is_lasting
+        self.client = arguments.client_options()
+        self.subscription = SubscriptionOptions(arguments.topic, arguments.filter_type, arguments.filter)
+        self._limits = RunLimits(arguments.max_messages, arguments.max_bytes, arguments.max_seconds)
+        arguments.expect_no_conflict()
+        self._locks = HeldQueues(context, arguments.group)
+        self._trackers: list[OffsetTracker] = []
+        self._source_uri: str | None = None
+        self.has_joined = self.skips_nothing = False
+        self.reached: Sequence[tuple[Queue, int]] = ()
+
+    @cached_property
+    def listener(self) -> LoadedListener:
+        return LoadedListener.of(self.arguments.listener, self.arguments.hook)
+
+    @property
+    def has_due_commit(self) -> bool:
+        """Whether the next turn commits offsets that an earlier one has deferred."""
+        return any(tracker.has_due_commit for tracker in self._trackers)
+
+    def start_options(self, group: SubscriptionGroupConfig) -> StartOptions:
+        """Validate where a queue without an offset starts."""
+        start = StartOptions.for_group(
+            group, self.arguments.from_, self._timestamp_ms, self.arguments.read_from
+        )
+        return replace(start, from_=From.first) if self.skips_nothing and start.from_ == From.last else start
+
+    def take_turn(
+        self, max_tasks: int | None = None, must_end: Callable[[], bool] = lambda: False
+    ) -> ConsumeResult:
+        """Deliver the messages that are dispatched now. If that fails, the consumer is closed.
+
+        Args:
+            max_tasks: The most Spark tasks that call the listener at once. Default: one per core.
+            must_end: Called before each batch. The turn ends once it returns True.
+        """
+        try:
+            return self._read(max_tasks, must_end)
+        except BaseException as failure:
+            if self._context.is_interruption(failure):
+                self.abandon()  # tasks may still be calling the listener
+            else:
+                self._close_after_failure()
+            raise
+
+    def close(self) -> None:
+        """Commit the deferred offsets, and release the locks. A later turn takes them again."""
+        trackers, self._trackers, self.reached = self._trackers, [], ()
+        try:
+            for tracker in trackers:
+                tracker.commit_deferred()
+        finally:
+            self._locks.unlock()
+
+    def abandon(self) -> None:
+        """Let the locks expire, without writing anything."""
+        self._locks.stop_renewing()
+
+    def _close_after_failure(self) -> None:
+        try:
+            self.close()
+        except Exception:  # the turn's failure is the one to report
+            self._context.warn(
+                f"Group {self.arguments.group} could not commit its latest offsets, so some messages are delivered again."
+            )
+
+    @cached_property
+    def _timestamp_ms(self) -> int | None:
+        return resolve_time(self._context, "--timestamp", self.arguments.timestamp)
+
+    def _read(self, max_tasks: int | None, must_end: Callable[[], bool]) -> ConsumeResult:
+        context, arguments, client = self._context, self.arguments, self.client
+        source = self._choose_replica()
+        snapshot = context.store.snapshot()
+        if arguments.trace:
+            expect_trace_topic(snapshot)
+        # A later turn follows the stored filter, which `subscribe` may have changed.
+        subscription = SubscriptionOptions(arguments.topic) if self.has_joined else self.subscription
+        membership = join(snapshot, arguments.group, subscription, client.is_broadcasting, context.now_ms)
+        start, calls = self.start_options(membership.group), arguments.call_options(membership.group)
+        delivery = ListenerDelivery(context, self.listener, calls, max_tasks)
+        # Locks also keep a second copy of a lasting consumer waiting.
+        locks = self._locks if self._is_lasting or client.needs_locks(calls.orderly) else None
+        sends_back = not client.is_broadcasting
+        run = ConsumerRun(
+            context, membership.group, delivery, self._limits, sends_back, arguments.trace, locks, must_end
+        )
+        assigned = [
+            ClientQueues(selection, queues, start, source, calls.orderly, client.offsets_id)
+            for selection in self._selections(snapshot, membership, start)
+            for queues in assign_queues(snapshot, client, selection)
+        ]
+        trackers, unread, undispatched = self._prepare(membership, assigned)
+        left = 0
+        if locks is not None and unread:
+            owned = {each.client.lock_name(queue) for each in trackers for queue in each.client.queues}
+            locks.lock(owned if self._is_lasting else unread)
+            left = len(unread & locks.left.keys())
+        reached: list[tuple[Queue, int]] = []
+        for tracker in trackers:
+            reader = QueueReader(
+                run, tracker, membership.class_filters.get(tracker.client.selection.subscription)
+            )
+            reader.read()
+            reached += reader.reached.items()
+        # A turn that ends early must not always serve the same topic.
+        self._trackers, self.reached = [*trackers[1:], *trackers[:1]], reached
+        result = ConsumeResult.of(arguments.group, run.counts, left, undispatched)
+        for error, messages in result.errors.items():
+            context.info(f"{messages:,} failed: {error}")
+        for warning in run.counts.warnings():
+            context.warn(warning)
+        return result
+
+    def _prepare(
+        self, membership: GroupMembership, assigned: Sequence[ClientQueues]
+    ) -> tuple[list[OffsetTracker], set[Queue], int]:
+        """Join the group. Return the trackers, the lock names of their unread queues, and the undispatched messages."""
+        context, group = self._context, self.arguments.group
+        snapshot, trackers = context.store.snapshot(), [self._tracker_of(queues) for queues in assigned]
+        # Locating raises if a start position is invalid, so it precedes the first write.
+        unread = _unread(snapshot, trackers)
+        undispatched = awaiting_dispatch(snapshot, {topic for each in assigned for topic, _ in each.queues})
+        if not self.has_joined:
+            if warning := speculation_warning(str(context.spark.conf.get("spark.speculation", "false"))):
+                context.warn(warning)
+            membership.commit(context)
+            self.has_joined = True
+        if assigned and not self.client.is_broadcasting:
+            if is_surveyed := needs_survey(snapshot, group):
+                survey_retries(
+                    context, group, [each.topic for each in membership.subscriptions], assigned[0].start
+                )
+                snapshot = context.store.snapshot()
+            adopted = [self._tracker_of(queues) for queues in _adopted_retries(snapshot, group, assigned)]
+            trackers += adopted
+            if is_surveyed or adopted:
+                unread = _unread(context.store.snapshot(), trackers)
+        kept = [tracker for tracker in self._trackers if tracker in trackers]
+        for tracker in self._trackers:
+            if tracker not in kept:
+                tracker.commit_deferred()
+        self._trackers = [*kept, *(tracker for tracker in trackers if tracker not in kept)]
+        return self._trackers, unread, undispatched
+
+    def _tracker_of(self, queues: ClientQueues) -> OffsetTracker:
+        """Return the last turn's tracker of the same queues, which has their deferred offsets, or else a new one."""
+        file = self.arguments.offsets_file
+        return next(
+            (tracker for tracker in self._trackers if tracker.client == queues), None
+        ) or OffsetTracker(
+            self._context, queues, None if file is None else os.fspath(file), defers=self._is_lasting
+        )
+
+    def _choose_replica(self) -> StoreTables:
+        """Redirect the commits to the master, and return the store that serves the messages."""
+        context, arguments = self._context, self.arguments
+        stores = consumer_stores(context.store, arguments.replica, arguments.group, arguments.topic)
+        context.store = stores.home
+        if stores.source is not stores.home and stores.source.uri != self._source_uri:
+            context.info(f"Reading messages from the replica at {stores.source.uri}")
+        self._source_uri = stores.source.uri
+        return stores.source
+
+    def _selections(
+        self, snapshot: Snapshot, membership: GroupMembership, start: StartOptions
+    ) -> Iterator[Selection]:
+        for subscription in membership.subscriptions:
+            topic = subscription.topic
+            if topic not in read_topics(snapshot):
+                self._context.warn_once(
+                    f"Skipping topic {topic}, which has no configuration: it was deleted, or imported without topics.json. "
+                    f"Run `commitlake topics create {shlex.quote(topic)}` to make its queues readable."
+                )
+            retry_topics = retry_topics_of(snapshot, subscription.group, topic)
+            replays_all_retries = start.ignores_offsets and topic == retry_topics[0]
+            reads_all = self.client.is_broadcasting or replays_all_retries
+            selection = Selection(subscription, retry_topics, None if reads_all else topic)
+            for warning in () if self.has_joined else filter_warnings(snapshot, subscription):
+                self._context.warn(warning)
+            yield selection
+
+
+def _unread(snapshot: Snapshot, trackers: Sequence[OffsetTracker]) -> set[Queue]:
+    """Return the lock names of the queues that have messages to read."""
+    return {each.client.lock_name(queue) for each in trackers for queue in each.locate(snapshot).unread}
+
+
+def _adopted_retries(
+    snapshot: Snapshot, group: str, assigned: Sequence[ClientQueues]
+) -> Iterator[ClientQueues]:
+    """Assign the retries that a run reads although they name none of its topics. See `RetryRouting`."""
+    own = {client.selection.origin for client in assigned}
+    for queue, positions in sorted(read_retry_positions(snapshot, group).items()):
+        for origin in sorted(positions.behind.keys() - own):
+            routing = RetryRouting.of(snapshot, group)
+            for client in assigned:
+                if queue in client.queues and routing.is_read_by(origin, client.selection.subscription.topic):
+                    selection = replace(client.selection, origin=origin)
+                    yield replace(client, selection=selection, queues=[queue], start=StartOptions(From.first))
+                    break
+
+
+def speculation_warning(setting: str) -> str | None:
+    """Return a warning if this value of spark.speculation enables speculative execution."""
+    if setting.strip().lower() != "true":
+        return None
+    return (
+        "spark.speculation is enabled, so Spark may run a slow task twice and call the listener twice, concurrently and "
+        "out of order. Set spark.speculation=false for consumers."
+    )

@@ -1,0 +1,139 @@
+"""A consumer that keeps running. It takes a turn only if the store's metadata shows that it may have work."""
+
+import math
+import time
+from collections.abc import Callable
+from functools import partial
+
+from commitlake.pipelines.errors import BadInput, Command, StoreError
+from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
+from commitlake.pipelines.messaging.consume.assignment import assign_queues
+from commitlake.pipelines.messaging.consume.consumer import Consumer
+from commitlake.pipelines.messaging.consume.joining import new_subscription
+from commitlake.pipelines.messaging.consume.options import conflict
+from commitlake.pipelines.messaging.consume.outcomes import ConsumeCounts
+from commitlake.pipelines.messaging.consume.result import ConsumeResult
+from commitlake.pipelines.messaging.consume.subscriptions import Selection, read_subscriptions
+from commitlake.pipelines.messaging.retry.send_back import group_config
+from commitlake.pipelines.reading.query.queues import expect_topic
+from commitlake.pipelines.storage.metadata.groups import read_groups
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
+from commitlake.pipelines.storage.store.role import is_slave
+from commitlake.pipelines.storage.store.snapshot import ALL_GROUPS, Snapshot
+from commitlake.schemas import (
+    CONSUMER_OFFSETS,
+    CUTS,
+    FLOORS,
+    STORE_SETTINGS,
+    SUBSCRIPTION_GROUPS,
+    SUBSCRIPTIONS,
+    TOPICS,
+)
+
+# An idle consumer still takes a turn this often, which notices any other change and needs no Spark job.
+IDLE_TURN_SECONDS = 60.0
+_CONFIGURATION = (TOPICS, SUBSCRIPTION_GROUPS, SUBSCRIPTIONS, STORE_SETTINGS, FLOORS, CUTS)
+
+
+class LastingConsumer:
+    """Validates the arguments and loads the listener, without writing anything. One thread at a time may use it.
+
+    Args:
+        takes_one_turn: The job ends after the first turn, so the consumer only locks the queues that it reads.
+
+    Raises:
+        BadInput: If an argument is invalid. A state that an operator can change, such as a permission, fails a turn instead.
+    """
+
+    def __init__(
+        self, context: JobContext, arguments: ConsumerArguments, takes_one_turn: bool = False
+    ) -> None:
+        self._context, self.arguments = context, arguments
+        consumer = self._consumer = Consumer(context, arguments, is_lasting=not takes_one_turn)
+        self._versions: object = None
+        self._turn_at = -math.inf
+        snapshot = context.store.snapshot()
+        group = group_config(snapshot, arguments.group)
+        if consumer.start_options(group).ignores_offsets:
+            raise conflict(
+                "--read-from memory would deliver every message again in each turn. To replay them once, run "
+                "`commitlake reset_offsets`."
+            )
+        consumer.listener.expect_suitable(arguments.call_options(group))
+        if arguments.topic is not None:
+            subscription = new_subscription(snapshot, arguments.group, consumer.subscription, context.now_ms)
+            assign_queues(snapshot, consumer.client, Selection(subscription))
+            consumer.skips_nothing = self._awaits_topic(snapshot)
+
+    def may_have_work(self, snapshot: Snapshot) -> bool:
+        """Return False if a turn would find nothing to do. The consumers of a job can share the snapshot."""
+        if (
+            snapshot.store.uri != self._context.store.uri
+            or self._consumer.has_due_commit
+            or time.monotonic() - self._turn_at >= IDLE_TURN_SECONDS
+            or self._versions_in(snapshot) != self._versions
+        ):
+            return True
+        ends = read_unverified_log_offsets(snapshot)
+        return any(offset < ends.next_of(*queue) for queue, offset in self._consumer.reached)
+
+    def take_turn(self, max_tasks: int | None, must_end: Callable[[], bool]) -> ConsumeResult:
+        """Deliver the messages that are dispatched now. See `Consumer.take_turn`."""
+        store = self._context.store
+        store.read_settings_again()
+        self._versions, self._turn_at, snapshot = None, time.monotonic(), store.snapshot()
+        # Read before the turn, so that a concurrent reset is not missed. The turn's own commit costs an idle turn.
+        versions = self._versions_in(snapshot)
+        if self._consumer.has_joined:
+            self._expect_member(snapshot)
+        if not self._consumer.has_joined and self._awaits_topic(snapshot):
+            result = ConsumeResult.of(self.arguments.group, ConsumeCounts())
+        else:
+            result = self._consumer.take_turn(max_tasks, must_end)
+        self._versions = versions
+        return result
+
+    def close(self) -> None:
+        """Commit the deferred offsets, and release the locks."""
+        self._consumer.close()
+
+    def abandon(self) -> None:
+        """Let the locks expire, without writing anything."""
+        self._consumer.abandon()
+
+    def _versions_in(self, snapshot: Snapshot) -> object:
+        offsets = partial(snapshot.transaction_version, CONSUMER_OFFSETS)
+        return [*map(snapshot.identity, _CONFIGURATION), offsets(self.arguments.group), offsets(ALL_GROUPS)]
+
+    def _awaits_topic(self, snapshot: Snapshot) -> bool:
+        """Warn and return True if the topic does not exist yet, as before its first message."""
+        if self.arguments.topic is None:
+            return False
+        try:
+            expect_topic(snapshot, self.arguments.topic)
+        except BadInput as missing:
+            text = f"Group {self.arguments.group} waits for its topic to be created. {missing}"
+            self._context.warn_once(text, key=f"{self.arguments.group} awaits {self.arguments.topic}")
+            return True
+        return False
+
+    def _expect_member(self, snapshot: Snapshot) -> None:
+        """Raise StoreError instead of undoing `delete-group` or `unsubscribe`, which would also replay the topic."""
+        group, topic, uri = self.arguments.group, self.arguments.topic, snapshot.store.uri
+        if is_slave(snapshot):  # it stores no groups or subscriptions of its own
+            return
+        if group not in read_groups(snapshot):
+            found, remedy = "has been deleted", Command.of("topics", uri, "create-group", group)
+        elif topic is None or any(
+            (each.group, each.topic) == (group, topic) for each in read_subscriptions(snapshot)
+        ):
+            return
+        else:
+            found = f"has been unsubscribed from {topic}"
+            remedy = Command.of("subscribe", uri, "--group", group, "--topic", topic)
+        self.close()
+        raise StoreError(
+            f"Group {group} {found}. Remove it from this job before the job restarts, or run {remedy} to resume it.",
+            code="CONSUMER_REMOVED",
+        )

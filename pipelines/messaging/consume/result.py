@@ -1,0 +1,61 @@
+"""The result of `consume`."""
+
+from collections import Counter
+from dataclasses import dataclass, replace
+
+from commitlake.pipelines.messaging.consume.outcomes import ERRORS_LISTED, ConsumeCounts
+from commitlake.pipelines.messaging.retry.send_back import SENT_BACK_COUNTS
+from commitlake.pipelines.storage.store.result import OperationResult
+
+
+@dataclass(frozen=True)
+class ConsumeResult(OperationResult):
+    """The outcome of a consumer run.
+
+    Attributes:
+        group: The consumer group.
+        consumed: Messages that the listener processed successfully.
+        failed: Messages on which the listener or a class filter failed.
+        sent_back: Failed messages scheduled for a retry.
+        dead_lettered: Failed messages that became dead letters, including the oversized ones.
+        dropped: Failed messages discarded because the group has no retry queues.
+        oversized: Failed messages too large to retry. They are in the view `dead_letters`, but not in the dead-letter topic.
+        filtered: Messages that the subscription's filter skipped, and erased ones.
+        errors: The 20 most frequent exceptions, timeouts and crashes, with the number of messages affected.
+        queues_left: Queues skipped because another run holds their locks.
+        awaiting_dispatch: Messages of the consumed topics that were not readable because they were not dispatched yet.
+    """
+
+    group: str
+    consumed: int
+    failed: int
+    sent_back: int
+    dead_lettered: int
+    dropped: int
+    oversized: int
+    filtered: int
+    errors: dict[str, int]
+    queues_left: int
+    awaiting_dispatch: int
+
+    @classmethod
+    def of(
+        cls, group: str, counts: ConsumeCounts, queues_left: int = 0, awaiting_dispatch: int = 0
+    ) -> "ConsumeResult":
+        return cls(
+            group=group,
+            consumed=counts.delivered - counts.failed,
+            failed=counts.failed + counts.filter_errors,
+            **{name: counts.sent_back[name] for name in SENT_BACK_COUNTS},
+            filtered=counts.filtered,
+            errors=dict(counts.errors.most_common(ERRORS_LISTED)),
+            queues_left=queues_left,
+            awaiting_dispatch=awaiting_dispatch,
+        )
+
+    def followed_by(self, later: "ConsumeResult") -> "ConsumeResult":
+        """Return the combined result of this run and a later one of the same group."""
+        summed = ("consumed", "failed", *SENT_BACK_COUNTS, "filtered")
+        totals = {name: getattr(self, name) + getattr(later, name) for name in summed}
+        errors = Counter(self.errors) + Counter(later.errors)
+        return replace(later, **totals, errors=dict(errors.most_common(ERRORS_LISTED)))

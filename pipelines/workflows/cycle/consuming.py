@@ -1,0 +1,58 @@
+"""The rounds of `consume --every`: the queue service's handling of groups, for one group and without a cycle."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
+from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
+from commitlake.pipelines.messaging.consume.result import ConsumeResult
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.workflows.cycle.groups import Groups
+from commitlake.pipelines.workflows.cycle.step_reports import reporting_backoff, step_failure
+from commitlake.pipelines.workflows.repeating.runner import RepeatingJob, Round
+from commitlake.pipelines.workflows.repeating.schedule import Schedule
+from commitlake.pipelines.workflows.steps import Steps
+
+
+class ConsumerRounds(RepeatingJob[ConsumeResult]):
+    """Repeats `consume` with these arguments."""
+
+    def __init__(self, context: JobContext, schedule: Schedule, **arguments: Any) -> None:
+        tune_for_large_data(context.spark)  # a step's session returns to these settings for a backlog
+        self._context = context
+        self._steps = Steps(context.spark, reporting_backoff(context, is_repeating=True), threads=1)
+        self._groups = Groups(
+            context, self._steps, schedule, [ConsumerArguments(**arguments)], shares_slots=False
+        )
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        with self._groups.running(), self._steps.running():
+            yield
+
+    def run_round(self) -> Round[ConsumeResult]:
+        self._groups.start_turns()
+        return self._report()
+
+    def is_idle(self) -> bool:
+        return self._steps.is_idle
+
+    def finish(self) -> Round[ConsumeResult]:
+        self._groups.finish()
+        return self._report()
+
+    def combine(self, total: ConsumeResult, later: ConsumeResult) -> ConsumeResult:
+        return total.followed_by(later)
+
+    def group_successes(self) -> Mapping[str, int]:
+        return self._groups.successes()
+
+    def _report(self) -> Round[ConsumeResult]:
+        (result,) = self._groups.take_results().values()
+        if result.awaiting_dispatch:
+            self._context.warn_once(
+                "The group receives new messages and retries only once another job has dispatched and delivered them, "
+                "such as `commitlake run_cycle --every 1`."
+            )
+        return Round(result, step_failure(self._steps.backoff), is_reported=True)

@@ -1,0 +1,321 @@
+"""A cycle: the recurring jobs of a store, in order and in one Spark session."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any
+
+from pyspark.sql import DataFrame
+
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.lake.operation import MaterializeResult, refresh_registered
+from commitlake.pipelines.lake.targets.result import FailureWarnings
+from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
+from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
+from commitlake.pipelines.messaging.consume.result import ConsumeResult
+from commitlake.pipelines.messaging.delay.operation import DeliverResult, deliver, deliver_due
+from commitlake.pipelines.messaging.inbox.operation import InboxResult, drain_inbox
+from commitlake.pipelines.messaging.inputs.files import InputPaths
+from commitlake.pipelines.messaging.inputs.options import InputOptions
+from commitlake.pipelines.messaging.inputs.requests import RequestSource
+from commitlake.pipelines.messaging.produce.operation import PutResult, expect_clock_near_log, put_messages
+from commitlake.pipelines.messaging.transaction.operation import (
+    CheckTransactionsResult,
+    EndTransactionsResult,
+    apply_end_requests,
+    check_halves,
+    spooled_requests,
+)
+from commitlake.pipelines.messaging.transaction.requests import read_end_requests
+from commitlake.pipelines.messaging.transaction.state_source import (
+    CHECK_TIMEOUT_SECONDS,
+    Checkers,
+    state_source,
+)
+from commitlake.pipelines.storage.dispatch.operation import DispatchResult, dispatch, dispatch_without_merging
+from commitlake.pipelines.storage.log.append_ids import expect_batch_id
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, OperationResult
+from commitlake.pipelines.storage.store.role import expect_master
+from commitlake.schemas import COMMITLOG, Table
+
+# Limit of `until_quiet`. A message with several delay levels advances one level per round, so rounds soon append nothing
+# unless messages become due as fast as rounds complete.
+MAX_ROUNDS = 100
+# Result fields that describe a state, which every round reports afresh.
+_GAUGES = ("dispatched_to", "next_due_ms", "refused", "next_offset", "send_status")
+# Errors that an input causes, but that are not BadInput because a part of it may be stored.
+_INPUT_ERRORS = ("INPUT_CHANGED", "BATCH_NOT_RESUMABLE", "INGEST_STATE_UNKNOWN", "INBOX_UNAVAILABLE")
+
+
+@dataclass(frozen=True, kw_only=True)
+class CycleResult(OperationResult):
+    """The outcome of a cycle: each step's result, summed over all rounds.
+
+    Attributes:
+        inbox: Result of draining the inbox; None without `inbox`.
+        put_messages: Result of the put; None without an input.
+        dispatch: Result of the dispatches.
+        deliver: Result of delivering due messages.
+        end_transactions: Result of the end requests; None without `ends`.
+        check_transactions: Result of the checks; None without `checker` or `outcomes`.
+        materialize: Result of refreshing the materialized tables; None without `materialize`.
+        consumers: The result of each consumer group; None without `consumers`.
+        maintain: Result of the last maintenance; None if none was due.
+        rounds: Number of rounds.
+        ticks: Number of cycles that `run_cycle --every` ran; otherwise None.
+    """
+
+    inbox: InboxResult | None = field(default=None, metadata=OMIT_IF_NONE)
+    put_messages: PutResult | None = field(default=None, metadata=OMIT_IF_NONE)
+    dispatch: DispatchResult
+    deliver: DeliverResult
+    end_transactions: EndTransactionsResult | None = field(default=None, metadata=OMIT_IF_NONE)
+    check_transactions: CheckTransactionsResult | None = field(default=None, metadata=OMIT_IF_NONE)
+    materialize: MaterializeResult | None = field(default=None, metadata=OMIT_IF_NONE)
+    consumers: Mapping[str, ConsumeResult] | None = field(default=None, metadata=OMIT_IF_NONE)
+    maintain: MaintainResult | None = field(default=None, metadata=OMIT_IF_NONE)
+    rounds: int
+    ticks: int | None = field(default=None, metadata=OMIT_IF_NONE)
+
+    def as_dict(self) -> dict[str, Any]:
+        groups = {group: result.as_dict() for group, result in (self.consumers or {}).items()}
+        return super().as_dict() | ({"consumers": groups} if groups else {})
+
+    def followed_by(self, later: "CycleResult") -> "CycleResult":
+        """Return the combined result of this cycle and a later one."""
+        return _combined(self, later)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Cycle:
+    """The steps of a cycle. The other attributes are the arguments of `run_cycle`.
+
+    Attributes:
+        is_repeating: Whether the next cycle follows in the same process.
+        spacing: Limits how often large tables are rewritten.
+        unmerged: In a service, receives the derived tables that are due for a merge. The cycle then leaves the merges,
+            and the search for the next due time, to the service.
+    """
+
+    messages: DataFrame | InputPaths | None = None
+    input_options: InputOptions | None = None
+    batch_id: str | None = None
+    on_bad: str = "reject"
+    skip_change_commits: bool = False
+    ends: RequestSource | None = None
+    checker: Checkers | None = None
+    outcomes: RequestSource | None = None
+    producer_group: str | Sequence[str] | None = None
+    check_timeout_seconds: float = CHECK_TIMEOUT_SECONDS
+    until_quiet: bool = False
+    force_clock: bool = False
+    materialize: bool = False
+    inbox: str | None = None
+    is_repeating: bool = False
+    spacing: RewriteSpacing | None = None
+    unmerged: dict[str, Table] | None = None
+    _failures: FailureWarnings = field(default_factory=FailureWarnings)
+
+    def run(self, context: JobContext) -> CycleResult:
+        """Run the steps whose input is valid, and then raise the first input error, if any."""
+        result, errors = self.run_valid_steps(context)
+        result = self.with_refresh(context, result)
+        raise_input_errors(context, result, errors)
+        return result
+
+    def with_refresh(self, context: JobContext, result: CycleResult) -> CycleResult:
+        """Refresh the materialized tables if that was requested, and add their result."""
+        if not self.materialize:
+            return result
+        refreshed = refresh_registered(context, spacing=self.spacing)
+        self._failures.warn_of_new(context, refreshed)
+        return replace(result, materialize=refreshed)
+
+    def run_valid_steps(
+        self, context: JobContext, *, always_puts: bool = False
+    ) -> tuple[CycleResult, list[StoreError]]:
+        """Run the steps whose input is valid, except the refresh. Return their result, and the errors of the skipped steps.
+
+        Args:
+            always_puts: Put the messages even if the transaction requests are invalid. By default they are not put,
+                because the caller will repeat the failed cycle, and not every put is idempotent.
+        """
+        expect_batch_id(self.batch_id)
+        expect_master(context.store.snapshot())
+        if (self.messages is not None or self.inbox is not None) and not self.force_clock:
+            expect_clock_near_log(context)  # a mistyped clock must not deliver messages early
+        errors: list[StoreError] = []
+        with (
+            spooled_requests(context, self.ends) as ends,
+            spooled_requests(context, self.outcomes) as outcomes,
+        ):
+
+            def transaction_steps() -> dict[str, Callable[[], Any]]:
+                # Checks are skipped along with invalid end requests, or they could discard a message whose COMMIT is
+                # in that file.
+                with _collecting_input_errors(errors):
+                    steps: dict[str, Callable[[], Any]] = {}
+                    if ends is not None:
+                        requests = read_end_requests(context.spark, ends)
+                        steps["end_transactions"] = partial(apply_end_requests, context, requests)
+                    if self.checker is not None or outcomes is not None or self.producer_group is not None:
+                        source = state_source(
+                            context, self.checker, outcomes, self.producer_group, self.check_timeout_seconds
+                        )
+                        steps["check_transactions"] = lambda: check_halves(context, source, checked_to)
+                    return steps
+                return {}
+
+            def run_round(steps: dict[str, Callable[[], Any]]) -> CycleResult:
+                if steps:
+                    with _collecting_input_errors(errors):
+                        return _run_round(context, steps, last_append, self.unmerged)
+                return _run_round(context, {}, last_append, self.unmerged)
+
+            # Validates the request files and the checker before anything is put.
+            first_steps = transaction_steps()
+            put, drained = None, self._drain(context, errors)
+            if always_puts or not errors:
+                with _collecting_input_errors(errors):
+                    put = self._put(context)
+            # Check each half message at most once per cycle. With a short transactionCheckInterval, every round would
+            # otherwise check it again, and `until_quiet` would continue until the message is discarded.
+            checked_to = last_append = _last_append(context)
+            result = run_round(first_steps)
+            while (
+                self.until_quiet
+                and result.rounds < MAX_ROUNDS
+                and (latest := _last_append(context)) != last_append
+            ):
+                last_append = latest
+                result = result.followed_by(run_round(transaction_steps()))
+        return replace(result, inbox=drained, put_messages=put), errors
+
+    def _drain(self, context: JobContext, errors: list[StoreError]) -> InboxResult | None:
+        if self.inbox is None:
+            return None
+        with _collecting_input_errors(errors):
+            drained = drain_inbox(context, self.inbox)
+            # A service takes the next batch in its next cycle. A single cycle takes all, up to a limit.
+            for _ in range(0 if self.is_repeating else MAX_ROUNDS):
+                if drained.has_more:
+                    drained = drained.followed_by(drain_inbox(context, self.inbox))
+            if drained.files:
+                context.info(
+                    f"inbox: {drained.appended:,} messages appended from {plural(drained.files, 'file')}"
+                )
+            return drained
+        return InboxResult()
+
+    def _put(self, context: JobContext) -> PutResult | None:
+        if self.messages is None:
+            return None
+        put = put_messages(
+            context,
+            self.messages,
+            batch_id=self.batch_id,
+            on_bad=self.on_bad,
+            skip_change_commits=self.skip_change_commits,
+            force_clock=True,  # the cycle has checked the clock
+            **vars(self.input_options or InputOptions()),
+        )
+        if put.appended or self.unmerged is None:
+            context.info(
+                f"put: {put.appended:,} messages appended, {put.already:,} already stored, {put.rejected:,} rejected; "
+                f"the log ends at byte {put.next_offset:,}"
+            )
+        return put
+
+
+def raise_input_errors(context: JobContext, result: CycleResult, errors: Sequence[StoreError]) -> None:
+    """Raise the first error of a cycle's inputs, if there is one, after warning of the others."""
+    if not errors:
+        return
+    for error in errors[1:]:
+        context.warn(f"Skipped another invalid input. {error}")
+    if delivered := result.deliver.delivered:
+        context.warn(f"Delivered {plural(delivered, 'due message')} despite the invalid input.")
+    raise errors[0]
+
+
+@contextmanager
+def _collecting_input_errors(errors: list[StoreError]) -> Iterator[None]:
+    """Add an error that is caused by a step's input to `errors`, once, instead of raising it."""
+    try:
+        yield
+    except StoreError as failure:
+        if not isinstance(failure, BadInput) and failure.code not in _INPUT_ERRORS:
+            raise
+        if str(failure) not in map(str, errors):
+            errors.append(failure)
+
+
+def _run_round(
+    context: JobContext,
+    transaction_steps: dict[str, Callable[[], Any]],
+    last_append: int,
+    unmerged: dict[str, Table] | None,
+) -> CycleResult:
+    """Dispatch, deliver due messages, run `transaction_steps` (keyed by CycleResult field), and dispatch again.
+
+    `last_append` is the log's last append before the round. An idle round skips the second dispatch, which would list
+    every derived table again. A service, which passes `unmerged`, logs only the steps that had work.
+    """
+    is_service = unmerged is not None
+    dispatched = _dispatch(context, unmerged)
+    delivered = deliver_due(context) if is_service else deliver(context)
+    reasons = " (cancelled, undeliverable, or delivered before an import)" if delivered.skipped else ""
+    if delivered.delivered or delivered.skipped or not is_service:
+        context.info(
+            f"deliver: {delivered.delivered:,} messages delivered, {delivered.skipped:,} skipped{reasons}"
+        )
+    results = {}
+    for name, step in transaction_steps.items():
+        results[name] = step()
+        counts = results[name].as_dict()
+        if any(counts.values()) or not is_service:
+            listed = ", ".join(f"{count:,} {key}" for key, count in counts.items())
+            context.info(f"{name}: {listed}".replace("_", " "))
+    if dispatched.queue_entries or _last_append(context) != last_append:
+        dispatched = _combined(dispatched, _dispatch(context, unmerged))
+    if dispatched.queue_entries or not is_service:
+        context.info(
+            f"dispatch: {dispatched.queue_entries:,} queue entries and {dispatched.index_entries:,} keys, "
+            f"up to byte {dispatched.dispatched_to:,} of the log"
+        )
+    return CycleResult(dispatch=dispatched, deliver=delivered, rounds=1, **results)
+
+
+def _dispatch(context: JobContext, unmerged: dict[str, Table] | None) -> DispatchResult:
+    if unmerged is None:
+        return dispatch(context)
+    result, tables = dispatch_without_merging(context)
+    unmerged.update({table.name: table for table in tables})
+    return result
+
+
+def _combined(earlier: Any, later: Any, name: str = "") -> Any:
+    """Merge the results of two rounds field by field: counts are summed, and positions take the later value."""
+    if name in _GAUGES or earlier is None:
+        return later
+    if name in ("first_offset", "already") or later is None:
+        return earlier
+    if name == "rejected":  # each put also counts the rows of its input that earlier puts quarantined
+        return max(earlier, later)
+    if isinstance(earlier, MaintainResult):
+        return later
+    if isinstance(earlier, MaterializeResult | InboxResult):
+        return earlier.followed_by(later)
+    if name == "consumers":
+        return {group: result.followed_by(later[group]) for group, result in earlier.items()}
+    if isinstance(earlier, OperationResult):
+        values = {key: _combined(value, getattr(later, key), key) for key, value in vars(earlier).items()}
+        return replace(earlier, **values)
+    return earlier + later
+
+
+def _last_append(context: JobContext) -> int:
+    return context.store.snapshot().transaction_version(COMMITLOG)

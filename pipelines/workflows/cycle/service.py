@@ -1,0 +1,174 @@
+"""The queue as a service: each round runs a cycle, and starts the consumer groups and the maintenance as steps."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
+from commitlake.pipelines.engine.spark_internals.sessions import make_active
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.lake.targets.result import closing_error
+from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
+from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
+from commitlake.pipelines.messaging.delay.operation import DeliverResult, next_delivery_ms
+from commitlake.pipelines.messaging.inputs.stdin import is_stream
+from commitlake.pipelines.monitoring.execution.locations import text_values
+from commitlake.pipelines.monitoring.execution.step_context import StepContext
+from commitlake.pipelines.storage.dispatch.operation import DispatchResult, merge_runs
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.workflows import upkeep
+from commitlake.pipelines.workflows.cycle.consumers_file import ConsumersFile
+from commitlake.pipelines.workflows.cycle.groups import Groups
+from commitlake.pipelines.workflows.cycle.rounds import Cycle, CycleResult, raise_input_errors
+from commitlake.pipelines.workflows.cycle.step_reports import reporting_backoff, step_failure
+from commitlake.pipelines.workflows.repeating.runner import RepeatingJob, Round
+from commitlake.pipelines.workflows.repeating.schedule import Schedule
+from commitlake.pipelines.workflows.steps import Steps
+from commitlake.schemas import Table
+
+_MAINTENANCE, _COMPACTION = "the maintenance", "the compaction"
+
+
+class QueueService(RepeatingJob[CycleResult]):
+    """Checks the arguments of `run_cycle`, and runs any number of cycles. Only the thread of the rounds uses it."""
+
+    def __init__(
+        self,
+        context: JobContext,
+        schedule: Schedule,
+        messages: Any = None,
+        *,
+        consumers: str | ConsumersFile | None = None,
+        maintain: bool = False,
+        **options: Any,
+    ) -> None:
+        file = ConsumersFile.read(consumers) if isinstance(consumers, str) else consumers
+        listed = () if file is None else file.consumers
+        self._schedule, self._is_repeating = schedule, schedule.every is not None
+        inputs = text_values([messages, options.get("ends"), options.get("outcomes")])
+        if self._is_repeating and any(map(is_stream, inputs)):
+            raise BadInput(
+                "--every reads its inputs repeatedly, so they cannot be stdin or pipes.",
+                code="INVALID_OPTION",
+            )
+        tune_for_large_data(context.spark)  # a step's session returns to these settings for a backlog
+        self._context, self._own = context, StepContext(context, context.run_id)
+        self._maintains, self._has_groups = maintain, file is not None
+        # By name, the derived tables that await a merge. It can take minutes, so the cycle does not wait for it.
+        self._unmerged: dict[str, Table] = {}
+        spacing = None if schedule.every is None else RewriteSpacing(context, schedule.every)
+        self._cycle = Cycle(
+            messages=messages,
+            **options,
+            is_repeating=self._is_repeating,
+            spacing=spacing,
+            unmerged=self._unmerged,
+        )
+        self._steps = Steps(context.spark, reporting_backoff(context, self._is_repeating), len(listed) + 1)
+        self._steps.overlaps_rounds = True
+        checking = (lambda _: nullcontext()) if file is None else file.checking
+        self._groups = Groups(self._own, self._steps, schedule, listed, checking)
+        self._maintained: MaintainResult | None = None
+        self._last: CycleResult | None = None
+        self._input_errors: list[StoreError] = []
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        with self._groups.running(), self._steps.running():
+            try:
+                yield
+            except Exception as failure:
+                if not self._context.is_interruption(failure):
+                    with suppress(Exception):  # the cycle's failure is the one to report
+                        self._groups.finish()
+                raise
+        make_active(self._context.spark)
+
+    def run_round(self) -> Round[CycleResult]:
+        """Run a cycle, which skips an invalid input. The first of many cycles then raises its error, and later ones warn."""
+        context, is_first = self._own, self._last is None
+        context.begin()
+        for store in (context.store, self._context.store):
+            store.read_settings_again()
+        if not is_first:
+            self._groups.start_turns()  # those that were still running when the last cycle ended
+        earlier = [*map(str, self._input_errors)]
+        result, self._input_errors = self._cycle.run_valid_steps(context, always_puts=not is_first)
+        if is_first and self._is_repeating:
+            raise_input_errors(context, result, self._input_errors)
+            if self._cycle.batch_id is not None:
+                self._cycle = replace(self._cycle, messages=None)
+        for error in self._input_errors if self._is_repeating else ():
+            if str(error) not in earlier:
+                context.warn(f"Skipped an invalid input; the next cycle reads it again. {error}")
+        self._groups.start_turns()
+        self._start_upkeep()
+        if result.inbox is not None and result.inbox.has_more:
+            self._schedule.wake()
+        self._last = self._cycle.with_refresh(context, result)
+        return self._report(replace(self._last, ticks=1 if self._is_repeating else None))
+
+    def is_idle(self) -> bool:
+        return self._steps.is_idle
+
+    def finish(self) -> Round[CycleResult]:
+        """Wait for the steps. After a single cycle, raises the error of an invalid input."""
+        assert self._last is not None, "the first round runs immediately"
+        self._groups.finish()
+        while self._steps.uncollected:
+            self._steps.collect_first()
+        self._own.begin()
+        merge_runs(self._own, self._unmerged.values())
+        if not self._is_repeating:
+            raise_input_errors(self._own, self._last, self._input_errors)
+        return self._report(
+            CycleResult(
+                dispatch=DispatchResult(0, 0, self._last.dispatch.dispatched_to),
+                deliver=DeliverResult(0, 0, next_delivery_ms(self._own, self._last.deliver)),
+                rounds=0,
+            )
+        )
+
+    def combine(self, total: CycleResult, later: CycleResult) -> CycleResult:
+        return total.followed_by(later)
+
+    def group_successes(self) -> Mapping[str, int]:
+        return self._groups.successes()
+
+    def _report(self, result: CycleResult) -> Round[CycleResult]:
+        assert self._last is not None
+        maintained, self._maintained = self._maintained, None
+        consumed = self._groups.take_results() if self._has_groups else None
+        failure = step_failure(self._steps.backoff)
+        if self._last.materialize is not None and self._last.materialize.errors:
+            failure = closing_error(self._last.materialize)
+        for error in self._input_errors[:1]:
+            failure = StoreError(f"The last cycle skipped an invalid input. {error}", code=error.code)
+        return Round(replace(result, consumers=consumed, maintain=maintained), failure, is_reported=True)
+
+    def _start_upkeep(self) -> None:
+        """Start the maintenance or a compaction if either is due, and neither is running."""
+        context, steps = self._context, self._steps
+        if {_MAINTENANCE, _COMPACTION}.intersection(steps.uncollected):
+            return
+        snapshot = self._own.store.snapshot()
+        if (
+            self._maintains
+            and steps.can_start(_MAINTENANCE)
+            and upkeep.is_maintenance_due(snapshot, context.now_ms)
+        ):
+            step = partial(upkeep.maintain_and_record, context, "run_cycle")
+            steps.start(_MAINTENANCE, step, self._apply_maintenance)
+        elif steps.can_start(_COMPACTION) and (
+            self._unmerged or (self._maintains and upkeep.is_compaction_due(snapshot))
+        ):
+            unmerged = list(self._unmerged.values())
+            self._unmerged.clear()
+            steps.start(
+                _COMPACTION, partial(upkeep.compact if self._maintains else merge_runs, context, unmerged)
+            )
+
+    def _apply_maintenance(self, result: MaintainResult) -> None:
+        self._maintained = result

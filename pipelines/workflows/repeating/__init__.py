@@ -1,0 +1,1 @@
+"""Keep an operation running in one session, as `--every` and `commitlake.Runner` do."""

@@ -1,0 +1,142 @@
+"""Run the rounds of any repeating job: add up their results, report their failures and serve the metrics."""
+
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, fields, replace
+from typing import Any, Generic, TypeVar
+
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.monitoring.execution.history import record_run
+from commitlake.pipelines.monitoring.execution.result_line import result_line
+from commitlake.pipelines.monitoring.execution.run import BaseRun, system_time_ms
+from commitlake.pipelines.monitoring.metrics.server import LOOPBACK, serve_metrics
+from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, OperationResult
+from commitlake.pipelines.workflows.repeating.schedule import Schedule
+
+R = TypeVar("R", bound=OperationResult)
+
+# How often a lasting failure is recorded again. The alert CommitlakeJobFailing looks back one hour.
+RECORD_FAILURE_EVERY_MS = 600_000
+
+
+@dataclass(frozen=True)
+class Round(Generic[R]):
+    """The outcome of a round.
+
+    Attributes:
+        result: Its counts. None if it has none, which a first round must have.
+        failure: The error that a later round may recover from. A job raises any other.
+        is_reported: Whether the job has warned of the failure itself.
+    """
+
+    result: R | None
+    failure: StoreError | None = None
+    is_reported: bool = False
+
+
+class RepeatingJob(ABC, Generic[R]):
+    """The work of a job's rounds.
+
+    Attributes:
+        summed: The counts that are added up over the rounds. The result's other fields describe the last one.
+    """
+
+    summed: Sequence[str] = ()
+
+    @abstractmethod
+    def run_round(self) -> Round[R]: ...
+
+    def running(self) -> AbstractContextManager[None]:
+        """Provide what the rounds share, such as threads."""
+        return nullcontext()
+
+    def is_idle(self) -> bool:
+        """Return False while work of an earlier round continues on other threads."""
+        return True
+
+    def finish(self) -> Round[R] | None:
+        """Complete the work of earlier rounds, and return its outcome if there was any."""
+        return None
+
+    def combine(self, total: R, later: R) -> R:
+        """Add a round's result to that of the earlier ones."""
+        values: dict[str, Any] = {}
+        for field in fields(later):
+            before, value = getattr(total, field.name), getattr(later, field.name)
+            if value is None and field.metadata == OMIT_IF_NONE:
+                values[field.name] = before
+            elif field.name in self.summed and before is not None:
+                values[field.name] = before + value
+        return replace(later, **values)
+
+    def group_successes(self) -> Mapping[str, int]:
+        """Return when each of the job's consumer groups last succeeded, in epoch milliseconds."""
+        return {}
+
+
+def run_rounds(
+    run: BaseRun,
+    job: RepeatingJob[R],
+    schedule: Schedule,
+    metrics_port: int | None = None,
+    metrics_host: str = LOOPBACK,
+) -> tuple[R, Round[R]]:
+    """Run a job's rounds on a schedule, and return their combined result and the last round.
+
+    Failures and recoveries are recorded in `job_runs` meanwhile, so that they can alert while the job keeps running.
+    """
+    with (
+        schedule.stopping_on_sigterm(run),
+        serve_metrics(run, metrics_port, metrics_host, job=run.job) as round_ended,
+        job.running(),
+    ):
+        tally = _Tally(run, job, schedule, round_ended)
+        schedule.repeat(run, lambda: tally.add(job.run_round), job.is_idle)
+        tally.add(job.finish)
+    assert tally.total is not None, "the first round has a result"
+    return tally.total, tally.last
+
+
+class _Tally(Generic[R]):
+    """The outcome of the rounds so far."""
+
+    def __init__(
+        self, run: BaseRun, job: RepeatingJob[R], schedule: Schedule, round_ended: Callable[..., None]
+    ) -> None:
+        self._run, self._job, self._schedule, self._round_ended = run, job, schedule, round_ended
+        self.total: R | None = None
+        self.last: Round[R] = Round(None)
+        self._number = self._recorded_ms = 0
+
+    def add(self, run_round: Callable[[], Round[R] | None]) -> None:
+        started_ms, started = system_time_ms(), time.monotonic()
+        if (outcome := run_round()) is None:
+            return
+        previous, failure, self.last = self.last.failure, outcome.failure, outcome
+        self._number += 1
+        if (result := outcome.result) is not None:
+            self.total = result if self.total is None else self._job.combine(self.total, result)
+        self._round_ended(failure is None, self._job.group_successes())
+        is_repeating = self._schedule.every is not None
+        if is_repeating and failure is not None and not outcome.is_reported and str(failure) != str(previous):
+            self._run.warn(str(failure))
+        if (not is_repeating or self._schedule.lasting == 0) and self._run.wrote:
+            return  # recorded when the job ends
+        is_overdue = failure is not None and started_ms - self._recorded_ms >= RECORD_FAILURE_EVERY_MS
+        if is_overdue or (failure is None) != (previous is None):
+            self._record(outcome, started_ms, time.monotonic() - started)
+
+    def _record(self, outcome: Round[R], started_ms: int, seconds: float) -> None:
+        run, counts = self._run, {} if outcome.result is None else outcome.result.as_dict()
+        status, error = (
+            ("ok", {}) if outcome.failure is None else ("failed", {"error_code": outcome.failure.code})
+        )
+        record_run(
+            run,
+            started_ms,
+            result_line(run.job, status, run.store_uri, seconds, counts | error),
+            self._number,
+        )
+        self._recorded_ms = started_ms

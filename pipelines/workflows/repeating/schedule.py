@@ -1,0 +1,87 @@
+"""Start rounds at a fixed interval, until a time limit, a signal or another thread stops them."""
+
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from commitlake.pipelines.monitoring.execution.run import BaseRun
+
+# A signal handler must not take locks, so `stop` only sets a flag, which is polled.
+_POLL_SECONDS = 0.1
+
+
+class Schedule:
+    """The times of a job's rounds. Any thread may call `stop` and `wake`.
+
+    Attributes:
+        every: The interval in seconds. None for a single round.
+        lasting: No round starts after this many seconds. None for no limit.
+        is_stopped: Whether `stop` was called.
+    """
+
+    def __init__(self, every: float | None, lasting: float | None = None) -> None:
+        self.every, self.lasting, self.is_stopped = every, lasting, False
+        self._woken = threading.Event()
+
+    def stop(self) -> None:
+        """Start no further round."""
+        self.is_stopped = True
+
+    def wake(self) -> None:
+        """Start the next round as soon as the current one has ended."""
+        self._woken.set()
+
+    @contextmanager
+    def stopping_on_sigterm(self, run: BaseRun) -> Iterator[None]:
+        """Within the block, SIGTERM calls `stop` instead of ending the process. Only a repeating main thread is affected."""
+        if self.every is None or threading.current_thread() is not threading.main_thread():
+            yield
+            return
+        received = []
+
+        def stop(number: int, _: object) -> None:
+            received.append(number)
+            self.stop()
+
+        before = signal.signal(signal.SIGTERM, stop)
+        try:
+            yield
+        finally:
+            signal.signal(signal.SIGTERM, before)
+        if received:
+            run.info("stopped by SIGTERM")
+
+    def repeat(
+        self, run: BaseRun, step: Callable[[], None], is_idle: Callable[[], bool] = lambda: True
+    ) -> None:
+        """Call `step` immediately, and then at each interval. Rounds that are missed during a long step are skipped.
+
+        Ctrl-C stops the loop cleanly between steps, and interrupts a running step.
+
+        Args:
+            is_idle: Returns False while work of earlier steps continues on other threads, which Ctrl-C then interrupts.
+        """
+        began = time.monotonic()
+        while True:
+            self._woken.clear()
+            step()
+            if self.every is None:
+                return
+            since = time.monotonic() - began
+            due = since if self._woken.is_set() else since + self.every - since % self.every
+            if self.lasting is not None and due >= self.lasting:
+                return
+            try:
+                while not self.is_stopped and (left := began + due - time.monotonic()) > 0:
+                    if self._woken.wait(min(left, _POLL_SECONDS)):
+                        break
+            except BaseException as failure:
+                if not run.is_interruption(failure) or not is_idle():
+                    raise
+                run.forget_interruptions()
+                run.info("stopped by Ctrl-C")
+                self.stop()
+            if self.is_stopped:
+                return

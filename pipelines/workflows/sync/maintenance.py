@@ -1,0 +1,25 @@
+"""The step of `sync` that runs the daily maintenance."""
+
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.workflows import upkeep
+from commitlake.pipelines.workflows.sync.refreshes import Refresher
+
+
+@dataclass(frozen=True)
+class Maintained:
+    """The daily maintenance has run, after a dispatch and a refresh of the left-out tables at `released`."""
+
+    released: frozenset[str]
+    dispatched: upkeep.Dispatched
+    result: MaintainResult
+
+
+def maintain(context: JobContext, refresher: Refresher, left_out: Collection[str]) -> Maintained:
+    """Run the daily maintenance. `left_out` has the topics that are no longer synced."""
+    # Retention waits for these two, and for the idle tables that the round has refreshed.
+    released, dispatched = refresher.release_left_out(left_out), upkeep.dispatch(context)
+    return Maintained(released, dispatched, upkeep.maintain_and_record(context, "sync"))

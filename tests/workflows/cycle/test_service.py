@@ -1,0 +1,198 @@
+"""`run_cycle --consumers`: groups keep consuming while operators change the store."""
+
+from pathlib import Path
+
+import pytest
+
+from commitlake import PartialFailureError, Store
+from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
+from commitlake.pipelines.messaging.consume import lasting, pacing
+from commitlake.pipelines.messaging.consume.offsets import read_offsets
+from commitlake.pipelines.storage.store.leases import read_locks
+from commitlake.pipelines.workflows import backoff, upkeep
+from commitlake.pipelines.workflows.cycle import groups
+from tests.workflows.cycle.queue import Project, running
+from tests.workflows.sync.test_sync import spark_jobs
+
+
+@pytest.fixture
+def project(tmp_path):
+    return Project(tmp_path)
+
+
+@pytest.fixture
+def queue(spark, new_store, monkeypatch):
+    """A store whose consumers act only when the test changes something, however slow the machine is."""
+    monkeypatch.setattr(pacing, "COMMIT_SECONDS", 3600)
+    monkeypatch.setattr(lasting, "IDLE_TURN_SECONDS", 3600)
+    monkeypatch.setattr(groups, "TURN_SECONDS", 3600)
+    monkeypatch.setattr(backoff, "FIRST_PAUSE_SECONDS", 3600)
+    return Store(spark, new_store().uri)
+
+
+def put(queue, *bodies, topic="T", queue_id=0):
+    rows = [(topic, queue_id, body) for body in bodies]
+    queue.put_messages(queue.spark.createDataFrame(rows, "topic STRING, queue_id INT, body STRING"))
+
+
+def offset(queue, group):
+    return read_offsets(queue.snapshot(), group)["T", 0].next_offset
+
+
+def commits(queue):
+    return len(list(Path(queue.uri).glob("*/_delta_log/*.json")))
+
+
+@pytest.mark.parametrize(
+    ("options", "code", "key"),
+    [
+        ({"listener": "missing:listen"}, "USER_CODE_NOT_FOUND", "listener"),
+        ({"batch_size": 0}, "INVALID_OPTION", "batch_size"),
+        ({"from": "timestamp"}, "CONFLICTING_OPTIONS", "from"),
+        ({"read_from": "memory"}, "CONFLICTING_OPTIONS", "read_from"),
+        ({"filter": "a >", "filter_type": "SQL92"}, "INVALID_FILTER", "filter"),
+    ],
+)
+def test_invalid_group_is_refused_before_the_first_cycle(store, commitlake, project, options, code, key):
+    before = commits(store)
+    run = commitlake(
+        "run_cycle", "--store", store.uri, "--consumers", project.with_groups(good={}, bad=options).file
+    )
+    assert (run.exit_status, run.result["error_code"], commits(store)) == (2, code, before)
+    assert key in run.stderr.partition("group bad: ")[2]
+    assert f"--{key}" not in run.stderr
+
+
+@pytest.mark.slow
+def test_service_delivers_once_and_then_costs_nothing(spark, queue, project, monkeypatch):
+    with running(queue, project.with_groups(first={}, late={"from": "last"})) as service:
+        service.settle()  # before the topic exists
+        put(queue, "a")
+        service.settle()
+        put(queue, "b")
+        service.settle()
+        assert (project.calls("first"), project.calls("late")) == (["a", "b"], ["a", "b"])
+        assert (offset(queue, "first"), service.failure) == (1, None)
+
+        monkeypatch.setattr(pacing, "COMMIT_SECONDS", 0)
+        service.settle()
+        assert offset(queue, "first") == 2
+
+        before = spark_jobs(spark), commits(queue)
+        service.settle()
+        monkeypatch.setattr(lasting, "IDLE_TURN_SECONDS", 0)
+        service.job.run_round()
+        service.job._steps.collect_first()
+        assert (spark_jobs(spark), commits(queue)) == before
+        assert service.finish().consumers["late"].consumed == 2
+    assert read_locks(queue.snapshot(), "first") == {}
+
+
+@pytest.mark.slow
+def test_operators_changes_take_effect_while_offsets_are_deferred(queue, project):
+    put(queue, "a")
+    with running(queue, project.with_groups(g={"max_reconsume_times": 0})) as service:
+
+        def new_calls():
+            before = len(project.calls("g"))
+            service.settle()
+            return project.calls("g")[before:]
+
+        assert new_calls() == ["a"]
+        put(queue, "b", "c")
+        assert (new_calls(), offset(queue, "g")) == (["b", "c"], 1)
+        queue.reset_offsets(group="g", topic="T", to_offset=1)  # to the committed offset
+        assert new_calls() == ["b", "c"]
+
+        queue.update_topic("T", read_queues=8, write_queues=8)
+        put(queue, "fails in g", queue_id=7)
+        assert (new_calls(), offset(queue, "g")) == (["fails in g"], 3)
+        (project.directory / "fixed").touch()
+        queue.redrive("topic = '%DLQ%g'", group_only=True)
+        assert new_calls() == ["fails in g"]
+
+        queue.subscribe(group="g", topic="T", filter="paid")
+        put(queue, "untagged")
+        assert new_calls() == []
+        queue.unsubscribe(group="g", topic="T")
+        assert (new_calls(), service.failure.code) == ([], "CONSUMER_REMOVED")
+        result = service.finish().consumers["g"]
+    assert (result.consumed, result.dead_lettered, result.filtered) == (6, 1, 1)
+    assert not any(topic == "T" for topic, _ in read_offsets(queue.snapshot(), "g"))
+
+
+@pytest.mark.slow
+def test_second_copy_waits_and_then_takes_over(queue, project):
+    project.with_groups(shared={}, each={"model": "broadcasting", "client_id": "a"})
+    put(queue, "a")
+    with running(queue, project) as first, running(queue, project) as second:
+        first.settle()
+        put(queue, "b")
+        first.settle()
+        before = commits(queue)
+        for _ in range(3):  # the deferred offsets look like a backlog
+            second.job.run_round()
+            second.job._steps.collect_first()
+        assert commits(queue) == before
+        first.finish()
+        put(queue, "c")
+        second.settle()
+        assert second.finish().consumers["shared"].consumed == 1
+    assert project.calls("shared") == project.calls("each") == ["a", "b", "c"]
+
+
+@pytest.mark.slow
+def test_failing_group_is_paused_and_releases_its_queues(queue, project, capsys):
+    (project.directory / "break-bad").touch()
+    put(queue, "a")
+    with running(queue, project.with_groups(bad={}, good={})) as service:
+        service.settle()
+        put(queue, "b")
+        service.settle()
+        assert (project.calls("bad"), project.calls("good")) == (["a"], ["a", "b"])
+        assert (service.failure.code, read_locks(queue.snapshot(), "bad")) == ("LISTENER_RESULT_INVALID", {})
+        successes = service.job.group_successes()
+        assert successes["good"] > successes["bad"] == 0
+        service.finish()
+    assert capsys.readouterr().err.count("Group bad has failed") == 1
+    assert offset(queue, "good") == 2
+
+    # A single cycle serves the other groups too.
+    put(queue, "c")
+    with pytest.raises(PartialFailureError) as failure:
+        queue.run_cycle(consumers=project.file)
+    assert (failure.value.code, failure.value.result.consumers["good"].consumed) == (
+        "LISTENER_RESULT_INVALID",
+        1,
+    )
+    (project.directory / "break-bad").unlink()
+    assert queue.run_cycle(consumers=project.file).as_dict()["consumers"]["bad"]["consumed"] == 3
+
+
+@pytest.mark.slow
+def test_backlog_is_consumed_in_turns(queue, project, monkeypatch):
+    monkeypatch.setattr(groups, "TURN_SECONDS", 0)
+    monkeypatch.setattr(pacing, "FIRST_ENTRIES", 2)
+    put(queue, *"abcde")
+    with running(queue, project.with_groups(one={}, other={})) as service:
+        service.settle()
+        service.finish()
+    # The tests' session has a slot for one listener.
+    turns = [line.split('"')[1] for line in (project.directory / "calls").read_text().splitlines()]
+    assert turns == ["one", "one", "other", "other"] * 2 + ["one", "other"]
+    assert project.calls("one") == project.calls("other") == list("abcde")
+
+
+@pytest.mark.slow
+def test_maintenance_runs_once_when_it_is_due(harness, monkeypatch):
+    store, runs = harness(deleteWhen="04", timeZone="UTC"), []
+    at_four = 20_000 * 86_400_000 + 4 * 3_600_000
+    store.put(at_four - 1, {"topic": "T"})
+    monkeypatch.setattr(
+        upkeep, "maintain_as_scheduled", lambda _: runs.append(1) or MaintainResult(0, 0, 7, 0)
+    )
+    results = [
+        store.job("run_cycle", at_four + hours * 3_600_000, "--maintain").result for hours in (2, 3, 24)
+    ]
+    assert [each.get("maintain", {}).get("files_compacted") for each in results] == [7, None, 7]
+    assert len(runs) == 2
