@@ -49,14 +49,21 @@ class Installation:
     def package(self) -> Path:
         return self.root / "venv" / "lib" / f"python{self.engine.python}" / "site-packages" / "commitlake"
 
+    @property
+    def variables(self) -> dict[str, Path]:
+        return {"JAVA_HOME": find_java_home(self.engine.java), "XDG_CACHE_HOME": self.root / "cache"}
+
     def run(
         self, program: str, *arguments: object, cwd: Path | None = None, **variables: str
     ) -> list[dict[str, Any]]:
         """Run a program of the environment without activating it, and return the JSON lines it prints."""
         output = _run(
-            self.root / "venv" / "bin" / program, *arguments, cwd=cwd or self.project,
-            JAVA_HOME=find_java_home(self.engine.java), XDG_CACHE_HOME=self.root / "cache", **variables,
-        )  # fmt: skip
+            self.root / "venv" / "bin" / program,
+            *arguments,
+            cwd=cwd or self.project,
+            **self.variables,
+            **variables,
+        )
         return [json.loads(line) for line in output.splitlines() if line.startswith("{")]
 
 
@@ -115,11 +122,14 @@ def _install(engine: Engine, root: Path, requirement: str, **variables: Path) ->
     return Installation(engine, root)
 
 
-def _run(*command: object, cwd: Path, **variables: Path | str) -> str:
+def users_environment() -> dict[str, str]:
     of_checkout = ("PYTHON", "PYSPARK", "SPARK", "VIRTUAL_ENV", "COMMITLAKE_SPARK_CONF", "COMMITLAKE_JARS")
-    env = {name: value for name, value in os.environ.items() if not name.startswith(of_checkout)}
+    return {name: value for name, value in os.environ.items() if not name.startswith(of_checkout)}
+
+
+def _run(*command: object, cwd: Path, **variables: Path | str) -> str:
     process = subprocess.run(
-        list(map(str, command)), cwd=cwd, env=env | variables, capture_output=True, text=True
+        list(map(str, command)), cwd=cwd, env=users_environment() | variables, capture_output=True, text=True
     )
     assert process.returncode == 0, f"{process.stdout[-5000:]}\n{process.stderr[-8000:]}"
     return process.stdout

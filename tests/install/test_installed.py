@@ -10,7 +10,8 @@ import pytest
 
 from tests.conftest import PROJECT
 from tests.engine.runtime.test_legacy_imports import CHECK_IMPORTS
-from tests.install.conftest import Installation
+from tests.engine.runtime.test_spark_submit import follow_the_page
+from tests.install.conftest import Installation, users_environment
 
 pytestmark = pytest.mark.install
 
@@ -134,6 +135,9 @@ class TestNewest(EveryEngine):
         assert result["class_archive"] == str(directory / "classes.jsa")
         checks = {line.get("name"): line for line in newest.run("commitlake", "doctor", "--output", "json")}
         assert checks["class archive"]["found"] == f"Java uses {result['class_archive']}"
+
+    def test_plain_spark_submit_follows_the_page(self, newest: Installation, tmp_path: Path) -> None:
+        follow_the_page(newest.root / "venv", tmp_path, users_environment() | newest.variables)
 
     def test_wheel_has_log_store_and_type_marker(self, newest: Installation) -> None:
         assert (newest.package / "py.typed").exists()

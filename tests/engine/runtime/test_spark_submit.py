@@ -1,0 +1,56 @@
+"""The documented commands for plain spark-submit and spark-sql work. tests/install runs them from a wheel."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from tests.paths import PROJECT
+from tests.transcripts import STEP, assert_printed
+
+
+def follow_the_page(venv, directory, environment):
+    page = (PROJECT / "docs" / "clusters.md").read_text(encoding="utf-8")
+    (job, by_job), (files, _), (service, by_service), (query, by_query) = STEP.findall(
+        page.partition("## Plain spark-submit")[2]
+    )
+    environment = environment | {"PATH": f"{venv / 'bin'}:{environment['PATH']}"}
+
+    def run(script, stop_at=None):
+        """Return the script's output. Its last command gets SIGTERM when it prints the line `stop_at`."""
+        with subprocess.Popen(
+            ["bash", "-ec", script], cwd=directory, env=environment, start_new_session=True,
+            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+        ) as process:  # fmt: skip
+            try:
+                lines = []
+                for line in process.stdout:
+                    lines.append(line.rstrip("\n"))
+                    if line == stop_at:
+                        process.terminate()
+                assert process.wait() == 0, "\n".join(lines)
+            finally:
+                with suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+        return lines
+
+    lines = run(f"{job}{files}exec {service}", stop_at=by_service)
+    assert_printed(by_job + by_service, lines)
+    result = json.loads([line for line in lines if line.startswith('{"job"')][-1])
+    assert (result["job"], result["status"], result["consumers"]["shipping"]["consumed"]) == (
+        "run_cycle",
+        "ok",
+        1,
+    )
+    assert_printed(by_query, run(query))
+
+
+@pytest.mark.slow
+def test_page_works_with_a_checkout(tmp_path):
+    environment = {name: value for name, value in os.environ.items() if name != "COMMITLAKE_SPARK_CONF"}
+    follow_the_page(Path(sys.prefix), tmp_path, environment)
