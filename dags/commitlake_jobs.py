@@ -79,6 +79,8 @@ EVERY_DAG: dict[str, Any] = {
         "retry_delay": timedelta(seconds=30),
         "retry_exponential_backoff": DOUBLING_BACKOFF,
         "max_retry_delay": timedelta(minutes=10),
+        # Runs are sequential, so a hung task would block all later ones. This leaves time for a large import or rebuild.
+        "execution_timeout": timedelta(hours=12),
     },
 }
 
@@ -100,6 +102,24 @@ def unless_more(options: Sequence[str], expression: str) -> str:
     return f"{{% set more %}}{given('more')}{{% endset %}}{{{{ '' if {has_option} else ({expression}) }}}}"
 
 
+# What the DAGs `cycle` and `tick` have in common.
+CYCLE_PARAMS = {
+    "consumers": text("A TOML file with a table [groups.NAME] per consumer group."),
+    "inbox": text("The directory to which producers write their messages."),
+    "checker": text("MODULE:NAME of the function that resolves open transactions."),
+    "producer_group": text("Check only this producer group's transactions. Default: all groups."),
+    "outcomes": text("A file with unique_key and state columns, used instead of a checker."),
+}
+CYCLE_OPTIONS = {
+    "--consumers": given("consumers"),
+    "--inbox": given("inbox"),
+    "--checker": given("checker"),
+    "--outcomes": given("outcomes"),
+    "--producer-group": given("producer_group"),
+}
+
+# The store that the scheduled runs of `dispatch` cover.
+DEFAULT_STORE = "{{ var.json.get('commitlake', {}).get('store', '') }}"
 # Renders as a JSON list of the profiles that the Variable allows in addition to the bundled ones.
 PROFILES = (
     "{% set known = var.json.get('commitlake', {}) %}"
@@ -117,7 +137,7 @@ class Job(SparkSubmitOperator):
         only_with: A template. The task is skipped if it renders empty.
         rocketmq_connection: A template for the id of the connection that has a RocketMQ cluster's keys.
         mysql_connection: The same for a MySQL account.
-        outlets: LOG_GREW or QUEUES_GREW, which receive an event if the result shows new rows.
+        outlets: LOG_GREW or QUEUES_GREW, which receive an event if the job or an earlier try may have added rows.
     """
 
     template_fields = (
@@ -130,6 +150,7 @@ class Job(SparkSubmitOperator):
         "rocketmq_connection",
         "mysql_connection",
         "profiles",
+        "default_store",
         "_conn_id",
     )
     ui_color = "#e5f0ea"
@@ -168,6 +189,7 @@ class Job(SparkSubmitOperator):
         self.rocketmq_connection = rocketmq_connection
         self.mysql_connection = mysql_connection
         self.profiles = PROFILES
+        self.default_store = DEFAULT_STORE
 
     def execute(self, context: Any) -> dict[str, Any]:
         if not self.only_with:
@@ -227,7 +249,11 @@ class Job(SparkSubmitOperator):
         steps = [result, *(counts for counts in result.values() if isinstance(counts, dict))]
         for alias in self.outlets:
             asset, counts = ASSET_TRIGGERS[alias.name]
-            if any(step.get(count) for step in steps for count in counts):
+            # A failed task emits no event, although it may have committed, and its repetition then finds nothing to do.
+            is_retry = context["ti"].try_number > 1
+            # Only events lead `dispatch` to another store, so each run also announces the appends of failed earlier runs.
+            needs_event = asset is LOG and self.store != self.default_store
+            if is_retry or needs_event or any(step.get(count) for step in steps for count in counts):
                 context["outlet_events"][alias].add(asset, extra=target)
 
 

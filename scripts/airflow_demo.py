@@ -65,17 +65,19 @@ def extract_sample_broker() -> None:
 def tour(api: httpx.Client) -> bool:
     """Trigger the DAGs and show their results; returns whether all runs succeeded."""
     tracker = RunTracker(api)
-    say("\n# Import a broker's directory. The append triggers dispatch.")
+    say("\n# Import a broker's directory, which creates the store.")
     tracker.trigger("ingest", {"import_from": f"{DEMO}/broker/store"})
-    tracker.next_run("dispatch")
-    say("\n# Ingest a message file, which triggers dispatch again.")
+    say("\n# Enable dispatch. Its scheduled run catches up.")
+    unpause(api, "dispatch")
+    tracker.next_run("dispatch", "scheduled")
+    say("\n# Ingest a message file. The append triggers dispatch.")
     tracker.trigger("ingest", {"input": f"{SAMPLE}/messages.jsonl"})
-    tracker.next_run("dispatch")
+    tracker.next_run("dispatch", "asset_triggered")
     say("\n# Wait for the next scheduled deliver run, which appends due messages and triggers dispatch.")
     unpause(api, "deliver")
-    tracker.next_run("deliver")
+    tracker.next_run("deliver", "scheduled")
     pause(api, "deliver")
-    tracker.next_run("dispatch")
+    tracker.next_run("dispatch", "asset_triggered")
     say("\n# Validate the store and write the report.")
     tracker.trigger("quality", {"out": f"{DEMO}/report.html"})
     say(f"\nThe store is in {STORE}, and the report in {DEMO}/report.html.")
@@ -142,7 +144,7 @@ def signed_in(url: str, services: list[subprocess.Popen[bytes]], log: Path) -> h
     wait("the DAGs", lambda: all(api.get(f"/api/v2/dags/{dag}").is_success for dag in DAGS))
     for dag in DAGS:
         pause(api, dag)
-    for dag in ("ingest", "dispatch", "quality"):
+    for dag in ("ingest", "quality"):
         unpause(api, dag)
     say(f"Airflow is up: {url}, user admin, password {password}")
     return api
@@ -181,12 +183,12 @@ class RunTracker:
         asked = self.api.post(f"/api/v2/dags/{dag}/dagRuns", json={"logical_date": None, "conf": params})
         self._show(dag, asked.raise_for_status().json()["dag_run_id"])
 
-    def next_run(self, dag: str) -> None:
-        """Wait for the first run not seen yet, and show it."""
+    def next_run(self, dag: str, run_type: str) -> None:
+        """Wait for the first run of that type not seen yet, and show it."""
 
         def new() -> list[str]:
             known = self.earlier | self.runs.keys()
-            return [run for run in self._runs(dag) if (dag, run) not in known]
+            return [run for run in self._runs(dag) if run.startswith(run_type) and (dag, run) not in known]
 
         self._show(dag, wait(f"a run of {dag}", new)[0])
 

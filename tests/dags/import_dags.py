@@ -4,8 +4,10 @@ import copy
 import json
 import runpy
 import sys
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import MagicMock, patch
 
 import airflow
 from airflow.sdk.api.datamodels._generated import DagRunType
@@ -24,16 +26,41 @@ for dag in dags.values():
     serializer.to_dict(dag)
 
 
-def arguments(job, run_type=DagRunType.SCHEDULED, variable=None, **params):
-    task = copy.copy(dags[job].get_task(job))
-    task.render_template_fields(
-        {
-            "params": {"store": "s", "to": "", "topic": "", "deletion_vectors": "", **params},
-            "var": SimpleNamespace(json={"commitlake": variable or {}}),
-            "dag_run": SimpleNamespace(run_type=run_type),
-        }
+NOW = datetime(2026, 11, 21, tzinfo=UTC)
+
+
+def rendered(dag_id, run_type=DagRunType.SCHEDULED, variable=None, late_seconds=0, **params):
+    task = copy.copy(dags[dag_id].roots[0])
+    clock = {"datetime": SimpleNamespace(now=lambda _: NOW)}
+    with patch.dict(dags["tick"].user_defined_macros["run_seconds"].__globals__, clock):
+        task.render_template_fields(
+            {
+                "params": {"store": "s", "to": "", "topic": "", "deletion_vectors": "", **params},
+                "var": SimpleNamespace(json={"commitlake": variable or {}}),
+                "dag_run": SimpleNamespace(
+                    run_type=run_type, run_after=NOW - timedelta(seconds=late_seconds)
+                ),
+            }
+        )
+    return task
+
+
+def arguments(*given, **named):
+    return rendered(*given, **named).arguments()
+
+
+def events(dag_id, result, try_number=1, default_store="s"):
+    """Return the assets that get an event after a job on the store `s`."""
+    outlets = MagicMock()
+    context = {"ti": SimpleNamespace(try_number=try_number), "outlet_events": outlets}
+    rendered(dag_id, variable={"store": default_store})._emit_events(context, result, {})
+    return [call.args[0].name for call in outlets["any alias"].add.call_args_list]
+
+
+def dispatched(run_type, default_store):
+    return (
+        dags["dispatch"].get_task("stores").python_callable(default_store, SimpleNamespace(run_type=run_type))
     )
-    return task.arguments()
 
 
 maintain = {each.value: arguments("maintain", each) for each in (DagRunType.SCHEDULED, DagRunType.MANUAL)}
@@ -44,4 +71,32 @@ rounds = [
     arguments("materialize", more="--to t --unregister"),
 ]
 found = {"maintain": maintain, "rounds": [" ".join(each[2:]) for each in rounds]}
+service = {"consumers": "c.toml", "inbox": "in"}
+cycles = {
+    "cycle": arguments("cycle", variable=service | {"producer_group": "p"}),
+    "service": arguments("tick", variable=service),
+    "own interval": arguments("tick", variable=service | {"every": 3}),
+    "no consumers": arguments("tick"),
+    "retried": arguments("tick", late_seconds=400),
+    "overdue": arguments("tick", late_seconds=700),
+    "short": arguments("tick", lasting="30"),
+    "long": arguments("tick", lasting="1500"),
+    "long and manual": arguments("tick", DagRunType.MANUAL, lasting="1500"),
+    "invalid": arguments("tick", lasting="10m"),
+    "metrics": arguments("tick", more="--metrics-port 9464"),
+}
+found["cycles"] = {name: " ".join(each[2:]) for name, each in cycles.items()}
+found["events"] = {
+    "appended": events("deliver", {"delivered": 1}),
+    "idle": events("deliver", {"delivered": 0}),
+    "retried": events("consume", {"sent_back": 0}, try_number=2),
+    "retried dispatch": events("tick", {"dispatch": {"queue_entries": 0}}, try_number=2),
+    "other store": events("deliver", {"delivered": 0}, default_store="other"),
+    "dispatch of other store": events("tick", {"dispatch": {"queue_entries": 0}}, default_store="other"),
+}
+found["dispatched"] = [
+    dispatched(DagRunType.SCHEDULED, "s"),
+    dispatched(DagRunType.SCHEDULED, ""),
+    dispatched(DagRunType.MANUAL, ""),
+]
 print(json.dumps({"version": airflow.__version__, "dags": sorted(dags), **found}))

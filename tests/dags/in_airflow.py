@@ -43,6 +43,7 @@ def look_at(dag: Any) -> dict[str, Any]:
                 "type": task.task_type,
                 "pool": task.pool,
                 "retries": task.retries,
+                "timeout": task.execution_timeout and task.execution_timeout.total_seconds(),
                 "trigger_rule": task.trigger_rule.value,
                 "outlets": sorted(outlet.name for outlet in task.outlets),
                 "after": sorted(task.upstream_task_ids),

@@ -103,11 +103,12 @@ def test_all_dags_load_without_spark(found: dict[str, Any]) -> None:
     schedules = {dag_id: (dag["schedule"], dag["assets"]) for dag_id, dag in found["dags"].items()}
     assert schedules == {
         "ingest": ("NullTimetable", []),
-        "dispatch": ("AssetTriggeredTimetable", ["commitlake-log"]),
+        "dispatch": ("AssetOrTimeSchedule", ["commitlake-log"]),
         "deliver": ("* * * * *", []),
         "transactions": ("*/5 * * * *", []),
         "consume": ("NullTimetable", []),
         "replicate": ("* * * * *", []),
+        "cycle": ("* * * * *", []),
         "tick": ("*/10 * * * *", []),
         "maintain": ("0 * * * *", []),
         "materialize": ("*/5 * * * *", []),
@@ -125,7 +126,8 @@ def test_every_dag_has_params_and_a_runbook(
 ) -> None:
     for dag_id, dag in found["dags"].items():
         assert {"store", "profile", "connection", "more"} <= set(dag["params"]), dag_id
-        assert (dag["max_active_runs"], dag["catchup"]) == (1, False), dag_id
+        assert (dag["max_active_runs"], dag["catchup"]) == (2 if dag_id == "tick" else 1, False), dag_id
+        assert all(task["timeout"] for task in dag["tasks"].values()), dag_id
         doc = " ".join(dag["doc"].split()).lower()
         assert all(words in doc for words in ("late", "failed", "safe to retry")), dag_id
         jobs = [task for task in dag["tasks"].values() if task["type"] == "Job"]
@@ -149,6 +151,7 @@ def test_dags_are_linked_by_assets(found: dict[str, Any]) -> None:
         ("transactions", "end_transactions"): grew,
         ("transactions", "check_transactions"): grew,
         ("consume", "consume"): grew,
+        ("cycle", "run_cycle"): ["commitlake-queues-grew"],
         ("tick", "run_cycle"): ["commitlake-queues-grew"],
         ("maintain", "maintain"): grew,
         ("mirror", "import_store"): ["commitlake-queues-grew"],
@@ -160,6 +163,7 @@ def test_dags_are_linked_by_assets(found: dict[str, Any]) -> None:
     quality = found["dags"]["quality"]["tasks"]
     assert quality["report"] == {
         "type": "Job", "pool": "commitlake", "retries": 2, "trigger_rule": "all_done", "outlets": [], "after": ["validate"],
+        "timeout": 12 * 3600,
     }  # fmt: skip
     assert quality["all_promises_hold"]["after"] == ["report", "validate"]
 
@@ -217,7 +221,9 @@ def test_jobs_that_the_demo_does_not_run(
     assert (read["consumed"], read["sent_back"]) == (1, 1)
     assert consume["told"] == [["commitlake-log", where]]
     assert maintain["results"]["maintain"]["files_compacted"] > 0
-    assert maintain["told"] == [], "nothing was appended, so nothing is there to dispatch"
+    assert maintain["told"] == [["commitlake-log", where]], (
+        "no scheduled dispatch covers a store of the params"
+    )
     assert (without_store["state"], without_store["told"]) == ("failed", [])
     assert "no store; set the param `store`" in said
 

@@ -28,4 +28,4 @@ def test_airflow_demo_runs(tmp_path: Path) -> None:
         "ingest", "dispatch", "ingest", "dispatch", "deliver", "dispatch", "quality",
     ], shown  # fmt: skip
     assert "'appended': 3" in shown
-    assert (PROJECT / "demo" / "airflow" / "report.html").stat().st_size > 10_000
+    assert (PROJECT / "build" / "airflow-demo" / "report.html").stat().st_size > 10_000

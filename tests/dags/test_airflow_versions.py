@@ -28,8 +28,8 @@ def test_installed_dags_load(environment: str, tmp_path: Path) -> None:
     found = json.loads(run.stdout.splitlines()[-1])
     assert (found["version"] == "3.0.0") == (environment == "oldest")
     assert found["dags"] == [
-        "archive", "consume", "deliver", "dispatch", "ingest", "maintain", "materialize", "mirror", "my_group",
-        "publish", "quality", "replicate", "sync", "tick", "transactions",
+        "archive", "consume", "cycle", "deliver", "dispatch", "ingest", "maintain", "materialize", "mirror",
+        "my_group", "publish", "quality", "replicate", "sync", "tick", "transactions",
     ]  # fmt: skip
     assert found["maintain"] == {"scheduled": ["--store", "s", "--scheduled"], "manual": ["--store", "s"]}
     assert found["rounds"] == [
@@ -38,6 +38,28 @@ def test_installed_dags_load(environment: str, tmp_path: Path) -> None:
         "--every 300 --for 0 --debug",
         "--to t --unregister",
     ]
+    assert found["cycles"] == {
+        "cycle": "--consumers c.toml --inbox in --producer-group p",
+        "service": "--every 1 --for 660 --consumers c.toml --inbox in",
+        "own interval": "--every 3 --for 660 --consumers c.toml --inbox in",
+        "no consumers": "--every 5 --for 660",
+        "retried": "--every 5 --for 260",
+        "overdue": "--every 5 --for 0",
+        "short": "--every 5 --for 30",
+        "long": "--every 5 --for 660",
+        "long and manual": "--every 5 --for 1500",
+        "invalid": "--every 5 --for 10m",
+        "metrics": "--every 5 --for 585 --metrics-port 9464",
+    }
+    assert found["events"] == {
+        "appended": ["commitlake-log"],
+        "idle": [],
+        "retried": ["commitlake-log"],
+        "retried dispatch": ["commitlake-queues"],
+        "other store": ["commitlake-log"],
+        "dispatch of other store": [],  # or a consumer's DAG and dispatch would trigger each other forever
+    }
+    assert found["dispatched"] == [[{}], [], [{}]]
 
 
 # Reports its environment as the job's result, and connects to nothing.

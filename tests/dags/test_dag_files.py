@@ -29,8 +29,20 @@ def jobs_of(file: Path) -> Iterator[tuple[str, list[str]]]:
     for call in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
         if isinstance(call, ast.Call) and ast.unparse(call.func) in ("Job", "Job.partial"):
             given = {keyword.arg: keyword.value for keyword in call.keywords}
-            names = [name for kind in ("options", "flags") if kind in given for name in given[kind].keys]
-            yield ast.literal_eval(given["job"]), [ast.literal_eval(name) for name in names]
+            names = [name for kind in ("options", "flags") if kind in given for name in keys_of(given[kind])]
+            yield ast.literal_eval(given["job"]), names
+
+
+def keys_of(node):
+    """The keys of a dictionary, which may be or include a constant of commitlake_jobs.py."""
+    if isinstance(node, ast.Name):
+        shared = ast.parse((DAGS / "commitlake_jobs.py").read_text(encoding="utf-8")).body
+        constants = {
+            ast.unparse(each.targets[0]): each.value for each in shared if isinstance(each, ast.Assign)
+        }
+        return keys_of(constants[node.id])
+    pairs = zip(node.keys, node.values, strict=True)
+    return [name for key, value in pairs for name in (keys_of(value) if key is None else [key.value])]
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.name)
