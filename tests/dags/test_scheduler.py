@@ -2,13 +2,13 @@
 
 import json
 import os
-import signal
 import socket
 import sqlite3
 import subprocess
 import time
 from contextlib import ExitStack, closing, suppress
 
+import psutil
 import pytest
 
 from commitlake import Store
@@ -43,12 +43,12 @@ def environment(home, store_uri, port):
 
 
 def stop(service):
-    """Stop a service. The scheduler ends its tasks, which have their own process groups."""
-    service.terminate()
-    with suppress(subprocess.TimeoutExpired):
-        service.wait(60)
-    with suppress(ProcessLookupError):
-        os.killpg(service.pid, signal.SIGKILL)
+    """Kill a service with its tasks, which have their own process groups. After SIGTERM, it would wait for them."""
+    with suppress(psutil.NoSuchProcess):
+        process = psutil.Process(service.pid)
+        for each in (process, *process.children(recursive=True)):
+            with suppress(psutil.NoSuchProcess):
+                each.kill()
     service.wait()
 
 
