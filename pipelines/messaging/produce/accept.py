@@ -62,9 +62,7 @@ def _without_clock(source: MessageInput, rules: AcceptRules) -> Hashable:
     return source.columns, source.given_format, source.is_kafka, source.is_staged, repr(lasting)
 
 
-@per_application_by(
-    lambda source, rules: (_without_clock(source, rules), may_divert(source) and rules.now_ms)
-)
+@per_application_by(_without_clock)
 def _reason(source: MessageInput, rules: AcceptRules) -> Column:
     return F.coalesce(*violations_of(source, rules, _properties_bytes(source)))
 
@@ -177,6 +175,7 @@ def _makes_key(source: MessageInput) -> Column:
     return makes
 
 
+@per_application_by(lambda source: source.columns)
 def _transaction_key(source: MessageInput) -> Column:
     """Return the producer's own unique key, which is also a transactional message's transaction id; null if none."""
     keys = []

@@ -10,6 +10,7 @@ from functools import reduce
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.jvm import per_application_by
 from commitlake.pipelines.messaging.delay.level_lists import (
     levels_of,
     list_until,
@@ -103,6 +104,7 @@ def with_diversion(
 
     Returns:
         The rows, with superseded properties removed from `stored_properties` and these columns added:
+        - `now_ms`: The time of the put.
         - `parked_topic`, `parked_queue`: Where the message waits. The topic is null for an ordinary message.
         - `due_at_ms`, `due_after_ms`: The due time, either in epoch milliseconds or relative to the append.
         - `diverting_pairs`: The serialized properties to add, except REAL_QID and __transactionId__.
@@ -111,7 +113,23 @@ def with_diversion(
         - `level_list`: The delay levels to wait through in turn, from `deliver_through` or `deliver_at_time`.
         - `list_seconds`: The seconds until `deliver_at_time`.
     """
-    sent_ms = F.lit(now_ms).cast("long")
+    rows = rows.withColumn("now_ms", F.lit(now_ms).cast("long"))
+    return reduce(
+        lambda frame, columns: frame.withColumns(columns),
+        _diversion_steps(source, settings, has_begun, from_birth),
+        rows,
+    )
+
+
+@per_application_by(lambda source, settings, *flags: (source.columns, repr(settings), flags))
+def _diversion_steps(
+    source: MessageInput, settings: Settings, has_begun: bool, from_birth: bool
+) -> list[dict[str, Column]]:
+    """Build the columns of `with_diversion`, in steps that refer to earlier ones.
+
+    The clock is a column, so that a job that keeps running builds them once.
+    """
+    sent_ms = now_ms = F.col("now_ms")
     from_birth = from_birth and "born_timestamp" in source.columns
     if from_birth:
         # A sender's clock may be ahead, but no message is sent after its put.
@@ -119,20 +137,17 @@ def with_diversion(
     requested = _ScheduleRequest(source, settings, sent_ms)
     levels = settings.delay_levels_ms
     topic = F.col("topic")
-    listed = rows.withColumns(
-        {"list_seconds": requested.list_seconds, "level_list": requested.level_list}
-    ).withColumns(
-        {"requested_level": requested.level, "requested_time": requested.time, "is_half": requested.is_half}
-    )
+    steps = [
+        {"list_seconds": requested.list_seconds, "level_list": requested.level_list},
+        {"requested_level": requested.level, "requested_time": requested.time, "is_half": requested.is_half},
+    ]
     if "deliver_window" in source.columns:
-        listed = _with_window(listed, settings, now_ms, sent_ms)
+        steps += _window_steps(settings, now_ms, sent_ms)
     by_key = cancels_by_key(source)
     if "cancel_unique_key" in source.columns:
         # Other records carry out a request by key. Its own goes to a past slot, where it cannot hit a later message.
-        past_ms = F.lit(now_ms - settings["timerPrecisionMs"])
-        listed = listed.withColumn(
-            "requested_time", F.when(by_key, past_ms).otherwise(F.col("requested_time"))
-        )
+        past_ms = now_ms - settings["timerPrecisionMs"]
+        steps.append({"requested_time": F.when(by_key, past_ms).otherwise(F.col("requested_time"))})
     is_delayed = ~F.col("is_half") & (F.coalesce("requested_level", F.lit(0)) > 0)
     is_later = F.coalesce(F.col("requested_time") > now_ms, F.lit(False)) | by_key
     if has_begun:
@@ -165,15 +180,13 @@ def with_diversion(
             .when(pairs != "", _closed(stored))
             .otherwise(stored)
         )
-    born = (
-        F.coalesce("born_timestamp", F.lit(now_ms)) if "born_timestamp" in source.columns else F.lit(now_ms)
-    )
+    born = F.coalesce("born_timestamp", now_ms) if "born_timestamp" in source.columns else now_ms
     half_due = half_due_ms(born, immunity_seconds(stored), settings["transactionTimeOut"])
     due_at_ms = F.when(F.col("is_half"), half_due).when(
         is_timed, out_ms + F.lit(settings["timerPrecisionMs"])
     )
     level_ms = level_delay_ms(F.col("requested_level"), levels)
-    return listed.withColumns(
+    steps.append(
         {
             "parked_topic": F.when(F.col("is_half"), HALF_TOPIC)
             .when(is_delayed, SCHEDULE_TOPIC)
@@ -185,9 +198,10 @@ def with_diversion(
             "stored_properties": cleaned,
         }
     )
+    return steps
 
 
-def _with_window(rows: DataFrame, settings: Settings, now_ms: int, sent_ms: Column) -> DataFrame:
+def _window_steps(settings: Settings, now_ms: Column, sent_ms: Column) -> list[dict[str, Column]]:
     """Postpone each message that would be due outside its daily `deliver_window` until the window next opens."""
     level, time, precision_ms = (
         F.col("requested_level"),
@@ -202,22 +216,14 @@ def _with_window(rows: DataFrame, settings: Settings, now_ms: int, sent_ms: Colu
     # Null beyond the calendar, where time zone conversion would overflow. Validation rejects such a row.
     after_timer = F.when(time <= LAST_MS, timer_out_ms(time, precision_ms) + precision_ms)
     due_ms = (
-        F.when(level > 0, F.greatest(after_levels, F.lit(now_ms)))
-        .when(time > now_ms, after_timer)
-        .otherwise(now_ms)
+        F.when(level > 0, F.greatest(after_levels, now_ms)).when(time > now_ms, after_timer).otherwise(now_ms)
     )
     opening = F.col("opening_ms")
-    return (
-        rows.withColumn("scheduled_ms", due_ms)
-        .withColumn(
-            "opening_ms",
-            next_opening_ms(F.col("deliver_window"), F.col("scheduled_ms"), settings["timeZone"]),
-        )
-        .withColumns(
-            {"requested_level": F.when(opening.isNull(), level), "requested_time": F.coalesce(opening, time)}
-        )
-        .drop("scheduled_ms", "opening_ms")
-    )
+    return [
+        {"scheduled_ms": due_ms},
+        {"opening_ms": next_opening_ms(F.col("deliver_window"), F.col("scheduled_ms"), settings["timeZone"])},
+        {"requested_level": F.when(opening.isNull(), level), "requested_time": F.coalesce(opening, time)},
+    ]
 
 
 def _closed(properties: Column) -> Column:

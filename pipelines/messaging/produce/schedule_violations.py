@@ -24,7 +24,7 @@ TIMER_REQUESTS = ("TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS")
 
 
 def diversion_violations(
-    source: MessageInput, settings: Settings, now_ms: int, has_begun: bool = False, is_whole: bool = False
+    source: MessageInput, settings: Settings, has_begun: bool = False, is_whole: bool = False
 ) -> list[Column]:
     """Validate the scheduling and transaction columns. Each returned column holds an error text, or null if valid.
 
@@ -48,8 +48,8 @@ def diversion_violations(
         )
     if has("deliver_at_time"):
         violations += _time_of_day_violations(settings, is_whole)
-    violations += _timer_violations(source, settings, now_ms, has_begun)
-    violations += _due_time_violations(source, now_ms)
+    violations += _timer_violations(source, settings, has_begun)
+    violations += _due_time_violations(source)
     if has("transaction"):
         text = F.col("transaction").cast("string")
         violations.append(
@@ -110,7 +110,7 @@ def _time_of_day_violations(settings: Settings, is_whole: bool) -> list[Column]:
     ]
 
 
-def _timer_violations(source: MessageInput, settings: Settings, now_ms: int, has_begun: bool) -> list[Column]:
+def _timer_violations(source: MessageInput, settings: Settings, has_begun: bool) -> list[Column]:
     """Validate messages that have a delivery time: numeric properties, timely cancellation and maximum delay."""
     violations = []
     if "properties_raw" in source.columns:
@@ -123,16 +123,17 @@ def _timer_violations(source: MessageInput, settings: Settings, now_ms: int, has
                     F.format_string(f"property {name} is %s; expected a whole number", quoted(value)),
                 )
             )
-    time, now = F.col("requested_time"), F.lit(now_ms)
+    time, now = F.col("requested_time"), F.col("now_ms")
     is_timed = ~F.col("is_half") & (F.coalesce("requested_level", F.lit(0)) <= 0) & time.isNotNull()
     if not has_begun:
         violations.append(
             F.when(
                 is_timed & cancelled_name(source).isNotNull() & ~cancels_by_key(source) & (time <= now),
                 F.format_string(
-                    f"cannot cancel a message scheduled for %d at {now_ms}; that message is due already. "
+                    "cannot cancel a message scheduled for %d at %d; that message is due already. "
                     "If it is still undelivered, give only topic and cancel_unique_key",
                     time,
+                    now,
                 ),
             )
         )
@@ -142,8 +143,9 @@ def _timer_violations(source: MessageInput, settings: Settings, now_ms: int, has
             F.when(
                 is_timed & (time - now > horizon),
                 F.format_string(
-                    f"delivery time is %d, more than {horizon} ms (timerMaxDelaySec) after now ({now_ms})",
+                    f"delivery time is %d, more than {horizon} ms (timerMaxDelaySec) after now (%d)",
                     time,
+                    now,
                 ),
             )
         )
@@ -158,18 +160,18 @@ def time_range_violation(name: str) -> Column:
     )
 
 
-def _due_time_violations(source: MessageInput, now_ms: int) -> list[Column]:
+def _due_time_violations(source: MessageInput) -> list[Column]:
     """Check that due times fall in the years 1970 to 9999. RocketMQ would store a later message and never deliver it."""
     violations = []
     if "deliver_at_ms" in source.columns:
         violations.append(time_range_violation("deliver_at_ms"))
     if "delay_ms" in source.columns:
-        delay = F.col("delay_ms")
+        delay, now = F.col("delay_ms"), F.col("now_ms")
         violations.append(
             F.when(
-                ~delay.between(FIRST_MS - now_ms, LAST_MS - now_ms),
+                ~delay.between(FIRST_MS - now, LAST_MS - now),
                 F.format_string(
-                    f"delay_ms is %d, which from now ({now_ms}) ends outside the years 1970 to 9999", delay
+                    "delay_ms is %d, which from now (%d) ends outside the years 1970 to 9999", delay, now
                 ),
             )
         )

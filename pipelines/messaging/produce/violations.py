@@ -130,9 +130,7 @@ def violations_of(source: MessageInput, rules: AcceptRules, properties_bytes: Co
     if not rules.is_whole:
         violations += _seconds_violations(source)
     if may_divert(source):
-        violations += diversion_violations(
-            source, rules.settings, rules.now_ms, rules.has_begun, rules.is_whole
-        )
+        violations += diversion_violations(source, rules.settings, rules.has_begun, rules.is_whole)
     if has("batch"):
         violations.append(
             F.when(
