@@ -6,9 +6,9 @@ and deletes the directory. After a kill, the next drain finds the directory and 
 
 import json
 import os
-import shutil
 import uuid
 from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
 from itertools import count
 from pathlib import Path
@@ -25,6 +25,8 @@ from commitlake.pipelines.messaging.inbox.listing import InboxFile, in_order, is
 from commitlake.pipelines.storage.log.append_ids import INBOX_PREFIX
 
 MANIFEST, REASON = "_manifest", "_reason.txt"
+# Deleting a flushed file can wait a millisecond for the disk or the file server.
+_DELETING_THREADS = 8
 
 
 @dataclass(frozen=True)
@@ -106,5 +108,8 @@ class ClaimedBatch:
         self.finish_deletion()
 
     def finish_deletion(self) -> None:
-        if (self.inbox / DONE).exists():
-            shutil.rmtree(self.inbox / DONE)
+        """Delete what is left of a stored batch."""
+        if (done := self.inbox / DONE).exists():
+            with ThreadPoolExecutor(_DELETING_THREADS) as threads:
+                list(threads.map(Path.unlink, done.iterdir()))
+            done.rmdir()

@@ -72,6 +72,8 @@ def reporting_file_errors(inbox: Path, consequence: str) -> Iterator[None]:
     """Raise StoreError instead of the operating system's error. `consequence` says what became of the messages."""
     try:
         yield
+    except ConnectionError:  # to a JVM that has died
+        raise
     except OSError as failure:
         raise StoreError(
             f"Cannot use the inbox {inbox}: {failure}. {consequence} Check that it is a writable directory with free space.",

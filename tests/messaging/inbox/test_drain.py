@@ -194,7 +194,6 @@ def test_each_message_is_put_once_through_kills(opened, inbox):
         (ClaimedBatch, "record", True),
         (put_input, "_append_remaining", False),  # after the invalid row is quarantined
         (put_input, "_append_remaining", True),
-        (shutil, "rmtree", False),
     ]
     for owner, step, after in moments:
         for number in (1, 2):  # the writer uses its names again

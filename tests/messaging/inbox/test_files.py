@@ -13,6 +13,7 @@ from commitlake.pipelines.messaging.inbox.listing import InboxFile, ready_files,
 from tests.harness import START_MS
 from tests.messaging.inbox.drains import drop, left_in, ready_names
 from tests.prerequisites import needs_linux
+from tests.races import killed_at
 
 
 def test_numbers_order_a_producer_and_times_merge_producers(inbox):
@@ -142,6 +143,18 @@ def test_file_that_could_fail_the_put_is_refused(inbox, monkeypatch, content, co
     with pytest.raises(BadInput) as raised:
         read(inbox, content)
     assert raised.value.code == code
+
+
+def test_interrupted_deletion_leaves_no_batch_to_put_again(inbox, monkeypatch):
+    batch = ClaimedBatch(inbox)
+    batch.directory.mkdir()
+    for number in range(3):
+        drop(batch.directory, f"a-{number}.jsonl", {"body": "b"})
+    with killed_at(monkeypatch, os, "unlink"), pytest.raises(SystemExit):
+        batch.delete()
+    assert left_in(inbox) == ["_done"]
+    batch.finish_deletion()
+    assert left_in(inbox) == []
 
 
 def test_quarantine_keeps_files_of_the_same_name(inbox):
