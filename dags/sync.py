@@ -4,15 +4,18 @@ runs every minute, creates the store if needed, and also dispatches and maintain
 and `lake`. If the cluster has ACLs, name a connection with its keys in `rocketmq_connection`. Pass TLS and namespace options
 in `more`.
 
+Each table that a run has changed gets an event for the asset of its name, such as `Asset("lake.shop_orders")`.
+
 **Late or missed?** The next run catches up. Messages that the brokers delete before then are counted in `lost`.
 
 **Failed?** It is safe to retry: each message reaches its table exactly once. The log names the topic or broker and the way
-forward. All others were still synced.
+forward. All others were still synced, and have their events. A run that was killed has none.
 """
 
 from datetime import timedelta
+from typing import Any
 
-from airflow.sdk import DAG
+from airflow.sdk import DAG, Asset, AssetAlias, task
 
 from commitlake_jobs import (
     EVERY_DAG,
@@ -25,6 +28,19 @@ from commitlake_jobs import (
     text,
     unless_more,
 )
+
+TABLE_CHANGED = AssetAlias("commitlake-table-changed")
+
+
+# Airflow drops the events of a failed task, so one stopped table would silence all others if `sync` emitted them. It needs
+# no Spark driver, and so no slot in their pool.
+@task(outlets=[TABLE_CHANGED], pool="default_pool")
+def changed_tables(**context: Any) -> None:
+    """Emit an event for each table in the result of `sync`."""
+    result = context["ti"].xcom_pull(task_ids="sync") or {}
+    for name in result.get("changed_tables", ()):
+        context["outlet_events"][TABLE_CHANGED].add(Asset(name), extra={"store": result["store"]})
+
 
 with DAG(
     dag_id="sync",
@@ -52,7 +68,7 @@ with DAG(
     },
     **EVERY_DAG,
 ):
-    Job(
+    sync = Job(
         job="sync",
         options={
             "--namesrv": given("namesrv"),
@@ -80,3 +96,5 @@ with DAG(
         retries=0,
         execution_timeout=timedelta(hours=12),
     )
+    # A teardown runs after a failure too, and does not hide it in the state of the DAG run.
+    sync >> changed_tables().as_teardown()

@@ -156,6 +156,7 @@ def test_dags_are_linked_by_assets(found: dict[str, Any]) -> None:
         ("maintain", "maintain"): grew,
         ("mirror", "import_store"): ["commitlake-queues-grew"],
         ("sync", "sync"): ["commitlake-queues-grew"],
+        ("sync", "changed_tables"): ["commitlake-table-changed"],
         ("archive", "archive"): grew,
         ("archive", "dispatch_partial_run"): grew,
         ("my_group", "consume"): grew,

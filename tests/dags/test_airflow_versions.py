@@ -29,7 +29,7 @@ def test_installed_dags_load(environment: str, tmp_path: Path) -> None:
     assert (found["version"] == "3.0.0") == (environment == "oldest")
     assert found["dags"] == [
         "archive", "consume", "cycle", "deliver", "dispatch", "ingest", "maintain", "materialize", "mirror",
-        "my_group", "publish", "quality", "replicate", "sync", "tick", "transactions",
+        "my_group", "nightly_report", "publish", "quality", "replicate", "sync", "tick", "transactions",
     ]  # fmt: skip
     assert found["maintain"] == {"scheduled": ["--store", "s", "--scheduled"], "manual": ["--store", "s"]}
     assert found["rounds"] == [

@@ -19,7 +19,7 @@ from commitlake.jobs.launch.cli import JOBS
 from tests.paths import PROJECT
 
 DAGS = PROJECT / "dags"
-FILES = [*sorted(DAGS.glob("*.py")), DAGS / "my_group.py.example"]
+FILES = [*sorted(DAGS.glob("*.py")), *sorted(DAGS.glob("*.py.example"))]
 
 pytestmark = pytest.mark.quick
 
