@@ -6,7 +6,8 @@ from commitlake.pipelines.storage.rocketmq.redaction import ERASED_MARK, ROCKETM
 from commitlake.pipelines.storage.views.retries import (
     IS_POSITION_SQL,
     POP_RETRY_TOPICS_SQL,
-    RETRY_BACKLOG_SQL,
+    SURVEYED_ID,
+    UNREAD_SURVEYED_SQL,
 )
 from commitlake.pipelines.storage.views.topics import SLOTS_SQL
 from commitlake.pipelines.storage.views.view import View
@@ -28,13 +29,17 @@ LAG_SQL = """greatest(coalesce(try_subtract(max_offset, next_offset), 9223372036
 
 # The groups that have existed but have no configuration now, as `metadata/deleted_groups.py` defines them.
 _DELETED_GROUPS_SQL = f"""
-    SELECT former_group FROM (
-        SELECT `group` AS former_group FROM {{subscriptions}} AS subscription
-        UNION ALL
-        SELECT regexp_extract(topic, '^({RETRY_PREFIX}|{DEAD_LETTER_PREFIX})(.*)', 2) FROM {{topics}} AS known_topic
-    ) AS former
-    CROSS JOIN (SELECT collect_list(`group`) AS existing FROM {{subscription_groups}} AS known_group) AS known
-    WHERE array_contains(existing, '{FIRST_GROUPS[0]}') AND NOT array_contains(existing, former_group)
+    SELECT explode(IF(array_contains(existing, '{FIRST_GROUPS[0]}'), array_except(former, existing), NULL)) AS deleted_group
+    FROM (
+        SELECT collect_set(existing) AS existing, collect_set(former) AS former
+        FROM (
+            SELECT `group` AS existing, CAST(NULL AS STRING) AS former FROM {{subscription_groups}} AS known_group
+            UNION ALL
+            SELECT NULL, `group` FROM {{subscriptions}} AS subscription
+            UNION ALL
+            SELECT NULL, regexp_extract(topic, '^({RETRY_PREFIX}|{DEAD_LETTER_PREFIX})(.*)', 2) FROM {{topics}} AS known_topic
+        ) AS names
+    ) AS known
 """
 
 # As in a broker, a group with an offset for one queue of a topic is a consumer of all its read queues, and a queue without
@@ -43,14 +48,15 @@ _DELETED_GROUPS_SQL = f"""
 # A queue beyond the read queues appears only while it has lag. No run moves its offset, so expired messages do not count.
 # In a retry queue, the retries that the group has read for one topic do not count, even if another topic is behind.
 # `readers` must not start with a partitioned table: Spark would apply dynamic partition pruning to every branch and fail.
+# Delta runs a job to plan each scan, and Spark would repeat an anti join's scans in every branch of the unions.
 CONSUMER_PROGRESS = View(
     "consumer_progress",
     "The committed offset and lag of each consumer group per queue, including its retry queues.",
     f"""
 WITH committed AS (
-    SELECT `group`, topic, queue_id, min(next_offset) AS next_offset
+    SELECT `group`, topic, queue_id, min(next_offset) FILTER (WHERE {IS_POSITION_SQL} IS NOT TRUE) AS next_offset,
+           max(next_offset) FILTER (WHERE {IS_POSITION_SQL} AND client_id = '{SURVEYED_ID}') AS surveyed_to
     FROM {{consumer_offsets}} AS offset
-    WHERE {IS_POSITION_SQL} IS NOT TRUE
     GROUP BY `group`, topic, queue_id
 ),
 readers AS (
@@ -64,13 +70,14 @@ readers AS (
 queues AS (
     SELECT `group`, topic, queue_id,
            coalesce(max(min_offset), 0) AS min_offset, coalesce(max(max_offset), 0) AS max_offset,
-           coalesce(max(next_offset), 0) AS committed_offset
+           coalesce(max(next_offset), 0) AS committed_offset, max(surveyed_to) AS surveyed_to
     FROM (
-        SELECT `group`, readers.topic, queue_id, min_offset, max_offset, CAST(NULL AS BIGINT) AS next_offset
+        SELECT `group`, readers.topic, queue_id, min_offset, max_offset, CAST(NULL AS BIGINT) AS next_offset,
+               CAST(NULL AS BIGINT) AS surveyed_to
         FROM readers
         JOIN {{topic_status}} AS status ON status.topic = readers.topic AND (has_offsets OR max_offset > 0)
         UNION ALL
-        SELECT `group`, topic, queue_id, NULL, NULL, next_offset FROM committed
+        SELECT `group`, topic, queue_id, NULL, NULL, next_offset, surveyed_to FROM committed
     ) AS positions
     GROUP BY `group`, topic, queue_id
 ),
@@ -79,12 +86,16 @@ unread AS (
            greatest(committed_offset, IF(config.topic IS NULL, surveyed_to, min_offset)) AS next_offset,
            coalesce(unread_surveyed, 0) AS unread_surveyed
     FROM queues
-    LEFT ANTI JOIN ({_DELETED_GROUPS_SQL}) AS deleted ON former_group = `group`
-    LEFT JOIN ({RETRY_BACKLOG_SQL}) AS backlog
-        ON surveyed_topic = queues.topic AND surveyed_queue_id = queue_id
-       AND queues.topic = concat('{RETRY_PREFIX}', `group`)
+    LEFT JOIN ({_DELETED_GROUPS_SQL}) AS deleted ON deleted_group = `group`
+    LEFT JOIN (
+        SELECT topic AS retry_topic, queue_id AS retry_queue_id, count(*) AS unread_surveyed
+        FROM ({UNREAD_SURVEYED_SQL}) AS retry
+        GROUP BY topic, queue_id
+    ) AS backlog
+        ON retry_topic = queues.topic AND retry_queue_id = queue_id AND queues.topic = concat('{RETRY_PREFIX}', `group`)
     LEFT JOIN {{topics}} AS config
         ON config.topic = queues.topic AND queue_id >= read_queue_nums AND NOT startswith(queues.topic, '{RETRY_PREFIX}')
+    WHERE deleted_group IS NULL
 )
 SELECT `group`, topic, queue_id, max_offset, committed_offset AS next_offset, lag
 FROM (

@@ -12,7 +12,8 @@ SLOTS_SQL = f"IF(sys_flag & {INNER_BATCH} <> 0, greatest(try_cast({_INNER_NUM} A
 # A queue ends at its first undispatched message, or else at its next offset (docs/rocketmq/store.md 7.1). The next offset
 # comes from queue_bounds and the later log rows, because entries expire and an inner batch has one entry for several
 # offsets. Entries left by an interrupted dispatch are ignored. Old stores have no progress row, so their newest entry
-# marks the dispatch position.
+# marks the dispatch position. Spark plans and runs a common table expression anew for each reference, so the sources are
+# combined by one union instead of joins.
 TOPIC_STATUS = View(
     "topic_status",
     "One row per queue: its range of dispatched offsets and the store time of its last message.",
@@ -44,31 +45,23 @@ recent AS (
       )
     GROUP BY topic, queue_id
 ),
-bounds AS (
-    SELECT topic, queue_id, min_offset, next_offset FROM {{queue_bounds}} AS queue WHERE topic <> ''
-),
-configured AS (
-    SELECT topic, explode(sequence(0, greatest(read_queue_nums, write_queue_nums) - 1)) AS queue_id
+positions AS (
+    SELECT topic, explode(sequence(0, greatest(read_queue_nums, write_queue_nums) - 1)) AS queue_id,
+           0L AS min_offset, CAST(NULL AS BIGINT) AS next_offset, CAST(NULL AS BIGINT) AS first_waiting,
+           CAST(NULL AS BIGINT) AS last_store_timestamp
     FROM {{topics}} AS topic
     WHERE greatest(read_queue_nums, write_queue_nums) > 0
-),
-queues AS (
-    SELECT topic, queue_id FROM entries
-    UNION SELECT topic, queue_id FROM recent
-    UNION SELECT topic, queue_id FROM bounds
-    UNION SELECT topic, queue_id FROM configured
+    UNION ALL SELECT topic, queue_id, 0L, next_offset, NULL, last_store_timestamp FROM entries
+    UNION ALL SELECT topic, queue_id, 0L, next_offset, first_waiting, NULL FROM recent
+    UNION ALL SELECT topic, queue_id, min_offset, next_offset, NULL, NULL FROM {{queue_bounds}} AS queue WHERE topic <> ''
 )
 SELECT
-    queues.topic,
-    queues.queue_id,
-    greatest(coalesce(bounds.min_offset, 0), 0) AS min_offset,
-    coalesce(
-        recent.first_waiting, greatest(entries.next_offset, recent.next_offset, bounds.next_offset), 0
-    ) AS max_offset,
-    {timestamp_sql("entries.last_store_timestamp")} AS last_updated
-FROM queues
-LEFT JOIN bounds ON bounds.topic = queues.topic AND bounds.queue_id = queues.queue_id
-LEFT JOIN entries ON entries.topic = queues.topic AND entries.queue_id = queues.queue_id
-LEFT JOIN recent ON recent.topic = queues.topic AND recent.queue_id = queues.queue_id
+    topic,
+    queue_id,
+    greatest(coalesce(max(min_offset), 0), 0) AS min_offset,
+    coalesce(max(first_waiting), max(next_offset), 0) AS max_offset,
+    {timestamp_sql("max(last_store_timestamp)")} AS last_updated
+FROM positions
+GROUP BY topic, queue_id
 """,
 )
