@@ -111,7 +111,7 @@ prepare-slow: setup-dev airflow package minio ## Install or update the servers a
 	@scripts/test_jars.sh kafka benchmarks/peer/kafka/pom.xml
 	@scripts/test_jars.sh paimon benchmarks/peer/paimon/pom.xml
 
-soak: setup-dev $(if $(filter calendar combined models sync rounds,$(ARGS)),,databases) ## Run the soak test; pass options in ARGS
+soak: setup-dev $(if $(filter calendar combined models sync rounds service,$(ARGS)),,databases) ## Run the soak test; pass options in ARGS
 	$(VENV)/python -m tests.soak $(ARGS)
 
 soak-s3: setup-dev ## Run a short soak with the store in MinIO; for releases

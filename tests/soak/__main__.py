@@ -1,4 +1,4 @@
-"""Run six long seeded tests: live databases, all features combined, two models, an unattended calendar, and two of sync.
+"""Run seven long seeded tests: live databases, all features combined, models, a calendar, two of sync, and the service.
 
 The databases run records the change feeds of real MySQL and PostgreSQL servers, and replays them under every routing
 (tests/databases). A recording that fails is saved in tests/data/databases, where the slow tests replay it.
@@ -20,6 +20,8 @@ from the middle third to the last.
 
 The sync run keeps a JSON topic and a Canal feed in a lake for 21 simulated days, with 3 days of retention and 6 kills.
 The rounds run keeps them for --rounds real rounds in one process. Both are always on a local disk and cannot be resumed.
+
+The service run is --rounds real cycles of `run_cycle --every` with an inbox, three consumer groups and 6 kills.
 """
 
 import argparse
@@ -43,6 +45,7 @@ from tests.model.generator import random_steps
 from tests.paths import PROJECT
 from tests.soak.journal import Journal
 from tests.soak.report import build_report
+from tests.soak.service_soak import soak_service
 from tests.soak.supervisor import simulate
 from tests.soak.sync_soak import SyncSoakOptions, soak_sync
 from tests.soak.workload import SoakOptions
@@ -52,6 +55,7 @@ SYNC_PARTS = ("sync", "rounds")
 MODEL_TESTS = (
     "tests/messaging/delay/test_lifecycle_agrees_with_the_model.py",
     "tests/messaging/consume/test_group_agrees_with_the_model.py",
+    "tests/messaging/consume/test_lasting_agrees_with_the_model.py",
 )
 NUMBERS = {
     "seed": "seed of the workload and the crashes",
@@ -77,7 +81,7 @@ def main() -> int:
     given["conf"] = dict(setting.split("=", 1) for setting in given.get("conf", ()))
     of_sync = {each.name: given[each.name] for each in fields(SyncSoakOptions) if each.name in given}
     rounds = given.pop("rounds", SyncSoakOptions.rounds)
-    if only in SYNC_PARTS:
+    if only in (*SYNC_PARTS, "service"):
         given["cycles"] = 1  # the calendar's, which does not run
     options = SoakOptions(**{"store": str(directory / "store")} | given)
     if (
@@ -87,7 +91,10 @@ def main() -> int:
         parser.error(
             "--cycles must be from 1 to --days, and --groups, --retention-days, --steps and --rounds at least 1"
         )
-    if any((directory / name).exists() for name in ("options.jsonl", "combined", "databases", *SYNC_PARTS)):
+    if any(
+        (directory / name).exists()
+        for name in ("options.jsonl", "combined", "databases", "service", *SYNC_PARTS)
+    ):
         parser.error(f"{directory} holds an earlier run; use --resume or --check, or another directory")
     status = 0
     if only in (None, "databases"):
@@ -105,6 +112,12 @@ def main() -> int:
                 file=sys.stderr,
             )
             status |= _print(soak_sync(part, directory / part, SyncSoakOptions(**of_sync)))
+    if only in (None, "service"):
+        print(
+            f"The log, measurements and store of the service run are in {directory / 'service'}",
+            file=sys.stderr,
+        )
+        status |= _print(soak_service(directory / "service", SyncSoakOptions(**of_sync)))
     return status
 
 
@@ -168,11 +181,15 @@ def _parser() -> argparse.ArgumentParser:
             f"--{name.replace('_', '-')}", type=int, help=f"{meaning} (default: {getattr(SoakOptions, name)})"
         )
     add("--steps", type=int, help=f"steps of the combined run (default: {COMBINED_STEPS})")
-    add("--rounds", type=int, help=f"length of the rounds run (default: {SyncSoakOptions.rounds})")
+    add(
+        "--rounds",
+        type=int,
+        help=f"length of the rounds and service runs (default: {SyncSoakOptions.rounds})",
+    )
     add(
         "--only",
-        choices=("calendar", "combined", "databases", "models", *SYNC_PARTS),
-        help="run one of the six tests",
+        choices=("calendar", "combined", "databases", "models", "service", *SYNC_PARTS),
+        help="run one of the seven tests",
     )
     add("--store", metavar="URI", help="location of a new store; its slave is created at URI-replica")
     add("--conf", metavar="NAME=VALUE", action="append", help="a Spark setting; repeatable")

@@ -23,7 +23,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import psutil
 from deltalake import DeltaTable
@@ -68,24 +68,16 @@ class SyncSoakOptions:
     rounds: int = MIN_ROUNDS
 
 
-class SyncProcess:
-    """A `sync_worker` that is started again after each planned kill."""
+class RoundsProcess:
+    """A `sync_worker` that runs any repeating command, and is started again after each planned kill."""
 
-    def __init__(self, directory: Path, cluster: FakeCluster, scale: int, files: int, *options: str) -> None:
-        self.store, self.lake, self.log = (directory / name for name in ("store", "lake", "sync.log"))
-        self.kills, self.journal, self._cluster = 0, Journal(directory), cluster
+    def __init__(self, directory: Path, scale: int, files: int, *arguments: str) -> None:
+        self.store, self.log = directory / "store", directory / f"{arguments[0]}.log"
+        self.kills, self.journal = 0, Journal(directory)
         self._process: subprocess.Popen[str] | None = None
         self._expects_kill, self._temporary = False, directory / "spark"
-        self._command = [
-            sys.executable,
-            "-m",
-            "tests.soak.sync_worker",
-            str(scale),
-            str(files),
-            "sync",
-            *options,
-        ]
-        self._command += [f"--store={self.store}", f"--to={self.lake}", f"--namesrv={cluster.address}"]
+        worker = (sys.executable, "-m", "tests.soak.sync_worker", str(scale), str(files))
+        self._command = [*worker, *arguments, f"--store={self.store}"]
         self._variables = os.environ | {
             "COMMITLAKE_SPARK_CONF": str(LOCAL_PROFILE),
             "SPARK_LOCAL_DIRS": str(self._temporary),
@@ -114,8 +106,6 @@ class SyncProcess:
             os.write(process.stdin.fileno(), f"{json.dumps(request)}\n".encode())
         for line in process.stdout:
             if line.startswith(REPLY):
-                for server in (self._cluster, self._cluster.a):
-                    server.requests.clear()
                 measured = json.loads(line.removeprefix(REPLY))
                 if request.get("weighs"):
                     return measured | self._resources()
@@ -124,7 +114,7 @@ class SyncProcess:
         return self.run_round(**request | {"kill_at": None})
 
     @contextmanager
-    def running(self) -> Iterator["SyncProcess"]:
+    def running(self) -> Iterator[Self]:
         try:
             yield self
             self._end()
@@ -143,7 +133,7 @@ class SyncProcess:
             self.kills, self._expects_kill = self.kills + 1, False
         elif process.returncode or not output:
             raise RuntimeError(
-                f"sync ended with status {process.returncode}:\n{self.log.read_text()[-4_000:]}"
+                f"the command ended with status {process.returncode}:\n{self.log.read_text()[-4_000:]}"
             )
 
     def _family(self) -> list[psutil.Process]:
@@ -168,6 +158,22 @@ class SyncProcess:
             "processes": 2 + len(workers),
             "temporary_files": sum(len(names) for _, _, names in os.walk(self._temporary)),
         }
+
+
+class SyncProcess(RoundsProcess):
+    """`sync` from a fake cluster."""
+
+    def __init__(self, directory: Path, cluster: FakeCluster, scale: int, files: int, *options: str) -> None:
+        self.lake, self._cluster = directory / "lake", cluster
+        super().__init__(
+            directory, scale, files, "sync", *options, f"--to={self.lake}", f"--namesrv={cluster.address}"
+        )
+
+    def run_round(self, **request: Any) -> Report:
+        measured = super().run_round(**request)
+        for server in (self._cluster, self._cluster.a):
+            server.requests.clear()
+        return measured
 
 
 def lasting_threads(pid: int) -> int:

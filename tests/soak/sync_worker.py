@@ -1,4 +1,4 @@
-"""Run `commitlake sync --every`, with each round started by a line on stdin instead of by the timer.
+"""Run a command such as `commitlake sync --every`, with each round started by a line on stdin instead of by the timer.
 
     python -m tests.soak.sync_worker SCALE FILES ARGUMENT...
 

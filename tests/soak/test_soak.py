@@ -1,6 +1,7 @@
 """The soak's checker detects each kind of fault. A short soak runs in tests/s3/test_soak.py."""
 
 import json
+from collections import defaultdict
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ from tests.soak.checker import Evidence, Observation, violations
 from tests.soak.journal import Journal
 from tests.soak.report import MUST_LEVEL_OFF, build_report
 from tests.soak.schedule import plan_steps
+from tests.soak.service_soak import message_violations
 from tests.soak.sync_soak import MAX_GROWTH, growth, held_bytes
 from tests.soak.workload import DAY_MS, MAIN_GROUP, START_MS, TOPIC, PlannedMessage, SoakOptions
 
@@ -113,3 +115,18 @@ def test_held_bytes_are_those_of_removed_files_on_disk(tmp_path: Path) -> None:
     for name in ("held", "current"):
         (tmp_path / name).touch()
     assert held_bytes(tmp_path) == (5, 12)
+
+
+@pytest.mark.parametrize(
+    ("stored", "orderly", "expected"),
+    [
+        ({}, [0, 0, 1, 2, 3, 5, 4], []),
+        ({"%DLQ%orderly": [1]}, [0, 2, 3, 4, 5], []),
+        ({}, [0, 2, 3, 4, 5], ["group orderly has lost [1]"]),
+        ({}, [5, 0, 1, 2, 3, 4], ["key 0 was consumed out of order"]),
+        ({"orders": [*range(6), 5]}, range(6), ["the topic does not have each message exactly once"]),
+    ],
+)
+def test_service_checker_detects_faults(stored, orderly, expected):
+    topics = defaultdict(list, {"orders": range(6)} | stored)
+    assert list(message_violations(6, topics, {"orderly": orderly})) == expected

@@ -10,6 +10,7 @@ import io
 import pickle
 import sys
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
@@ -28,6 +29,8 @@ from commitlake.pipelines.errors import BadInput, StoreError
 
 # cloudpickle has one registry of by-value modules per process.
 _REGISTRY_LOCK = threading.RLock()
+# By module, the blocks of `pickled_by_value` that are running. Concurrent listeners may share a module.
+_users = Counter[str]()
 
 
 class ShippedCode:
@@ -85,21 +88,25 @@ class ShippedCode:
 @contextmanager
 def pickled_by_value(module_name: str | None) -> Iterator[None]:
     """Temporarily register a module with cloudpickle, so that its functions and classes are serialized by value."""
-    module = sys.modules.get(module_name or "")
+    name = module_name or ""
+    module = sys.modules.get(name)
     with _REGISTRY_LOCK:
         registers = (
             module is not None
             and module.__name__.partition(".")[0] not in RUNTIME_PACKAGES
-            and module.__name__ not in cloudpickle.list_registry_pickle_by_value()
+            and (_users[name] > 0 or module.__name__ not in cloudpickle.list_registry_pickle_by_value())
         )
         if registers:
             cloudpickle.register_pickle_by_value(module)
+            _users[name] += 1
     try:
         yield
     finally:
         if registers:
             with _REGISTRY_LOCK:
-                cloudpickle.unregister_pickle_by_value(module)
+                _users[name] -= 1
+                if not _users[name]:
+                    cloudpickle.unregister_pickle_by_value(module)
 
 
 class _ModuleTrackingPickler(cloudpickle.CloudPickler):

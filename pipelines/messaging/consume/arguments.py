@@ -58,6 +58,10 @@ class ConsumerArguments:
     def is_broadcasting(self) -> bool:
         return parse_choice("--model", self.model, Model) == Model.broadcasting
 
+    @property
+    def has_limit(self) -> bool:
+        return (self.max_messages, self.max_bytes, self.max_seconds) != (None, None, None)
+
     def client_options(self) -> ClientOptions:
         """Validate the arguments that identify the client and its queues."""
         return ClientOptions(

@@ -19,13 +19,14 @@ from commitlake.pipelines.messaging.consume.position import ClientQueues
 from commitlake.pipelines.messaging.consume.reader import ConsumerRun, QueueReader
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.messaging.consume.retry_survey import RetryRouting, needs_survey, survey_retries
-from commitlake.pipelines.messaging.consume.source import consumer_stores
+from commitlake.pipelines.messaging.consume.source import ConsumerStores, consumer_stores
 from commitlake.pipelines.messaging.consume.subscriptions import Selection
 from commitlake.pipelines.messaging.produce.put_traces import expect_trace_topic
 from commitlake.pipelines.reading.query.queues import awaiting_dispatch
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.store.context import JobContext, resolve_time
+from commitlake.pipelines.storage.store.role import is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 
@@ -38,7 +39,7 @@ class Consumer:
             most every `pacing.COMMIT_SECONDS`.
 
     Attributes:
-        has_joined: Whether a turn has stored the group and its subscription.
+        has_joined: Whether a turn has stored the group and its subscription, which it cannot do on a slave.
         skips_nothing: Start at the first message despite `--from last`, because the topic is newer than the consumer.
         reached: For each queue of the last turn, the next offset to read. A retry queue has one per topic.
 
@@ -54,7 +55,9 @@ class Consumer:
         arguments.expect_no_conflict()
         self._locks = HeldQueues(context, arguments.group)
         self._trackers: list[OffsetTracker] = []
-        self._source_uri: str | None = None
+        # The store that the job was given, and those that the last turn chose from its replicas.
+        self._opened: StoreTables
+        self._stores: ConsumerStores | None = None
         self.has_joined = self.skips_nothing = False
         self.reached: Sequence[tuple[Queue, int]] = ()
 
@@ -112,6 +115,8 @@ class Consumer:
             self._context.warn(
                 f"Group {self.arguments.group} could not commit its latest offsets, so some messages are delivered again."
             )
+        if self._is_lasting and self._stores is not None:
+            self._context.store = self._opened  # its master may be gone
 
     @cached_property
     def _timestamp_ms(self) -> int | None:
@@ -140,11 +145,7 @@ class Consumer:
             for queues in assign_queues(snapshot, client, selection)
         ]
         trackers, unread, undispatched = self._prepare(membership, assigned)
-        left = 0
-        if locks is not None and unread:
-            owned = {each.client.lock_name(queue) for each in trackers for queue in each.client.queues}
-            locks.lock(owned if self._is_lasting else unread)
-            left = len(unread & locks.left.keys())
+        left = 0 if locks is None else self._lock(trackers, unread)
         reached: list[tuple[Queue, int]] = []
         for tracker in trackers:
             reader = QueueReader(
@@ -172,9 +173,9 @@ class Consumer:
         undispatched = awaiting_dispatch(snapshot, {topic for each in assigned for topic, _ in each.queues})
         if not self.has_joined:
             if warning := speculation_warning(str(context.spark.conf.get("spark.speculation", "false"))):
-                context.warn(warning)
+                context.warn_once(warning)
             membership.commit(context)
-            self.has_joined = True
+            self.has_joined = not is_slave(snapshot)
         if assigned and not self.client.is_broadcasting:
             if is_surveyed := needs_survey(snapshot, group):
                 survey_retries(
@@ -192,6 +193,18 @@ class Consumer:
         self._trackers = [*kept, *(tracker for tracker in trackers if tracker not in kept)]
         return self._trackers, unread, undispatched
 
+    def _lock(self, trackers: Sequence[OffsetTracker], unread: set[Queue]) -> int:
+        """Take the locks that a turn needs, and return the number of unread queues that other runs hold."""
+        owned = {each.client.lock_name(queue) for each in trackers for queue in each.client.queues}
+        if not self._locks.held <= owned:  # another client may now need those
+            for tracker in trackers:
+                tracker.commit_deferred()
+            self._locks.unlock()
+        if not unread:
+            return 0
+        self._locks.lock(owned if self._is_lasting else unread)
+        return len(unread & self._locks.left.keys())
+
     def _tracker_of(self, queues: ClientQueues) -> OffsetTracker:
         """Return the last turn's tracker of the same queues, which has their deferred offsets, or else a new one."""
         file = self.arguments.offsets_file
@@ -204,11 +217,21 @@ class Consumer:
     def _choose_replica(self) -> StoreTables:
         """Redirect the commits to the master, and return the store that serves the messages."""
         context, arguments = self._context, self.arguments
-        stores = consumer_stores(context.store, arguments.replica, arguments.group, arguments.topic)
-        context.store = stores.home
-        if stores.source is not stores.home and stores.source.uri != self._source_uri:
-            context.info(f"Reading messages from the replica at {stores.source.uri}")
-        self._source_uri = stores.source.uri
+        if self._stores is None:
+            self._opened = context.store
+        before = self._stores
+        stores = consumer_stores(self._opened, arguments.replica, arguments.group, arguments.topic)
+        if before is not None and (stores.home.uri, stores.source.uri) == (
+            before.home.uri,
+            before.source.uri,
+        ):
+            stores = before
+        else:
+            if before is not None and stores.home.uri != before.home.uri:
+                self._trackers = []  # after a failover, their deferred offsets may belong to other messages
+            if stores.source is not stores.home:
+                context.info(f"Reading messages from the replica at {stores.source.uri}")
+        self._stores, context.store = stores, stores.home
         return stores.source
 
     def _selections(
@@ -226,7 +249,7 @@ class Consumer:
             reads_all = self.client.is_broadcasting or replays_all_retries
             selection = Selection(subscription, retry_topics, None if reads_all else topic)
             for warning in () if self.has_joined else filter_warnings(snapshot, subscription):
-                self._context.warn(warning)
+                self._context.warn_once(warning)
             yield selection
 
 

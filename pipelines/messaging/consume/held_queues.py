@@ -34,6 +34,7 @@ class HeldQueues:
     """The queues that a run has locked, and the thread that renews the locks.
 
     Attributes:
+        held: Queues that this run has locked. See `holds`.
         left: Queues locked by other runs, with their locks.
     """
 
@@ -41,7 +42,7 @@ class HeldQueues:
         self.context = context
         self.group = group
         self.left: Mapping[Queue, QueueLock] = {}
-        self._held: frozenset[Queue] = frozenset()
+        self.held: frozenset[Queue] = frozenset()
         self._mine: QueueLock | None = None
         # Renewals need an advancing clock even if --now fixes the run's, so elapsed time is added to it.
         self._began = context.now_ms, time.monotonic()
@@ -57,7 +58,7 @@ class HeldQueues:
         context, store = self.context, self.context.store
         if context.fixed_now_ms is None:  # over days, the two clocks drift apart
             self._began = context.now_ms, time.monotonic()
-        if self._mine is None or not self._held or self._now_ms >= self._ends_ms:
+        if self._mine is None or not self.held or self._now_ms >= self._ends_ms:
             self.stop_renewing()
             make_table(store, QUEUE_LOCKS)
             self._mine = QueueLock(context.run_id, process_of(context.spark), self._now_ms + LOCK_MS)
@@ -70,22 +71,22 @@ class HeldQueues:
         ).result
         if result["left"].keys() != self.left.keys():
             self._report(result["left"])
-        self._held, self.left = frozenset(result["held"]), result["left"]
+        self.held, self.left = frozenset(result["held"]), result["left"]
         for holder in result["expired"]:
             forget_renewals(store, holder)
-        if self._held and self._renewing is None:
+        if self.held and self._renewing is None:
             self._is_over.clear()
             self._renewing = threading.Thread(target=self._renew, name="queue locks", daemon=True)
             self._renewing.start()
 
     def holds(self, queue: Queue) -> bool:
         """Return whether this run locked the queue and has renewed the lock in time."""
-        return queue in self._held and self._now_ms < self._ends_ms
+        return queue in self.held and self._now_ms < self._ends_ms
 
     def unlock(self) -> None:
         """Release all locks. A failure is only logged, because the locks expire anyway."""
         self.stop_renewing()
-        held, self._held, self.left = self._held, frozenset(), {}
+        held, self.held, self.left = self.held, frozenset(), {}
         if not held:
             return
         try:

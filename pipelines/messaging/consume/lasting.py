@@ -8,18 +8,18 @@ from functools import partial
 from commitlake.pipelines.errors import BadInput, Command, StoreError
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.assignment import assign_queues
+from commitlake.pipelines.messaging.consume.class_filtering import find_class_filter
 from commitlake.pipelines.messaging.consume.consumer import Consumer
 from commitlake.pipelines.messaging.consume.joining import new_subscription
 from commitlake.pipelines.messaging.consume.options import conflict
 from commitlake.pipelines.messaging.consume.outcomes import ConsumeCounts
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
-from commitlake.pipelines.messaging.consume.subscriptions import Selection, read_subscriptions
+from commitlake.pipelines.messaging.consume.subscriptions import CLASS, Selection, read_subscriptions
 from commitlake.pipelines.messaging.retry.send_back import group_config
 from commitlake.pipelines.reading.query.queues import expect_topic
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
-from commitlake.pipelines.storage.store.role import is_slave
 from commitlake.pipelines.storage.store.snapshot import ALL_GROUPS, Snapshot
 from commitlake.schemas import (
     CONSUMER_OFFSETS,
@@ -63,6 +63,9 @@ class LastingConsumer:
         consumer.listener.expect_suitable(arguments.call_options(group))
         if arguments.topic is not None:
             subscription = new_subscription(snapshot, arguments.group, consumer.subscription, context.now_ms)
+            # An uploaded class is part of the store, and may be added later.
+            if subscription.expression_type == CLASS and ":" in subscription.expression:
+                find_class_filter(snapshot, arguments.group, arguments.topic, subscription.expression)
             assign_queues(snapshot, consumer.client, Selection(subscription))
             consumer.skips_nothing = self._awaits_topic(snapshot)
 
@@ -121,8 +124,6 @@ class LastingConsumer:
     def _expect_member(self, snapshot: Snapshot) -> None:
         """Raise StoreError instead of undoing `delete-group` or `unsubscribe`, which would also replay the topic."""
         group, topic, uri = self.arguments.group, self.arguments.topic, snapshot.store.uri
-        if is_slave(snapshot):  # it stores no groups or subscriptions of its own
-            return
         if group not in read_groups(snapshot):
             found, remedy = "has been deleted", Command.of("topics", uri, "create-group", group)
         elif topic is None or any(

@@ -148,6 +148,8 @@ class OffsetTracker:
     def commit_deferred(self) -> None:
         """Commit the deferred offsets now."""
         if self._deferred:
+            self._deferred = self._still_deferred(self._read_stored(self._context.store.snapshot()))
+        if self._deferred:
             self.commit(())
 
     def commit_in_flight(

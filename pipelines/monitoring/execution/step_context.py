@@ -24,9 +24,10 @@ class StepContext:
 
     def __init__(self, job: JobContext, run_id: str, label: str = "") -> None:
         self._job, self._label, self.run_id, self.store_uri = job, label, run_id, job.store_uri
+        opened = job.store  # first, because opening a store fits the session to its largest messages
         self.spark = cloned(job.spark)
-        self.store = StoreTables(self.spark, job.store.uri)
-        self.store.cache = job.store.cache
+        self.store = StoreTables(self.spark, opened.uri)
+        self.store.cache = opened.cache
 
     def begin(self) -> None:
         """Prepare the calling thread for a round's work, which is small until it reads something large."""

@@ -94,7 +94,7 @@ class Groups:
         for member in sorted(self._members, key=lambda each: each.started_at):
             if member.name in running:
                 self._warn_if_slow(member)
-            elif not self._steps.can_start(member.name):
+            elif not self._steps.can_start(member.name) or self._has_used_its_limit(member):
                 continue
             elif member.consumer.may_have_work(snapshot):
                 self._waiting.append(member)
@@ -104,13 +104,16 @@ class Groups:
 
     def finish(self) -> None:
         """Complete the turns, commit all offsets and release the locks."""
-        while self._running():
-            self._steps.collect_first()
+        remaining = self._members
+        while remaining:
             self._start_waiting()
-        for member in self._members:
-            closed = self._steps.backoff.guard(member.name, member.consumer.close)()
-            if closed is not None:
-                self._steps.backoff.record(member.name, closed)
+            # A slow group must not keep the others' queues locked.
+            busy = {*self._steps.uncollected, *(member.name for member in self._waiting)}
+            for member in (each for each in remaining if each.name not in busy):
+                if (failure := self._steps.backoff.guard(member.name, member.consumer.close)()) is not None:
+                    self._steps.backoff.record(member.name, failure)
+            if remaining := [member for member in remaining if member.name in busy]:
+                self._steps.collect_first()
 
     def take_results(self) -> dict[str, ConsumeResult]:
         """Return the counts of the turns that have ended since the last call, by group."""
@@ -134,11 +137,17 @@ class Groups:
         latest_first = sorted(self._members, key=lambda member: -member.succeeded_ms)
         return {member.consumer.arguments.group: member.succeeded_ms for member in latest_first}
 
+    def _has_used_its_limit(self, member: _Member) -> bool:
+        """A consumer with a limit gets one turn per interval, so that the limit is a rate."""
+        return member.consumer.arguments.has_limit and member.started_at >= self._schedule.interval_start()
+
     def _running(self) -> int:
         return len({member.name for member in self._members}.intersection(self._steps.uncollected))
 
     def _start_waiting(self) -> None:
-        if not self._waiting or self._schedule.is_stopped:
+        if self._schedule.is_stopped:
+            self._waiting = []
+        if not self._waiting:
             return
         slots = listener_slots(self._context.spark) if self._shares_slots else math.inf
         count = len(self._members)

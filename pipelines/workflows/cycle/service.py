@@ -1,6 +1,6 @@
 """The queue as a service: each round runs a cycle, and starts the consumer groups and the maintenance as steps."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
@@ -153,22 +153,23 @@ class QueueService(RepeatingJob[CycleResult]):
         context, steps = self._context, self._steps
         if {_MAINTENANCE, _COMPACTION}.intersection(steps.uncollected):
             return
-        snapshot = self._own.store.snapshot()
-        if (
-            self._maintains
-            and steps.can_start(_MAINTENANCE)
-            and upkeep.is_maintenance_due(snapshot, context.now_ms)
-        ):
+        snapshot, unmerged = self._own.store.snapshot(), list(self._unmerged.values())
+        is_due = {
+            _MAINTENANCE: self._maintains and upkeep.is_maintenance_due(snapshot, context.now_ms),
+            _COMPACTION: bool(unmerged) or (self._maintains and upkeep.is_compaction_due(snapshot)),
+        }
+        for name in (name for name in is_due if not is_due[name]):
+            steps.backoff.record(name, None)  # another job may have done the work of a step that has failed
+        if is_due[_MAINTENANCE] and steps.can_start(_MAINTENANCE):
             step = partial(upkeep.maintain_and_record, context, "run_cycle")
             steps.start(_MAINTENANCE, step, self._apply_maintenance)
-        elif steps.can_start(_COMPACTION) and (
-            self._unmerged or (self._maintains and upkeep.is_compaction_due(snapshot))
-        ):
-            unmerged = list(self._unmerged.values())
-            self._unmerged.clear()
-            steps.start(
-                _COMPACTION, partial(upkeep.compact if self._maintains else merge_runs, context, unmerged)
-            )
+        elif is_due[_COMPACTION] and steps.can_start(_COMPACTION):
+            compact = partial(upkeep.compact if self._maintains else merge_runs, context, unmerged)
+            steps.start(_COMPACTION, compact, partial(self._apply_compaction, unmerged))
+
+    def _apply_compaction(self, merged: Sequence[Table], _: None) -> None:
+        for table in merged:
+            self._unmerged.pop(table.name, None)
 
     def _apply_maintenance(self, result: MaintainResult) -> None:
         self._maintained = result

@@ -72,6 +72,7 @@ class ReplicationRounds(RepeatingJob[ReplicateResult]):
         context.store.read_settings_again()
         if not is_slave(context.store.snapshot()):
             context.info("the store has been promoted, so replication ends")
+            self._backoff.record(_COPY, None)  # the master's outage may be the reason
             self._schedule.stop()
             return Round(None)
         return self._dispatching(self._backoff.attempt(_COPY, self._copy_changes))

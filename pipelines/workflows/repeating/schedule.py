@@ -23,7 +23,7 @@ class Schedule:
 
     def __init__(self, every: float | None, lasting: float | None = None) -> None:
         self.every, self.lasting, self.is_stopped = every, lasting, False
-        self._woken = threading.Event()
+        self._woken, self._began = threading.Event(), time.monotonic()
 
     def stop(self) -> None:
         """Start no further round."""
@@ -32,6 +32,11 @@ class Schedule:
     def wake(self) -> None:
         """Start the next round as soon as the current one has ended."""
         self._woken.set()
+
+    def interval_start(self) -> float:
+        """Return when the current interval began, on the monotonic clock."""
+        now = time.monotonic()
+        return self._began if self.every is None else now - (now - self._began) % self.every
 
     @contextmanager
     def stopping_on_sigterm(self, run: BaseRun) -> Iterator[None]:
@@ -63,7 +68,7 @@ class Schedule:
         Args:
             is_idle: Returns False while work of earlier steps continues on other threads, which Ctrl-C then interrupts.
         """
-        began = time.monotonic()
+        began = self._began = time.monotonic()
         while True:
             self._woken.clear()
             step()

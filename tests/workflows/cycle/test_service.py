@@ -1,5 +1,6 @@
 """`run_cycle --consumers`: groups keep consuming while operators change the store."""
 
+import time
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from commitlake.pipelines.messaging.consume.offsets import read_offsets
 from commitlake.pipelines.storage.store.leases import read_locks
 from commitlake.pipelines.workflows import backoff, upkeep
 from commitlake.pipelines.workflows.cycle import groups
+from commitlake.pipelines.workflows.repeating.schedule import Schedule
 from tests.workflows.cycle.queue import Project, running
 from tests.workflows.sync.test_sync import spark_jobs
 
@@ -47,6 +49,7 @@ def commits(queue):
     ("options", "code", "key"),
     [
         ({"listener": "missing:listen"}, "USER_CODE_NOT_FOUND", "listener"),
+        ({"filter": "missing:Filter", "filter_type": "CLASS"}, "USER_CODE_NOT_FOUND", "filter"),
         ({"batch_size": 0}, "INVALID_OPTION", "batch_size"),
         ({"from": "timestamp"}, "CONFLICTING_OPTIONS", "from"),
         ({"read_from": "memory"}, "CONFLICTING_OPTIONS", "read_from"),
@@ -181,6 +184,24 @@ def test_backlog_is_consumed_in_turns(queue, project, monkeypatch):
     turns = [line.split('"')[1] for line in (project.directory / "calls").read_text().splitlines()]
     assert turns == ["one", "one", "other", "other"] * 2 + ["one", "other"]
     assert project.calls("one") == project.calls("other") == list("abcde")
+
+
+@pytest.mark.slow
+def test_limit_is_a_rate_and_lost_queues_are_released(queue, project, monkeypatch):
+    put(queue, *"abc", queue_id=2)
+    monkeypatch.setattr(Schedule, "interval_start", lambda _: began)
+    began, limited = time.monotonic(), {"max_messages": 2, "clients": ["a", "b"], "client_id": "b"}
+    with running(queue, project.with_groups(g=limited)) as service:
+        service.settle()
+        assert (project.calls("g"), sorted(read_locks(queue.snapshot(), "g"))) == (
+            ["a", "b"],
+            [("T", 2), ("T", 3)],
+        )
+        queue.update_topic("T", queues=8)
+        began = time.monotonic()
+        service.settle()
+        assert (project.calls("g"), read_locks(queue.snapshot(), "g")) == (["a", "b"], {})
+        service.finish()
 
 
 @pytest.mark.slow

@@ -9,6 +9,8 @@ import pytest
 from commitlake import BadInput, Runner, Store
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
+from commitlake.pipelines.messaging.consume.lasting import LastingConsumer
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, OperationResult
 from commitlake.pipelines.storage.store.running_slaves import has_running_slave
 from commitlake.pipelines.workflows.repeating import runner
@@ -110,3 +112,26 @@ def test_running_slave_acknowledges_puts_until_it_is_promoted(spark, new_store, 
     assert (slave.settings["brokerRole"] != "SLAVE", has_running_slave(master.snapshot())) == (True, False)
     assert slave.consume_queue.count() == 1
     assert master.send("T", "b").send_status == "FLUSH_SLAVE_TIMEOUT"
+
+
+@pytest.mark.slow
+def test_consumer_on_a_slave_keeps_its_filter_through_a_failover(spark, store, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    master, slave, project = Store(spark, store.uri), Store(spark, tmp_path / "slave"), Project(tmp_path)
+    rows = spark.createDataFrame(
+        [("T", tag, tag) for tag in ("paid", "other")], "topic STRING, tags STRING, body STRING"
+    )
+    master.put_messages(rows)
+    slave.replicate(master=master.uri)
+    slave.dispatch()
+    run = Run("consume", slave.uri)
+    with run.at_end:
+        arguments = ConsumerArguments(group="g", topic="T", filter="paid", listener=project.listener)
+        consumer = LastingConsumer(run, arguments)
+        for _ in range(2):
+            consumer.take_turn(None, lambda: False)
+        slave.promote()
+        slave.put_messages(rows, dispatch=True)
+        consumer.take_turn(None, lambda: False)
+        consumer.close()
+    assert project.calls("g") == ["paid", "paid"]
