@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from itertools import count
 
+from commitlake.pipelines.maintenance.maintain.checkpoint_interval import fit_checkpoint_interval
 from commitlake.pipelines.maintenance.maintain.compact_log import compact_log, plan_ranges
 from commitlake.pipelines.maintenance.maintain.operation import MaintainResult, maintain_as_scheduled
 from commitlake.pipelines.maintenance.maintain.targets import maintain_targets
@@ -113,4 +114,5 @@ def compact(context: JobContext, unmerged: Sequence[Table]) -> None:
         compact_log(context)
         for table in filter(context.store.has_table, TABLES):
             thin_history(context.store, table)
+            fit_checkpoint_interval(context.store, table)
         maintain_targets(context, dry_run=False, only_compact=True)

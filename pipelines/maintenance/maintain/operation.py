@@ -8,6 +8,7 @@ from commitlake.pipelines.engine.spark_internals.delta_log import is_delta_table
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.maintenance.erase.journal import plan_label_truncated
 from commitlake.pipelines.maintenance.erase.operation import resume_erasures
+from commitlake.pipelines.maintenance.maintain.checkpoint_interval import fit_checkpoint_interval
 from commitlake.pipelines.maintenance.maintain.compact_log import compact_log
 from commitlake.pipelines.maintenance.maintain.targets import maintain_targets
 from commitlake.pipelines.maintenance.maintain.upkeep import (
@@ -139,6 +140,7 @@ def _maintain(context: JobContext, hours: int | None, is_time: bool, dry_run: bo
             if not dry_run:
                 checkpoint(store, table)
                 expire_history(store, table)
+                fit_checkpoint_interval(store, table)
             advance(1)
     target_files, target_bytes = maintain_targets(context, dry_run)
     compacted, freed = compacted + target_files, freed + target_bytes

@@ -37,7 +37,8 @@ _DELETED_GROUPS_SQL = f"""
             UNION ALL
             SELECT NULL, `group` FROM {{subscriptions}} AS subscription
             UNION ALL
-            SELECT NULL, regexp_extract(topic, '^({RETRY_PREFIX}|{DEAD_LETTER_PREFIX})(.*)', 2) FROM {{topics}} AS known_topic
+            SELECT NULL, regexp_extract(topic, '^({RETRY_PREFIX}|{DEAD_LETTER_PREFIX})(.*)', 2)
+            FROM {{topics}} AS known_topic
         ) AS names
     ) AS known
 """

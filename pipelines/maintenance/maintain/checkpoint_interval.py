@@ -1,0 +1,42 @@
+"""Checkpoint a very busy table less often.
+
+A Delta checkpoint lists every file that was removed in the last week, and its commit holds the store's lock. With a commit
+every few seconds, writing one after every 50 commits would soon take most of a job's time.
+"""
+
+import time
+from collections.abc import Callable
+
+from commitlake.pipelines.engine.spark_internals.delta_commits import commit_file
+from commitlake.pipelines.maintenance.maintain.old_checkpoints import COMMITS_PER_OLD_CHECKPOINT
+from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.storage.store.table_commit import set_properties
+from commitlake.pipelines.storage.store.tables import CHECKPOINTS
+from commitlake.schemas import Table
+
+((INTERVAL, USUAL),) = CHECKPOINTS.items()
+WIDE = str(COMMITS_PER_OLD_CHECKPOINT)
+# A table becomes busy with this many commits in a day, and stays busy until it has only half as many.
+BUSY_COMMITS, _DAY_MS = 10_000, 86_400_000
+
+
+def suitable_interval(current: str | None, had_commits: Callable[[int], bool]) -> str | None:
+    """Choose the interval, given a test for at least N commits in the last day. Any other value is a user's, and stays."""
+    if current not in (USUAL, WIDE):
+        return current
+    return WIDE if had_commits(BUSY_COMMITS if current == USUAL else BUSY_COMMITS // 2) else USUAL
+
+
+def fit_checkpoint_interval(store: StoreTables, table: Table) -> None:
+    """Change a table's checkpoint interval if its rate of commits has changed."""
+    log, now_ms = store.delta(table), time.time_ns() // 1_000_000
+    newest = log.newest()
+
+    def had_commits(count: int) -> bool:
+        first = newest.version - count
+        return first >= 0 and (log.modified_ms(commit_file(first)) or 0) > now_ms - _DAY_MS
+
+    current = newest.table_property(INTERVAL)
+    if (suitable := suitable_interval(current, had_commits)) != current:
+        store.expect_writable()
+        set_properties(store.spark, store.uri, store.path(table), {INTERVAL: suitable})
