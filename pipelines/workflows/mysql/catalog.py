@@ -1,6 +1,7 @@
 """List and describe a database's tables."""
 
 from commitlake.pipelines.engine.spark_internals.jdbc import JdbcConnection
+from commitlake.pipelines.engine.spark_internals.jvm import Py4JJavaError, innermost_text
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.lake.feeds.formats.loads import LoadedTable
 from commitlake.pipelines.lake.feeds.formats.mysql_types import parse_type
@@ -8,6 +9,8 @@ from commitlake.pipelines.lake.targets.feed_directory import TableName
 from commitlake.pipelines.workflows.mysql.source import MysqlSource
 
 OF_TABLE = "WHERE table_schema = ? AND table_name = ?"
+# By default, they are up to a day old.
+_FRESH_STATISTICS = "/*!80003 SET information_schema_stats_expiry = 0 */"
 
 
 def quoted(*names: str) -> str:
@@ -24,15 +27,46 @@ def list_tables(connection: JdbcConnection, source: MysqlSource) -> dict[TableNa
             "name, or grant SELECT on it.",
             code="DATABASE_NOT_FOUND",
         )
-    connection.rows(
-        "/*!80003 SET information_schema_stats_expiry = 0 */"
-    )  # by default, they are up to a day old
+    connection.rows(_FRESH_STATISTICS)
     rows = connection.rows(
         "SELECT table_schema AS s, table_name AS t, UNIX_TIMESTAMP(update_time) AS u FROM information_schema.tables "
-        "WHERE table_schema = ? AND table_type = 'BASE TABLE'",
+        "WHERE table_schema = ? AND table_type IN ('BASE TABLE', 'SYSTEM VERSIONED')",
         source.database,
     )
     return {(str(row["s"]), str(row["t"])): int(row["u"] or 0) * 1000 for row in rows}
+
+
+def dated_changes(connection: JdbcConnection, database: str) -> dict[TableName, int]:
+    """Return the second of each table's last commit in epoch milliseconds, or 0 if the server does not show it reliably.
+
+    Only InnoDB in MySQL 8 and later notes the commit; other servers note the start of the transaction. Statements on
+    partitions leave the time as it is, and a table keeps its time when it is renamed.
+    """
+    connection.rows(_FRESH_STATISTICS)
+    rows = connection.rows(
+        "SELECT table_schema AS s, table_name AS t /*!80003 , IF(engine = 'InnoDB' AND create_options NOT LIKE "
+        "'%partitioned%', UNIX_TIMESTAMP(GREATEST(update_time, create_time)), 0) AS u */ "
+        "FROM information_schema.tables WHERE table_schema = ?",
+        database,
+    )
+    return {(str(row["s"]), str(row["t"])): int(row.get("u") or 0) * 1000 for row in rows}
+
+
+def is_listed(connection: JdbcConnection, name: TableName) -> bool:
+    """Return whether MySQL shows a table with exactly this name. Its own lookup may ignore the case."""
+    rows = connection.rows(
+        f"SELECT table_schema AS s, table_name AS t FROM information_schema.tables {OF_TABLE}", *name
+    )
+    return any((row["s"], row["t"]) == name for row in rows)
+
+
+def is_hidden(connection: JdbcConnection, name: TableName) -> bool:
+    """Return whether the account's privileges may hide a table or some of its columns."""
+    try:
+        connection.rows(f"SELECT * FROM {quoted(*name)} LIMIT 0")
+    except Py4JJavaError as failure:
+        return "doesn't exist" not in innermost_text(failure)
+    return False
 
 
 def describe(connection: JdbcConnection, name: TableName) -> LoadedTable | None:

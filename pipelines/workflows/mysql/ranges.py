@@ -12,10 +12,14 @@ from commitlake.pipelines.workflows.mysql.catalog import OF_TABLE, quoted
 # The limits of one range. Each is one short query, so a load holds back neither ALTER TABLE nor InnoDB's purge for long.
 RANGE_ROWS, RANGE_BYTES = 250_000, 64 * 1024**2
 ALL_KEYS = "TRUE"
-# How to turn the hexadecimal text of a key's value into a literal. Other types do not compare as they sort.
-_TEXT = "_utf8mb4 X'{}'"
-_LITERALS = dict.fromkeys(("text", "date", "datetime", "instant"), _TEXT) | {"binary": "X'{}'"}
-_NUMBERS = ("integer", "decimal")
+# MySQL's SQL that writes a key's value as a literal. Other types do not compare as they sort.
+_LITERALS = {
+    **dict.fromkeys(("integer", "decimal"), "CAST({0} AS CHAR)"),
+    **dict.fromkeys(("date", "datetime", "instant"), "QUOTE(CAST({0} AS CHAR))"),
+    # In its own character set, because a conversion can lose characters.
+    "text": "CONCAT('_', CHARSET({0}), ' X', QUOTE(HEX({0})))",
+    "binary": "CONCAT('X', QUOTE(HEX({0})))",
+}
 
 
 def estimate(connection: JdbcConnection, name: TableName) -> tuple[int, int]:
@@ -29,10 +33,10 @@ def estimate(connection: JdbcConnection, name: TableName) -> tuple[int, int]:
 def key_ranges(connection: JdbcConnection, table: LoadedTable, rows: int) -> Iterator[str]:
     """Yield conditions that divide all possible keys among them, with about `rows` rows each. It reads as it goes."""
     families = [parse_type(table.columns[name]).family for name in table.key]
-    usable = list(takewhile(lambda each: each in (*_LITERALS, *_NUMBERS), families))
+    usable = list(takewhile(lambda each: each in _LITERALS, families))
     columns = list(map(quoted, table.key[: len(usable)]))
     texts = (
-        f"HEX({column if family == 'binary' else f'CAST({column} AS CHAR CHARACTER SET utf8mb4)'}) AS k{n}"
+        f"{_LITERALS[family].format(column)} AS k{n}"
         for n, (column, family) in enumerate(zip(columns, usable, strict=True))
     )
     # The outer query converts only the one row.
@@ -43,10 +47,7 @@ def key_ranges(connection: JdbcConnection, table: LoadedTable, rows: int) -> Ite
             f"{select} WHERE {remaining} ORDER BY {', '.join(columns)} LIMIT {rows - 1}, 1) AS t"
         )
     ):
-        later = after(
-            columns,
-            [_literal(str(text), family) for text, family in zip(found[0].values(), usable, strict=True)],
-        )
+        later = after(columns, [*map(str, found[0].values())])
         yield f"{remaining} AND NOT {later}"
         remaining = later
     yield remaining
@@ -56,12 +57,6 @@ def count_rows(connection: JdbcConnection, table: LoadedTable, ranges: Sequence[
     """Count the rows in some ranges, with one short query for each."""
     select = f"SELECT COUNT(*) AS n FROM {quoted(table.database, table.table)} WHERE "
     return sum(int(connection.rows(select + each)[0]["n"] or 0) for each in ranges)
-
-
-def _literal(hexadecimal: str, family: str) -> str:
-    return (
-        bytes.fromhex(hexadecimal).decode() if family in _NUMBERS else _LITERALS[family].format(hexadecimal)
-    )
 
 
 def after(columns: Sequence[str], literals: Sequence[str]) -> str:

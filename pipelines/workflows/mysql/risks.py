@@ -48,6 +48,7 @@ class ServerRisks:
 
     Attributes:
         is_case_sensitive: Whether table names that differ only in case name different tables.
+        folds_names: Whether it stores the names of tables and databases in lower case, however a statement spells them.
     """
 
     tables: Mapping[TableName, TableRisks]
@@ -55,6 +56,7 @@ class ServerRisks:
     row_image: str = "FULL"
     has_partial_json: bool = False
     is_case_sensitive: bool = False
+    folds_names: bool = False
 
 
 def read_risks(connection: JdbcConnection, database: str, names: Sequence[TableName]) -> ServerRisks:
@@ -92,6 +94,7 @@ def read_risks(connection: JdbcConnection, database: str, names: Sequence[TableN
         of_binlog.get("binlog_row_image", "FULL"),
         "PARTIAL_JSON" in of_binlog.get("binlog_row_value_options", ""),
         settings["lower_case_table_names"] == "0",
+        settings["lower_case_table_names"] == "1",
     )
 
 

@@ -18,7 +18,7 @@ from commitlake.pipelines.engine.spark_internals.jvm import (
     is_java,
     java_causes,
 )
-from commitlake.pipelines.errors import BadInput, StoreError, with_period
+from commitlake.pipelines.errors import BadInput, StoreError, describe_failure, with_period
 from commitlake.pipelines.workflows.mysql.url_options import driver_options
 
 # MariaDB's driver also speaks to MySQL, and unlike MySQL's own it is under the LGPL.
@@ -36,6 +36,10 @@ SESSION = (
     "SET NAMES utf8mb4, time_zone = '+00:00', sql_mode = '', sql_select_limit = 18446744073709551615, sql_big_selects = 1, "
     "autocommit = 1, group_concat_max_len = 1048576, net_write_timeout = 3600, wait_timeout = 86400 "
     "/*!50708 , max_execution_time = 0 */ /*M!100102 , max_statement_time = 0 */"
+)
+# The error that a Spark task raises for a column.
+OVERSIZED_JSON = (
+    "MySQL sent an empty text for a JSON document in {}, because its text exceeds max_allowed_packet"
 )
 # So that a server which disappears fails the load, instead of holding it for good.
 _SOCKET_TIMEOUT_MS = 600_000
@@ -146,7 +150,13 @@ def query_errors(source: MysqlSource) -> Iterator[None]:
     """Turn the failure of a query, on the driver or in a Spark task, into a StoreError with the server's own words."""
     try:
         yield
+    except StoreError:
+        raise
     except Exception as failure:
+        if oversized := re.search(OVERSIZED_JSON.format(".*?"), describe_failure(failure)):
+            raise StoreError(
+                f"{oversized[0]}. Raise that setting of MySQL at {source.host}.", code="DATABASE_QUERY_FAILED"
+            ) from None
         found = next((each for each in java_causes(failure) if is_java(each, "java.sql.SQLException")), None)
         if found is None:
             raise

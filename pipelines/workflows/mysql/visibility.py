@@ -20,7 +20,8 @@ _PIPELINED_GROUPS = 3
 GRANT_ADVICE = "Grant the account REPLICATION CLIENT, or on MariaDB SLAVE MONITOR"
 # Any account can read these. A count or ON shows that replication runs, or was set up since the server started.
 _REPLICA_COUNTERS = (
-    "'Slave_running', 'Com_change_master', 'Com_slave_start', 'Com_start_slave', 'Com_replica_start'"
+    "'Slave_running', 'Slaves_running', 'Com_change_master', 'Com_slave_start', 'Com_start_slave', "
+    "'Com_start_all_slaves', 'Com_replica_start'"
 )
 _BINLOG_NAMES = ("binlog", "mysql-bin", "mysql-bin-changelog")
 
@@ -76,7 +77,10 @@ def can_read_lag(query: Query) -> bool:
 
 
 def _channels(query: Query) -> list[dict[str, str | None]] | None:
-    return optional_rows(query, "SHOW REPLICA STATUS", "SHOW SLAVE STATUS")
+    # Each server skips the other's comment. Without ALL, MariaDB leaves out the connections that have a name.
+    return optional_rows(
+        query, "SHOW /*M! ALL SLAVES STATUS */ /*!80022 REPLICA STATUS */", "SHOW SLAVE STATUS"
+    )
 
 
 def _lag_seconds(query: Query) -> int:
@@ -100,7 +104,8 @@ def _seems_a_replica(query: Query) -> bool:
     variables = {
         str(row["variable_name"]): row["value"] or ""
         for row in query(
-            "SHOW GLOBAL VARIABLES WHERE variable_name IN ('read_only', 'server_uuid', 'gtid_executed', 'log_bin_basename')"
+            "SHOW GLOBAL VARIABLES WHERE variable_name IN "
+            "('read_only', 'server_uuid', 'gtid_executed', 'gtid_slave_pos', 'log_bin_basename')"
         )
     }
     counters = query(f"SHOW GLOBAL STATUS WHERE variable_name IN ({_REPLICA_COUNTERS})")
@@ -109,6 +114,7 @@ def _seems_a_replica(query: Query) -> bool:
         variables["read_only"] != "OFF"
         or any(row["value"] not in ("0", "OFF") for row in counters)
         or (executed and variables["server_uuid"] not in executed)
+        or variables.get("gtid_slave_pos")  # MariaDB's, which outlasts a restart
     ):
         return True
     # This is NULL unless the server is applying a binlog of that name. It returns at once, because the position has passed.

@@ -47,7 +47,46 @@ def test_password_is_not_shown(monkeypatch):
         ("mysql://db/shop?useSSL=true&verifyServerCertificate=false", "trust"),
         ("mysql://db/shop?useSSL=true&serverSslCert=ca.pem", "verify-full"),
         ("mariadb://db/shop?useSsl=true", "verify-full"),
+        ("mariadb://db/shop?useSsl=true&disableSslHostnameVerification=true", "verify-ca"),
+        ("mysql://db/shop?serverSslCert=ca.pem", "verify-ca"),
+        ("mysql://db/shop?sslMode=REQUIRED&SERVERSSLCERT=ca.pem", "verify-ca"),
+        ("mysql://db/shop?sslMode=PREFERRED&trustCertificateKeyStoreUrl=file:ca.jks", "verify-ca"),
+        ("mysql://db/shop?sslMode=REQUIRED&verifyServerCertificate=true", "verify-ca"),
+        ("mysql://db/shop?sslMode=VERIFY_CA&verifyServerCertificate=false&serverSslCert=ca.pem", "verify-ca"),
+        ("mysql://db/shop?requireSSL=true", "trust"),
+        ("mysql://db/shop?clientCertificateKeyStoreUrl=file:me.jks", "trust"),
+        ("mysql://db/shop?tlsVersions=TLSv1.3", "trust"),
+        ("mysql://db/shop?useSSL=false&verifyServerCertificate=false&requireSSL=false", "disable"),
     ],
 )
 def test_tls_options_keep_their_meaning(url, mode):
     assert MysqlSource.parse(f"jdbc:{url}&user=a", "--snapshot").options.get("sslMode") == mode
+
+
+@pytest.mark.parametrize(
+    ("options", "code"),
+    [
+        ("sslMode=DISABLED&serverSslCert=ca.pem", "CONFLICTING_OPTIONS"),
+        ("sslMode=DISABLED&useSSL=true", "CONFLICTING_OPTIONS"),
+        ("useSSL=false&requireSSL=true", "CONFLICTING_OPTIONS"),
+        ("useSSL=false&keyStore=me.jks", "CONFLICTING_OPTIONS"),
+        ("useSSL=true&verifyServerCertificate=false&serverSslCert=ca.pem", "CONFLICTING_OPTIONS"),
+        ("trustServerCertificate=true&trustStore=ca.jks", "CONFLICTING_OPTIONS"),
+        ("serverSslCert=ca.pem&trustStore=ca.jks", "CONFLICTING_OPTIONS"),
+        ("ssl-ca=ca.pem", "INVALID_OPTION"),
+        ("ssl=true", "INVALID_OPTION"),
+        ("useSSL=ture", "INVALID_OPTION"),
+    ],
+)
+def test_tls_option_without_an_effect_is_refused(options, code):
+    with pytest.raises(BadInput) as raised:
+        MysqlSource.parse(f"jdbc:mysql://db/shop?user=a&{options}", "--snapshot")
+    assert raised.value.code == code
+
+
+def test_tls_options_of_connector_j_get_the_drivers_names():
+    url = "jdbc:mysql://db/shop?user=a&enabledTLSProtocols=TLSv1.2&tlsCiphersuites=X"
+    assert (
+        MysqlSource.parse(url, "--snapshot").properties.items()
+        >= {"enabledSslProtocolSuites": "TLSv1.2", "enabledSslCipherSuites": "X"}.items()
+    )

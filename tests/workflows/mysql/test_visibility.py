@@ -1,5 +1,7 @@
 """When a read may begin."""
 
+import re
+
 import pytest
 
 from commitlake.pipelines.errors import StoreError
@@ -53,3 +55,21 @@ def test_server_that_stays_behind_is_not_read(state, monkeypatch):
     with pytest.raises(StoreError) as raised:
         visibility.await_visibility(Server(monkeypatch, **state))
     assert raised.value.code == "DATABASE_NOT_READY"
+
+
+def test_stopped_named_connection_of_mariadb_is_a_replica(monkeypatch):
+    server = Server(monkeypatch)
+
+    def mariadb(sql):
+        if "SLAVE" not in sql:
+            return server(sql)
+        is_all = re.sub(r"/\*![0-9]{5} .*?\*/|/\*M!|\*/", "", sql).split() == [
+            "SHOW",
+            "ALL",
+            "SLAVES",
+            "STATUS",
+        ]
+        return [{"connection_name": "west", "seconds_behind_master": None}] * is_all
+
+    with pytest.raises(StoreError, match="replication is stopped"):
+        visibility.await_visibility(mariadb)
