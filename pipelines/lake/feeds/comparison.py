@@ -88,7 +88,7 @@ def _compare(
     definition, spark, start = log.definition, next(iter(chosen.values())).spark, log.offsets.min_offset
     with surveyed(log.snapshot, spark, definition, {start}, max(start, end), state.ids) as survey:
         events, stored = (
-            resolved(survey.events, tables, state.exact_names),
+            resolved(survey.events, tables, state.exact_names, state.folded_names),
             {n: stored_plan(n, each, LOG_START) for n, each in tables.items()},
         )
         plans = {}

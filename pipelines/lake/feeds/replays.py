@@ -14,7 +14,7 @@ from commitlake.pipelines.lake.feeds.feed_log import FeedLog
 from commitlake.pipelines.lake.feeds.model.events import TableEvent
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, Round
 from commitlake.pipelines.lake.feeds.model.units import Offset
-from commitlake.pipelines.lake.feeds.planning.names import resolved
+from commitlake.pipelines.lake.feeds.planning.names import resolved_in
 from commitlake.pipelines.lake.feeds.survey import surveyed
 from commitlake.pipelines.lake.targets.position import ABSENT, Position, continues, last_continued
 from commitlake.pipelines.lake.targets.resumption import decide, expect_accepted, find_in_log
@@ -62,7 +62,7 @@ def earlier_events(
         return []
     state, own = stored.state, replace(log.definition, topic=",".join(topics))
     with surveyed(log.snapshot, spark, own, {log.min_offset}, stored.position, state.ids) as survey:
-        return resolved(survey.events, state.tables, state.exact_names)
+        return resolved_in(state, survey.events)
 
 
 def find_losses(log: FeedLog, state: FeedState, end: int) -> dict[str, tuple[int, Offset]]:

@@ -43,7 +43,7 @@ from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, Problem,
 from commitlake.pipelines.lake.feeds.model.plan import TablePlan
 from commitlake.pipelines.lake.feeds.model.source_table import SourceTable
 from commitlake.pipelines.lake.feeds.model.units import LOG_START, Offset
-from commitlake.pipelines.lake.feeds.planning.names import linked, resolved
+from commitlake.pipelines.lake.feeds.planning.names import linked, resolved_in
 from commitlake.pipelines.lake.feeds.planning.round_plan import plan_round, write_order
 from commitlake.pipelines.lake.feeds.round_tables import RoundTables
 from commitlake.pipelines.lake.feeds.survey import Survey
@@ -83,7 +83,7 @@ class FeedRound:
         self.state, self.outcomes = state, dict[TableName, TableOutcome]()
         self.failures: dict[TableName, Exception] = {}
         self._spark, self._log, self._this, self._survey = spark, log, this, survey
-        self._scope = decide_scope(state, terms, resolved(survey.events, state.tables, state.exact_names))
+        self._scope = decide_scope(state, terms, resolved_in(state, survey.events))
         self.needs_waiting = self._scope.needs_waiting
         self._tables = RoundTables(spark, uri, log.snapshot.store.uri, this, self._scope.events)
         self._observed = {name: table_status.observed_problems(state, name) for name in state.observed}

@@ -9,8 +9,8 @@ from typing import Any
 
 from commitlake.pipelines.errors import StoreError
 
-# Release 0.4.0 wrote version 1, which has no key for the version, and 0.5.0 wrote version 2.
-VERSION = 3
+# Release 0.4.0 wrote version 1, which has no key for the version, 0.5.0 wrote version 2, and 0.6.0 version 3.
+VERSION = 4
 
 
 def dump(stored: dict[str, Any]) -> str:

@@ -1,11 +1,17 @@
 """Turn what the server says about a database into problems of its tables. Nothing here uses Spark."""
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from commitlake.pipelines.formatting import listed
 from commitlake.pipelines.lake.feeds.model import problems, table_status
-from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState, Problem, is_selected
+from commitlake.pipelines.lake.feeds.model.feed_state import (
+    LOADS_TOPIC,
+    FeedState,
+    Problem,
+    folded,
+    is_selected,
+)
 from commitlake.pipelines.lake.feeds.model.units import Offset
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_directory import TableName
@@ -39,6 +45,7 @@ class DatabaseCheck:
 def apply_check(check: DatabaseCheck, definition: Definition, state: FeedState, offset: Offset) -> None:
     """Add the problems that the server shows, and withdraw those that it no longer shows."""
     _note_case(check, state, offset)
+    _note_folding(check, state, offset)
     for name in [
         each for each in state.observed if each[0] in check.databases and each not in check.risks.tables
     ]:
@@ -135,6 +142,28 @@ def _note_case(check: DatabaseCheck, state: FeedState, offset: Offset) -> None:
             if name in tables and (name in twins or entry.is_dropped):
                 state.observe(name, Problem(problems.WAS_AT_RISK, offset))
     state.exact_names = sorted({*others, *(check.databases if check.risks.is_case_sensitive else ())})
+
+
+def _note_folding(check: DatabaseCheck, state: FeedState, offset: Offset) -> None:
+    """Report the tables that statements have created under a name which the server does not store."""
+    lower = {each.lower() for each in check.databases}
+    state.folded_names = sorted({*state.folded_names} - lower | (lower if check.risks.folds_names else set()))
+    for name, entry in state.tables.items():
+        known = state.observed_of(name, problems.MISSPELLED)
+        if name[0] in state.exact_names:
+            state.withdraw(name, known)
+            state.unconfirmed.discard(name)
+        elif (
+            name != folded(name) and name[0].lower() in state.folded_names and not (known or entry.is_dropped)
+        ):
+            state.observe(name, Problem(problems.MISSPELLED, offset, ".".join(folded(name))))
+
+
+def note_unconvertible(name: TableName, columns: Sequence[str], state: FeedState, offset: Offset) -> None:
+    """Record the columns of which a table's next load cannot read every character."""
+    state.withdraw(name, state.observed_of(name, problems.UNCONVERTIBLE))
+    if columns:
+        state.observe(name, Problem(problems.UNCONVERTIBLE, offset, listed(columns)))
 
 
 def charset_warnings(

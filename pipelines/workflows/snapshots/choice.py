@@ -39,7 +39,7 @@ def tables_to_load(
         if (
             table_status.is_stopped(entry)
             or entry.must_replay
-            or any(each.kind == problems.MIXED for each in found)
+            or any(each.kind in (problems.MIXED, problems.MISSPELLED) for each in found)
         ):
             return False
         if entry.is_dropped:  # MySQL may have it nevertheless

@@ -15,7 +15,7 @@ from commitlake.pipelines.lake.feeds.formats import sources
 from commitlake.pipelines.lake.feeds.formats.loads import LoadedTable
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState, Loaded, Problem
 from commitlake.pipelines.lake.feeds.model.plan import TablePlan
-from commitlake.pipelines.lake.feeds.model.problems import RELOAD
+from commitlake.pipelines.lake.feeds.model.problems import RELOAD, UNCONVERTIBLE
 from commitlake.pipelines.lake.feeds.model.table_status import problems_of
 from commitlake.pipelines.lake.feeds.model.units import LOG_START, Offset, SourceMs
 from commitlake.pipelines.lake.feeds.observations import edit_state
@@ -27,10 +27,11 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.workflows.backoff import Backoff, Failure, StepFailures
 from commitlake.pipelines.workflows.mysql.catalog import describe, garbled_label_column
+from commitlake.pipelines.workflows.mysql.charsets import unconvertible_columns
 from commitlake.pipelines.workflows.mysql.risks import ServerRisks, TableRisks
 from commitlake.pipelines.workflows.mysql.source import MysqlSource, connected, query_errors
 from commitlake.pipelines.workflows.mysql.visibility import GRANT_ADVICE, await_visibility, can_read_lag
-from commitlake.pipelines.workflows.snapshots.checks import lacks_columns
+from commitlake.pipelines.workflows.snapshots.checks import lacks_columns, note_unconvertible
 from commitlake.pipelines.workflows.snapshots.choice import (
     as_canal_sends_it,
     may_be_partial_image,
@@ -360,6 +361,9 @@ class _Step:
         if left_out:
             context.warn_once(f"the snapshot of {label} leaves out {left_out}, as Canal's messages do")
         legacy_text = tuple(server.tables[name].charsets) if name in server.tables else None
+        lossy = [] if legacy_text == () else unconvertible_columns(loader.connection, table)
+        if lossy or any(each.kind == UNCONVERTIBLE for each in found):
+            edit_state(context, self._uri, partial(note_unconvertible, name, lossy))
         return TableLoad(table, whole, legacy_text)
 
 

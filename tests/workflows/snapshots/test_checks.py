@@ -15,7 +15,12 @@ from commitlake.pipelines.lake.feeds.model.notices import new_problem_warnings
 from commitlake.pipelines.lake.feeds.observations import cancel_reload, ignore_message, request_reload
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.workflows.mysql.risks import ServerRisks, TableRisks
-from commitlake.pipelines.workflows.snapshots.checks import DatabaseCheck, apply_check, charset_warnings
+from commitlake.pipelines.workflows.snapshots.checks import (
+    DatabaseCheck,
+    apply_check,
+    charset_warnings,
+    note_unconvertible,
+)
 from commitlake.pipelines.workflows.snapshots.choice import tables_to_load
 from commitlake.pipelines.workflows.verify.verdicts import TableVerdict, record
 
@@ -203,3 +208,28 @@ def test_only_a_feed_of_an_earlier_release_takes_unnamed_loads():
     for state in (new, old, old):
         state.identify()
     assert ([*map(bool, new.ids)], [*map(bool, old.ids)]) == ([True], [False, True])
+
+
+def test_name_that_the_server_does_not_store_is_reported_and_not_loaded():
+    table, frozen = Table(), ("shop", "OldCarts")
+    table.state.tables[frozen] = TableEntry(["Binlog"], True)
+    assert table.check(folds_names=True) == table.check(folds_names=True) == ([], False)
+    assert (table.state.folded_names, tables_to_load(table.state, FEED, [frozen], None)) == (["shop"], [])
+    assert [(each.kind, each.subject) for each in table.state.observed[frozen]] == [
+        (problems.MISSPELLED, "shop.oldcarts")
+    ]
+    table.check(is_case_sensitive=True)
+    assert (table.state.folded_names, table.state.observed) == ([], {})
+
+
+def test_characters_that_no_load_can_read_are_reported_until_they_are_gone():
+    table = Table()
+    assert table.edit(note_unconvertible, NAME, ["name"]) == ([problems.UNCONVERTIBLE], False)
+    table.load()
+    assert table.check() == ([problems.UNCONVERTIBLE], False)
+    assert table.edit(note_unconvertible, NAME, []) == ([], False)
+
+
+@pytest.mark.parametrize("kind", problems.CAUSES)
+def test_every_problem_can_be_described(kind):
+    assert "{" not in table_status.describe([Problem(kind, 1, "x")], "canal", AT, [NAME])

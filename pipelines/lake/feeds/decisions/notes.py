@@ -1,6 +1,6 @@
 """Decide what the feed's state records of a round, other than stops and replays."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from commitlake.pipelines.lake.feeds.model import problems
 from commitlake.pipelines.lake.feeds.model.events import (
@@ -10,20 +10,27 @@ from commitlake.pipelines.lake.feeds.model.events import (
     TableEvent,
     UnreadableEvent,
 )
-from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, TableEntry
+from commitlake.pipelines.lake.feeds.model.feed_state import (
+    FeedState,
+    Problem,
+    TableEntry,
+    folded,
+    is_selected,
+)
 from commitlake.pipelines.lake.feeds.model.retained_log import RetainedLog
 from commitlake.pipelines.lake.feeds.model.source_table import SourceTable
 from commitlake.pipelines.lake.feeds.model.units import NEVER, Offset
 
 
 def note_events(
-    state: FeedState, surveyed: Iterable[Event], resolved: Iterable[TableEvent], log: RetainedLog
+    state: FeedState, surveyed: Iterable[Event], resolved: Sequence[TableEvent], log: RetainedLog
 ) -> None:
     """Record the messages that concern the feed as a whole."""
     if state.must_replay:
         _forget_retained(state, log)
     for each in (each for each in resolved if isinstance(each, StatementEvent)):
         state.note_unplaced(each.unplaced, each.span.last_offset, each.span.last_stamp)
+    _note_spellings(state, resolved, log.definition.tables)
     for event in sorted(surveyed, key=lambda each: each.span.last_offset):
         if isinstance(event, UnreadableEvent) and event.kind == problems.UNREADABLE:
             state.note_unreadable(event.topic, event.span.last_offset, event.count)
@@ -31,6 +38,28 @@ def note_events(
             state.note_doubt(event.kind, event.span.last_offset, event.span.last_stamp)
         elif isinstance(event, RowEvent) and event.is_read:
             state.has_snapshot = True
+
+
+def _note_spellings(state: FeedState, events: Sequence[TableEvent], patterns: Sequence[str]) -> None:
+    """Report a table that a statement has named `Carts`, if rows then arrive for a `carts` that no statement has created."""
+    stated = {name for each in events if isinstance(each, StatementEvent) for name in each.names}
+    # Rows and Debezium's snapshots have a name as the server stores it.
+    stored = {
+        name: each.span.first_offset
+        for each in events
+        if isinstance(each, RowEvent) or each.is_snapshot
+        for name in each.names
+    }
+    new = (name for name in stated - state.tables.keys() if is_selected(name, patterns))
+    state.unconfirmed |= {name for name in new if name != folded(name) and name[0] not in state.exact_names}
+    for name in state.unconfirmed & stored.keys():
+        state.unconfirmed.remove(name)
+        state.withdraw(name, state.observed_of(name, problems.MISSPELLED))
+    uncreated = stored.keys() - stated - state.tables.keys()
+    for name in state.unconfirmed & state.tables.keys():
+        is_settled = state.tables[name].is_dropped or state.observed_of(name, problems.MISSPELLED)
+        if (lower := folded(name)) in uncreated and not is_settled:
+            state.observe(name, Problem(problems.MISSPELLED, stored[lower], ".".join(lower)))
 
 
 def _forget_retained(state: FeedState, log: RetainedLog) -> None:

@@ -69,6 +69,19 @@ class Loaded:
         return None if stored is None else cls(*stored)
 
 
+@dataclass(frozen=True)
+class ColumnDifference:
+    """A column that `verify` has found to differ.
+
+    Attributes:
+        offset: The table has been reloaded since the first finding if its `start_offset` has reached this.
+        found_ms: The system time of the last finding.
+    """
+
+    offset: Offset
+    found_ms: int
+
+
 @dataclass
 class TableEntry:
     """What a feed knows about one of its tables without opening it.
@@ -159,10 +172,13 @@ class FeedState:
         proved_ms: By table, the system time at which it was last found to equal its database.
         compared_ms: By table, the system time of its last comparison, whatever the outcome.
         periods_ms: By table, the period with which `sync` last compared it. Other comparisons leave it as it is.
+        differed: By table, the columns that have differed recently. A proof of reloaded rows does not erase them.
         observed: By table, the problems that were learned outside the messages. One that a load cures lapses once the
             table's `start_offset` reaches its offset. The others last until they are withdrawn.
         ignored_text: By table, the columns in which the user has declared U+FFFD to be real.
         exact_names: The databases whose server is known to tell table names apart by their case.
+        folded_names: The databases whose server is known to store names in lower case.
+        unconfirmed: The tables with capitals in their names that only statements have shown. Their rows may have none.
         ids: The feed applies the loads that name one of these, and its new loads name the last. The empty id is that
             of release 0.5.0's loads, which only a feed of that age has.
     """
@@ -187,6 +203,9 @@ class FeedState:
     ignored_text: dict[TableName, list[str]] = field(default_factory=dict)
     exact_names: list[str] = field(default_factory=list)
     ids: list[str] = field(default_factory=list)
+    differed: dict[TableName, dict[str, ColumnDifference]] = field(default_factory=dict)
+    folded_names: list[str] = field(default_factory=list)
+    unconfirmed: set[TableName] = field(default_factory=set)
 
     @classmethod
     def of(cls, feed: Target) -> "FeedState":
@@ -219,6 +238,12 @@ class FeedState:
             proved_ms={tuple(name): time_ms for name, time_ms in stored.get("proved_ms", ())},
             compared_ms={tuple(name): time_ms for name, time_ms in stored.get("compared_ms", ())},
             periods_ms={tuple(name): period_ms for name, period_ms in stored.get("periods_ms", ())},
+            differed={
+                tuple(name): {column: ColumnDifference(*each) for column, *each in columns}
+                for name, columns in stored.get("differed", ())
+            },
+            folded_names=stored.get("folded_names", []),
+            unconfirmed={*map(tuple, stored.get("unconfirmed", ()))},
         )
 
     def to_json(self) -> str:
@@ -247,6 +272,12 @@ class FeedState:
                 "ignored_text": sorted(self.ignored_text.items()),
                 "exact_names": self.exact_names,
                 "ids": self.ids,
+                "differed": [
+                    (name, [(column, each.offset, each.found_ms) for column, each in sorted(columns.items())])
+                    for name, columns in sorted(self.differed.items())
+                ],
+                "folded_names": self.folded_names,
+                "unconfirmed": sorted(self.unconfirmed),
             }
         )
 
@@ -266,6 +297,10 @@ class FeedState:
     def withdraw(self, name: TableName, gone: Collection[Problem]) -> None:
         if kept := [each for each in self.observed.pop(name, ()) if each not in gone]:
             self.observed[name] = kept
+
+    def observed_of(self, name: TableName, *kinds: str) -> list[Problem]:
+        """Return a table's observed problems of some kinds, including those that have lapsed."""
+        return [each for each in self.observed.get(name, ()) if each.kind in kinds]
 
     @property
     def awaits_replay(self) -> bool:
@@ -342,6 +377,11 @@ class Round:
     @property
     def finished(self) -> dict[str, int]:
         return {_FINISHED_ROUND: self.number}
+
+
+def folded(name: TableName) -> TableName:
+    """Return a name as MySQL stores it with `lower_case_table_names=1`."""
+    return tuple(part.lower() for part in name)
 
 
 def is_selected(name: TableName, patterns: Sequence[str]) -> bool:

@@ -36,7 +36,11 @@ RELOAD, WAS_AT_RISK, UNCAPTURED, CASCADE, CHARSET = (
     "charset",
 )
 BINLOG_FORMAT, ROW_IMAGE, PARTIAL_JSON = "binlog_format", "row_image", "partial_json"
-DIFFERS, DIFFERS_AGAIN, DIFFERS_ERASED = DIFFERENCES = "differs", "differs_again", "differs_erased"
+UNCONVERTIBLE, MISSPELLED = "unconvertible", "misspelled"
+DIFFERS, DIFFERS_AGAIN, DIFFERS_ERASED = "differs", "differs_again", "differs_erased"
+RECURS, RECURS_IN_TIMES, VANISHED = "recurs", "recurs_in_times", "vanished"
+# The findings of `verify`. A table has at most one.
+DIFFERENCES = DIFFERS, DIFFERS_AGAIN, DIFFERS_ERASED, RECURS, RECURS_IN_TIMES, VANISHED
 # These stop a table.
 NO_ZONE, FAILED, MODIFIED, FOREIGN, RIVAL = "no_zone", "failed", "modified", "foreign", "rival"
 # This stops a table too, but is no problem: a repeating run has left its rewrite to a later round.
@@ -276,6 +280,42 @@ CAUSES = {
         "Canal's with {command}, and Debezium's with a blocking snapshot",
         _REQUEST,
         symptoms=(DIFFERS_ERASED,),  # a load ends it, but it causes none
+    ),
+    RECURS: Cause(
+        _DIFFERS,
+        "`verify` has found {subject}. A reload has not cured that, so no other is started. The likely cause is a connector "
+        "that damages those values, or a job that changes them with sql_log_bin=0",
+        "Remove the cause, then reload the table: Canal's with {command}, and Debezium's with a blocking snapshot",
+        _REQUEST,
+        symptoms=(RECURS,),
+    ),
+    RECURS_IN_TIMES: Cause(
+        _DIFFERS,
+        "`verify` has found {subject}. A reload has not cured that, so no other is started. A TIMESTAMP differs, so the "
+        "likely cause is that --time-zone is not the zone of Canal's JVM",
+        "Run `sync` with the right --time-zone, then run {command}",
+        _REQUEST,
+        symptoms=(RECURS_IN_TIMES,),
+    ),
+    VANISHED: Cause(
+        _DIFFERS,
+        "`verify` has found that MySQL no longer has it, but the feed has not shown a DROP or RENAME",
+        "Leave it out with --tables, or create and drop a table of its name in MySQL",
+        symptoms=(VANISHED,),
+    ),
+    UNCONVERTIBLE: Cause(
+        _VALUE,
+        "Its snapshot has `?` in {subject} for characters that MySQL cannot convert to Unicode",
+        "Replace those characters in MySQL, and run {command}",
+        _REQUEST,
+        is_curable=False,
+    ),
+    MISSPELLED: Cause(
+        _MISSING,
+        "MySQL stores its name in lower case, so its changes go to {subject}",
+        "Run {command}, query that table instead, and leave this one out with --tables",
+        ("--rebuild",),
+        is_curable=False,
     ),
     UNCAPTURED: Cause(
         _MISSING,

@@ -164,6 +164,13 @@ def listed_tables(feed: FeedState, definition: Definition) -> list[TableName]:
     ]
 
 
+def monitored_tables(feed: FeedState, definition: Definition) -> list[TableName]:
+    """Return the tables that can have a proof: the listed ones that exist, and those that `sync` has found only in MySQL."""
+    scheduled = (name for name in feed.periods_ms if is_selected(name, definition.tables))
+    names = {*listed_tables(feed, definition), *scheduled}
+    return sorted(name for name in names if not feed.tables.get(name, TableEntry()).is_dropped)
+
+
 def table_problems(feed: FeedState, definition: Definition, at: FeedLocation) -> tuple[TableProblems, ...]:
     """Describe each selected table that has a problem."""
     described = []

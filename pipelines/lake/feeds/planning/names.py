@@ -1,9 +1,11 @@
 """Resolve the tables that events name, and find those that exchange rows."""
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Set
 from dataclasses import replace
 
 from commitlake.pipelines.lake.feeds.model.events import Event, RowEvent, StatementEvent, TableEvent
+from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, folded
+from commitlake.pipelines.lake.feeds.model.problems import MISSPELLED
 from commitlake.pipelines.lake.feeds.model.statements import (
     UNQUALIFIED,
     CreateTable,
@@ -16,28 +18,40 @@ from commitlake.pipelines.lake.feeds.model.statements import (
 from commitlake.pipelines.lake.targets.feed_directory import TableName
 
 
+def resolved_in(state: FeedState, events: Iterable[Event]) -> list[TableEvent]:
+    """Like `resolved`, with the names that a feed knows."""
+    known = [name for name in state.tables if not state.observed_of(name, MISSPELLED)]
+    return resolved(events, known, state.exact_names, state.folded_names)
+
+
 def resolved(
-    events: Iterable[Event], known: Collection[TableName], exact: Collection[str] = ()
+    events: Iterable[Event],
+    known: Collection[TableName],
+    exact: Collection[str] = (),
+    in_lower_case: Collection[str] = (),
 ) -> list[TableEvent]:
     """Qualify the names in statements, spell them as the rows do, and expand DROP DATABASE.
 
-    MySQL may ignore the case of table names, except in the databases `exact`.
+    Args:
+        exact: The databases in which the case of a name matters. In the others, MySQL may ignore it.
+        in_lower_case: The databases whose names MySQL is known to store in lower case.
     """
     relevant = [each for each in events if isinstance(each, RowEvent | StatementEvent)]
     shown = {*known, *(each.table for each in relevant if isinstance(each, RowEvent))}
-    statements = (each for each in relevant if isinstance(each, StatementEvent))
+    statements = [each for each in relevant if isinstance(each, StatementEvent)]
     certain = (_in_database(each, each.database) for each in statements if _shows_database(each))
     everything = sorted(
         {*shown, *(name for each in certain for one in each for name in one.names if len(name) > 1)}
     )
 
-    def spelled(name: TableName) -> TableName:
-        lower = tuple(part.lower() for part in name)
-        return lower if name not in shown and lower in shown and lower[0] not in exact else name
+    qualified = [one for each in statements for one in _qualified(each, everything)]
+    spelled = _spelling(qualified, shown, exact, in_lower_case)
 
     def expanded(statement: Statement) -> Iterator[Statement]:
         if len(statement.table) == 1:
-            yield from (DropTable(name) for name in everything if name[0] == statement.table[0])
+            (database,) = spelled(statement.table)
+            names = dict.fromkeys(map(spelled, everything))
+            yield from (DropTable(name) for name in names if name[0] == database)
         else:
             yield with_names(statement, spelled)
 
@@ -53,6 +67,27 @@ def resolved(
         return replace(event, statements=statements, unplaced=() if is_placed else _unqualified(event))
 
     return _without_void_loads([each if isinstance(each, RowEvent) else resolve(each) for each in relevant])
+
+
+def _spelling(
+    statements: Iterable[Statement],
+    shown: Set[TableName],
+    exact: Collection[str],
+    in_lower_case: Collection[str],
+) -> Callable[[TableName], TableName]:
+    """Return a function that spells a statement's name as the table's rows do, or will."""
+    names = {*shown}
+
+    def spelled(name: TableName) -> TableName:
+        lower = folded(name)
+        is_twin = name not in names and lower in names and lower[0] not in exact
+        return lower if is_twin or lower[0] in in_lower_case else name
+
+    # A server that has folded a table's former name folds its new one too.
+    renames = [each for each in statements if isinstance(each, RenameTable)]
+    while more := {folded(each.to) for each in renames if spelled(each.table) != each.table} - names:
+        names |= more
+    return spelled
 
 
 def _without_void_loads(events: list[TableEvent]) -> list[TableEvent]:
