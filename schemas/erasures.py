@@ -23,7 +23,7 @@ ERASURES = Table(
         ("append_id", "string", "append_id of the record, which tells it from a later one at the same offset"),
         ("batch_id", "string", "batch_id of a rejected row; otherwise null"),
         ("arrival", "long", "position of a rejected row in its input; otherwise null"),
-        ("links", "strings", "hashes of its ids and generated or imported key, to recognize later copies and traces"),
+        ("links", "strings", "hashes of its ids and generated or imported key, to find later copies, and of Canal's table"),
     ),
     key=("erasure_id", "physical_offset", "store_timestamp", "append_id", "batch_id", "arrival"),
     statistics=("erasure_id", "physical_offset"),

@@ -21,6 +21,7 @@ from commitlake.pipelines.maintenance.erase.records import IS_HIT, is_bookkeepin
 from commitlake.pipelines.maintenance.erase.row_set import RowSet
 from commitlake.pipelines.maintenance.erase.scrubs import with_superseded
 from commitlake.pipelines.maintenance.erase.shared import SharedMessages, exploded_by_topic, find_shared
+from commitlake.pipelines.maintenance.erase.source_tables import with_table_links
 from commitlake.pipelines.storage.dispatch.entries import message_index_entries
 from commitlake.pipelines.storage.log.redactions import IDENTITY
 from commitlake.pipelines.storage.rocketmq.record import property_pair, property_pairs
@@ -104,7 +105,8 @@ def select(
         found = with_copies(log, seeds, None if traced is None else trace_links(traced))
         found = RowSet.of(found.rows.where(~F.col("is_erased")))
         unclaimed = found.among(messages, IDENTITY).where(~F.col("topic").isin(*exploded))
-        exploded |= {topic: {CANAL_ROWS} for topic in canal_topics(stores, unclaimed)}
+        of_canal = canal_topics(stores, unclaimed)
+        exploded |= {topic: {CANAL_ROWS} for topic in of_canal}
         if exploded and has_early_expiry(snapshot):
             # The original of a matching copy may have expired. Listing it would take the rows of other people too.
             intact = found.among(log, IDENTITY).where(has_content()).select(*IDENTITY)
@@ -120,7 +122,7 @@ def select(
         rejected = [each.read(REJECTED_MESSAGES) for each in stores if not each.is_empty(REJECTED_MESSAGES)]
         return Selection(
             matched,
-            found,
+            with_table_links(found, messages, of_canal),
             truncated,
             _union([_rejected(snapshot, rows, predicate, found) for rows in rejected]),
             _union(materialized),
