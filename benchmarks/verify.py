@@ -35,7 +35,7 @@ def measure(work: Path, database: MySql, name: str, rows: int) -> None:
     with fake_cluster() as cluster:
         cluster.create("Binlog", brokers="a")
         # Its time is in the future, so the feed is past every read.
-        change = json.loads(canal_change("INSERT", "other", 1, "new")) | {"es": 2**42}
+        change = json.loads(canal_change("INSERT", "other", 1, "new")) | {"es": 2**42, "database": name}
         send(cluster, "Binlog", json.dumps(change))
         store.sync(cluster.address, to=lake, snapshot=url)
 
@@ -49,7 +49,7 @@ def measure(work: Path, database: MySql, name: str, rows: int) -> None:
     verdicts = []
 
     def verify_seconds() -> float:
-        return seconds_of(lambda: verdicts.extend(store.verify(lake, url).tables))
+        return seconds_of(lambda: verdicts.extend(store.verify(lake, url, tables="*.orders").tables))
 
     equal = min(verify_seconds() for _ in range(2))
     baseline = plain_copy_seconds(spark, url, rows, work)

@@ -52,6 +52,9 @@ def verify(
     values: Annotated[
         bool, typer.Option("--values", help="Print the values of the example rows, besides their keys.")
     ] = False,
+    require_proof: Annotated[
+        bool, typer.Option("--require-proof", help="Exit with status 1 if a table is unproved.")
+    ] = False,
     output: Annotated[
         Output, typer.Option(help="Print a table, or one JSON object per table.")
     ] = Output.table,
@@ -73,8 +76,12 @@ def verify(
         names = listed([each.table for each in failed])
         run.end_with(EXIT_FAILED, f"Could not compare {names}. {failed[0].problem}")
         return result.as_dict() | {"error_code": failed[0].code}
-    elif result.unproved:
-        run.warn(f"not proved: {listed([each.table for each in result.tables if each.status == 'unproved'])}")
+    elif unproved := [each for each in result.tables if each.status == "unproved"]:
+        names = listed([each.table for each in unproved])
+        if require_proof:
+            run.end_with(EXIT_FAILED, f"Could not prove {names}. {' '.join(unproved[0].doubts)}")
+            return result.as_dict() | {"error_code": "FEED_TABLE_UNPROVED"}
+        run.warn(f"not proved: {names}")
     return result.as_dict()
 
 
@@ -92,6 +99,7 @@ def _print(verdicts: Sequence[TableVerdict]) -> None:
             len(each.different_columns) > 3
         )
         reported = [each.reported] if each.reported else []
+        columns += [f"Column {name} differs: {how}." for name, how in each.different_structure.items()]
         unsettled = [f"Rows that are unsettled: {each.unsettled:,}."] * bool(each.unsettled)
         if notes := [*each.doubts, *unsettled, *columns, *map(_example, each.examples), *reported]:
             console.print(Text(printable("\n  ".join([f"\n{each.table}", *notes]))), soft_wrap=True)

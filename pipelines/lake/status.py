@@ -11,7 +11,7 @@ from commitlake.pipelines.lake.feeds.model.feed_state import FeedState
 from commitlake.pipelines.lake.feeds.model.table_status import (
     FeedLocation,
     TableProblems,
-    listed_tables,
+    monitored_tables,
     table_problems,
 )
 from commitlake.pipelines.lake.targets.feed_directory import is_feed, open_registered
@@ -141,7 +141,6 @@ def _status(snapshot: Snapshot, registration: Registration) -> TargetStatus | No
     needed = 0 if state.awaits_replay else state.needed_from(offset)  # a replay reads the whole log
     proofs = tuple(
         (".".join(name), state.proved_ms.get(name), state.periods_ms.get(name))
-        for name in listed_tables(state, target.definition)
-        if not state.tables[name].is_dropped
+        for name in monitored_tables(state, target.definition)
     )
     return TargetStatus(uri, topic, True, needed, is_feed=True, table_problems=described, proofs=proofs)

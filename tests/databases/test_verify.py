@@ -10,6 +10,8 @@ from commitlake import Store
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState
 from commitlake.pipelines.lake.targets.feed_directory import open_feed
+from commitlake.pipelines.maintenance.erase.source_tables import has_erased_messages
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.workflows.mysql import ranges
 from commitlake.pipelines.workflows.snapshots import choice
 from commitlake.pipelines.workflows.sync.operation import SyncJob
@@ -99,9 +101,13 @@ def test_verify_finds_exactly_the_rows_that_differ(shop, cluster, spark, commitl
     assert (sorted(state.proved_ms), state.periods_ms) == ([("shop", "carts"), ("shop", "kinds")], {})
     assert problems(store, lake)["shop.items"] == "FEED_TABLE_DIFFERS"
 
-    run = commitlake(*arguments, lake / "debezium", "--tables", "*.kinds", "--output", "json", "--values")
+    run = commitlake(
+        *arguments, lake / "debezium", "--tables", "*.kinds", "--output", "json", "--require-proof"
+    )
     kinds = json.loads(run.lines[0])
-    assert (run.exit_status, kinds["equal"], kinds["status"]) == (0, 3, "unproved"), run
+    assert (run.exit_status, run.result["error_code"]) == (1, "FEED_TABLE_UNPROVED"), run
+    assert (kinds["equal"], kinds["status"]) == (3, "unproved")
+    assert commitlake(*arguments, lake / "canal", "--tables", "*.hidden").exit_status == 0
     assert list(kinds["skipped_columns"]) == ["place"], "Debezium's geometries are JSON"
 
     with monkeypatch.context() as patch:
@@ -130,6 +136,81 @@ def test_verify_finds_exactly_the_rows_that_differ(shop, cluster, spark, commitl
     assert (carts.status, carts.code) == ("unproved", "FEED_SCHEMA_CHANGED")
     assert "shop.carts" not in problems(store, lake)
     assert b"Oslo" not in b"".join(each.read_bytes() for each in lake.glob("canal/_feed/_delta_log/*.json"))
+
+
+def test_each_table_is_healed_or_stays_reported(shop, cluster, spark, tmp_path):
+    store, lake = Store(spark, tmp_path / "store"), tmp_path / "lake"
+
+    def sync(*statements, **options):
+        """The last change is from the future, so that the feed is past every read, as that of a busy database is."""
+        shop.run.sql(
+            *statements,
+            "SET timestamp = 2100000000",
+            "INSERT INTO beats VALUES ()",
+            "SET timestamp = DEFAULT",
+        )
+        shop.settle()
+        return store.sync(cluster.address, to=str(lake), snapshot=shop.url, **options).loaded_tables
+
+    shop.run.sql("CREATE TABLE keyless (page INT)")
+    shop.start_canal()
+    shop.run.sql(
+        "CREATE TABLE beats (id INT AUTO_INCREMENT PRIMARY KEY)",
+        *(
+            f"CREATE TABLE {name} (id INT PRIMARY KEY, v VARCHAR(40))"
+            for name in ("broken", "gone", "people")
+        ),
+        *(f"INSERT INTO {name} VALUES (1, 'a')" for name in ("broken", "gone")),
+        "INSERT INTO people VALUES (3, 'ann@example.com')",
+        "CREATE TABLE dues (id INT PRIMARY KEY, due DATE)",
+        "INSERT INTO dues VALUES (1, '2026-01-01')",
+        "CREATE TABLE names (name VARCHAR(9) CHARSET gbk PRIMARY KEY)",
+        "CREATE TABLE payments (id INT PRIMARY KEY, paid TIMESTAMP NULL)",
+        "INSERT INTO payments VALUES (1, '2026-03-01 20:15:00')",
+    )
+    unlogged(
+        shop,
+        "ALTER TABLE dues MODIFY due DATETIME",
+        "UPDATE dues SET due = '2026-03-04 12:00:00'",
+        "INSERT INTO names VALUES (_gbk x'CDF5FE9F')",
+    )
+    time.sleep(1.1)
+    shop.run.sql("INSERT INTO beats VALUES ()")
+    shop.settle()
+    # Canal's zone is not UTC. No table has the erased row, so only the erasure can record its table.
+    store.sync(cluster.address, to=str(lake), time_zone="UTC", tables="!*.people")
+    store.erase("contains(body_text, 'ann@example.com')", "ticket 1")
+    snapshot = StoreTables(spark, store.uri).snapshot()
+    assert has_erased_messages(snapshot, ("shop", "people"), ["Binlog"], 0)
+    assert has_erased_messages(snapshot, ("shop", "customers"), ["Binlog"], 0, renamed_at=2**40)
+    for each in lake.glob("canal/shop/broken/*.parquet"):
+        each.unlink()
+
+    result = store.verify(lake, shop.url, tables="!*.beats,!*.gone,!*.keyless", wait_seconds=0)
+    assert {
+        each.table: (each.status, each.code, each.missing, each.may_be_erased) for each in result.tables
+    } == {
+        "shop.broken": ("unproved", "FEED_TABLE_UNREADABLE", 0, False),
+        "shop.dues": ("differs", None, 0, False),
+        "shop.names": ("differs", None, 1, False),
+        "shop.payments": ("differs", None, 0, False),
+    }, result.tables
+
+    unlogged(shop, "DROP TABLE gone")
+    assert sync(verify_every=24) == 3
+    state = FeedState.of(open_feed(spark, str(lake / "canal")))
+    assert sorted(name for _, name in state.proved_ms) == ["beats", "dues", "payments"]
+    assert {("shop", "keyless"), ("shop", "names")} <= state.periods_ms.keys(), "they get an alert"
+    assert shop.difference(lake, "dues") == ""
+
+    assert sync("INSERT INTO payments VALUES (2, '2026-03-02 20:15:00')") == 0
+    (payments,) = store.verify(lake, shop.url, tables="*.payments").tables
+    assert (payments.status, "--time-zone" in payments.reported, sync()) == ("differs", True, 0), payments
+    assert problems(store, lake) == {
+        "shop.gone": "FEED_TABLE_DIFFERS",
+        "shop.names": "FEED_VALUE_UNKNOWN",
+        "shop.payments": "FEED_TABLE_DIFFERS",
+    }
 
 
 def test_sync_heals_a_table_under_writes(shop, cluster, spark, tmp_path, monkeypatch, capfd):

@@ -10,6 +10,7 @@ from commitlake.pipelines.lake.feeds.model.column_types import ColumnType
 from commitlake.pipelines.lake.feeds.model.events import Shape, ShapeField
 from commitlake.pipelines.lake.feeds.model.source_table import SourceColumn, SourceTable
 from commitlake.pipelines.storage.store.sql_text import text_literal
+from commitlake.pipelines.workflows.snapshots.choice import as_canal_sends_it
 
 _EXACT = ("integer", "bits", "boolean", "decimal")
 _JSON_TOKEN = text_literal(r'"[^"\\]*+(?:\\.[^"\\]*+)*+"|[^"\[\]{}:,]++|[\[\]{}]')
@@ -46,12 +47,13 @@ class ComparedColumn:
 
 
 def pair_columns(
-    table: LoadedTable, state: SourceTable, garbled: Collection[str] = ()
+    table: LoadedTable, state: SourceTable, garbled: Collection[str] = (), is_converted: bool = False
 ) -> tuple[list[ComparedColumn], dict[str, str]]:
     """Return the columns that can be compared, and the reason for each of the others.
 
     Args:
         garbled: The columns whose labels MySQL's description garbles.
+        is_converted: Whether the connector has mapped MySQL's types to its own, as Debezium does.
     """
     compared, skipped = [], {}
     for name, declared in table.columns.items():
@@ -61,12 +63,34 @@ def pair_columns(
         elif name in garbled:
             skipped[name] = "MySQL's description garbles one of its labels"
         elif (forms := common_forms(kind, stored.type)) is None:
-            skipped[name] = f"it is {declared.partition('(')[0]} in MySQL and {stored.type.sql} in the lake"
+            skipped[name] = _other_type(declared, stored.type)
+        elif is_converted and kind.family in ("datetime", "time") and stored.type.scale < kind.scale:
+            skipped[name] = "Debezium's time.precision.mode cuts it to milliseconds"
         else:
             compared.append(ComparedColumn(name, stored.stored_as, kind, *forms))
     shown = {name.lower() for name in table.columns}
     skipped |= {each.name: "only the lake has it" for each in state.columns if each.name.lower() not in shown}
     return compared, skipped
+
+
+def structure_differences(table: LoadedTable, state: SourceTable, may_be_hidden: bool) -> dict[str, str]:
+    """Say how each column of a Canal table differs from MySQL's, other than those that Canal may filter out.
+
+    Args:
+        may_be_hidden: Whether MySQL may have columns that the account cannot see.
+    """
+    found, shown = {}, {name.lower() for name in table.columns}
+    for name, declared in as_canal_sends_it(table, state).columns.items():
+        if (stored := state.column(name)) is None:
+            found[name] = "only MySQL has it"
+        elif common_forms(parse_type(declared), stored.type) is None:
+            found[name] = _other_type(declared, stored.type)
+    extra = (each.name for each in state.columns if each.name.lower() not in shown and not may_be_hidden)
+    return found | dict.fromkeys(extra, "only the lake has it")
+
+
+def _other_type(declared: str, lake: ColumnType) -> str:
+    return f"it is {declared.partition('(')[0]} in MySQL and {lake.sql} in the lake"
 
 
 def common_forms(source: ColumnType, lake: ColumnType) -> tuple[str, str] | None:
@@ -76,6 +100,8 @@ def common_forms(source: ColumnType, lake: ColumnType) -> tuple[str, str] | None
     """
     if source.family == "json" and lake.sql == "string":
         return _JSON, _JSON
+    if source.family == "time" != lake.family:  # as text, it has another notation
+        return None
     if source.sql == lake.sql and (source.family, source.sql) != ("decimal", "string"):
         return "VALUE", "VALUE"
     if source.family in _EXACT and (

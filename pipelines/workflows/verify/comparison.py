@@ -18,24 +18,28 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.runtime.query_size import SMALL_ROWS, tune_for_small_data
 from commitlake.pipelines.engine.spark_internals.jdbc import JdbcConnection
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
-from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.errors import StoreError, describe_failure, with_period
 from commitlake.pipelines.formatting import listed
 from commitlake.pipelines.lake.feeds.formats.loads import LoadedTable
-from commitlake.pipelines.lake.feeds.model.feed_state import FeedState
+from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
+from commitlake.pipelines.lake.feeds.model.units import NEVER
 from commitlake.pipelines.lake.feeds.writing.tables import stored_state
 from commitlake.pipelines.lake.targets.feed_directory import TableName, state_uri, table_uri
+from commitlake.pipelines.lake.targets.resumption import rebuild_command
 from commitlake.pipelines.lake.targets.rewriting import is_small
 from commitlake.pipelines.lake.targets.sessions import target_session
 from commitlake.pipelines.lake.targets.target import Target
+from commitlake.pipelines.maintenance.erase.source_tables import has_erased_messages
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.workflows.mysql.catalog import describe, garbled_label_column, list_tables
+from commitlake.pipelines.workflows.mysql.catalog import dated_changes, describe, garbled_label_column
+from commitlake.pipelines.workflows.mysql.charsets import unconvertible_columns
 from commitlake.pipelines.workflows.mysql.source import MysqlSource, connected, query_errors
 from commitlake.pipelines.workflows.mysql.visibility import await_visibility
 from commitlake.pipelines.workflows.verify.columns import pair_columns
 from commitlake.pipelines.workflows.verify.sides import Sides, Suspects, kept
+from commitlake.pipelines.workflows.verify.structures import Structures, has_several_servers, read_structures
 from commitlake.pipelines.workflows.verify.verdicts import RowExample, TableVerdict
 from commitlake.pipelines.workflows.verify.waiting import STALLED, FeedWatch, Reading
-from commitlake.schemas import ERASURES
 
 PASSES, PASSES_FOR_ABSENCE = 5, 3
 EXAMPLES_PER_KIND = 5
@@ -47,8 +51,13 @@ _SURPLUS = "coalesce(source.n, 0) - coalesce(lake.n, 0)"
 _KIND = f"""CASE WHEN is_settled THEN CASE sign({_SURPLUS}) WHEN 1 THEN 'missing' WHEN -1 THEN 'extra' ELSE 'different' END
     WHEN is_untouched THEN 'unsettled' ELSE 'changing' END"""
 _COLUMNS = ("key", "source", "lake", "is_untouched", "strikes", "is_settled")
+_UNCONVERTIBLE = "it has characters that MySQL cannot convert to Unicode"
 # The hash and text of each of a row's values.
 _Cells = Sequence[tuple[int, str | None]]
+
+
+class EndedError(Exception):
+    """The run is ending, so the comparison is dropped."""
 
 
 @dataclass(frozen=True)
@@ -56,7 +65,7 @@ class Comparer:
     """Compares tables of the feed at `uri` with one database.
 
     Attributes:
-        check: Called between reads. It may raise to end the comparison.
+        check: Called between reads. It may raise EndedError.
         shows_values: Whether the examples get their values.
     """
 
@@ -76,10 +85,21 @@ class Comparer:
                 make_active(spark)
                 with query_errors(secured):
                     return self._compare(spark, connection, secured, name, verdict)
-            except StoreError as failure:
-                return replace(verdict, problem=str(failure), code=failure.code)
+            except Exception as failure:
+                if isinstance(failure, EndedError) or self.context.is_interruption(failure):
+                    raise
+                error = failure if isinstance(failure, StoreError) else self._unreadable(failure, name)
+                return replace(verdict, problem=str(error), code=error.code)
             finally:
                 make_active(self.context.spark)
+
+    def _unreadable(self, failure: Exception, name: TableName) -> StoreError:
+        self.context.spark.range(1).collect()  # raises if Spark itself has died
+        return StoreError(
+            f"Reading it failed: {with_period(describe_failure(failure))} If its files are missing or damaged, delete "
+            f"{table_uri(self.uri, name)} and run {rebuild_command(self.context.store.uri, self.uri)}.",
+            code="FEED_TABLE_UNREADABLE",
+        )
 
     def _compare(
         self,
@@ -89,14 +109,49 @@ class Comparer:
         name: TableName,
         verdict: TableVerdict,
     ) -> TableVerdict:
-        table, state = describe(connection, name), stored_state(Target(spark, table_uri(self.uri, name)))
-        if table is None:
-            return replace(verdict, problem="MySQL has no such table, or the account may not read it.")
-        if state is None:
+        feed = Target(spark, state_uri(self.uri))
+        if has_several_servers(feed):
+            return replace(verdict, problem="Its feed has tables of several servers (--source).")
+        found = read_structures(connection, feed, name)
+        if found.differs:  # a statement may be on its way
+            await_visibility(connection.rows)
+            try:
+                self.watch.wait(spark, name, _reading(connection, name))
+            except StoreError as stall:
+                absent = "MySQL has no such table. " * found.is_only_in_lake
+                return replace(
+                    verdict, skipped_columns=found.differences, problem=f"{absent}{stall}", code=stall.code
+                )
+            earlier, found = found, read_structures(connection, Target(spark, feed.uri), name)
+            if found.table != earlier.table:
+                raise _columns_changed()
+        if found.state is None:
             return replace(verdict, problem="The lake has no such table.")
+        if found.is_only_in_lake:
+            return replace(verdict, is_only_in_lake=True)
+        if found.table is None:
+            return replace(verdict, problem="MySQL has no such table, or the account may not read it.")
+        verdict = replace(verdict, different_structure=found.differences)
+        return self._compare_rows(spark, connection, source, found, verdict)
+
+    def _compare_rows(
+        self,
+        spark: SparkSession,
+        connection: JdbcConnection,
+        source: MysqlSource,
+        found: Structures,
+        verdict: TableVerdict,
+    ) -> TableVerdict:
+        assert found.table is not None
+        assert found.state is not None
+        table, name, is_converted = found.table, found.table.name, found.is_converted
         garbled = _garbled(connection, table)
-        columns, skipped = pair_columns(table, state, garbled)
-        verdict = replace(verdict, skipped_columns=skipped)
+        columns, skipped = pair_columns(table, found.state, garbled, is_converted)
+        doubts = dict.fromkeys(unconvertible_columns(connection, table), _UNCONVERTIBLE) | skipped
+        verdict = replace(
+            verdict,
+            skipped_columns={each: why for each, why in doubts.items() if each not in found.differences},
+        )
         if not columns or skipped.keys() & {*table.key}:
             return replace(
                 verdict, problem=f"Its rows cannot be matched without {listed(table.key or [*skipped])}."
@@ -109,12 +164,9 @@ class Comparer:
             if (
                 describe(connection, name) != table
                 or not now
-                or pair_columns(table, now, garbled)[0] != columns
+                or pair_columns(table, now, garbled, is_converted)[0] != columns
             ):
-                raise StoreError(
-                    "Its columns changed during the comparison. It is safe to retry.",
-                    code="FEED_SCHEMA_CHANGED",
-                )
+                raise _columns_changed()
             return target
 
         sides = Sides(self.context, spark, connection, source, self.connections, table, columns, self.check)
@@ -130,6 +182,8 @@ class Comparer:
         verdict = _summed_up(sides, pin, rows, count, verdict, self.shows_values)
         if stall is not None:
             verdict = replace(verdict, problem=str(stall), code=stall.code)
+        if not is_converted:
+            verdict = replace(verdict, timestamp_columns=_timestamp_columns(sides, verdict))
         is_lacking = bool(verdict.missing or verdict.unsettled)
         return replace(verdict, may_be_erased=is_lacking and self._has_erasures(pin(), name))
 
@@ -143,7 +197,7 @@ class Comparer:
             before = pin()
             await_visibility(sides.connection.rows)  # the lake must not be ahead of a replica
             read = sides.of_source(["key", "hashes"], suspects)[0]
-            reading = _reading(sides, name)
+            reading = _reading(sides.connection, name)
             rows = with_read(rows, read, sides.of_lake(before, suspects))
             suspects = Suspects.of(rows := kept(rows))
             try:
@@ -166,12 +220,28 @@ class Comparer:
 
     def _has_erasures(self, target: Target, name: TableName) -> bool:
         """A message can be erased before the table gets its row."""
+        if target.has_erased_rows:
+            return True
+        feed, state = Target(target.spark, state_uri(self.uri)), stored_state(target)
+        assert state is not None
+        # Until Canal mentions a table that was loaded, any of its topics may be the table's.
+        topics = feed.topics if state.extent.topics == [LOADS_TOPIC] else state.extent.topics
+        renamed_at = 0 if state.history.renamed_at == NEVER else state.extent.barrier_offset
         snapshot = self.context.store.snapshot()
-        if target.has_erased_rows or snapshot.is_empty(ERASURES):
-            return target.has_erased_rows
-        entry = FeedState.of(Target(target.spark, state_uri(self.uri))).tables[name]
-        is_own = F.col("topic").isin(entry.topics) & (F.col("physical_offset") >= entry.start_offset)
-        return not snapshot.read(ERASURES).where(is_own).isEmpty()
+        return has_erased_messages(snapshot, name, topics, state.extent.start_offset, renamed_at)
+
+
+def _columns_changed() -> StoreError:
+    return StoreError(
+        "Its columns changed during the comparison. It is safe to retry.", code="FEED_SCHEMA_CHANGED"
+    )
+
+
+def _timestamp_columns(sides: Sides, verdict: TableVerdict) -> tuple[str, ...]:
+    """A wrong time zone in a key makes each row both missing and extra."""
+    unmatched = sides.table.key if verdict.missing and verdict.extra else ()
+    names = {*verdict.different_columns, *unmatched}
+    return tuple(each.name for each in sides.columns if each.kind.family == "instant" and each.name in names)
 
 
 def unmatched_keys(rows: DataFrame) -> DataFrame:
@@ -214,10 +284,10 @@ def _by_key(lake: DataFrame) -> DataFrame:
     return lake.groupBy("key").agg(F.expr(_ROWS).alias("lake"), F.max("offset").alias("offset"))
 
 
-def _reading(sides: Sides, name: TableName) -> Reading:
-    changed_ms = list_tables(sides.connection, sides.source)
-    now = sides.connection.rows("SELECT CEILING(UNIX_TIMESTAMP(NOW(3)) * 1000) AS ms")[0]["ms"]
-    return Reading(int(now or 0), changed_ms.get(name, 0), max(changed_ms.values(), default=0))
+def _reading(connection: JdbcConnection, name: TableName) -> Reading:
+    changed_ms = dated_changes(connection, name[0])
+    now = connection.rows("SELECT CEILING(UNIX_TIMESTAMP(NOW(3)) * 1000) AS ms")[0]["ms"]
+    return Reading(int(now or 0), changed_ms)
 
 
 def _garbled(connection: JdbcConnection, table: LoadedTable) -> list[str]:

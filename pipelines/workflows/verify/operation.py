@@ -5,12 +5,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.lake.feeds.formats import sources
 from commitlake.pipelines.lake.feeds.known_formats import FORMATS
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, is_selected
 from commitlake.pipelines.lake.feeds.model.table_status import FeedLocation, explain
 from commitlake.pipelines.lake.feeds.model.units import Offset
-from commitlake.pipelines.lake.feeds.observations import edit_state
+from commitlake.pipelines.lake.feeds.observations import StateEdit, edit_state
 from commitlake.pipelines.lake.feeds.request import FeedRequest, feed_location
 from commitlake.pipelines.lake.targets.feed_directory import TableName, open_feed, state_uri
 from commitlake.pipelines.lake.targets.resumption import expect_owner
@@ -96,7 +95,7 @@ def verify(
         existing = [*list_tables(connection, source)]
     chosen = {
         uri: [name for name in names if is_selected(name, patterns)]
-        for uri, names in _tables_by_feed(feeds, existing, source.database).items()
+        for uri, names in tables_by_feed(feeds, existing, source.database).items()
     }
     if not any(chosen.values()):
         raise BadInput(
@@ -105,9 +104,9 @@ def verify(
         )
     verdicts: list[TableVerdict] = []
     for uri, names in chosen.items():
-        watch = FeedWatch(context, uri, source.database, wait_seconds, lambda: time.sleep(POLL_SECONDS))
+        watch = FeedWatch(context, uri, wait_seconds, lambda: time.sleep(POLL_SECONDS))
         comparer = Comparer(context, uri, source, connections, watch, shows_values=values)
-        verdicts += _compare_all(comparer, feeds[uri], names)
+        verdicts += _compare_all(comparer, names)
     count = [each.status for each in verdicts].count
     return VerifyResult(count("proved"), count("differs"), count("unproved"), tuple(verdicts))
 
@@ -118,13 +117,7 @@ def open_feeds(context: JobContext, uri: str) -> dict[str, Target]:
     return {place: feed for place in places if (feed := open_feed(context.spark, place)) is not None}
 
 
-def has_several_servers(feed: Target) -> bool:
-    """Nothing tells which of them a URL names."""
-    rules = feed.definition.source if feed.definition else ()
-    return any(not rule.startswith(f"{sources.DEFAULT}=") for rule in rules)
-
-
-def _tables_by_feed(
+def tables_by_feed(
     feeds: Mapping[str, Target], existing: Sequence[TableName], database: str
 ) -> dict[str, list[TableName]]:
     """Return each feed's tables of a database. Those that only MySQL has go to the feed that has most of the others."""
@@ -141,12 +134,9 @@ def _tables_by_feed(
     }
 
 
-def _compare_all(comparer: Comparer, feed: Target, names: Sequence[TableName]) -> list[TableVerdict]:
+def _compare_all(comparer: Comparer, names: Sequence[TableName]) -> list[TableVerdict]:
     """The verdicts are recorded together, because each commit makes a running refresh of the feed start again."""
     context, done = comparer.context, {}
-    if has_several_servers(feed):
-        problem = "Its feed has tables of several servers (--source)."
-        return [TableVerdict(".".join(name), comparer.uri, problem=problem) for name in names]
     try:
         for name in names:
             began_ms = system_time_ms()
@@ -158,19 +148,18 @@ def _compare_all(comparer: Comparer, feed: Target, names: Sequence[TableName]) -
 
 
 def record_all(
-    context: JobContext, uri: str, done: Mapping[TableName, Compared], period_ms: int | None = None
+    context: JobContext, uri: str, done: Mapping[TableName, Compared], also: StateEdit = lambda *_: None
 ) -> list[TableVerdict]:
     """Store the proofs and differences in the feed. Return the verdicts with what the feed then reports.
 
     Args:
-        period_ms: The period of the comparisons, if they are scheduled.
+        also: Another edit for the same commit.
     """
 
     def edit(state: FeedState, offset: Offset) -> None:
         for name, each in done.items():
             record(each.verdict, name, each.began_ms, state, offset)
-            if period_ms is not None and name in state.tables:
-                state.periods_ms[name] = period_ms
+        also(state, offset)
 
     state, at = edit_state(context, uri, edit, warns=False), FeedLocation(context.store.uri, uri)
     definition = Target(context.spark, state_uri(uri)).definition

@@ -19,7 +19,8 @@ from commitlake.pipelines.lake.feeds.formats.loads import LoadedTable
 from commitlake.pipelines.lake.targets.columns import OFFSET
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.workflows.mysql.catalog import OF_TABLE, quoted
+from commitlake.pipelines.workflows.mysql.catalog import quoted
+from commitlake.pipelines.workflows.mysql.charsets import converts_back, text_collations
 from commitlake.pipelines.workflows.mysql.ranges import count_rows, estimate, key_ranges
 from commitlake.pipelines.workflows.mysql.reading import read_texts
 from commitlake.pipelines.workflows.mysql.source import MysqlSource
@@ -127,13 +128,7 @@ class Sides:
     def _lookups(self, keys: Sequence[Key] | None) -> list[str] | None:
         if keys is None or not self.table.key:
             return None
-        found = self.connection.rows(
-            "SELECT column_name AS n, character_set_name AS s, collation_name AS c FROM information_schema.columns "
-            f"{OF_TABLE} AND collation_name IS NOT NULL",
-            self.table.database,
-            self.table.table,
-        )
-        collations = {str(row["n"]): (str(row["s"]), str(row["c"])) for row in found}
+        collations = text_collations(self.connection, self.table)
         return key_conditions([self.columns[index] for index in self.key_indexes], collations, keys)
 
     @property
@@ -185,7 +180,9 @@ def _literal(
             return f"X'{bytes.fromhex(text).hex()}'"
         case "date" | "datetime" | "instant":
             return literal
-        case "text" if column.name in collations:  # a damaged key need not fit the column's character set
+        # A lookup that misses its row would make the row look deleted.
+        case "text" if column.name in collations and converts_back(text, collations[column.name][0]):
+            # A damaged key need not fit the column's character set.
             charset, collation = map(quoted, collations[column.name])
             return f"CONVERT({literal} USING {charset}) COLLATE {collation}"
     return None

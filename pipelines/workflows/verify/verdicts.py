@@ -1,15 +1,17 @@
 """The outcome of a table's comparison, what it changes in the feed's state, and which table is next. No Spark here."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
 from commitlake.pipelines.formatting import listed, plural
 from commitlake.pipelines.lake.feeds.model import problems, table_status
-from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, Problem, is_selected
+from commitlake.pipelines.lake.feeds.model.feed_state import ColumnDifference, FeedState, Problem
 from commitlake.pipelines.lake.feeds.model.units import LOG_START, Offset
-from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_directory import TableName
+
+# A column's difference is forgotten at a proof this much later. By then, the feed has had time to repeat its error.
+MEMORY_MS = 7 * 86_400_000
 
 
 @dataclass(frozen=True)
@@ -44,6 +46,9 @@ class TableVerdict:
         problem: Why the table was not compared, or not to the end. If that is a failure, `code` has its error code.
         may_be_erased: Whether an erasure may have removed rows that the lake lacks.
         reported: Why the table is `inexact` or `stopped` after the comparison, and what to do about it.
+        different_structure: By column, how a Canal table's structure differs from MySQL's.
+        timestamp_columns: The TIMESTAMP columns of a Canal table that differ, or are in the key of unmatched rows.
+        is_only_in_lake: Whether MySQL no longer has the table, although the feed has caught up.
     """
 
     table: str
@@ -61,11 +66,14 @@ class TableVerdict:
     code: str | None = None
     may_be_erased: bool = False
     reported: str | None = None
+    different_structure: Mapping[str, str] = field(default_factory=dict)
+    timestamp_columns: tuple[str, ...] = ()
+    is_only_in_lake: bool = False
 
     @property
     def status(self) -> Literal["proved", "differs", "unproved"]:
         """`proved` needs every column, and more equal rows than changing ones. Otherwise it `differs` or is `unproved`."""
-        if self.missing or self.extra or self.different:
+        if self.missing or self.extra or self.different or self.different_structure or self.is_only_in_lake:
             return "differs"
         is_open = self.problem or self.skipped_columns or self.unsettled or self.changing > self.equal
         return "unproved" if is_open else "proved"
@@ -80,7 +88,12 @@ class TableVerdict:
             "that only the lake has": self.extra,
             f"with other values than MySQL's{named}": self.different,
         }
-        return " and ".join(f"{plural(count, 'row')} {kind}" for kind, count in counts.items() if count)
+        found = [f"{plural(count, 'row')} {kind}" for kind, count in counts.items() if count]
+        if structure := [f"{name} ({how})" for name, how in self.different_structure.items()]:
+            found.append(
+                f"another structure in the column{'s' * (len(structure) > 1)} {listed(structure, 3)}"
+            )
+        return "a table that only the lake has" if self.is_only_in_lake else " and ".join(found)
 
     @property
     def doubts(self) -> list[str]:
@@ -95,44 +108,84 @@ def record(verdict: TableVerdict, name: TableName, began_ms: int, state: FeedSta
     """Note a verdict in the feed's state. A difference leaves `proved_ms` as it is, so that its age keeps growing."""
     if name not in state.tables:
         return
-    state.compared_ms[name] = began_ms
-    earlier = [each for each in state.observed.get(name, ()) if each.kind in problems.DIFFERENCES]
-    current = [
-        each for each in table_status.observed_problems(state, name) if each.kind in problems.DIFFERENCES
-    ]
+    if state.tables[name].is_written:
+        state.compared_ms[name] = began_ms
+    earlier = state.observed_of(name, *problems.DIFFERENCES)
+    current = [each for each in earlier if each in table_status.observed_problems(state, name)]
     state.withdraw(name, [each for each in earlier if verdict.status != "unproved" or each not in current])
     if verdict.status == "proved":
         state.proved_ms[name] = began_ms
         # MySQL's time of the last change also moves for a statement that changes nothing.
-        state.withdraw(
-            name, [each for each in state.observed.get(name, ()) if each.kind == problems.UNCAPTURED]
-        )
+        state.withdraw(name, state.observed_of(name, problems.UNCAPTURED, problems.UNCONVERTIBLE))
+        if earlier == current:  # a proof of freshly loaded rows says nothing about the feed
+            _forget_columns(state, name, began_ms)
     elif verdict.status == "differs":
-        is_reloaded = earlier != current or any(each.kind == problems.DIFFERS_AGAIN for each in current)
-        kind = problems.DIFFERS_AGAIN if is_reloaded else problems.DIFFERS
         # A load that is already running counts, if it is the table's first or was started for an earlier difference.
         at = current[0].offset if current else offset if state.tables[name].has_start else LOG_START
-        state.observe(
-            name, Problem(problems.DIFFERS_ERASED if verdict.may_be_erased else kind, at, verdict.differences)
-        )
+        is_reloaded = earlier != current or any(each.kind == problems.DIFFERS_AGAIN for each in current)
+        kind = _kind_of(verdict, _recurring_columns(verdict, state, name, began_ms), is_reloaded)
+        state.observe(name, Problem(kind, at, verdict.differences))
+        for column in _columns_of(verdict):
+            known = state.differed.setdefault(name, {})
+            known[column] = ColumnDifference(known[column].offset if column in known else at, began_ms)
+
+
+def _columns_of(verdict: TableVerdict) -> set[str]:
+    return {*verdict.different_columns, *verdict.timestamp_columns, *verdict.different_structure}
+
+
+def _recurring_columns(verdict: TableVerdict, state: FeedState, name: TableName, began_ms: int) -> set[str]:
+    """Return the columns that differ although the table was reloaded after their last difference."""
+    entry = state.tables[name]
+    if entry.loaded is not None and entry.loaded.ended_ms > began_ms:  # it may have compared the former rows
+        return set()
+    reloaded = {
+        column for column, each in state.differed.get(name, {}).items() if each.offset <= entry.start_offset
+    }
+    # Only reloads can repair the columns that a foreign key sets, and the table is reported for that key.
+    has_cascade = state.observed_of(name, problems.CASCADE)
+    return reloaded & ({*verdict.timestamp_columns} if has_cascade else _columns_of(verdict))
+
+
+def _kind_of(verdict: TableVerdict, recurring: set[str], is_reloaded: bool) -> str:
+    if verdict.is_only_in_lake:
+        return problems.VANISHED
+    if verdict.may_be_erased:
+        return problems.DIFFERS_ERASED
+    if recurring:
+        return problems.RECURS_IN_TIMES if recurring & {*verdict.timestamp_columns} else problems.RECURS
+    return problems.DIFFERS_AGAIN if is_reloaded else problems.DIFFERS
+
+
+def _forget_columns(state: FeedState, name: TableName, proved_ms: int) -> None:
+    """Keep only the recent differences that a reload has ended."""
+    kept = {
+        column: each
+        for column, each in state.differed.pop(name, {}).items()
+        if each.offset <= state.tables[name].start_offset and proved_ms - each.found_ms < MEMORY_MS
+    }
+    if kept:
+        state.differed[name] = kept
 
 
 def due_tables(
-    state: FeedState, definition: Definition, databases: Collection[str], before_ms: int
+    state: FeedState, names: Iterable[TableName], before_ms: int, absent_ms: Mapping[TableName, int]
 ) -> dict[TableName, int]:
     """Return the tables that were not compared since `before_ms`, each with the time of its last comparison, or -1.
 
     One that differed is also due as soon as it is reloaded, but only once, because a reload may not cure it.
+
+    Args:
+        absent_ms: When each table was last found to be absent from the lake. It is due once the lake has it.
     """
 
     def last_ms(name: TableName) -> int:
-        lapsed = {*state.observed.get(name, ())} - {*table_status.observed_problems(state, name)}
-        is_reloaded = any(each.kind in (problems.DIFFERS, problems.DIFFERS_ERASED) for each in lapsed)
+        if name not in state.tables or not state.tables[name].is_written:
+            return absent_ms.get(name, -1)
+        lapsed = {*state.observed_of(name, *problems.DIFFERENCES)} - {
+            *table_status.observed_problems(state, name)
+        }
+        is_reloaded = any(each.kind != problems.DIFFERS_AGAIN for each in lapsed)
         return -1 if is_reloaded else state.compared_ms.get(name, -1)
 
-    return {
-        name: last_ms(name)
-        for name, entry in state.tables.items()
-        if name[0] in databases and is_selected(name, definition.tables) and last_ms(name) < before_ms
-        if entry.is_written and not (entry.is_dropped or table_status.is_stopped(entry))
-    }
+    return {name: last_ms(name) for name in names if last_ms(name) < before_ms}

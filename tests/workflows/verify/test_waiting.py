@@ -2,16 +2,18 @@
 
 import json
 import threading
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
 from commitlake import PartialFailureError, StoreError
 from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.lake.status import target_statuses
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
+from commitlake.pipelines.workflows.mysql.source import MysqlSource
 from commitlake.pipelines.workflows.sync import steps
 from commitlake.pipelines.workflows.sync.operation import SyncJob
-from commitlake.pipelines.workflows.verify import waiting
+from commitlake.pipelines.workflows.verify import schedule, waiting
 from commitlake.pipelines.workflows.verify.operation import Compared
 from commitlake.pipelines.workflows.verify.schedule import Verified
 from commitlake.pipelines.workflows.verify.verdicts import TableVerdict
@@ -37,10 +39,10 @@ class Lake:
         self.job = SyncJob(run, cluster.address, str(directory))
         self.sync()
 
-    def send(self, broker, key, second):
+    def send(self, broker, key, second, database="shop"):
         time_ms = START_MS + 1000 * second
         change = json.loads(canal("INSERT", {"id": str(key), "item": "tea"}))
-        change |= {"es": time_ms, "ts": time_ms, "id": second + 1}
+        change |= {"es": time_ms, "ts": time_ms, "id": second + 1, "database": database}
         getattr(self.cluster, broker).add("Binlog", 0, json.dumps(change), stored_ms=time_ms)
 
     def sync(self):
@@ -58,8 +60,8 @@ class Lake:
             self.now += 50
             next(actions, lambda: None)()
 
-        watch = FeedWatch(self.run, str(self.feed), "shop", 120, pause)
-        watch.wait(self.run.spark, NAME, Reading(time_ms, time_ms, time_ms))
+        watch = FeedWatch(self.run, str(self.feed), 120, pause)
+        watch.wait(self.run.spark, NAME, Reading(time_ms, {NAME: time_ms}))
         return self.keys()
 
     def keys(self):
@@ -86,6 +88,44 @@ def test_queue_of_a_broker_that_is_down_is_not_idle(lake, cluster):
 
     cluster.advertised = {}
     assert lake.wait(20, lambda: None, lake.sync) == [1, 2, 3, 4], "after the outage, the queue is just idle"
+
+
+def test_messages_of_another_canal_are_no_progress(lake):
+    for broker in "ab":
+        lake.send(broker, 1, 30, "crm")
+    lake.sync()
+    with pytest.raises(StoreError, match="connector of shop") as stalled:
+        lake.wait(20)
+    assert stalled.value.code == STALLED
+
+    lake.send("a", 3, 31)
+    for key in range(2, 30):
+        lake.send("a", key, 32, "crm")
+    lake.sync()
+    assert lake.wait(20) == [1, 2, 3], "its own message is found behind the others"
+
+
+def test_schedule_follows_mysqls_list_and_outlasts_a_database_that_is_down(lake, monkeypatch):
+    @contextmanager
+    def connected(_, source):
+        if source.database == "crm":
+            raise StoreError("Cannot connect.", code="DATABASE_UNREACHABLE")
+        yield None, source
+
+    # With lower_case_table_names=1, MySQL lists the tables of `Shop` under `shop`.
+    monkeypatch.setattr(schedule, "connected", connected)
+    monkeypatch.setattr(schedule, "list_tables", lambda *_: [NAME, ("shop", "keyless")])
+    monkeypatch.setattr(schedule, "_can_load", lambda *_: False)
+    monkeypatch.setattr(
+        schedule.Comparer, "compare", lambda _, name: TableVerdict(".".join(name), problem="No.")
+    )
+    sources = [MysqlSource("db", name, {}, "") for name in ("crm", "Shop")]
+    with pytest.raises(StoreError, match="Cannot connect"):
+        schedule.Verifier(lake.run, str(lake.feed.parent), sources, 1, 1000).compare_all(lambda: None)
+    assert target_statuses(lake.run.store.snapshot())[0].proofs == (
+        ("shop.carts", None, 1000),
+        ("shop.keyless", None, 1000),
+    )
 
 
 def test_deferred_table_is_awaited_beyond_the_patience(lake, monkeypatch):
