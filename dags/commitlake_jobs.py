@@ -91,6 +91,13 @@ def given(name: str, default: str = "") -> str:
     return f"{{{{ params.get('{name}') or {variable} }}}}"
 
 
+def given_for_store(name: str) -> str:
+    """Like `given`, for a setting that belongs to the Variable's store. A run for another store does not inherit it."""
+    known = "var.json.get('commitlake', {})"
+    is_same = f"(params.get('store') or {known}.get('store')) == {known}.get('store')"
+    return f"{{{{ params.get('{name}') or ({known}.get('{name}', '') if {is_same} else '') }}}}"
+
+
 def is_true(template: str) -> str:
     """Return a template for a flag that is passed if another template renders as `true`, in any case."""
     return f"{{% set value %}}{template}{{% endset %}}{{{{ value | lower == 'true' }}}}"
@@ -111,8 +118,8 @@ CYCLE_PARAMS = {
     "outcomes": text("A file with unique_key and state columns, used instead of a checker."),
 }
 CYCLE_OPTIONS = {
-    "--consumers": given("consumers"),
-    "--inbox": given("inbox"),
+    "--consumers": given_for_store("consumers"),
+    "--inbox": given_for_store("inbox"),
     "--checker": given("checker"),
     "--outcomes": given("outcomes"),
     "--producer-group": given("producer_group"),

@@ -61,7 +61,7 @@ with DAG(
         job="run_cycle",
         options={
             "--every": f"{{% set every %}}{given('every')}{{% endset %}}"
-            f"{{% set consumers %}}{given('consumers')}{{% endset %}}"
+            f"{{% set consumers %}}{CYCLE_OPTIONS['--consumers']}{{% endset %}}"
             "{{ every or (1 if consumers else 5) }}",
             "--for": f"{{% set lasting %}}{given('lasting')}{{% endset %}}"
             f"{{% set more %}}{given('more')}{{% endset %}}"

@@ -71,11 +71,12 @@ rounds = [
     arguments("materialize", more="--to t --unregister"),
 ]
 found = {"maintain": maintain, "rounds": [" ".join(each[2:]) for each in rounds]}
-service = {"consumers": "c.toml", "inbox": "in"}
+service = {"store": "s", "consumers": "c.toml", "inbox": "in"}
 cycles = {
     "cycle": arguments("cycle", variable=service | {"producer_group": "p"}),
     "service": arguments("tick", variable=service),
     "own interval": arguments("tick", variable=service | {"every": 3}),
+    "other store": arguments("tick", variable=service, store="staging"),
     "no consumers": arguments("tick"),
     "retried": arguments("tick", late_seconds=400),
     "overdue": arguments("tick", late_seconds=700),

@@ -42,6 +42,7 @@ def test_installed_dags_load(environment: str, tmp_path: Path) -> None:
         "cycle": "--consumers c.toml --inbox in --producer-group p",
         "service": "--every 1 --for 660 --consumers c.toml --inbox in",
         "own interval": "--every 3 --for 660 --consumers c.toml --inbox in",
+        "other store": "--every 5 --for 660",
         "no consumers": "--every 5 --for 660",
         "retried": "--every 5 --for 260",
         "overdue": "--every 5 --for 0",

@@ -28,6 +28,7 @@ from commitlake.pipelines.messaging.inbox.listing import (
 from commitlake.pipelines.messaging.inbox.reading import FileLines, read_lines
 from commitlake.pipelines.messaging.produce.put import appended_ranges
 from commitlake.pipelines.messaging.produce.put_input import expect_accepts_puts
+from commitlake.pipelines.messaging.produce.send_status import await_replicas
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.result import OperationResult
@@ -183,6 +184,7 @@ def _finish(
 ) -> InboxResult:
     """Delete the files of a stored batch, except those to which a writer has added more."""
     flush_store(context.store, has_rejected)
+    await_replicas(context, lambda: read_log_offsets(context.store.snapshot()).next_offset, None)
     grown = [file for file in files if os.lstat(batch.directory / file.name).st_size != file.size_bytes]
     for file in grown:
         reason = (

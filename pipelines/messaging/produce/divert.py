@@ -149,7 +149,8 @@ def _diversion_steps(
         past_ms = now_ms - settings["timerPrecisionMs"]
         steps.append({"requested_time": F.when(by_key, past_ms).otherwise(F.col("requested_time"))})
     is_delayed = ~F.col("is_half") & (F.coalesce("requested_level", F.lit(0)) > 0)
-    is_later = F.coalesce(F.col("requested_time") > now_ms, F.lit(False)) | by_key
+    # A message that became due after its send is parked too, or it would overtake those that were due before it.
+    is_later = F.coalesce(F.col("requested_time") > sent_ms, F.lit(False)) | by_key
     if has_begun:
         is_later = is_later | (F.col("requested_time").isNotNull() & cancelled_name(source).isNotNull())
     is_timed = ~F.col("is_half") & ~is_delayed & is_later & requested.may_be_timed

@@ -47,7 +47,7 @@ MAX_ROUNDS = 100
 # Result fields that describe a state, which every round reports afresh.
 _GAUGES = ("dispatched_to", "next_due_ms", "refused", "next_offset", "send_status")
 # Errors that an input causes, but that are not BadInput because a part of it may be stored.
-_INPUT_ERRORS = ("INPUT_CHANGED", "BATCH_NOT_RESUMABLE", "INGEST_STATE_UNKNOWN", "INBOX_UNAVAILABLE")
+_INPUT_ERRORS = ("INPUT_CHANGED", "BATCH_NOT_RESUMABLE", "INGEST_STATE_UNKNOWN")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -121,9 +121,9 @@ class Cycle:
 
     def run(self, context: JobContext) -> CycleResult:
         """Run the steps whose input is valid, and then raise the first input error, if any."""
-        result, errors = self.run_valid_steps(context)
+        result, errors, inbox_errors = self.run_valid_steps(context)
         result = self.with_refresh(context, result)
-        raise_input_errors(context, result, errors)
+        raise_input_errors(context, result, errors + inbox_errors)
         return result
 
     def with_refresh(self, context: JobContext, result: CycleResult) -> CycleResult:
@@ -136,8 +136,10 @@ class Cycle:
 
     def run_valid_steps(
         self, context: JobContext, *, always_puts: bool = False
-    ) -> tuple[CycleResult, list[StoreError]]:
-        """Run the steps whose input is valid, except the refresh. Return their result, and the errors of the skipped steps.
+    ) -> tuple[CycleResult, list[StoreError], list[StoreError]]:
+        """Run the steps whose input is valid, except the refresh.
+
+        Returns their result, the errors of the skipped steps, and that of the inbox.
 
         Args:
             always_puts: Put the messages even if the transaction requests are invalid. By default they are not put,
@@ -177,7 +179,8 @@ class Cycle:
 
             # Validates the request files and the checker before anything is put.
             first_steps = transaction_steps()
-            put, drained = None, self._drain(context, errors)
+            drained, inbox_errors = self._drain(context)
+            put = None
             if always_puts or not errors:
                 with _collecting_input_errors(errors):
                     put = self._put(context)
@@ -192,23 +195,27 @@ class Cycle:
             ):
                 last_append = latest
                 result = result.followed_by(run_round(transaction_steps()))
-        return replace(result, inbox=drained, put_messages=put), errors
+        return replace(result, inbox=drained, put_messages=put), errors, inbox_errors
 
-    def _drain(self, context: JobContext, errors: list[StoreError]) -> InboxResult | None:
+    def _drain(self, context: JobContext) -> tuple[InboxResult | None, list[StoreError]]:
+        """Drain the inbox. Its files wait if that fails, so no such error holds up the other steps."""
         if self.inbox is None:
-            return None
-        with _collecting_input_errors(errors):
-            drained = drain_inbox(context, self.inbox)
+            return None, []
+        drained, errors = InboxResult(), list[StoreError]()
+        try:
             # A service takes the next batch in its next cycle. A single cycle takes all, up to a limit.
-            for _ in range(0 if self.is_repeating else MAX_ROUNDS):
-                if drained.has_more:
-                    drained = drained.followed_by(drain_inbox(context, self.inbox))
-            if drained.files:
-                context.info(
-                    f"inbox: {drained.appended:,} messages appended from {plural(drained.files, 'file')}"
-                )
-            return drained
-        return InboxResult()
+            for _ in range(1 if self.is_repeating else MAX_ROUNDS):
+                if not (drained := drained.followed_by(drain_inbox(context, self.inbox))).has_more:
+                    break
+        except StoreError as failure:
+            if failure.code == "INVALID_PATH" or context.is_interruption(failure):
+                raise
+            errors.append(failure)
+        if drained.files:
+            context.info(
+                f"inbox: {drained.appended:,} messages appended from {plural(drained.files, 'file')}"
+            )
+        return drained, errors
 
     def _put(self, context: JobContext) -> PutResult | None:
         if self.messages is None:

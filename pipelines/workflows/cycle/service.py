@@ -95,14 +95,15 @@ class QueueService(RepeatingJob[CycleResult]):
         if not is_first:
             self._groups.start_turns()  # those that were still running when the last cycle ended
         earlier = [*map(str, self._input_errors)]
-        result, self._input_errors = self._cycle.run_valid_steps(context, always_puts=not is_first)
+        result, errors, inbox_errors = self._cycle.run_valid_steps(context, always_puts=not is_first)
+        self._input_errors = errors + inbox_errors
         if is_first and self._is_repeating:
-            raise_input_errors(context, result, self._input_errors)
+            raise_input_errors(context, result, errors)
             if self._cycle.batch_id is not None:
                 self._cycle = replace(self._cycle, messages=None)
         for error in self._input_errors if self._is_repeating else ():
             if str(error) not in earlier:
-                context.warn(f"Skipped an invalid input; the next cycle reads it again. {error}")
+                context.warn(f"Skipped an input; the next cycle reads it again. {error}")
         self._groups.start_turns()
         self._start_upkeep()
         if result.inbox is not None and result.inbox.has_more:
@@ -145,7 +146,7 @@ class QueueService(RepeatingJob[CycleResult]):
         if self._last.materialize is not None and self._last.materialize.errors:
             failure = closing_error(self._last.materialize)
         for error in self._input_errors[:1]:
-            failure = StoreError(f"The last cycle skipped an invalid input. {error}", code=error.code)
+            failure = StoreError(f"The last cycle skipped an input. {error}", code=error.code)
         return Round(replace(result, consumers=consumed, maintain=maintained), failure, is_reported=True)
 
     def _start_upkeep(self) -> None:

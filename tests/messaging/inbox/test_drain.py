@@ -127,7 +127,7 @@ def test_delays_count_from_the_send(opened, inbox):
         bytes(row.body).decode(): (row.topic, row.due_ms and row.due_ms - sent_ms) for row in records(store)
     } == {
         "timer": (WHEEL, 60_000),
-        "overdue": ("T", None),
+        "overdue": (WHEEL, 10_000),
         "clock ahead": (WHEEL, 80_000),
         "file time": (WHEEL, 60_000),
         "null": (WHEEL, 60_000),
@@ -138,7 +138,7 @@ def test_delays_count_from_the_send(opened, inbox):
         "closed window": (SCHEDULE, -59_000),
         "missed window": (WHEEL, 24 * HOUR_MS - 800_000),
     }
-    assert store.deliver(now_ms=now_ms).delivered == 3
+    assert store.deliver(now_ms=now_ms).delivered == 4
 
 
 @pytest.mark.slow

@@ -21,13 +21,14 @@ HEALTHY = StoreReadings(
     NOW_MS, 9, Backlog(), Backlog(1, NOW_MS + 1), Backlog(), [("g", "T", 5)], [("g", 0)],
     [("deliver", "failed", 1), ("deliver", "ok", 2)], archive_losses=[("T", 0, None), ("U", 4, -86_400_000)],
     proofs=[("/lake/canal", "shop.orders", -20 * 86_400_000, 14 * 86_400_000)],
-    complete=[("lake.orders", "ok", 1), ("lake.loading", "inexact", None)],
+    complete=[("lake.orders", "ok", 1), ("lake.loading", "inexact", None)], group_successes={"g": NOW_MS},
 )  # fmt: skip
 FAILING = StoreReadings(
     -NOW_MS, 9, OLD, OLD, OLD, [("g", 'T"\n', 20_000)], [("g", 1)], [("deliver", "failed", 2), ("deliver", "ok", 1)],
     [("/lake/orders", "T", Backlog(3, -NOW_MS - 7_200_000))], archive_losses=[("T", 4, 0)],
     feed_tables=[("/lake/canal", "shop.orders", "inexact", 1)],
     proofs=[("/lake/canal", "shop.orders", -8 * 86_400_000, 86_400_000)], complete=[("lake.orders", "ok", -7_200_000)],
+    group_successes={"g": 0},
 )  # fmt: skip
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from commitlake import PartialFailureError, Store
+from commitlake import PartialFailureError, Producer, Store
 from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
 from commitlake.pipelines.messaging.consume import lasting, pacing
 from commitlake.pipelines.messaging.consume.offsets import read_offsets
@@ -202,6 +202,21 @@ def test_limit_is_a_rate_and_lost_queues_are_released(queue, project, monkeypatc
         service.settle()
         assert (project.calls("g"), read_locks(queue.snapshot(), "g")) == (["a", "b"], {})
         service.finish()
+
+
+@pytest.mark.slow
+def test_inbox_that_cannot_be_put_holds_up_no_group(queue, project):
+    inbox = project.directory / "inbox"
+    put(queue, "stored")
+    Producer(inbox).send("T", "waiting")
+    queue.change_settings({"brokerRole": "SYNC_MASTER", "inSyncReplicas": 2, "minInSyncReplicas": 2})
+    with running(queue, project.with_groups(g={}), inbox=str(inbox)) as service:
+        service.settle()
+        assert (project.calls("g"), service.failure.code) == (["stored"], "IN_SYNC_REPLICAS_NOT_ENOUGH")
+        queue.change_settings({"brokerRole": "ASYNC_MASTER"})
+        service.settle()
+        assert (project.calls("g"), service.failure) == (["stored", "waiting"], None)
+        assert service.finish().inbox.appended == 1
 
 
 @pytest.mark.slow
