@@ -36,7 +36,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Change to a directory with the input files and Python modules that the pages mention."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "tests").symlink_to(PROJECT / "tests")
-    text = (PROJECT / "docs/validation.md").read_text(encoding="utf-8")
+    text = (PROJECT / "docs/operations.md").read_text(encoding="utf-8")
     for name, code in re.findall(CODE, text, re.MULTILINE):
         (tmp_path / f"{name}.py").write_text(textwrap.dedent(code))
     (tmp_path / "shipping.py").write_text(
@@ -121,10 +121,12 @@ def test_operations_commands_run(
 
     before = {"backup --store store-backup": is_lost}
     words |= {name: str(here / name) for name in ("store-backup", "slave")}
-    ran = typed(commitlake, "docs/operations.md", words, before)
+    # The check of content runs last, because it writes to the store.
+    content_checks = [each for each in commands_of(PROJECT / "docs/operations.md") if "--failed-to" in each]
+    ran = typed(commitlake, "docs/operations.md", words, before, done=content_checks)
     ran |= typed(commitlake, "docs/replication.md", words, done=ran)
     assert len(ran) > 20
-    typed(commitlake, "docs/validation.md", words, done=["validate --store store"])
+    assert list(typed(commitlake, "docs/operations.md", words, done=ran)) == content_checks
 
 
 @pytest.fixture

@@ -134,7 +134,7 @@ def test_documented_command_parses(command: str, monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.slow
 def test_queries_of_the_cookbook_run(golden_a: StoreTables) -> None:
-    text = (PROJECT / "docs" / "sql-cookbook.md").read_text(encoding="utf-8")
+    text = (PROJECT / "docs" / "querying.md").read_text(encoding="utf-8")
     queries = re.findall(r"^```sql\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     assert len(queries) > 10
     session = QuerySession(golden_a.spark, golden_a.snapshot())
