@@ -106,7 +106,8 @@ def tables_page() -> Iterator[str]:
 def invariants_page() -> Iterator[str]:
     yield "# Invariants"
     yield (
-        "[`validate`](../operations.md#validation) checks these invariants. `critical` means lost, duplicated or corrupt messages, and "
+        "[`validate`](../operations.md#validation) checks these invariants. "
+        "`critical` means lost, duplicated or corrupt messages, and "
         "`warning` means that results may be wrong."
     )
     yield (
