@@ -7,8 +7,19 @@ json      a backlog of 200-byte orders, in four queues
 steady    200 random updates per second of one loaded table, with `--every 10 --deletion-vectors`
 snapshot  a MySQL table of twice `--size` rows
 
-RocketMQ, Kafka and MySQL run on loopback, and are installed on first use. docs/performance.md describes the method. With the
-defaults, it takes over an hour on two cores.
+Paimon runs `kafka_sync_database` for canal and steady, Flink SQL with declared types for json, and `mysql_sync_database`
+for snapshot. Both JVMs have the parallel collector and a 4 GB heap. Flink has one task slot and one bucket per core, and
+checkpoints every ten seconds and at the end of a backlog. Its other tuning is the default.
+
+A run counts only if its tables have the expected row count and checksum. CPU time and peak resident memory cover all
+processes of a side, but not its broker or MySQL. steady measures two minutes of updates after 15 minutes of warm-up, and
+an update's delay lasts from the broker's acknowledgement to the table's commit.
+
+RocketMQ, Kafka and MySQL run on loopback, and are installed on first use. With the defaults, it takes over an hour on two
+cores. To run a part:
+
+    python benchmarks/wheel.py
+    PYTHONPATH=build/installed python benchmarks/paimon.py --cases canal,json --heap 2g --sync-arguments=--omit-bodies
 """
 
 import argparse
