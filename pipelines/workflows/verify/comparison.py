@@ -153,8 +153,11 @@ class Comparer:
             skipped_columns={each: why for each, why in doubts.items() if each not in found.differences},
         )
         if not columns or skipped.keys() & {*table.key}:
+            target = Target(spark, table_uri(self.uri, name))
             return replace(
-                verdict, problem=f"Its rows cannot be matched without {listed(table.key or [*skipped])}."
+                verdict,
+                problem=f"Its rows cannot be matched without {listed(table.key or [*skipped])}.",
+                may_be_erased=bool(found.differences) and self._has_erasures(target, name),
             )
 
         def pin() -> Target:

@@ -92,8 +92,6 @@ class Verifier:
     _listings: dict[str, _Listing] = field(default_factory=dict)
     # By its name in MySQL, each feed's tables of a database.
     _scheduled: dict[str, Mapping[str, Sequence[TableName]]] = field(default_factory=dict)
-    # The time of each table's last verdict. It counts for those that the lake lacks, of which the feed stores none.
-    _recorded_ms: dict[TableName, int] = field(default_factory=dict)
 
     def compare_next(
         self, now_ms: int, round_seconds: float, advance: Callable[[], None] = lambda: None
@@ -148,11 +146,14 @@ class Verifier:
 
         def note_period(state: FeedState, _: Offset) -> None:
             state.periods_ms[done.name] = self.period_ms
+            if done.name in state.tables and state.tables[done.name].is_written:
+                state.absent_ms.pop(done.name, None)
+            else:
+                state.absent_ms[done.name] = done.compared.began_ms
             for database, by_feed in self._scheduled.items():
                 forget_periods(state, database, by_feed.get(done.uri, ()))
 
         (verdict,) = record_all(self.context, done.uri, {done.name: done.compared}, note_period)
-        self._recorded_ms[done.name] = done.compared.began_ms
         if verdict.status == "proved":
             caveat = ", but is still inexact; `commitlake tables` says why" if verdict.reported else ""
             self.context.info(f"{verdict.table}: proved to equal MySQL{caveat}")
@@ -172,7 +173,7 @@ class Verifier:
             database = listing.tables[0][0] if listing.tables else source.database
             self._scheduled[database] = chosen = tables_by_feed(feeds, listing.tables, database)
             for uri, names in chosen.items():
-                due = due_tables(FeedState.of(feeds[uri]), names, before_ms, self._recorded_ms)
+                due = due_tables(FeedState.of(feeds[uri]), names, before_ms)
                 waiting = {*_awaiting_loads(feeds[uri], due.keys() & listing.tables)} - {*listing.unloadable}
                 yield from (
                     (last_ms, uri, name, index) for name, last_ms in due.items() if name not in waiting
@@ -198,6 +199,7 @@ def forget_periods(state: FeedState, database: str, scheduled: Collection[TableN
     for name in state.periods_ms.keys() - state.tables.keys() - {*scheduled}:
         if name[0] == database:
             del state.periods_ms[name]
+            state.absent_ms.pop(name, None)
 
 
 def _failed(error: StoreError) -> _Listing:

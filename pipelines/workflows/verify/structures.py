@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from commitlake.pipelines.engine.spark_internals.jdbc import JdbcConnection
 from commitlake.pipelines.lake.feeds.formats import sources
 from commitlake.pipelines.lake.feeds.formats.loads import LoadedTable
-from commitlake.pipelines.lake.feeds.model.feed_state import FeedState
+from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState
 from commitlake.pipelines.lake.feeds.model.source_table import SourceTable
 from commitlake.pipelines.lake.feeds.writing.tables import stored_state
 from commitlake.pipelines.lake.targets.feed_directory import TableName, table_uri
@@ -56,9 +56,16 @@ def is_of_server(feed: FeedState, name: TableName, existing: Collection[TableNam
     """Return whether a table has come from the server with the `existing` ones, rather than from another shard's."""
     if (entry := feed.tables.get(name)) is None:
         return False
-    others = (feed.tables[each] for each in existing if each in feed.tables)
-    shares_a_topic = any({*entry.topics} & {*each.topics} for each in others)
-    return shares_a_topic or entry.loaded is not None or name in feed.proved_ms
+    others = [feed.tables[each] for each in existing if each in feed.tables]
+    own, theirs = (
+        {*entry.topics} - {LOADS_TOPIC},
+        {topic for each in others for topic in each.topics} - {LOADS_TOPIC},
+    )
+    if own & theirs:
+        return True
+    # A load or a proof may have used another shard's URL.
+    may_be_a_shard = own and theirs and all(each.source != entry.source for each in others)
+    return not may_be_a_shard and (entry.loaded is not None or name in feed.proved_ms)
 
 
 def has_several_servers(feed: Target) -> bool:

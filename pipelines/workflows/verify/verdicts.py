@@ -168,20 +168,16 @@ def _forget_columns(state: FeedState, name: TableName, proved_ms: int) -> None:
         state.differed[name] = kept
 
 
-def due_tables(
-    state: FeedState, names: Iterable[TableName], before_ms: int, absent_ms: Mapping[TableName, int]
-) -> dict[TableName, int]:
+def due_tables(state: FeedState, names: Iterable[TableName], before_ms: int) -> dict[TableName, int]:
     """Return the tables that were not compared since `before_ms`, each with the time of its last comparison, or -1.
 
-    One that differed is also due as soon as it is reloaded, but only once, because a reload may not cure it.
-
-    Args:
-        absent_ms: When each table was last found to be absent from the lake. It is due once the lake has it.
+    One that differed is also due as soon as it is reloaded, but only once, because a reload may not cure it. One that
+    was absent from the lake is due once the lake has it.
     """
 
     def last_ms(name: TableName) -> int:
         if name not in state.tables or not state.tables[name].is_written:
-            return absent_ms.get(name, -1)
+            return state.absent_ms.get(name, -1)
         lapsed = {*state.observed_of(name, *problems.DIFFERENCES)} - {
             *table_status.observed_problems(state, name)
         }

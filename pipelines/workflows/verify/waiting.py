@@ -15,6 +15,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import listed
+from commitlake.pipelines.lake.feeds.formats import sources
 from commitlake.pipelines.lake.feeds.formats.reader import ROWS, STATEMENT, TRUNCATE
 from commitlake.pipelines.lake.feeds.model import problems
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState, TableEntry, is_selected
@@ -96,13 +97,22 @@ class _Connector:
     is_own: str
 
     @classmethod
-    def of(cls, feed: Target, name: TableName) -> "_Connector":
-        """Canal's messages do not name their instance, and another database may have another one."""
+    def of(cls, feed: Target, name: TableName, existing: Collection[TableName]) -> "_Connector":
+        """Canal's messages do not name their instance. Another database, or another shard of it, may have another one.
+
+        Args:
+            existing: The tables that the server has in that database, if they are known.
+        """
         assert feed.definition is not None
         tables, changes = FeedState.of(feed).tables, feed.definition.changes
-        own = {topic for other, each in tables.items() if other[0] == name[0] for topic in each.topics}
+        siblings = {name, *existing} if existing else {other for other in tables if other[0] == name[0]}
+        own = {topic for other in siblings & tables.keys() for topic in tables[other].topics}
         source = tables[name].source if name in tables and TRAITS[changes].names_its_server else ""
-        is_own = f"origin = {text_literal(source)}" if source else f"database <=> {text_literal(name[0])}"
+        is_own = f"database <=> {text_literal(name[0])}"
+        if source:
+            # A renamed connector continues the table once it is declared to be the default source.
+            may_join = any(rule.startswith(f"{sources.DEFAULT}=") for rule in feed.definition.source)
+            is_own = f"origin = {text_literal(source)}" + f" OR {is_own}" * may_join
         return cls(changes, frozenset(own - {LOADS_TOPIC} or {*feed.topics} - {LOADS_TOPIC}), is_own)
 
 
@@ -213,7 +223,7 @@ class FeedWatch:
         """Return the offset of the last message that the table must apply."""
         began = moved_at = time.monotonic()
         while True:
-            connector = _Connector.of(feed := Target(spark, state_uri(self._uri)), name)
+            connector = _Connector.of(feed := Target(spark, state_uri(self._uri)), name, reading.changed_ms)
             progress, topics = self._progress.setdefault(connector, _Progress(connector)), {*connector.topics}
             outages = Outages.read(self._context.store.snapshot(), topics)
             if any(

@@ -1,5 +1,6 @@
 """The decisions of `verify`, without Spark or MySQL."""
 
+from copy import deepcopy
 from dataclasses import replace
 
 import pytest
@@ -9,7 +10,13 @@ from commitlake.pipelines.lake.feeds.formats.debezium_values import field_type
 from commitlake.pipelines.lake.feeds.formats.loads import LoadedTable
 from commitlake.pipelines.lake.feeds.formats.mysql_types import parse_type
 from commitlake.pipelines.lake.feeds.model import problems, table_status
-from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, Loaded, Problem, TableEntry
+from commitlake.pipelines.lake.feeds.model.feed_state import (
+    LOADS_TOPIC,
+    FeedState,
+    Loaded,
+    Problem,
+    TableEntry,
+)
 from commitlake.pipelines.lake.feeds.model.source_table import SourceColumn, SourceTable
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.workflows.mysql.source import MysqlSource
@@ -40,7 +47,7 @@ def outlook(state):
     return (
         [each.kind for each in table_status.problems_of(state, NAME, CANAL)],
         bool(tables_to_load(state, CANAL, [NAME], None)),
-        bool(due_tables(state, [NAME], 0, {})),
+        bool(due_tables(state, [NAME], 0)),
     )
 
 
@@ -122,7 +129,7 @@ def test_unproved_table_waits_for_its_period_across_restarts():
     state = loaded(FeedState(), 10)
     record(PARTIAL, NAME, 100, state, 20)
     state = FeedState.from_json(state.to_json(), "lake")
-    assert [due_tables(state, [NAME], before, {}) for before in (100, 101)] == [{}, {NAME: 100}]
+    assert [due_tables(state, [NAME], before) for before in (100, 101)] == [{}, {NAME: 100}]
     assert state.proved_ms == {}
 
 
@@ -133,17 +140,19 @@ def test_table_is_due_whatever_its_status():
         TableEntry(),
     ]
     for state in (FeedState(), *(FeedState({NAME: each}) for each in entries)):
-        assert due_tables(state, [NAME], 0, {}) == {NAME: -1}
+        assert due_tables(state, [NAME], 0) == {NAME: -1}
 
 
 def test_table_that_only_mysql_has_is_monitored_until_it_is_dropped():
-    state = FeedState(periods_ms={NAME: 1000, ("crm", "leads"): 1000})
-    assert due_tables(state, [NAME], 100, {NAME: 100}) == {}
+    state = FeedState(periods_ms={NAME: 1000, ("crm", "leads"): 1000}, absent_ms={NAME: 100})
+    state = FeedState.from_json(state.to_json(), "lake")
+    assert due_tables(loaded(deepcopy(state), 10), [NAME], 100) == {NAME: -1}, "it has arrived"
+    assert due_tables(state, [NAME], 100) == {}
     forget_periods(state, "shop", [NAME])
     assert table_status.monitored_tables(state, replace(CANAL, tables=("shop.*",))) == [NAME]
     forget_periods(state, "shop", [])
     assert table_status.monitored_tables(state, CANAL) == [("crm", "leads")]
-    assert due_tables(loaded(state, 10), [NAME], 100, {NAME: 100}) == {NAME: -1}, "it has arrived"
+    assert state.absent_ms == {}
 
 
 def healed(verdict):
@@ -215,6 +224,19 @@ def test_table_of_another_shard_is_not_expected_on_this_server():
     assert not is_of_server(state, NAME, [other])
     state.tables[NAME].topics = ["East"]
     assert is_of_server(state, NAME, [other])
+
+
+@pytest.mark.parametrize(
+    ("topics", "source", "is_expected"),
+    [(["West"], "West", False), (["Orders"], "East", True), ([], "", True)],
+)
+def test_load_or_proof_does_not_make_another_shard_s_table_this_server_s(topics, source, is_expected):
+    other = ("shop", "carts")
+    own = TableEntry([LOADS_TOPIC, *topics], source=source)
+    state = FeedState(
+        {NAME: own, other: TableEntry([LOADS_TOPIC, "East"], source="East")}, proved_ms={NAME: 1}
+    )
+    assert is_of_server(state, NAME, [other]) == is_expected
 
 
 @pytest.mark.parametrize(

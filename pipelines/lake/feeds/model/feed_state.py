@@ -171,6 +171,7 @@ class FeedState:
         must_replay: Whether the next round derives every table again, including those that are not listed yet.
         proved_ms: By table, the system time at which it was last found to equal its database.
         compared_ms: By table, the system time of its last comparison, whatever the outcome.
+        absent_ms: By table that only MySQL has, the system time at which `sync` last reported it.
         periods_ms: By table, the period with which `sync` last compared it. Other comparisons leave it as it is.
         differed: By table, the columns that have differed recently. A proof of reloaded rows does not erase them.
         observed: By table, the problems that were learned outside the messages. One that a load cures lapses once the
@@ -206,6 +207,7 @@ class FeedState:
     differed: dict[TableName, dict[str, ColumnDifference]] = field(default_factory=dict)
     folded_names: list[str] = field(default_factory=list)
     unconfirmed: set[TableName] = field(default_factory=set)
+    absent_ms: dict[TableName, int] = field(default_factory=dict)
 
     @classmethod
     def of(cls, feed: Target) -> "FeedState":
@@ -237,6 +239,7 @@ class FeedState:
             ids=stored.get("ids", [""]),
             proved_ms={tuple(name): time_ms for name, time_ms in stored.get("proved_ms", ())},
             compared_ms={tuple(name): time_ms for name, time_ms in stored.get("compared_ms", ())},
+            absent_ms={tuple(name): time_ms for name, time_ms in stored.get("absent_ms", ())},
             periods_ms={tuple(name): period_ms for name, period_ms in stored.get("periods_ms", ())},
             differed={
                 tuple(name): {column: ColumnDifference(*each) for column, *each in columns}
@@ -264,6 +267,7 @@ class FeedState:
                 "must_replay": self.must_replay,
                 "proved_ms": sorted(self.proved_ms.items()),
                 "compared_ms": sorted(self.compared_ms.items()),
+                "absent_ms": sorted(self.absent_ms.items()),
                 "periods_ms": sorted(self.periods_ms.items()),
                 "observed": [
                     (name, [each.to_stored() for each in found])
