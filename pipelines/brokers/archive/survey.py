@@ -70,7 +70,7 @@ class QueueState:
 
     Attributes:
         lost: Messages between the two that expired upstream.
-        warning: Describes a restart or retirement.
+        warning: Describes a restart or retirement, which may leave out an unknown number of messages.
     """
 
     seen: ArchivePosition | None
@@ -91,7 +91,8 @@ class Survey:
 
     Attributes:
         write_only: Dead-letter topics that `--all-topics` left out because they have never been readable.
-        partly_visible: Topics that may have messages beyond the end offsets of their queues that answered.
+        partly_visible: Topics that may have messages beyond the end offsets of their queues that answered, or in
+            a queue that has just been retired.
     """
 
     states: dict[RemoteQueue, QueueState] = field(default_factory=dict)
@@ -241,27 +242,59 @@ def _find_missing(
     by_broker: Mapping[str, Sequence[tuple[RemoteQueue, BrokerRoute]]],
     survey: Survey,
 ) -> None:
-    """Handle archived queues that no route lists. If their broker is running, they were deleted; otherwise it is down.
+    """Handle archived queues that no route lists. If their broker is registered, they were deleted; otherwise it is down.
 
     A slave that rejects pulls counts as down.
     """
     routed = {queue for queues in by_broker.values() for queue, _ in queues}
+    missing = []
     for key, seen in positions.items():
         queue = RemoteQueue(*key)
         if isinstance(survey.failures.get(queue), UnreadableSlaveError) and (seen.retired or request.recover):
             del survey.failures[queue]
             routed.discard(queue)
-        if not request.wants(queue.topic) or seen.retired or queue in routed:
-            continue
-        if queue.broker_name in by_broker or request.recover:
+        if request.wants(queue.topic) and not seen.retired and queue not in routed:
+            missing.append(queue)
+    witnesses = {name: queues[0][0].topic for name, queues in by_broker.items()}
+    unknown_routes = {topic for topic, broker_name, _ in survey.failures if not broker_name}
+    unlisted = [queue for queue in missing if queue.topic not in unknown_routes]
+    gone = set(missing) if request.recover else _deleted(request.access, unlisted, witnesses)
+    for queue in missing:
+        seen = positions[queue]
+        if queue in gone:
             warning = (
                 f"the cluster no longer has {queue}, where {seen.lag:,} messages were known to be unarchived"
             )
             survey.states[queue] = QueueState(seen, replace(seen, retired=True), warning=warning)
+            survey.partly_visible.add(queue.topic)
         else:
             survey.failures[queue] = unregistered(
                 queue, "If the broker or topic is gone for good, run once with --recover"
             )
+
+
+def _deleted(
+    access: Access, missing: Sequence[RemoteQueue], witnesses: Mapping[str, str]
+) -> set[RemoteQueue]:
+    """Return the queues that their topics' routes still lack while their brokers are registered.
+
+    Routes are fetched one at a time, and a broker may have unregistered in between. It may even still answer then. A
+    route therefore counts only if that of another topic lists the broker both before and after it.
+
+    Args:
+        witnesses: By broker, a topic whose route has listed it.
+    """
+    if not (suspects := [queue for queue in missing if queue.broker_name in witnesses]):
+        return set()
+    with Client(access) as client:
+
+        def routed(topics: set[str]) -> set[RemoteQueue]:
+            routes = filter(None, map(client.find_route, topics))
+            return {queue for route in routes for queue in route.read_queues}
+
+        found = routed({queue.topic for queue in suspects})
+        registered = {each.broker_name for each in routed({witnesses[each.broker_name] for each in suspects})}
+    return {queue for queue in suspects if queue not in found and queue.broker_name in registered}
 
 
 def _locate(

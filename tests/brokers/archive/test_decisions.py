@@ -1,5 +1,7 @@
 """The archive's decisions: where each queue starts, and how its messages are pulled. No Spark."""
 
+from itertools import count
+
 import pyarrow as pa
 import pytest
 
@@ -156,6 +158,25 @@ def test_deleted_topic_is_retired(cluster, caught_up):
     del cluster.a.topics["T"], cluster.b.topics["T"]
     found = survey(cluster, caught_up, topics=())
     assert (found.failures, found.states[A].position.retired) == ({}, True)
+    assert found.partly_visible == {"T"}
+
+
+@pytest.mark.parametrize("listed_at", [{0}, {0, 2, 3}])
+def test_broker_that_unregisters_between_two_routes_is_not_retired(
+    cluster, caught_up, monkeypatch, listed_at
+):
+    """The broker is listed only in some of the name server's routes, but answers throughout."""
+    cluster.create("A")
+    answer, numbers = cluster.answer, count()
+
+    def flapping(*request):
+        cluster.advertised = {} if next(numbers) in listed_at else {"broker-b": None}
+        return answer(*request)
+
+    monkeypatch.setattr(cluster, "answer", flapping)
+    found = survey(cluster, caught_up, topics=("A", "T"))
+    assert (("A", "broker-b", 0) in found.states, B in found.states) == (True, False)
+    assert found.failures[B].code == "ROCKETMQ_UNREACHABLE"
 
 
 def test_truncated_log_rewinds_positions():
