@@ -9,7 +9,7 @@ The three days pass in about a minute. Broker and client share one process, whos
 and the shop moves that clock ahead to each next event. The broker therefore writes every timestamp itself, and its own
 timers deliver the timeouts and retries. No file is edited afterwards, but the index and timer wheel are left out.
 
-Orders and amounts are the same in every recording. Times differ by a few seconds, so update the output in README.md. If the
+Orders and amounts are the same in every recording. Times differ by a few seconds. If the
 records change in size, also update the offsets in the sample's ends.jsonl and failures.jsonl.
 """
 

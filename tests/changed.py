@@ -45,7 +45,11 @@ OTHER_TESTS = {
     "pipelines/workflows/sync/": ("tests/combined/", "tests/s3/test_sync.py"),
     "pipelines/workflows/verify/": ("tests/databases/test_verify.py",),
     "pipelines/storage/store/": ("tests/s3/", "tests/scenarios/"),
-    "README.md": ("tests/test_document", "tests/test_quickstart.py"),
+    "README.md": (
+        "tests/test_document",
+        "tests/test_lake_guides.py",
+        "tests/engine/runtime/test_spark_submit.py",
+    ),
     "benchmarks/": ("tests/test_benchmarks.py",),
     "dags/": ("tests/dags/",),
     "docs/change-feeds.md": ("tests/databases/test_guide.py",),

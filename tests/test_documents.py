@@ -47,6 +47,13 @@ def test_readme_links_every_page() -> None:
     )
 
 
+@pytest.mark.quick
+def test_readme_starts_airflow_like_its_guide() -> None:
+    readme, guide = ((PROJECT / page).read_text("utf-8") for page in ("README.md", "docs/airflow.md"))
+    (block,) = re.findall(r"(?ms)^```sh\nairflow .*?^```$", readme)
+    assert block in guide
+
+
 def title_of(page: Path) -> str:
     return page.read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
 

@@ -35,7 +35,8 @@ def test_guide_without_a_broker(page):
 
 def test_sync_guide_and_the_readers_of_its_lake(capsys):
     (serve, _), *steps = steps_of("docs/sync.md")
-    (readme_query,) = (step for step in steps_of("README.md") if "lake.ordertopic" in step[0])
+    ((query, rows),) = (step for step in steps_of("README.md") if "lake.ordertopic" in step[0])
+    readme_query = query.replace("--store archive", "--store store"), rows
     assert serve == "commitlake demo --serve\n"
     with serve_shop() as address:
         for script, shown in [*steps, readme_query]:

@@ -1,4 +1,4 @@
-"""The quickstart and the README's example run as written."""
+"""The quickstart and the Python library's first examples run as written."""
 
 import os
 import re
@@ -42,6 +42,8 @@ def test_quickstart(spark, tmp_path, monkeypatch):
                 assert_printed(part, printed)
 
 
-def test_readme_example(tmp_path):
-    lines = output_of([sys.executable, "-c", blocks_of("README.md", "python")[-1]], tmp_path)
-    assert "|paid|30|" in [line.replace(" ", "") for line in lines]
+def test_python_library_puts_and_consumes(tmp_path):
+    program = "\n".join(blocks_of("docs/python-library.md", "python")[:2])
+    lines = output_of([sys.executable, "-c", program], tmp_path)
+    assert_printed("2 0\n0 2", lines)
+    assert "|2|42|" in [line.replace(" ", "") for line in lines]

@@ -1,10 +1,7 @@
-"""The tutorial and the README's import print what their pages show."""
-
-from pathlib import Path
+"""The tutorial prints what its page shows."""
 
 import pytest
 
-from commitlake.pipelines.engine.runtime.sample import prepare_demo_directory
 from tests.transcripts import assert_printed, run_block, steps_of
 
 PUT = '{"job": "put_messages", "seconds": 1.5, "appended": 3, "dispatch": {"rows": 3}}'
@@ -23,13 +20,6 @@ def test_tutorial(empty_directory):
     for script, shown in steps:
         assert shown, f"the tutorial shows no output for:\n{script}"
         assert_printed(shown, run_block(script))
-
-
-@pytest.mark.slow
-def test_readme_import(empty_directory):
-    prepare_demo_directory(Path("demo"))
-    ((script, shown),) = (step for step in steps_of("README.md") if "import_store" in step[0])
-    assert_printed(shown, run_block(script))
 
 
 @pytest.mark.quick

@@ -20,7 +20,6 @@ from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC, TIMER_TO
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from tests.conftest import run_job
 from tests.lake.marking import scan
-from tests.paths import PROJECT
 from tests.prerequisites import needs_jdk
 from tests.transcripts import assert_printed
 
@@ -118,14 +117,6 @@ def test_demo_writes_a_store_and_a_report(results, directory):
 def test_demo_shows_no_warning_or_system_topic(output):
     own = [line for line in output if line != "WARNING: Using incubator modules: jdk.incubator.vector"]
     assert [line for line in own if re.search(r"(?i)^warning|rmq_sys|SCHEDULE_TOPIC", line)] == []
-
-
-@pytest.mark.nightly
-def test_readme_shows_the_output(output):
-    synced, redriven = re.findall(
-        r"(?ms)^```text\n(# .*?)^```", (PROJECT / "README.md").read_text(encoding="utf-8")
-    )
-    assert_printed(synced + redriven, output)
 
 
 @pytest.mark.nightly
