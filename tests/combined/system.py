@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake import Store, StoreError
+from commitlake import Producer, Store, StoreError
 from commitlake.pipelines.maintenance.erase import rewrite
 from commitlake.pipelines.maintenance.maintain import compact_log
 from commitlake.pipelines.maintenance.recovery import backup
@@ -22,6 +22,7 @@ from tests.combined import files
 from tests.combined.messages import SEGMENT_BYTES, SELECT, body_of, ddl_of, listener
 from tests.combined.rows import buyer
 from tests.combined.upstream import Upstream
+from tests.messaging.inbox.drains import DrainingStore, left_in
 from tests.model import operations as steps
 from tests.model.deployment import (
     BINLOG,
@@ -107,6 +108,8 @@ class System:
         """Move to the step's day. If the step has a kill, make the attempt that is killed."""
         self.now_ms, self.report = START_MS + self.model.day * DAY_MS, Report([])
         self.calls.write_text("")
+        if isinstance(step, steps.Drain):
+            self._send(step)
         if isinstance(step, steps.Archive):
             self.upstream.produce(step, self.now_ms - MINUTE_MS)
         if isinstance(step, steps.Sync):
@@ -157,6 +160,17 @@ class System:
             )
             path.write_text("".join(json.dumps(row) + "\n" for row in rows))
         self.master.put_messages(str(path), now_ms=self.now_ms)
+
+    def _send(self, step: steps.Drain) -> None:
+        producer = Producer(self.directory / "inbox")
+        for message in step.messages:
+            # One character hashes to its code, so the key has the same queue as the number that `put` gives.
+            keys, shard = [change.secret for change in message], chr(message[0].key)
+            producer.send(ORDERS, body_of(message), keys=keys, sharding_key=shard, now_ms=self.now_ms)
+
+    def drain(self, step: steps.Drain) -> None:
+        DrainingStore(self.spark, self.master.uri).drain(self.directory / "inbox", now_ms=self.now_ms)
+        assert left_in(self.directory / "inbox") == []
 
     def binlog(self, step: steps.Binlog) -> None:
         self.put(step, BINLOG)

@@ -57,8 +57,8 @@ SHORT_RUNS = {
     ),
     "sync": (
         262,
-        "sync put binlog upsert erase retention append change_schema consume redrive publish archive feed backup "
-        "replicate sync! erase expire_topic promote take_over sync! maintain restore sync",
+        "drain sync put binlog upsert erase retention append change_schema consume redrive publish archive feed backup "
+        "replicate sync! erase expire_topic promote take_over sync! maintain restore sync resize drain!",
     ),
 }
 

@@ -5,14 +5,14 @@ To add one, subclass `Operation`, list it in OPERATIONS, and give `tests.combine
 
 from tests.model.operations.database import Binlog
 from tests.model.operations.maintenance import Erase, ExpireTopic, Maintain, Retention
-from tests.model.operations.messaging import Archive, Consume, Publish, Put, Redrive
+from tests.model.operations.messaging import Archive, Consume, Drain, Publish, Put, Redrive
 from tests.model.operations.metadata import DeleteGroup, Resize
 from tests.model.operations.recovery import Backup, Promote, Replicate, Restore
 from tests.model.operations.sync import Sync
 from tests.model.operations.targets import ChangeSchema, RefreshAppend, RefreshFeed, RefreshUpsert, TakeOver
 
 OPERATIONS = (
-    *(Put, Archive, Publish, Consume, Redrive, ChangeSchema, RefreshAppend, RefreshUpsert, TakeOver),
+    *(Put, Drain, Archive, Publish, Consume, Redrive, ChangeSchema, RefreshAppend, RefreshUpsert, TakeOver),
     *(Resize, DeleteGroup, Binlog, RefreshFeed, Sync),
     *(Erase, Maintain, ExpireTopic, Retention, Replicate, Promote, Backup, Restore),
 )

@@ -55,6 +55,13 @@ class Put(Operation):
 
 
 @dataclass(frozen=True)
+class Drain(Put):
+    """An application sends `messages` to the inbox, which belongs to no store, and the master drains it."""
+
+    name = "drain"
+
+
+@dataclass(frozen=True)
 class Archive(Operation):
     """Producers send `messages` to the brokers in turn, and `archive` copies the topic and its dead letters.
 
