@@ -15,13 +15,20 @@ from commitlake.pipelines.lake.status import UnreadMessages
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.storage.log.time_marks import TimeMark, TimeMarks
 
+_LEAVE_OUT = "leave the table out with --tables, or remove its whole feed with `materialize --unregister`"
+
 
 @dataclass(frozen=True)
 class TimeLimit:
-    """The time that one stage has reached, or None if that is unknown, and what to check if it is too early."""
+    """The time that one stage has reached, or None if that is unknown, and what to check if it is too early.
+
+    Attributes:
+        can_rest: Whether the time stands still even while every stage is working.
+    """
 
     time_ms: int | None
     advice: str
+    can_rest: bool = False
 
 
 @dataclass(frozen=True)
@@ -33,6 +40,7 @@ class TimeEvidence:
         archived: Like `changed`, the valid marks of that kind.
         used_queues: For each archived topic, how many of its upstream queues have had messages.
         is_copy: Whether the store is a slave or a mirror, which does not know how far it is behind.
+        due_ms: By topic that is not archived, the earliest due time of its undelivered delayed messages.
     """
 
     now_ms: int
@@ -41,15 +49,21 @@ class TimeEvidence:
     changed: TimeMarks = field(default_factory=dict)
     used_queues: Mapping[str, int] = field(default_factory=dict)
     is_copy: bool = False
+    due_ms: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
 class FeedSource:
-    """Where a feed's table comes from. `identity` is as in `sources.named`, and `database` has any prefix."""
+    """Where a feed's table comes from. `identity` is as in `sources.named`, and `database` has any prefix.
+
+    Attributes:
+        read_ms: The time of its last load or proof, if it has been loaded and no message has named it.
+    """
 
     definition: Definition
     identity: str
     database: str
+    read_ms: int | None = None
 
 
 def complete_through(limits: Iterable[TimeLimit]) -> int | None:
@@ -76,17 +90,25 @@ def time_limits(
             marks = evidence.archived.get((topic,))
             advice = (
                 f"Topic {topic} has not been archived to its end since then. Check that `sync` is running, selects the "
-                "topic, and can read all of its queues from their masters."
+                "topic, and can read all of its queues from their masters. If you no longer sync the topic, "
+                f"{'remove the table with `materialize --unregister`' if source is None else _LEAVE_OUT}."
             )
             limits.append(TimeLimit(marks[-1].time_ms if marks else None, advice))
+        elif topic in evidence.due_ms:
+            advice = (
+                f"Delayed messages of {topic} are overdue. Check that `run_cycle` or `deliver` is running."
+            )
+            limits.append(TimeLimit(evidence.due_ms[topic], advice))
         advice = f"The store has messages of {topic} that it lacks. Check that `sync` or `materialize` refreshes it."
         limits.append(TimeLimit(mark and mark.time_ms, advice))
     if source is not None:
+        limits += _database_limits(evidence, source, passed)
+    if source is not None and source.read_ms is not None:
         advice = (
-            f"No later change of the database {source.database} has arrived. Check that its connector is running. If the "
-            "database can be idle, give it a heartbeat table."
+            "No message has named it since it was loaded, so Canal may not capture it. If it rarely changes, change one "
+            "of its rows once, or run `verify` before you wait. To wait without it, exclude it with --table '!NAME'."
         )
-        limits.append(TimeLimit(_database_time(evidence, source, passed), advice))
+        limits.append(TimeLimit(source.read_ms, advice, can_rest=True))
     return limits
 
 
@@ -100,42 +122,47 @@ def _last_passed(evidence: TimeEvidence, topic: str, unread: UnreadMessages) -> 
     return next((each for each in reversed(marks) if each.offset <= reached), None)
 
 
-def _database_time(
+def _database_limits(
     evidence: TimeEvidence, source: FeedSource, passed: Mapping[str, TimeMark | None]
-) -> int | None:
-    """Return a time before which the table has all of its database's changes. Only its own connector can show that."""
+) -> list[TimeLimit]:
+    """Return a limit for each sender that may have changes of the table, because none can vouch for another."""
     marks = [each for each in passed.values() if each is not None]
-    if not marks or len(marks) < len(passed):
-        return None
-    by_identity: dict[str, list[int | None]] = {}
-    for identity, origin, changes in _changes_of_database(evidence.changed, source):
-        if _has_one_queue(evidence, source.definition, origin, passed):
-            time_ms = _in_one_queue(changes, min(each.offset for each in marks))
-        else:
-            time_ms = _in_several_queues(changes, min(each.start_offset for each in marks))
-        by_identity.setdefault(identity, []).append(time_ms)
-    latest = {identity: max(filter(None, times), default=None) for identity, times in by_identity.items()}
-    if source.identity or "" in latest:
-        return latest.get(source.identity)
-    # No message has named the table, which was loaded, so any of the database's connectors may be its own.
-    return complete_through(TimeLimit(each, "") for each in latest.values())
+    times: dict[str, int | None] = {}
+    if marks and len(marks) == len(passed):
+        for origin, changes in _senders(evidence.changed, source, passed):
+            if _has_one_queue(evidence, source.definition, passed):
+                times[origin] = _in_one_queue(changes, min(each.offset for each in marks))
+            else:
+                times[origin] = _in_several_queues(changes, min(each.start_offset for each in marks))
+
+    def advice(origin: str) -> str:
+        return (
+            f"No later change of the database {source.database} has arrived{f' from {origin}' * (len(times) > 1)}. Check "
+            "that its connector is running. If the database can be idle, give it a heartbeat table."
+        )
+
+    return [TimeLimit(time_ms, advice(origin)) for origin, time_ms in sorted((times or {"": None}).items())]
 
 
-def _changes_of_database(
-    changed: TimeMarks, source: FeedSource
-) -> Iterator[tuple[str, str, Sequence[TimeMark]]]:
-    """Yield the identity, the name and the marks of each of the feed's sources that has sent the table's database."""
+def _senders(
+    changed: TimeMarks, source: FeedSource, own: Collection[str]
+) -> Iterator[tuple[str, Sequence[TimeMark]]]:
+    """Yield the name and marks of each connector, or each of Canal's topics among `own`, that may send the table."""
     definition = source.definition
     for (origin, database), marks in changed.items():
         identity, prefix = sources.named(origin, definition.source)
-        is_of_feed = TRAITS[definition.changes].names_its_server or origin in definition.topics
-        if is_of_feed and prefix + database == source.database:
-            yield identity, origin, marks
+        is_own = (
+            source.identity in ("", identity)
+            if TRAITS[definition.changes].names_its_server
+            else origin in own
+        )
+        if is_own and prefix + database == source.database:
+            yield origin, marks
 
 
-def _has_one_queue(evidence: TimeEvidence, definition: Definition, origin: str, own: Collection[str]) -> bool:
+def _has_one_queue(evidence: TimeEvidence, definition: Definition, own: Collection[str]) -> bool:
     """Return whether a source's changes and a table's messages have all come through the same upstream queue."""
-    topics = {*definition.topics} if TRAITS[definition.changes].names_its_server else {origin, *own}
+    topics = {*definition.topics} if TRAITS[definition.changes].names_its_server else {*own}
     return sum(evidence.used_queues.get(topic, 0) for topic in topics - {LOADS_TOPIC}) <= 1
 
 
@@ -148,6 +175,7 @@ def _in_several_queues(changes: Sequence[TimeMark], surveyed_from: int) -> int |
     """A connector sends a batch to its queues in any order, and the next batch only once all have it.
 
     A change therefore counts once the log has one of another batch, and the queues have been read to their end after that.
+    The messages cannot prove this order: Canal retries a partly failed batch under a new id, and Debezium has no batch id.
     """
     seen = [each for each in changes if each.offset <= surveyed_from]
     for earlier in reversed(seen[:-1]):

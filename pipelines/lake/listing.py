@@ -23,11 +23,12 @@ from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedSt
 from commitlake.pipelines.lake.names import FoundTable, OpenFeed, named_tables
 from commitlake.pipelines.lake.refusals import find_refusals
 from commitlake.pipelines.lake.status import UnreadMessages, resumes_at, unread_messages
-from commitlake.pipelines.lake.targets.feed_directory import is_feed, open_registered
+from commitlake.pipelines.lake.targets.feed_directory import is_feed, open_for_status
 from commitlake.pipelines.lake.targets.foreign_changes import DAMAGED
 from commitlake.pipelines.lake.targets.resumption import MODIFIED, rebuild_command
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.patterns import matches
+from commitlake.pipelines.reading.query.scheduled import summarize_scheduled
 from commitlake.pipelines.storage.log.archive_positions import read_archive_positions
 from commitlake.pipelines.storage.log.time_marks import ARCHIVED, CHANGED, read_marks, valid_marks
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
@@ -125,6 +126,8 @@ def describe_tables(registry: Snapshot, now_ms: int, patterns: Sequence[str] = (
     snapshot, used_queues = Snapshot(store), Counter[str]()
     for position in read_archive_positions(snapshot).values():
         used_queues[position.topic] += position.end_offset > 0
+    is_local = any(topic not in used_queues for each in inspected for topic in each.table.topics)
+    scheduled = summarize_scheduled(snapshot) if is_local else {}
     evidence = TimeEvidence(
         now_ms,
         read_unverified_log_offsets(snapshot).next_offset,
@@ -132,6 +135,7 @@ def describe_tables(registry: Snapshot, now_ms: int, patterns: Sequence[str] = (
         valid_marks(snapshot, changed, now_ms),
         dict(used_queues),
         is_slave(snapshot) or is_mirror(snapshot),
+        {topic: each.due_ms for topic, each in scheduled.items() if topic and each.due_ms is not None},
     )
     return _compare_with_log(snapshot, inspected, evidence)
 
@@ -182,7 +186,7 @@ def _inspect(store_uri: str, spark: SparkSession, named: tuple[str, FoundTable])
     table = LakeTable(name, found.uri, _shown(found.registration.topics))
     try:
         if found.feed is None:
-            return _inspect_target(store_uri, open_registered(spark, table.uri), table)
+            return _inspect_target(store_uri, open_for_status(spark, table.uri), table)
         table = replace(table, source_table=".".join(found.source))
         return _inspect_feed_table(store_uri, table, found, found.feed)
     except Exception as failure:
@@ -226,10 +230,17 @@ def _inspect_feed_table(
         table = replace(table, code=problems.CAUSES[own[0].kind].code, problem=text)
     if entry.is_written:
         table = _with_contents(
-            table, Target(feed.target.spark, table.uri), f"Run {rebuild_command(store_uri, directory)}"
+            table,
+            open_for_status(feed.target.spark, table.uri),
+            f"Run {rebuild_command(store_uri, directory)}",
         )
     stopped_at = 0 if state.must_replay or entry.must_replay else entry.stop.offset if entry.stop else None
-    return _Inspected(table, feed.target, stopped_at, FeedSource(definition, entry.source, found.source[0]))
+    source = FeedSource(definition, entry.source, found.source[0])
+    if entry.topics == [LOADS_TOPIC]:
+        source = replace(
+            source, read_ms=max(entry.loaded.ended_ms if entry.loaded else 0, table.proved_ms or 0)
+        )
+    return _Inspected(table, feed.target, stopped_at, source)
 
 
 def _with_contents(table: LakeTable, target: Target, remedy: str) -> LakeTable:

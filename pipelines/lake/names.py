@@ -6,6 +6,7 @@ earlier release, get the first free name. Readers derive it by the same rule, so
 
 import hashlib
 import math
+import os
 import re
 import zlib
 from collections import Counter
@@ -15,7 +16,7 @@ from dataclasses import dataclass, replace
 
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.engine.spark_internals.files import hadoop_path
+from commitlake.pipelines.engine.spark_internals.files import hadoop_path, path_on_disk
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState
 from commitlake.pipelines.lake.feeds.model.table_status import listed_tables
 from commitlake.pipelines.lake.targets.feed_directory import open_feed, open_registered, state_uri, table_uri
@@ -210,7 +211,14 @@ def _open_feed(spark: SparkSession, uri: str) -> OpenFeed | None:
     """A feed that cannot be read counts as one table, so that it hides no others. Opening that table gives the error."""
     with suppress(Exception):
         enable_s3(spark, uri)
-        path, files = hadoop_path(spark, state_uri(uri))
-        if files.exists(path) and (target := open_feed(spark, uri)) is not None:
+        if _exists(spark, state_uri(uri)) and (target := open_feed(spark, uri)) is not None:
             return OpenFeed(target, FeedState.of(target))
     return None
+
+
+def _exists(spark: SparkSession, uri: str) -> bool:
+    """On a local disk this bypasses the JVM, because each listing asks once per table."""
+    if (local := path_on_disk(spark, uri)) is not None:
+        return os.path.exists(local)
+    path, files = hadoop_path(spark, uri)
+    return bool(files.exists(path))

@@ -14,7 +14,7 @@ from commitlake.pipelines.lake.feeds.model.table_status import (
     monitored_tables,
     table_problems,
 )
-from commitlake.pipelines.lake.targets.feed_directory import is_feed, open_registered
+from commitlake.pipelines.lake.targets.feed_directory import is_feed, open_for_status, open_registered
 from commitlake.pipelines.lake.targets.position import Position, truncated_to
 from commitlake.pipelines.lake.targets.registry import Registration, own_registrations
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
@@ -126,7 +126,7 @@ def resumes_at(snapshot: Snapshot, position: Position) -> int:
 def _status(snapshot: Snapshot, registration: Registration) -> TargetStatus | None:
     uri, topic = registration.uri, registration.topic
     try:
-        target = open_registered(snapshot.store.spark, uri)
+        target = open_for_status(snapshot.store.spark, uri)
         if target.definition is None:
             return TargetStatus(uri, topic, problem="it no longer exists")
         if not target.belongs_to(snapshot.store.uri):

@@ -9,10 +9,11 @@ from commitlake.pipelines.formatting import listed, moment, nearest, plural
 from commitlake.pipelines.lake.completeness import first_obstacle
 from commitlake.pipelines.lake.feeds.request import split_list
 from commitlake.pipelines.lake.listing import DescribedTable, LakeTable, TablesResult, describe_tables
-from commitlake.pipelines.lake.names import named_tables
+from commitlake.pipelines.lake.missing_tables import TopicReaders, topic_readers, topics_with_missing_tables
+from commitlake.pipelines.lake.names import catalog_names, named_tables
 from commitlake.pipelines.patterns import is_pattern, matches
 from commitlake.pipelines.reading.query.lake_references import DATABASE
-from commitlake.pipelines.storage.log.archive_positions import read_losses
+from commitlake.pipelines.storage.log.archive_positions import read_last_gap_ms, read_losses
 from commitlake.pipelines.storage.store.context import JobContext, resolve_time
 from commitlake.schemas import ARCHIVE_POSITIONS
 
@@ -77,10 +78,12 @@ def _wait(context: JobContext, patterns: Sequence[str], until_ms: int, timeout: 
     """Look at the tables until all are complete. One that is stopped is waited for too, because `sync` may repair it."""
     deadline, reported = time.monotonic() + timeout, set[str]()
     while True:
-        described = describe_tables(context.store.snapshot(), context.now_ms, patterns)
+        registry = context.store.snapshot()
+        readers, described = topic_readers(registry), describe_tables(registry, context.now_ms, patterns)
         awaited = [each for each in described if each[0].status != "dropped" or each[0].name in patterns]
         missing = _unmatched(patterns, [table for table, _ in awaited])
         obstacles = [*(_no_such_table(context, name) for name in missing), *_obstacles(awaited, until_ms)]
+        obstacles = obstacles or _missing_tables(context, readers, patterns, until_ms)
         if awaited and not obstacles:
             _warn_of_losses(context, {topic for table, _ in awaited for topic in table.topics})
             return [table for table, _ in described]
@@ -93,6 +96,22 @@ def _wait(context: JobContext, patterns: Sequence[str], until_ms: int, timeout: 
                 context.info(f"waiting: {line}")
         reported = set(obstacles)
         time.sleep(min(POLL_SECONDS, remaining))
+
+
+def _missing_tables(
+    context: JobContext, readers: TopicReaders, patterns: Sequence[str], until_ms: int
+) -> list[str]:
+    """Describe the topics that may yet add a table. Any wildcard may match it, because a topic can be a change feed."""
+    exclusions = [each for each in patterns if each.startswith("!")]
+    wanted = [each for each in patterns if each not in exclusions]
+    if wanted and not any(map(is_pattern, wanted)):
+        return []
+    return [
+        f"Topic {topic} may have tables that do not exist yet. Check the errors of `sync`. To wait without them, name "
+        f"the other tables or add '!{name}' to --table."
+        for topic in topics_with_missing_tables(context.store, readers, until_ms)
+        if matches(name := f"{DATABASE}.{catalog_names([topic])[0]}", exclusions)
+    ]
 
 
 def _obstacles(described: Sequence[DescribedTable], until_ms: int) -> list[str]:
@@ -112,4 +131,9 @@ def _warn_of_losses(context: JobContext, topics: set[str]) -> None:
             context.warn(
                 f"the cluster deleted {plural(messages, 'message')} of {topic} that the store never got, most recently "
                 f"before {moment(noticed_ms)} UTC"
+            )
+        if (gap_ms := read_last_gap_ms(snapshot, topic)) is not None:
+            context.warn(
+                f"a queue of {topic} was removed from the cluster or restarted with --recover, most recently before "
+                f"{moment(gap_ms)} UTC, so the store may lack some of its earlier messages"
             )

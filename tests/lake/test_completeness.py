@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import pytest
 
-from commitlake.pipelines.brokers.archive.completion import Completion
+from commitlake.pipelines.brokers.archive.completion import Completion, topics_that_need_tables
 from commitlake.pipelines.brokers.archive.survey import ArchiveRequest, QueueState, Survey, shows_all_messages
 from commitlake.pipelines.brokers.remoting.routes import BrokerRoute, RemoteQueue, Route
 from commitlake.pipelines.lake.completeness import (
@@ -91,11 +91,50 @@ def test_loaded_table_waits_for_every_connector_of_its_database():
     )
 
 
-def test_topics_declared_as_one_source_share_a_heartbeat():
-    changed = {("T", "shop"): changes((10, 100)), ("U", "shop"): changes((50, 110), (60, 310))}
-    evidence = replace(EVIDENCE, changed=changed)
-    assert through(evidence, source=FeedSource(replace(CANAL, source=("default=*",)), "", "shop")) == 50
-    assert through(evidence, source=FeedSource(replace(CANAL, source=("w=U",)), "", "w_shop")) == 50
+@pytest.mark.parametrize(("rules", "database"), [(("default=*",), "shop"), (("w=T", "w=U"), "w_shop")])
+def test_running_sender_does_not_vouch_for_a_dead_one_of_the_same_name(rules, database):
+    changed = {("T", "shop"): changes((5, 50), (10, 100)), ("U", "shop"): changes((50, 110), (60, 310))}
+    evidence, canal = (
+        replace(EVIDENCE, changed=changed),
+        FeedSource(replace(CANAL, source=rules), "", database),
+    )
+    assert [through(evidence, topics=own, source=canal) for own in ("T", "U", "TU")] == [10, 60, 5]
+    debezium = replace(canal, definition=replace(canal.definition, changes="debezium"))
+    assert through(evidence, source=debezium) == 5
+
+
+def test_debezium_table_follows_the_connector_that_has_sent_it():
+    changed = {("east", "shop"): changes((10, 100)), ("west", "shop"): changes((50, 110))}
+    source = FeedSource(Definition("T", changes="debezium"), "west", "shop")
+    assert through(replace(EVIDENCE, changed=changed), source=source) == 50
+
+
+@pytest.mark.parametrize(("read_ms", "expected"), [(15, 15), (25, 20)])
+def test_table_that_no_message_has_named_stays_at_its_last_read(read_ms, expected):
+    evidence = replace(EVIDENCE, changed={("T", "shop"): changes((20, 300))})
+    assert through(evidence, source=FeedSource(CANAL, "", "shop", read_ms)) == expected
+
+
+def test_overdue_message_holds_back_its_topic():
+    evidence = replace(EVIDENCE, due_ms={"Late": 300, "Scheduled": NOW_MS + 1})
+    assert [through(evidence, topics=[each]) for each in ("Late", "Scheduled", "Put")] == [
+        300,
+        NOW_MS,
+        NOW_MS,
+    ]
+
+
+def test_sync_expects_tables_for_topics_that_may_have_messages():
+    states = {
+        "Stored": {"physical_offset": 0},
+        "Waiting": {"end_offset": 1},
+        "Empty": {},
+        "LeftOut": {"end_offset": 1},
+    }
+    positions = {(name, "a", 0): ArchivePosition(name, "a", 0, **each) for name, each in states.items()}
+    request = ArchiveRequest(None, ["!LeftOut"], expects_tables=True)
+    assert topics_that_need_tables(request, positions, {"Failed"}) == {"Stored", "Waiting", "Failed"}
+    assert topics_that_need_tables(replace(request, expects_tables=False), positions, {"Failed"}) == set()
 
 
 @pytest.mark.parametrize(
@@ -118,9 +157,10 @@ def test_marks_stay_few_and_close_to_any_lag():
     for step_ms in [3_600_000] * 8_760 + [10_000] * 2_000:
         time_ms += step_ms
         marks = thinned([*marks, TimeMark(time_ms, time_ms, 0)])
-    assert len(marks) < 80
+    assert len(marks) < 120
     ages = [time_ms - each.time_ms for each in marks if time_ms - each.time_ms < 10_000_000]
-    assert all(older - newer <= max(10_000, newer / 2) for older, newer in pairwise(ages))
+    # A feed's time passes through three marks, and 1.125 ** 3 is below 1.5.
+    assert all(older - newer <= max(10_000, newer / 8) for older, newer in pairwise(ages))
 
 
 @pytest.mark.parametrize(

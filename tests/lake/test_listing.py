@@ -190,6 +190,8 @@ def test_table_that_needs_a_rebuild_is_stopped(harness, spark, tmp_path):
     (orders,) = store.tables("lake.orders").tables
     assert (orders.problem, orders.rows, orders.lag_messages) == (str(refused.value), 1, 1)
     store.materialize(to=tmp_path / "Orders", rebuild=True)
+    feed.harness.put(START_MS, {"topic": "Carts", "delay_level": 1})  # nothing delivers it
+    assert [listed()[f"lake.{name}"][2] - START_MS for name in ("carts", "orders")] == [1_000, 5_000]
 
     # As if these two had been derived from another log.
     for uri in (str(tmp_path / "Carts"), state_uri(feed.to)):

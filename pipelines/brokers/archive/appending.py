@@ -80,7 +80,8 @@ def plan_positions(
     }
     positions |= {queue: state.position for queue, state in applied.items()}
     lost = [(queue.topic, state.lost) for queue, state in applied.items()]
-    writes = with_losses(snapshot, positions_writes(snapshot, positions), lost, now_ms)
+    gaps = [queue.topic for queue, state in applied.items() if state.warning]
+    writes = with_losses(snapshot, positions_writes(snapshot, positions), lost, now_ms, gaps)
     return Plan(writes, {"positions": positions, "applied": applied})
 
 

@@ -34,3 +34,9 @@ class Completion:
         }
         archived = {topic for topic, _, _ in positions}
         return set(filter(request.wants, archived - behind - failed - self.unproved))
+
+
+def topics_that_need_tables(request: ArchiveRequest, positions: Positions, failed: set[str]) -> set[str]:
+    """Return the topics of a `sync` that have had messages, or may have."""
+    used = {each.topic for each in positions.values() if each.physical_offset is not None or each.lag}
+    return set(filter(request.wants, used | failed)) if request.expects_tables else set()

@@ -19,7 +19,7 @@ from commitlake.pipelines.brokers.archive.appending import (
     unwritable_topics,
 )
 from commitlake.pipelines.brokers.archive.checkpoints import checkpoint_schedule
-from commitlake.pipelines.brokers.archive.completion import Completion
+from commitlake.pipelines.brokers.archive.completion import Completion, topics_that_need_tables
 from commitlake.pipelines.brokers.archive.cutoffs import QueueProbe, by_topic, oldest_ranges, with_common_end
 from commitlake.pipelines.brokers.archive.merging import merge_topic
 from commitlake.pipelines.brokers.archive.staging import PullRules, staged_ranges
@@ -52,7 +52,7 @@ from commitlake.pipelines.storage.log.archive_positions import (
     outage_writes,
     read_archive_positions,
 )
-from commitlake.pipelines.storage.log.time_marks import ARCHIVED, TimeMark, record_marks
+from commitlake.pipelines.storage.log.time_marks import ARCHIVED, SYNCED, TimeMark, record_marks
 from commitlake.pipelines.storage.metadata.permissions import expect_store_writable
 from commitlake.pipelines.storage.metadata.topic_warnings import commit_topics
 from commitlake.pipelines.storage.rocketmq.names import (
@@ -282,15 +282,17 @@ class _ArchiveRun:
             self._outages ^= changes.keys()
 
     def _record_completion(self) -> None:
-        """Mark the topics of which the log now has every message that existed when the run began."""
+        """Mark the topics of which the log now has every message that existed when the run began, and those of `sync`."""
         failed = {queue.topic for queue in self._failures}
-        if topics := self._completion.topics(self._request, self._positions, failed):
+        complete = self._completion.topics(self._request, self._positions, failed)
+        synced = topics_that_need_tables(self._request, self._positions, failed)
+        if keys := [*((topic,) for topic in complete), *((topic, SYNCED) for topic in synced)]:
             assert self._at_start is not None
             positions, start = self._at_start
             is_idle = positions == self._positions
             log = start if is_idle else read_unverified_log_offsets(self._context.store.snapshot())
             mark = TimeMark(self._began_ms, log.next_offset, log.append_seq, start.next_offset)
-            record_marks(self._context, ARCHIVED, {(topic,): mark for topic in topics})
+            record_marks(self._context, ARCHIVED, dict.fromkeys(keys, mark))
 
     def _catch_up_checkpoint(self) -> None:
         """Write a deferred checkpoint when it is due, even if no more messages arrive."""

@@ -40,6 +40,7 @@ class ArchiveRequest:
         topics: Names and patterns. Empty for all topics.
         start: FIRST, LAST, RESUME, or a store time in epoch milliseconds.
         isolates_topics: A topic that the cluster lacks or the store rejects is a failure of its own, not of the run.
+        expects_tables: Every topic gets a table, so `tables --wait-until` has to wait for one that is missing.
     """
 
     access: Access
@@ -48,6 +49,7 @@ class ArchiveRequest:
     group: str | None = None
     recover: bool = False
     isolates_topics: bool = False
+    expects_tables: bool = False
 
     @property
     def named(self) -> list[str]:

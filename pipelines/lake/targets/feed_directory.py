@@ -10,8 +10,10 @@ from collections.abc import Sequence
 
 from pyspark.sql import SparkSession
 
+from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.lake.targets import stored_json
 from commitlake.pipelines.lake.targets.target import APP_PREFIX, Target
+from commitlake.pipelines.storage.store.s3 import enable_s3
 
 # The database, the schema if the source has those, and the table.
 TableName = tuple[str, ...]
@@ -38,6 +40,13 @@ def open_feed(spark: SparkSession, uri: str) -> Target | None:
 def open_registered(spark: SparkSession, uri: str) -> Target:
     """Return the target that has the definition, owner and position for a row of the registry."""
     target = Target(spark, uri)
+    return target if target.definition is not None else open_feed(spark, uri) or target
+
+
+def open_for_status(spark: SparkSession, uri: str) -> Target:
+    """Like `open_registered`, for frequent readers: it does not list the Delta log of a table that has not changed."""
+    enable_s3(spark, uri)
+    target = Target(spark, uri, TableLog(spark, uri).newest())
     return target if target.definition is not None else open_feed(spark, uri) or target
 
 

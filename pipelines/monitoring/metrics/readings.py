@@ -12,11 +12,12 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.runtime.query_size import with_small_settings
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
-from commitlake.pipelines.lake.listing import list_tables
+from commitlake.pipelines.lake.listing import describe_tables
 from commitlake.pipelines.lake.status import backlogs, target_statuses
 from commitlake.pipelines.maintenance.erase.journal import COMPLETE, read_erasures
 from commitlake.pipelines.messaging.consume.retry_positions import is_position_row
 from commitlake.pipelines.reading.query.queues import coverage_if_behind, read_queues
+from commitlake.pipelines.reading.query.scheduled import summarize_scheduled
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.log.archive_positions import read_archive_positions, read_losses
 from commitlake.pipelines.storage.metadata.topics import read_topics
@@ -24,8 +25,6 @@ from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
     HALF_TOPIC,
     RETRY_PREFIX,
-    SCHEDULE_TOPIC,
-    TIMER_TOPIC,
 )
 from commitlake.pipelines.storage.store.floors import deleted_topics
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
@@ -34,7 +33,7 @@ from commitlake.pipelines.storage.store.replicas import read_slaves
 from commitlake.pipelines.storage.store.role import is_mirror, is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.groups import CONSUMER_PROGRESS
-from commitlake.pipelines.storage.views.read import VIEWS, ViewReader
+from commitlake.pipelines.storage.views.read import ViewReader, tables_under
 from commitlake.pipelines.storage.views.topics import TOPIC_STATUS
 from commitlake.schemas import (
     COMMITLOG,
@@ -42,8 +41,6 @@ from commitlake.schemas import (
     CONSUMER_OFFSETS,
     ERASURES,
     FAILURES,
-    TABLES_BY_NAME,
-    Table,
 )
 
 
@@ -103,7 +100,7 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
     def aggregate(name: str, keys: Sequence[str], *values: str) -> list[Row]:
         return snapshot.cached(
             f"metrics of {name}",
-            _tables_of(name),
+            tables_under(name),
             lambda: reader.frame(name).groupBy(*keys).agg(*map(F.expr, values)).collect(),
         )
 
@@ -120,17 +117,19 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
     )
     has_dead = any(each.startswith(DEAD_LETTER_PREFIX) for each in topics) or not snapshot.is_empty(FAILURES)
 
-    def backlog(view: str, time_column: str, *of_topics: str) -> Backlog:
-        if topics.isdisjoint(of_topics):
-            return Backlog()
-        return Backlog(*aggregate(view, (), "count(*)", f"min({time_column})")[0])
-
+    scheduled = summarize_scheduled(snapshot).values()
+    halves = (
+        aggregate("half_messages", (), "count(*)", "min(born_timestamp)")[0] if HALF_TOPIC in topics else ()
+    )
     return StoreReadings(
         read_ms=now_ms,
         log_end_offset=offsets.next_offset,
         undispatched=_undispatched(snapshot),
-        scheduled=backlog("scheduled_messages", "due_ms", SCHEDULE_TOPIC, TIMER_TOPIC),
-        transactions=backlog("half_messages", "born_timestamp", HALF_TOPIC),
+        scheduled=Backlog(
+            sum(each.messages for each in scheduled),
+            min((each.next_step_ms for each in scheduled), default=None),
+        ),
+        transactions=Backlog(*halves),
         consumer_lag=_consumer_lag(snapshot) if has_groups else [],
         dead_letters=aggregate("dead_letters", ("group",), "count_if(NOT redriven)") if has_dead else [],
         jobs=aggregate("job_runs", ("job", "status"), "max(started_ms / 1000 + seconds)"),
@@ -154,9 +153,13 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
 
 
 def _complete(snapshot: Snapshot, now_ms: int) -> list[tuple[str, str, int | None]]:
-    """Leave out the tables that can never have a time, because nothing could end their alert."""
-    tables = [] if is_slave(snapshot) or is_mirror(snapshot) else list_tables(snapshot, now_ms)
-    return [(each.name, each.status, each.complete_ms) for each in tables if each.status != "dropped"]
+    """Leave out the tables whose time need not advance, because nothing could end their alert."""
+    tables = [] if is_slave(snapshot) or is_mirror(snapshot) else describe_tables(snapshot, now_ms)
+    return [
+        (table.name, table.status, table.complete_ms)
+        for table, limits in tables
+        if table.status != "dropped" and not any(each.can_rest for each in limits)
+    ]
 
 
 def _consumer_lag(snapshot: Snapshot) -> list[Row]:
@@ -189,7 +192,7 @@ def _consumer_lag(snapshot: Snapshot) -> list[Row]:
         lag = progress.groupBy("group", "topic").agg(F.expr("sum(CAST(lag AS DOUBLE))"))
         return (with_small_settings(lag) if reads_no_messages else lag).collect()
 
-    return snapshot.cached("consumer lag", _tables_of(CONSUMER_PROGRESS.name), query)
+    return snapshot.cached("consumer lag", tables_under(CONSUMER_PROGRESS.name), query)
 
 
 def _undispatched(snapshot: Snapshot) -> Backlog:
@@ -198,11 +201,3 @@ def _undispatched(snapshot: Snapshot) -> Backlog:
         return Backlog()
     pending = snapshot.read_after(COMMITLOG, dispatched).where(has_queue_entry())
     return Backlog(*pending.agg(F.count("*"), F.min("store_timestamp")).collect()[0])
-
-
-def _tables_of(name: str) -> list[Table]:
-    return [TABLES_BY_NAME[table] for table in sorted(_tables_under(name))]
-
-
-def _tables_under(name: str) -> set[str]:
-    return {table for read in VIEWS[name].reads for table in _tables_under(read)} if name in VIEWS else {name}

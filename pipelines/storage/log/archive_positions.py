@@ -21,7 +21,7 @@ from commitlake.schemas import ARCHIVE_POSITIONS, COMMITLOG, QUEUE_BOUNDS
 # Topic, upstream broker and upstream queue id.
 UpstreamQueue = tuple[str, str, int]
 # Delta application ids, each followed by a topic. They commit with the positions that skip the lost messages.
-_LOST, _LOST_MS = "lost:", "lost_ms:"
+_LOST, _LOST_MS, _GAP_MS = "lost:", "lost_ms:", "gap_ms:"
 # Followed by a topic. Its version grows when an outage begins and when it ends, so it is odd during one.
 _OUTAGE = "outage:"
 
@@ -72,10 +72,18 @@ def positions_writes(snapshot: Snapshot, positions: Positions, may_lose: bool = 
 
 
 def with_losses(
-    snapshot: Snapshot, writes: Sequence[Write], lost: Iterable[tuple[str, int]], now_ms: int
+    snapshot: Snapshot,
+    writes: Sequence[Write],
+    lost: Iterable[tuple[str, int]],
+    now_ms: int,
+    gaps: Iterable[str] = (),
 ) -> tuple[Write, ...]:
-    """Make the result of `positions_writes` also count lost messages, given as pairs of topic and number."""
-    versions: dict[str, int] = {}
+    """Make the result of `positions_writes` also count lost messages, given as pairs of topic and number.
+
+    Args:
+        gaps: Topics that may have lost messages which cannot be counted, because a queue was retired or restarted.
+    """
+    versions = {_GAP_MS + topic: now_ms for topic in gaps}
     for topic, messages in lost:
         if messages:
             stored = max(0, snapshot.application_version(ARCHIVE_POSITIONS, _LOST + topic))
@@ -90,6 +98,12 @@ def read_losses(snapshot: Snapshot, topic: str) -> tuple[int, int | None]:
     if messages < 0:
         return 0, None
     return messages, snapshot.application_version(ARCHIVE_POSITIONS, _LOST_MS + topic)
+
+
+def read_last_gap_ms(snapshot: Snapshot, topic: str) -> int | None:
+    """Return when one of a topic's queues was last retired or restarted, if one ever was."""
+    time_ms = snapshot.application_version(ARCHIVE_POSITIONS, _GAP_MS + topic)
+    return None if time_ms < 0 else time_ms
 
 
 @dataclass(frozen=True)

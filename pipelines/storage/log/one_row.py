@@ -11,7 +11,7 @@ from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
 from commitlake.pipelines.storage.store.holes import hole_at
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.role import settings_now
-from commitlake.pipelines.storage.store.row_filter import between
+from commitlake.pipelines.storage.store.row_filter import RowFilter, between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
@@ -86,9 +86,8 @@ def cache_last_rows(snapshot: Snapshot, ends: Collection[int]) -> None:
     known: dict[tuple[int, int], Row | None] = snapshot.cached("last rows", (COMMITLOG,), dict)
     if len(missing := [end for end in ends if (0, end) not in known]) < 2:
         return
-    within = between(
-        "physical_offset", min(missing) - settings_now(snapshot).max_record_bytes, max(missing) - 1
-    )
+    longest = settings_now(snapshot).max_record_bytes
+    within = RowFilter({"physical_offset": [(end - longest, end - 1) for end in missing]})
     rows = snapshot.read_to_summarize(COMMITLOG, within).where(
         f"physical_offset + size_bytes IN ({', '.join(map(str, missing))})"
     )

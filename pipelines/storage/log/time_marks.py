@@ -24,9 +24,15 @@ from commitlake.schemas import CUTS
 
 # By topic: the log below `offset` has every message that consumers of the cluster could read at `time_ms`.
 ARCHIVED = "_time_marks/archived"
+# In ARCHIVED, a topic followed by this is another key: `sync` selected the topic at `time_ms`, and expects a table for it.
+SYNCED = "sync"
 # By a change feed's source and database: the log below `offset` has a change that the database made at `time_ms`.
 CHANGED = "_time_marks/changed"
 _READ_ATTEMPTS = 3
+# Marks up to this age are thinned less. A feed's time passes through three of them, and each can add to its age.
+_RECENT_MS = 6 * 3_600_000
+# A file that is still incomplete at this age has lost its writer.
+_ABANDONED_MS = 3_600_000
 
 
 class TimeMark(NamedTuple):
@@ -80,7 +86,7 @@ def record_marks(context: JobContext, kind: str, new: Mapping[tuple[str, ...], T
         found = files.read()
         added = {key: (mark,) for key, mark in new.items()}
         files.write(_merged([*found.values(), added], latest_plausible_ms()))
-        files.delete(found)
+        files.delete([*found, *files.abandoned])
     except Exception as failure:
         if context.is_interruption(failure):
             raise
@@ -92,9 +98,11 @@ def record_marks(context: JobContext, kind: str, new: Mapping[tuple[str, ...], T
 
 
 def thinned(marks: Iterable[TimeMark]) -> tuple[TimeMark, ...]:
-    """Sort marks, and keep so few that a year has under 80. The gap between two is at most half their age.
+    """Sort marks, and keep so few that a year has about 100.
 
-    >>> [each.time_ms for each in thinned(TimeMark(time, time, 0) for time in range(21))]
+    The gap between two is at most half their age, and an eighth of it if they are recent.
+
+    >>> [each.offset for each in thinned(TimeMark(day * 86_400_000, day, 0) for day in range(21))]
     [0, 6, 10, 13, 15, 16, 17, 18, 19, 20]
     """
     ascending: list[TimeMark] = []
@@ -103,7 +111,8 @@ def thinned(marks: Iterable[TimeMark]) -> tuple[TimeMark, ...]:
             ascending.append(mark)
     kept: list[TimeMark] = []
     for mark in ascending:
-        if len(kept) > 1 and 2 * (mark.time_ms - kept[-2].time_ms) <= ascending[-1].time_ms - mark.time_ms:
+        age_ms = ascending[-1].time_ms - mark.time_ms
+        if len(kept) > 1 and mark.time_ms - kept[-2].time_ms <= age_ms / (8 if age_ms < _RECENT_MS else 2):
             kept.pop()
         kept.append(mark)
     return tuple(kept)
@@ -123,21 +132,29 @@ def _merged(parts: Iterable[TimeMarks], until_ms: int | None = None) -> TimeMark
 
 
 class _MarkFiles:
-    """The directory of one kind of marks. On a local disk it bypasses the JVM, because every round uses it."""
+    """The directory of one kind of marks. On a local disk it bypasses the JVM, because every round uses it.
+
+    Attributes:
+        abandoned: The files of killed writers that `read` has found.
+    """
 
     def __init__(self, store: OpenStore, kind: str) -> None:
         self._spark, self._uri = store.spark, store.path_of(kind)
         self._local = path_on_disk(store.spark, self._uri)
+        self.abandoned: set[str] = set()
 
     def read(self) -> dict[str, TimeMarks]:
-        """Return the marks by file name. A file that vanishes has been merged into a newer one."""
+        """Return the marks of each complete file, by name. A file that vanishes has been merged into a newer one."""
         found: dict[str, TimeMarks] = {}
         for _ in range(_READ_ATTEMPTS):
-            names = self._names() - found.keys()
+            names = self._names() - found.keys() - self.abandoned
             for name in names:
                 with suppress(OSError):
-                    found[name] = _parse(self._content(name))
-            if names <= found.keys():
+                    if (marks := _parse(self._content(name))) is not None:
+                        found[name] = marks
+                    elif self._is_old(name):
+                        self.abandoned.add(name)
+            if names <= found.keys() | self.abandoned:
                 break
         return found
 
@@ -165,16 +182,22 @@ class _MarkFiles:
             return {file.name for file in list_files(self._spark, self._uri)}
         return {path.name for path in Path(self._local).glob("*.json")}
 
+    def _is_old(self, name: str) -> bool:
+        limit_ms = time.time_ns() // 1_000_000 - _ABANDONED_MS
+        return any(
+            each.name == name and each.modified_ms < limit_ms for each in list_files(self._spark, self._uri)
+        )
+
     def _content(self, name: str) -> bytes:
         if self._local is None:
             return read_bytes(self._spark, f"{self._uri}/{name}")
         return Path(self._local, name).read_bytes()
 
 
-def _parse(content: bytes) -> TimeMarks:
-    """A file that is being written, or whose writer was killed, has no marks. The files that it merges still exist."""
+def _parse(content: bytes) -> TimeMarks | None:
+    """Return None for a file that is being written, or whose writer was killed."""
     try:
         groups = [(each["keys"], [TimeMark(*mark) for mark in each["marks"]]) for each in json.loads(content)]
         return {tuple(key): own for keys, own in groups for key in keys}
     except (ValueError, KeyError, TypeError):
-        return {}
+        return None

@@ -52,6 +52,14 @@ BROKER_NAME = "broker_name"
 STANDALONE = ""
 
 
+def tables_under(name: str) -> list[Table]:
+    """Return the tables that a view reads, or a table itself, sorted by name."""
+    if name not in VIEWS:
+        return [TABLES_BY_NAME[name]]
+    names = {table.name for read in VIEWS[name].reads for table in tables_under(read)}
+    return [TABLES_BY_NAME[each] for each in sorted(names)]
+
+
 class TableSource(Protocol):
     """Provides the tables under the views: a store or a snapshot."""
 

@@ -205,7 +205,9 @@ class SyncJob:
         sources = parse_sources(snapshot, snapshot_connections)
         period_ms = parse_period(verify_every, sources)
         self._catalog = None if database is None else LakeCatalog(context, database)
-        self._request = ArchiveRequest(resolve_access(namesrv), topics, group=group, isolates_topics=True)
+        self._request = ArchiveRequest(
+            resolve_access(namesrv), topics, group=group, isolates_topics=True, expects_tables=True
+        )
         self._context, self._backoff = context, Backoff(context)
         self._steps = Steps(context.spark, self._backoff)
         uri = _lake_uri(context, to)

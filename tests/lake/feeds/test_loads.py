@@ -12,7 +12,9 @@ from commitlake.pipelines.lake.feeds.model.events import Load
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState
 from commitlake.pipelines.lake.feeds.writing import tables
 from commitlake.pipelines.lake.targets.feed_directory import open_feed
+from commitlake.pipelines.monitoring.metrics.readings import take_readings
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
+from tests.harness import START_MS
 from tests.lake.feeds.messages import Feed, canal_ddl, canal_rows, person
 from tests.lake.feeds.recordings import log_row
 from tests.lake.feeds.test_operations import differences
@@ -101,6 +103,16 @@ def test_small_loads_that_share_a_barrier_keep_their_rows_apart(harness):
             [],
         ]
     assert differences(feed) == [0, 0, 0]
+
+    # Canal has named only one of them, so its later changes say nothing about the others.
+    feed.append(update(3, "later") | LATER)
+    refresh(feed)
+    assert {each.source_table: each.complete_ms for each in feed.store.tables().tables} == {
+        "shop.t": LATER["es"],
+        "shop.quiet": ENDED_MS,
+        "shop.empty": ENDED_MS,
+    }
+    assert [each[0] for each in take_readings(feed.store.snapshot(), START_MS).complete] == ["lake.shop_t"]
 
 
 @pytest.mark.parametrize("refreshes_between", [False, True])

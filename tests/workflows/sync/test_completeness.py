@@ -1,6 +1,7 @@
 """The time through which `sync` has made each table complete, and the tables that it reports as changed."""
 
 import json
+import os
 import time
 from pathlib import Path
 from types import SimpleNamespace
@@ -108,8 +109,25 @@ def test_topics_are_complete_through_their_last_whole_archiving(
         ("lake.busy", 2, until + MINUTE_MS)
     ]
 
+    # A queue is removed with a message that no run has seen, and a new topic gets no table.
+    cluster.b.add("Busy", 0, '{"id": 3}')
+    del cluster.b.topics["Busy"]
+    cluster.create("New")
+    cluster.a.add("New", 0, "text")
+    monkeypatch.setattr(lake.job._lake, "refresh", lambda *_, **__: None)
+    lake.round_at(7)
+    assert lake.minutes() == {"busy": 6, "idle": 7}
+    lake.round_at(8)
+    waiting = ("tables", "--store", store.uri, "--wait-until", START_MS + 8 * MINUTE_MS, "--timeout", 0)
+    for more in ((), ("--table", "lake.*")):
+        late = commitlake(*waiting, *more)
+        assert (late.exit_status, "Topic New may have tables" in late.stderr) == (1, True)
+    for names in ("!lake.new", "lake.busy"):
+        done = commitlake(*waiting, "--table", names)
+        assert (done.exit_status, "a queue of Busy was removed" in done.stderr) == (0, True)
 
-def test_feed_tables_are_complete_through_their_databases_time(cluster, spark, store, tmp_path):
+
+def test_feed_tables_are_complete_through_their_databases_time(cluster, spark, store, tmp_path, monkeypatch):
     cluster.create("Binlog")
     cluster.a.add("Binlog", 0, change(1), change(2, "heartbeat"), change(9, "leads", "crm"))
     lake = Lake(cluster, spark, store, tmp_path)
@@ -134,6 +152,18 @@ def test_feed_tables_are_complete_through_their_databases_time(cluster, spark, s
     lake.round_at(50)
     assert lake.minutes()["shop_carts"] == 21
 
+    # The feed has yet to read the first message of a table, whose name may match the pattern.
+    cluster.create("Clicks")
+    cluster.a.add("Clicks", 0, "text")
+    lake.round_at(60)
+    waiting = {"wait_until": START_MS + 60 * MINUTE_MS, "timeout": 0}
+    assert lake.api.tables("lake.cl*", **waiting).listed == 1
+    cluster.a.add("Binlog", 0, change(41, "later"))
+    monkeypatch.setattr(lake.job._lake, "refresh", lambda *_, **__: None)
+    lake.round_at(70)
+    with pytest.raises(StoreError, match="Topic Binlog may have tables"):
+        lake.api.tables("lake.cl*", wait_until=START_MS + 70 * MINUTE_MS, timeout=0)
+
 
 @pytest.mark.parametrize("is_local", [True, False])
 def test_marks_outlast_killed_and_concurrent_writers(store, monkeypatch, is_local):
@@ -143,10 +173,15 @@ def test_marks_outlast_killed_and_concurrent_writers(store, monkeypatch, is_loca
     first, second, ahead = TimeMark(1, 10, 0), TimeMark(2, 20, 0), TimeMark(2**60, 15, 0)
     record_marks(run, ARCHIVED, {("A",): first, ("B",): first})
     (file,) = directory.glob("*.json")
-    (directory / "killed.json").write_bytes(file.read_bytes()[:20])
+    for name in ("killed.json", "unfinished.json"):
+        (directory / name).write_bytes(file.read_bytes()[:20])
+    os.utime(directory / "killed.json", (0, 0))
     (directory / "concurrent.json").write_text(
         json.dumps([{"keys": [["A"], ["C"]], "marks": [first, ahead]}])
     )
     record_marks(run, ARCHIVED, {("A",): second})
     assert read_marks(store, ARCHIVED) == {("A",): (first, second), ("B",): (first,), ("C",): (first,)}
+    (
+        directory / "unfinished.json"
+    ).unlink()  # its writer may have been about to delete the files that it merges
     assert len(list(directory.glob("*.json"))) == 1
