@@ -10,8 +10,8 @@ from commitlake import PartialFailureError, StoreError
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.lake.status import target_statuses
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
+from commitlake.pipelines.workflows import steps
 from commitlake.pipelines.workflows.mysql.source import MysqlSource
-from commitlake.pipelines.workflows.sync import steps
 from commitlake.pipelines.workflows.sync.operation import SyncJob
 from commitlake.pipelines.workflows.verify import schedule, waiting
 from commitlake.pipelines.workflows.verify.operation import Compared
