@@ -198,7 +198,7 @@ def test_consumption_is_traced_and_may_be_limited_by_bytes(
     second = store.job(*reads, "--max-bytes", sizes[1] + sizes[2]).result
     assert (second["consumed"], second["failed"], second["sent_back"]) == (0, 2, 2)
     rest = store.job(*reads).result
-    assert (rest["consumed"], rest["failed"]) == (1, 1)
+    assert (rest["consumed"], rest["failed"], rest["errors"]) == (1, 1, {"listener returned None": 1})
     told = {before[5]: (before, after) for _, (before, after) in traces(store)}
     assert sorted(told) == ["U0", "U1", "U2", "U3", "U4"]
     # contextCode: SUCCESS, FAILED, EXCEPTION, RETURNNULL, SUCCESS

@@ -5,6 +5,7 @@ import inspect
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any
 
@@ -14,6 +15,8 @@ from commitlake.pipelines.errors import BadInput
 
 # A callable, or "MODULE:NAME" of one. The module may be in the current directory.
 UserFunction = Callable[..., Any] | str
+# Where modules are looked up before `sys.path`. The empty name is the current directory.
+_DIRECTORIES: ContextVar[tuple[str, ...]] = ContextVar("directories", default=("",))
 
 
 def load_function(option: str, target: UserFunction, others: str = "") -> Callable[..., Any]:
@@ -31,7 +34,7 @@ def load_function(option: str, target: UserFunction, others: str = "") -> Callab
     """
     if isinstance(target, ShippedCode):
         return target
-    with _current_directory_importable():
+    with _user_modules_importable():
         function = _resolve_callable(option, target, others)
         return ShippedCode(_label(option, target), function, _module_name(target), partial(_import, target))
 
@@ -41,7 +44,7 @@ def load_driver_function(option: str, target: UserFunction) -> Callable[..., Any
 
     The result is a plain function, also for an `async def` one.
     """
-    with _current_directory_importable():
+    with _user_modules_importable():
         function = _resolve_callable(option, target)
 
     @wraps(function, updated=())
@@ -65,7 +68,7 @@ def load_object(option: str, target: Any, *, calls_factories: bool = False) -> A
     if isinstance(target, ShippedCode):
         return target
     label = _label(option, target)
-    with _current_directory_importable():
+    with _user_modules_importable():
         found = _resolve(option, target)
         is_factory = callable(found) if calls_factories else isinstance(found, type)
         build = partial(_instantiate if is_factory else _import, target)
@@ -163,9 +166,20 @@ def _label(option: str, target: Any) -> str:
 
 
 @contextmanager
-def _current_directory_importable() -> Iterator[None]:
-    sys.path.insert(0, "")
+def modules_from(directory: str) -> Iterator[None]:
+    """Within the block, look for `MODULE:NAME` in a directory before the current one."""
+    token = _DIRECTORIES.set((directory, *_DIRECTORIES.get()))
     try:
         yield
     finally:
-        sys.path.remove("")
+        _DIRECTORIES.reset(token)
+
+
+@contextmanager
+def _user_modules_importable() -> Iterator[None]:
+    sys.path[:0] = directories = _DIRECTORIES.get()
+    try:
+        yield
+    finally:
+        for directory in directories:
+            sys.path.remove(directory)

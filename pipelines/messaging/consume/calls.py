@@ -134,7 +134,7 @@ def notify_of_ended_call(
 def _interpret(status: Any, context: ConsumeContext, messages: int) -> ListenerOutcome | int:
     if status is not None and not isinstance(status, ConsumeStatus):
         raise invalid_result(
-            f"{status!r:.200}; expected ConsumeStatus.CONSUME_SUCCESS, another ConsumeStatus or None"
+            f"{status!r:.200}; expected ConsumeStatus.CONSUME_SUCCESS or another ConsumeStatus"
         )
     if (error := _context_error(context)) is not None:
         return ListenerOutcome(-1, 0, "EXCEPTION", error)

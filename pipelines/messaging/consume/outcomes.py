@@ -102,7 +102,7 @@ class ConsumeCounts:
         timed_out: Messages whose call exceeded the consume timeout.
         repeated_tasks: Listener tasks that Spark ran more than once.
         sent_back: The number of failed messages that were retried, dead-lettered or dropped.
-        errors: Exceptions and timeouts, by text.
+        errors: Exceptions, timeouts and missing statuses, by text.
     """
 
     delivered: int = 0
@@ -140,7 +140,7 @@ class ConsumeCounts:
         self.filtered += sum(next_offsets[each.queue] - each.from_offset for each in batch.ranges)
         for matched in (outcome.delivered, batch.already):
             self.filtered -= matched.num_rows - uncommitted(matched, batch.ranges, next_offsets).num_rows
-        raised = outcome.failed.filter(pc.field("return_type").isin(["EXCEPTION", "TIME_OUT"]))
+        raised = outcome.failed.filter(pc.field("return_type").isin(["EXCEPTION", "TIME_OUT", "RETURNNULL"]))
         for error in raised.column("error").value_counts().to_pylist():
             self.errors[error["values"][:LISTED_ERROR_CHARS]] += error["counts"]
 

@@ -21,7 +21,7 @@ class ConsumeResult(OperationResult):
         dropped: Failed messages discarded because the group has no retry queues.
         oversized: Failed messages too large to retry. They are in the view `dead_letters`, but not in the dead-letter topic.
         filtered: Messages that the subscription's filter skipped, and erased ones.
-        errors: The 20 most frequent exceptions, timeouts and crashes, with the number of messages affected.
+        errors: The 20 most frequent exceptions, timeouts, crashes and missing statuses, with their numbers of messages.
         queues_left: Queues skipped because another run holds their locks.
         awaiting_dispatch: Messages of the consumed topics that were not readable because they were not dispatched yet.
     """

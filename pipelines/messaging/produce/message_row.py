@@ -57,7 +57,7 @@ def message_row(
     if delay is not None and deliver_at is not None:
         raise BadInput("Pass either --delay or --deliver-at, not both.", code="INVALID_OPTION")
     words = list(keys) if isinstance(keys, Iterable) and not isinstance(keys, str) else [keys]
-    _expect_text(body, [topic, tags, sharding_key], words, properties or {})
+    _expect_text(body, {"topic": topic, "tags": tags, "sharding_key": sharding_key}, words, properties or {})
     if violation := topic_name_violation(topic):
         raise invalid_message(violation)
     if topic in SEND_FORBIDDEN:
@@ -91,20 +91,28 @@ def invalid_message(reason: str) -> BadInput:
     return BadInput(f"The message is invalid: {with_period(reason)}", code="INVALID_ROWS")
 
 
+def _wrong_type(argument: str, value: object, expected: str) -> BadInput:
+    return BadInput(
+        f"Found a value of type {type(value).__name__} in {argument}; expected {expected}.",
+        code="INVALID_OPTION",
+    )
+
+
 def _expect_text(
-    body: object, optional: Sequence[object], keys: Sequence[object], properties: object
+    body: object, optional: Mapping[str, object], keys: Sequence[object], properties: object
 ) -> None:
-    texts = [text for text in optional if text is not None] + list(keys)
-    if isinstance(properties, Mapping):
-        texts += [text for pair in properties.items() for text in pair]
-    has_types = isinstance(body, str | bytes) and isinstance(properties, Mapping)
-    if not has_types or not all(isinstance(text, str) for text in texts):
-        raise BadInput(
-            "The body must be str or bytes, and the topic, tags, keys, sharding key and properties must be strings.",
-            code="INVALID_OPTION",
-        )
+    if not isinstance(body, str | bytes):
+        raise _wrong_type("body", body, "str or bytes. For JSON, call json.dumps")
+    if not isinstance(properties, Mapping):
+        raise _wrong_type("properties", properties, "a mapping of strings")
+    named = [(name, text) for name, text in optional.items() if text is not None]
+    named += [("keys", key) for key in keys]
+    named += [("properties", text) for pair in properties.items() for text in pair]
+    for name, text in named:
+        if not isinstance(text, str):
+            raise _wrong_type(name, text, "str")
     try:
-        "".join(text for text in (body, *texts) if isinstance(text, str)).encode()
+        "".join(text for _, text in (("body", body), *named) if isinstance(text, str)).encode()
     except UnicodeEncodeError as failure:
         character = ord(failure.object[failure.start])
         raise invalid_message(f"U+{character:04X} is half of a surrogate pair, not a character") from None

@@ -2,7 +2,6 @@
 
 import difflib
 import re
-import sys
 import tomllib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -12,6 +11,7 @@ from itertools import combinations
 from pathlib import Path
 from typing import Any
 
+from commitlake.pipelines.engine.plugins.loading import modules_from
 from commitlake.pipelines.errors import BadInput, with_period
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 
@@ -96,18 +96,15 @@ class ConsumersFile:
     @contextmanager
     def checking(self, group: str) -> Iterator[None]:
         """Within the block, modules beside the file can be imported, and BadInput names the group and the file's keys."""
-        directory = str(self.path.absolute().parent)
-        sys.path.insert(0, directory)
         try:
-            yield
+            with modules_from(str(self.path.absolute().parent)):
+                yield
         except BadInput as failure:
             text = _QUOTED_OR_OPTION.sub(_as_key, str(failure))
             text = text.replace(
                 "in the current directory or", "beside this file, in the current directory or"
             )
             raise BadInput(f"{self.path}, group {group}: {text}", code=failure.code) from failure
-        finally:
-            sys.path.remove(directory)
 
 
 def _as_key(found: re.Match[str]) -> str:

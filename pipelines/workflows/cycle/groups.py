@@ -182,8 +182,8 @@ class Groups:
         if not member.is_reported_slow and time.monotonic() - member.started_at >= SLOW_SECONDS:
             member.is_reported_slow = True
             self._context.warn(
-                f"The listener of {member.name} has not finished its batch after {SLOW_SECONDS:.0f} s. A call fails "
-                "once it exceeds the group's consume timeout."
+                f"The batch of {member.name} has not finished after {SLOW_SECONDS:.0f} s. Its listener may be slow, or the "
+                "machine overloaded. A call fails once it exceeds the group's consume timeout."
             )
 
 

@@ -204,3 +204,15 @@ assert [os.wait()[1] for _ in "BC"] == [0, 0]
         "012",
     ]
     assert len({row["unique_key"] for row in rows}) == 7
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        ({"body": {"id": 1}}, "dict in body.*json.dumps"),
+        ({"body": "a", "sharding_key": 42}, "int in sharding_key"),
+    ],
+)
+def test_wrong_type_names_its_argument(tmp_path, arguments, text):
+    with pytest.raises(BadInput, match=text):
+        Producer(tmp_path / "inbox").send("orders", **arguments)

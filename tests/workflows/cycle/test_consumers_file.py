@@ -1,11 +1,13 @@
 """The consumers file takes the options of `consume`, and its errors name the group and the key."""
 
 import inspect
+import sys
 from dataclasses import MISSING, fields
 
 import pytest
 
 from commitlake import BadInput
+from commitlake.pipelines.engine.plugins.loading import load_driver_function
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.operation import consume
 from commitlake.pipelines.workflows.cycle.consumers_file import KEYS, ConsumersFile
@@ -81,3 +83,16 @@ def test_missing_file_and_other_encodings_are_bad_input(tmp_path):
         read(tmp_path, GROUP, "utf-16")
     with pytest.raises(BadInput, match="No such file"):
         ConsumersFile.read(str(tmp_path / "missing.toml"))
+
+
+def test_module_beside_the_file_comes_before_one_in_the_current_directory(tmp_path, monkeypatch):
+    for place in ("beside", "current"):
+        (tmp_path / place).mkdir()
+        (tmp_path / place / "twice_listed.py").write_text(f"def listen(): return {place!r}")
+    (tmp_path / "beside" / "consumers.toml").write_text(GROUP)
+    monkeypatch.chdir(tmp_path / "current")
+    search_path = list(sys.path)
+    with ConsumersFile.read("../beside/consumers.toml").checking("shipping"):
+        assert load_driver_function("--listener", "twice_listed:listen")() == "beside"
+    del sys.modules["twice_listed"]
+    assert sys.path == search_path
