@@ -19,7 +19,7 @@ from commitlake.pipelines.engine.spark_internals.jvm import (
     java_causes,
 )
 from commitlake.pipelines.errors import BadInput, StoreError, describe_failure, with_period
-from commitlake.pipelines.workflows.mysql.url_options import driver_options
+from commitlake.pipelines.workflows.mysql.url_options import driver_options, last_values
 
 # MariaDB's driver also speaks to MySQL, and unlike MySQL's own it is under the LGPL.
 DRIVER_ARTIFACT = Artifact(
@@ -82,7 +82,7 @@ class MysqlSource:
                 code="INVALID_OPTION",
             )
         pairs = (each.partition("=") for each in re.split("&(?:amp;)?", found["options"] or "") if each)
-        given = {name: unquote(value) for name, _, value in pairs}
+        given = last_values(((name, unquote(value)) for name, _, value in pairs), option)
         options = driver_options(given, option)
         if not options.setdefault("user", os.environ.get(USER_VARIABLE, "")):
             raise BadInput(
@@ -131,7 +131,7 @@ def connected(spark: SparkSession, source: MysqlSource) -> Iterator[tuple[JdbcCo
             if attempt is source or "ssl not enabled" not in cause:
                 raise StoreError(
                     f"Cannot connect to MySQL at {source.host} as {source.options['user']}: {with_period(cause)} "
-                    f"{_advice(cause)}",
+                    f"{_advice(cause, source)}",
                     code="DATABASE_UNREACHABLE",
                 ) from None
     with closing(connection), query_errors(source):
@@ -139,7 +139,11 @@ def connected(spark: SparkSession, source: MysqlSource) -> Iterator[tuple[JdbcCo
         yield connection, attempt
 
 
-def _advice(cause: str) -> str:
+def _advice(cause: str, source: MysqlSource) -> str:
+    # The driver also accepts a URL, or the certificate's own text.
+    authority = source.options.get("serverSslCert")
+    if authority and not re.search(":|-----", authority) and not os.path.isfile(authority):
+        return f"The file {os.path.abspath(authority)}, which serverSslCert names, does not exist."
     if re.search("(?i)ssl|tls|certif|insecure transport|public key", cause):
         return "Check the URL's TLS options: sslMode=REQUIRED encrypts without verifying, and serverSslCert=FILE names a CA."
     return f"Check the address, {USER_VARIABLE} and {PASSWORD_VARIABLE}."

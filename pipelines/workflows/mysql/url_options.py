@@ -1,7 +1,7 @@
 """Translate the URL options of MySQL's Connector/J for MariaDB's driver, which ignores the options that it does not know."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from commitlake.pipelines.errors import BadInput
 
@@ -42,6 +42,20 @@ _UNUSED = (
     "servertimezone", "connectiontimezone", "timezone", "tinyint1isbit", "yearisdatetype", "maxrows",
     "useserverprepstmts",
 )  # fmt: skip
+
+
+def last_values(pairs: Iterable[tuple[str, str]], option: str) -> dict[str, str]:
+    """Return each option's last value. Raises BadInput if a TLS option has two, because one would be ignored."""
+    given: dict[str, str] = {}
+    known: dict[str, str] = {}
+    for name, value in pairs:
+        given[name] = value
+        key = _DRIVER_NAMES.get(name.lower(), name.lower())
+        if _ABOUT_TLS.search(name) and known.setdefault(key, value) != value:
+            raise BadInput(
+                f"{option} has two values of {name} in its URL; expected one.", code="CONFLICTING_OPTIONS"
+            )
+    return given
 
 
 def driver_options(given: Mapping[str, str], option: str) -> dict[str, str]:

@@ -1,7 +1,7 @@
 """The verify operation: compare the tables of a lake's change feeds with a MySQL database."""
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from commitlake.pipelines.errors import BadInput
@@ -102,13 +102,29 @@ def verify(
             f"No table of {source} is selected; check the database's name, and --tables here and in `sync`.",
             code="INVALID_OPTION",
         )
-    verdicts: list[TableVerdict] = []
+    verdicts = unknown_tables(
+        patterns, source.database, {name for names in chosen.values() for name in names}, location
+    )
     for uri, names in chosen.items():
         watch = FeedWatch(context, uri, wait_seconds, lambda: time.sleep(POLL_SECONDS))
         comparer = Comparer(context, uri, source, connections, watch, shows_values=values)
         verdicts += _compare_all(comparer, names)
     count = [each.status for each in verdicts].count
     return VerifyResult(count("proved"), count("differs"), count("unproved"), tuple(verdicts))
+
+
+def unknown_tables(
+    patterns: Sequence[str], database: str, chosen: Collection[TableName], uri: str
+) -> list[TableVerdict]:
+    """Return an `unproved` verdict for each table of a database that is asked for by its name, but cannot be compared."""
+    problem = "Neither MySQL nor the lake has such a table, or --tables leaves it out, here or in `sync`."
+    named = (
+        each
+        for each in patterns
+        if each.lower().startswith(f"{database.lower()}.") and not {*"*?["} & {*each}
+    )
+    known = {".".join(name) for name in chosen}
+    return [TableVerdict(each, uri, problem=problem) for each in dict.fromkeys(named) if each not in known]
 
 
 def open_feeds(context: JobContext, uri: str) -> dict[str, Target]:

@@ -68,6 +68,9 @@ def test_tls_options_keep_their_meaning(url, mode):
     [
         ("sslMode=DISABLED&serverSslCert=ca.pem", "CONFLICTING_OPTIONS"),
         ("sslMode=DISABLED&useSSL=true", "CONFLICTING_OPTIONS"),
+        ("sslMode=VERIFY_CA&sslMode=DISABLED", "CONFLICTING_OPTIONS"),
+        ("sslmode=DISABLED&sslMode=VERIFY_CA", "CONFLICTING_OPTIONS"),
+        ("trustStore=a.jks&trustCertificateKeyStoreUrl=b.jks", "CONFLICTING_OPTIONS"),
         ("useSSL=false&requireSSL=true", "CONFLICTING_OPTIONS"),
         ("useSSL=false&keyStore=me.jks", "CONFLICTING_OPTIONS"),
         ("useSSL=true&verifyServerCertificate=false&serverSslCert=ca.pem", "CONFLICTING_OPTIONS"),

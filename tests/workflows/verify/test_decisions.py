@@ -22,6 +22,7 @@ from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.workflows.mysql.source import MysqlSource
 from commitlake.pipelines.workflows.snapshots.choice import tables_to_load
 from commitlake.pipelines.workflows.verify.columns import pair_columns, structure_differences
+from commitlake.pipelines.workflows.verify.operation import unknown_tables
 from commitlake.pipelines.workflows.verify.schedule import forget_periods, parse_period
 from commitlake.pipelines.workflows.verify.sides import key_conditions
 from commitlake.pipelines.workflows.verify.structures import is_of_server
@@ -216,6 +217,12 @@ def test_column_does_not_recur_without_a_reload():
 def test_table_that_mysql_has_lost_is_inexact_without_a_reload():
     record(TableVerdict("shop.orders", is_only_in_lake=True), NAME, 1, state := loaded(FeedState(), 10), 20)
     assert outlook(state) == ([problems.VANISHED], False, False)
+
+
+def test_misspelled_table_is_unproved():
+    patterns = ["shop.orders", "shop.odrers", "shop.old*", "!shop.carts", "crm.leads"]
+    (verdict,) = unknown_tables(patterns, "shop", [NAME], "lake")
+    assert (verdict.table, verdict.status) == ("shop.odrers", "unproved")
 
 
 def test_table_of_another_shard_is_not_expected_on_this_server():

@@ -320,7 +320,8 @@ CAUSES = {
     UNCAPTURED: Cause(
         _MISSING,
         "It has changed in MySQL since its snapshot, but Canal has sent nothing of it",
-        "Correct canal.instance.filter.regex or --topic and run {command}, or leave the table out with --tables",
+        "Check that Canal is running. If it is, correct canal.instance.filter.regex or --topic and run {command}, "
+        "or leave the table out with --tables",
         _REQUEST,
         is_curable=False,
     ),
