@@ -79,7 +79,10 @@ def typed(
         for beginning, does in (before or {}).items():
             if command.startswith(beginning):
                 does()
-        run = commitlake(*[absolute_argument((words or {}).get(word, word)) for word in shlex.split(command)])
+        arguments = [absolute_argument((words or {}).get(word, word)) for word in shlex.split(command)]
+        if "--every" in arguments and "--for" not in arguments:
+            arguments += ["--for", "1"]
+        run = commitlake(*arguments)
         assert run.exit_status == 0, f"{page}: {command}\n{run.stderr}"
         ran[command] = run
     return ran
