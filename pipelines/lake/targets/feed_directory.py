@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.lake.targets import stored_json
 from commitlake.pipelines.lake.targets.target import APP_PREFIX, Target
 from commitlake.pipelines.storage.store.s3 import enable_s3
@@ -37,17 +38,16 @@ def open_feed(spark: SparkSession, uri: str) -> Target | None:
     return target if target.definition is not None and target.definition.changes else None
 
 
-def open_registered(spark: SparkSession, uri: str) -> Target:
+def open_registered(spark: SparkSession, uri: str, version: DeltaSnapshot | None = None) -> Target:
     """Return the target that has the definition, owner and position for a row of the registry."""
-    target = Target(spark, uri)
+    target = Target(spark, uri, version)
     return target if target.definition is not None else open_feed(spark, uri) or target
 
 
 def open_for_status(spark: SparkSession, uri: str) -> Target:
     """Like `open_registered`, for frequent readers: it does not list the Delta log of a table that has not changed."""
     enable_s3(spark, uri)
-    target = Target(spark, uri, TableLog(spark, uri).newest())
-    return target if target.definition is not None else open_feed(spark, uri) or target
+    return open_registered(spark, uri, TableLog(spark, uri).newest())
 
 
 def is_feed(target: Target) -> bool:
