@@ -117,7 +117,7 @@ class _Connector:
 
 
 class _Progress:
-    """How far the messages of a connector in the store have come.
+    """The progress of a connector's messages in the store.
 
     Attributes:
         offset: That of the last change in any of its queues.

@@ -87,5 +87,5 @@ class OperationMethod(Generic[Arguments, Result]):
 def call_instead(
     method: Any, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> Any:
-    """Call a bound `OperationMethod`, with `function` in place of its operation."""
+    """Call a bound `OperationMethod`, with `function` instead of its operation."""
     return getattr(method, _CALL)(function, method.__self__, *args, **kwargs)
