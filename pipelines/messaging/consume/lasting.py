@@ -67,7 +67,8 @@ class LastingConsumer:
             if subscription.expression_type == CLASS and ":" in subscription.expression:
                 find_class_filter(snapshot, arguments.group, arguments.topic, subscription.expression)
             assign_queues(snapshot, consumer.client, Selection(subscription))
-            consumer.skips_nothing = self._awaits_topic(snapshot)
+            # Only a turn warns, because the job's first cycle may create the topic.
+            consumer.skips_nothing = self._awaits_topic(snapshot, warns=False)
 
     def may_have_work(self, snapshot: Snapshot) -> bool:
         """Return False if a turn would find nothing to do. The consumers of a job can share the snapshot."""
@@ -109,15 +110,16 @@ class LastingConsumer:
         offsets = partial(snapshot.transaction_version, CONSUMER_OFFSETS)
         return [*map(snapshot.identity, _CONFIGURATION), offsets(self.arguments.group), offsets(ALL_GROUPS)]
 
-    def _awaits_topic(self, snapshot: Snapshot) -> bool:
-        """Warn and return True if the topic does not exist yet, as before its first message."""
+    def _awaits_topic(self, snapshot: Snapshot, *, warns: bool = True) -> bool:
+        """Return True if the topic does not exist yet, as before its first message."""
         if self.arguments.topic is None:
             return False
         try:
             expect_topic(snapshot, self.arguments.topic)
         except BadInput as missing:
-            text = f"Group {self.arguments.group} waits for its topic to be created. {missing}"
-            self._context.warn_once(text, key=f"{self.arguments.group} awaits {self.arguments.topic}")
+            if warns:
+                text = f"Group {self.arguments.group} waits for its topic to be created. {missing}"
+                self._context.warn_once(text, key=f"{self.arguments.group} awaits {self.arguments.topic}")
             return True
         return False
 

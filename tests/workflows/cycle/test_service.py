@@ -205,6 +205,16 @@ def test_limit_is_a_rate_and_lost_queues_are_released(queue, project, monkeypatc
 
 
 @pytest.mark.slow
+def test_group_warns_only_of_a_topic_that_the_first_cycle_does_not_create(queue, commitlake, project):
+    inbox = project.directory / "inbox"
+    Producer(inbox).send("T", "first")
+    project.with_groups(served={"from": "last"}, waiting={"topic": "Other"})
+    run = commitlake("run_cycle", "--store", queue.uri, "--inbox", inbox, "--consumers", project.file)
+    assert project.calls("served") == ["first"]
+    assert [run.stderr.count(f"Group {group} waits") for group in ("served", "waiting")] == [0, 1]
+
+
+@pytest.mark.slow
 def test_inbox_that_cannot_be_put_holds_up_no_group(queue, project):
     inbox = project.directory / "inbox"
     put(queue, "stored")
