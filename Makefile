@@ -38,7 +38,7 @@ setup: ## Create .venv and download the Delta jars
 setup-dev: ## Also install the test, lint and type-checking tools
 	@scripts/setup.sh dev
 
-demo: ## Sync a small shop's recorded messages and follow its orders
+demo: ## Follow a small shop's messages through the queue, then sync them to tables
 	@scripts/setup.sh demo $(ARGS)
 
 airflow: setup ## Install Airflow in a separate environment

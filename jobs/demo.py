@@ -28,8 +28,46 @@ DEFAULT_PORT = 9876
 # Each step is a sentence and its commands.
 STORY: tuple[tuple[str, *tuple[str, ...]], ...] = (
     (
-        "A shop sent its orders and payments through RocketMQ for three days. This is a recording of those messages,\n"
-        "served on this machine over RocketMQ's protocol. sync copies them, and turns each topic into tables.",
+        "A shop sent its orders and payments through RocketMQ for three days. commitlake takes over from its broker:\n"
+        "import the broker's files into a store, which is a directory of Delta tables.",
+        "import_store --store {dir}/store --from {dir}/broker/store",
+    ),
+    (
+        "Put. A cycle appends the messages of a new order, 1091, to the commit log. It also delivers due messages,\n"
+        "checks open transactions, and dispatches the log to the consume queues. --now keeps the story's clock.",
+        f"""run_cycle --store {{dir}}/store --input {{dir}}/messages.jsonl \\
+    --checker shop=commitlake.sample.shop:check_payment --now {TAKEOVER}""",
+    ),
+    (
+        "Delay. Each order has a payment timeout, which consumers cannot see until it is due.",
+        'sql --store {dir}/store "SELECT keys, real_topic, due_time FROM scheduled_messages ORDER BY due_time"',
+    ),
+    (
+        "Failure, retry and dead letter. The group shipping had no carrier to Peru, so order 1042 failed.\n"
+        "The broker retried it, and finally moved it to the group's dead-letter topic. Each step is a row of the log.",
+        """sql --store {dir}/store "SELECT store_time, topic, reconsume_times AS failures FROM messages
+    WHERE array_contains(keys, 'order-1042') AND tags = 'paid' AND due_ms IS NULL ORDER BY physical_offset\"""",
+    ),
+    (
+        "Redrive. Shipping now has a carrier, so append its dead letter again, and run its Python listener.",
+        f"""redrive --store {{dir}}/store --where "topic = '%DLQ%shipping'" --group-only --now {FIXED}""",
+        "dispatch --store {dir}/store",
+        f"""consume --store {{dir}}/store --group shipping --topic OrderTopic --filter paid \\
+    --listener commitlake.sample.shop:ship --now {FIXED}""",
+    ),
+    (
+        "Transaction check. Consumers see a payment only once it is committed, but the payment service crashed\n"
+        "during order 1090. The cycle above asked the shop's checker, and committed that payment late.",
+        """sql --store {dir}/store "SELECT keys, born_time AS sent, store_time AS committed FROM messages
+    WHERE topic = 'PaymentTopic' ORDER BY physical_offset DESC LIMIT 3\"""",
+    ),
+    (
+        "Write a report of throughput, consumer lag and failures.",
+        f"report --store {{dir}}/store --out {{dir}}/report.html --now {REPORTED}",
+    ),
+    (
+        "Sync. If you keep your broker, sync copies its messages and turns each topic into tables.\n"
+        "This is a recording of the shop before the takeover, served on this machine over RocketMQ's protocol.",
         "sync --store {dir}/archive --namesrv {address} --to {dir}/lake --topic OrderTopic,Binlog",
         "tables --store {dir}/archive",
     ),
@@ -43,40 +81,6 @@ STORY: tuple[tuple[str, *tuple[str, ...]], ...] = (
         "sync has made a copy of each MySQL table, so here an order has one row, with its latest status.",
         """sql --store {dir}/archive "SELECT status, count(*) AS orders, sum(amount) AS amount
     FROM lake.shop_orders GROUP BY status ORDER BY orders DESC, status\"""",
-    ),
-    (
-        "Two orders are stuck. commitlake can also take over a broker's work, so import the files of the shop's broker.",
-        "import_store --store {dir}/store --from {dir}/broker/store",
-    ),
-    (
-        "The payment service crashed in a transaction, so consumers cannot see the payment for order 1090.\n"
-        "RocketMQ calls it a half message.",
-        'sql --store {dir}/store "SELECT keys, real_topic, producer_group, born_time AS sent FROM half_messages"',
-    ),
-    (
-        "commitlake takes over. It asks the shop about order 1090, learns that it was charged, and commits the payment.\n"
-        "It also appends a new order, 1091, and notes that this ends the import. --now keeps the story's clock.\n"
-        "Delivery skips 92 delayed messages and retries, because the broker had delivered them before the import.",
-        f"""run_cycle --store {{dir}}/store --input {{dir}}/messages.jsonl \\
-    --checker shop=commitlake.sample.shop:check_payment --now {TAKEOVER}""",
-        """sql --store {dir}/store "SELECT keys, purpose, store_time FROM messages
-    WHERE topic = 'PaymentTopic' ORDER BY physical_offset DESC LIMIT 3\"""",
-    ),
-    (
-        "Order 1042 had no carrier to Peru. Shipping failed three times and left a dead letter. Redrive it.",
-        f"""redrive --store {{dir}}/store --where "topic = '%DLQ%shipping'" --group-only --now {FIXED}""",
-        """sql --store {dir}/store "SELECT store_time, topic, reconsume_times AS failures, purpose FROM messages
-    WHERE array_contains(keys, 'order-1042') AND tags = 'paid' AND due_ms IS NULL ORDER BY physical_offset\"""",
-    ),
-    (
-        "dispatch shows new messages to consumers. Shipping resumes at the broker's offsets, and now has a carrier.",
-        "dispatch --store {dir}/store",
-        f"""consume --store {{dir}}/store --group shipping --topic OrderTopic --filter paid \\
-    --listener commitlake.sample.shop:ship --now {FIXED}""",
-    ),
-    (
-        "Write a report of throughput, consumer lag and failures.",
-        f"report --store {{dir}}/store --out {{dir}}/report.html --now {REPORTED}",
     ),
 )
 
@@ -117,7 +121,7 @@ def demo(
         ),
     ] = None,
 ) -> dict[str, Any]:
-    """Sync a small shop's recorded messages to tables, and rescue two of its orders."""
+    """Follow a small shop's messages through the queue, and then sync its topics to tables."""
     if serve:
         return _serve(DEFAULT_PORT if port is None else port)
     with serve_shop(port or 0) as address:
@@ -157,8 +161,8 @@ def _run_command(template: str, directory: Path, address: str) -> None:
     print(f"$ commitlake {template.format(dir=shlex.quote(str(directory)), address=address)}", flush=True)
     words = shlex.split(template.replace("\\\n", ""))
     arguments = [word.format(dir=directory, address=address) for word in words]
-    # --quiet would hide what each topic becomes, and the list of tables.
-    quiet = [] if words[0] in ("sync", "tables") else ["--quiet"]
+    # --quiet would hide the cycle's counts, what each topic becomes, and the list of tables.
+    quiet = [] if words[0] in ("run_cycle", "sync", "tables") else ["--quiet"]
     # A program that reads stdout gets each command's JSON result. On a terminal they would bury the tables.
     with redirect_stdout(io.StringIO()) if sys.stdout.isatty() else nullcontext():
         try:

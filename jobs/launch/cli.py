@@ -19,15 +19,16 @@ from commitlake.jobs.launch.command_line import (
     summary,
 )
 
-# The sections of --help, in order.
+# The sections of --help, in order. The first follows the README's examples.
 COMMAND_GROUPS = {
-    "Start here": ("demo", "sync", "tables", "sql", "verify"),
-    "Set up": ("create_store", "settings", "topics", "doctor"),
-    "Produce": ("send", "put_messages", "cancel", "end_transactions"),
-    "Scheduled jobs": ("run_cycle", "dispatch", "deliver", "check_transactions", "maintain"),
+    "Start here": ("demo", "create_store", "send", "run_cycle", "sql", "sync"),
+    "Set up": ("settings", "topics", "doctor"),
+    "Produce": ("put_messages", "cancel", "end_transactions"),
+    "Scheduled jobs": ("dispatch", "deliver", "check_transactions", "maintain"),
     "Consume": ("consume", "subscribe", "unsubscribe", "reset_offsets", "send_back", "redrive"),
-    "Query": ("tail", "query", "materialize", "register", "shell"),
+    "Query": ("tail", "query", "register", "shell"),
     "Monitor": ("ui", "report", "metrics", "validate"),
+    "Lake": ("tables", "verify", "materialize"),
     "RocketMQ cluster": ("archive", "publish"),
     "Erase": ("erase",),
     "Migrate and replicate": ("import_store", "export_store", "backup", "replicate", "promote"),

@@ -96,7 +96,7 @@ class TestOldest(EveryEngine):
         demo = {line["job"]: line for line in reversed(lines)}  # the first of each
         assert (demo["sync"]["status"], demo["tables"]["listed"], demo["tables"]["problems"]) == ("ok", 3, 0)
         # One order's steps in the inferred table, and the statuses in the change feed's table.
-        assert [line["rows"] for line in lines if line["job"] == "sql"][:2] == [3, 4]
+        assert [line["rows"] for line in lines if line["job"] == "sql"][-2:] == [3, 4]
         assert demo["import_store"]["messages"] == DEMO_MESSAGES
         assert demo["run_cycle"]["put_messages"]["appended"] == 3
         assert demo["consume"]["consumed"] == 1

@@ -11,8 +11,9 @@ from collections import Counter
 
 import pytest
 
-from commitlake.jobs.demo import TAKEOVER
+from commitlake.jobs import demo
 from commitlake.jobs.launch.cli import COMMAND_GROUPS
+from commitlake.jobs.launch.command_line import print_result
 from commitlake.jobs.launch.examples import EXAMPLES
 from commitlake.pipelines.engine.runtime.resources import SAMPLE
 from commitlake.pipelines.engine.runtime.sample import prepare_demo_directory
@@ -72,6 +73,32 @@ def test_demo_resolves_the_payment_and_ships_the_dead_letter(results, output):
 
 
 @pytest.mark.nightly
+def test_demo_shows_the_queue_before_sync(output):
+    in_order = (
+        r"put: 3 messages appended",
+        r"order-1091 +TimeoutTopic +2026-03-04 21:30:00",
+        r"%RETRY%shipping +1",
+        r"%DLQ%shipping +3",
+        r"order 1042 goes to PE",
+        r"order-1090 +2026-03-04 20:54:59\S+ +2026-03-04 21:00:00",
+        r"\$ commitlake sync",
+    )
+    assert re.search(".*".join(in_order), "\n".join(output), re.DOTALL)
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_demo_prints_results_of_steps_only_to_a_pipe(is_terminal, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(demo, "session", lambda *_, **__: None)
+    monkeypatch.setattr(demo, "run", lambda arguments: print_result({"job": arguments[0]}))
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
+    demo.demo(directory=tmp_path)
+    lines = capsys.readouterr().out.splitlines()
+    steps = [command.split()[0] for _, *commands in demo.STORY for command in commands]
+    printed = [json.loads(line)["job"] for line in lines if line.startswith("{")]
+    assert printed == (["demo"] if is_terminal else [*steps, "demo"])
+
+
+@pytest.mark.nightly
 def test_demo_syncs_a_recording_to_tables(output, directory):
     assert any("This is a recording" in line for line in output)
     listed = re.findall(r"│ (lake\.\w+) +│ \w+ +│ (\w+) +│ (\d+)", "\n".join(output))
@@ -100,9 +127,9 @@ def test_demo_explains_the_skipped_messages(spark, results, output, directory):
     log = spark.read.format("delta").load(str(directory / "demo/store/commitlog"))
     imported = log.where(log.append_id.startswith(IMPORT_PREFIX))
     scheduled = imported.where(log.topic.isin(SCHEDULE_TOPIC, TIMER_TOPIC))
-    due = scheduled.where(f"timestamp_millis(due_ms) <= '{TAKEOVER}'").count()
+    due = scheduled.where(f"timestamp_millis(due_ms) <= '{demo.TAKEOVER}'").count()
     assert results["run_cycle"]["deliver"]["skipped"] == due == 92
-    assert any(line.startswith(f"# Delivery skips {due} ") for line in output)
+    assert any(line.startswith(f"deliver: 0 messages delivered, {due} skipped (") for line in output)
 
 
 @pytest.mark.nightly
