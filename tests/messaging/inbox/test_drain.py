@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -278,3 +279,18 @@ def test_batch_whose_append_may_have_expired_is_not_put_again(opened, inbox, tmp
     store.maintain(force=True, now_ms=START_MS + 2 * HOUR_MS)
     assert store.drain(inbox) == InboxResult(quarantined=1)
     assert bodies(store) == ["x" * 40_000]
+
+
+@pytest.mark.slow
+def test_row_cancels_a_send_of_the_same_or_an_earlier_drain(opened, tmp_path):
+    store, inbox = opened(), tmp_path / "inbox"
+    producer = Producer(inbox)
+    keys = [producer.send("T", "earlier", delay="1h")]
+    store.drain(inbox)
+    producer.send("T", "kept", delay="1h")
+    keys.append(producer.send("T", "same", delay="1h"))
+    for number, key in enumerate(keys):
+        drop(inbox, f"cancel-{number}.jsonl", {"cancel_unique_key": key}, time.time_ns() // 1_000_000 + 1_000)
+    store.drain(inbox)
+    assert store.deliver(now_ms=time.time_ns() // 1_000_000 + 2 * HOUR_MS).delivered == 1
+    assert bodies(store)[-1] == "kept"
