@@ -19,6 +19,7 @@ from commitlake.pipelines.messaging.inputs.table_reader import mapped_rows
 from commitlake.pipelines.messaging.inputs.values import identifier, quoted, whole_number
 from commitlake.pipelines.storage.log.claims import in_spans, spans_of_offsets
 from commitlake.pipelines.storage.log.park import is_parking_topic
+from commitlake.pipelines.storage.rocketmq.ascii_case import ascii_upper
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id, offset_in_id
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
@@ -138,7 +139,7 @@ def with_log_rows(snapshot: Snapshot, requests: DataFrame) -> DataFrame:
     offsets = located.select("asked_offset").where(F.col("asked_offset").isNotNull()).toArrow()
     log = log.where(in_spans("row_offset", spans_of_offsets(offsets.column("asked_offset").to_numpy())))
     matches = (F.col("row_offset") == F.col("asked_offset")) & (
-        F.col("message_id").isNull() | (F.upper("message_id") == F.col("row_id"))
+        F.col("message_id").isNull() | (ascii_upper("message_id") == F.col("row_id"))
     )
     return located.join(log, matches, "left").withColumnRenamed("row_offset", "source_offset").drop("row_id")
 

@@ -30,6 +30,7 @@ from commitlake.pipelines.storage.log.park import (
     level_pairs,
     timer_out_ms,
 )
+from commitlake.pipelines.storage.rocketmq.ascii_case import ascii_lower
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import PROPERTY_END, property_value, without
 from commitlake.pipelines.storage.rocketmq.record import property_pair
@@ -352,4 +353,4 @@ def _joined(pairs: list[Column]) -> Column:
 
 
 def _is_true(value: Column) -> Column:
-    return F.lower(value.cast("string")) == "true"
+    return ascii_lower(value.cast("string")) == "true"

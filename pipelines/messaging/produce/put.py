@@ -24,6 +24,7 @@ from commitlake.pipelines.storage.log.park import is_parking_topic, target_queue
 from commitlake.pipelines.storage.log.place import Placement
 from commitlake.pipelines.storage.log.whole_import import expect_whole_import
 from commitlake.pipelines.storage.metadata.topics import read_topics
+from commitlake.pipelines.storage.rocketmq.ascii_case import upper_md5
 from commitlake.pipelines.storage.rocketmq.properties import without
 from commitlake.pipelines.storage.rocketmq.record import body_crc
 from commitlake.pipelines.storage.rocketmq.redaction import is_redacted
@@ -211,7 +212,7 @@ class Put:
         """Convert the input rows of one append to commit log rows, with their offsets and default values."""
         source, rules = self.counted.source, self.counted.given.rules
         has = source.columns.__contains__
-        unique_key = F.upper(F.md5(F.concat(F.lit(f"{self.batch_id}:"), F.col("input_row").cast("string"))))
+        unique_key = upper_md5(F.concat(F.lit(f"{self.batch_id}:"), F.col("input_row").cast("string")))
         # The born timestamp and delays count from validation time; the store timestamp is the time of the append.
         now = runtime_literal(rules.now_ms)
         columns = {

@@ -15,6 +15,7 @@ from commitlake.pipelines.storage.log.park import (
     immunity_ms,
     immunity_seconds,
 )
+from commitlake.pipelines.storage.rocketmq.ascii_case import ascii_lower
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.rocketmq.times import FIRST_MS, LAST_MS
@@ -54,7 +55,7 @@ def diversion_violations(
         text = F.col("transaction").cast("string")
         violations.append(
             F.when(
-                text.isNotNull() & ~F.lower(text).isin("true", "false"),
+                text.isNotNull() & ~ascii_lower(text).isin("true", "false"),
                 F.format_string("transaction is %s; expected true or false", quoted(text)),
             )
         )

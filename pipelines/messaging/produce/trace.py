@@ -10,6 +10,7 @@ A record identifies the message by its UNIQ_KEY, falling back to its offset mess
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.storage.rocketmq.ascii_case import upper_md5
 from commitlake.pipelines.storage.rocketmq.names import DEFAULT_PRODUCER, TRACE_TOPIC
 
 # The default region of RocketMQ clients.
@@ -58,7 +59,7 @@ def traces_of_consumption(
         call: Identifies the listener invocation. It is hashed with the message id to form the request id.
         cost_time_ms: Average listener time per message in the fetch batch.
     """
-    request_id = F.upper(F.md5(F.concat(F.lit(call), F.col("message_id"))))
+    request_id = upper_md5(F.concat(F.lit(call), F.col("message_id")))
     return_type = F.coalesce("return_type", F.lit("SUCCESS"))
     code = F.array_position(F.array(*[F.lit(name) for name in RETURN_TYPES]), return_type) - 1
     before = _record(

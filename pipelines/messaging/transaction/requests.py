@@ -28,6 +28,7 @@ from commitlake.pipelines.messaging.transaction.halves import (
 )
 from commitlake.pipelines.messaging.transaction.state import TransactionState
 from commitlake.pipelines.storage.log.append_ids import is_put_by, near_batches
+from commitlake.pipelines.storage.rocketmq.ascii_case import ascii_upper
 from commitlake.pipelines.storage.rocketmq.message_ids import OFFSET_DIGITS, message_id, offset_in_id
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value
@@ -70,7 +71,7 @@ def read_outcomes(
 
 def _validated(rows: DataFrame, source: RequestSource, violation: Column) -> DataFrame:
     """Normalize `state`, and raise BadInput if it is invalid or `violation` is not null."""
-    rows = rows.withColumn("state", F.upper(F.trim("state")))
+    rows = rows.withColumn("state", ascii_upper(F.trim("state")))
     expect_no_problems(
         rows.select(F.coalesce(_state_violation(), violation).alias("violation")).dropna(),
         describe_source(source),
@@ -136,7 +137,9 @@ def states_by_outcomes(snapshot: Snapshot, checked: DataFrame, outcomes: DataFra
         property_value(F.col("properties"), "__transactionId__"),
         F.transform(offsets, lambda offset: _with_offset(F.col("id"), offset)),
     )
-    outcome_ids = _identifiers(F.col("unique_key"), F.col("transaction_id"), F.array(F.upper("message_id")))
+    outcome_ids = _identifiers(
+        F.col("unique_key"), F.col("transaction_id"), F.array(ascii_upper("message_id"))
+    )
     decided = outcomes.where(F.col("state") != "UNKNOWN").select("request", "state", outcome_ids)
     return (
         checked.withColumn("id", message_id())
