@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.rocketmq.queue_slots import has_queue_slot, next_in_queue
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
@@ -193,12 +194,20 @@ def _compute_log_offsets(snapshot: Snapshot) -> tuple[LogOffsets, int | None]:
     if bounds_append_seq < append_seq and snapshot.may_have(
         COMMITLOG, between("append_seq", bounds_append_seq + 1)
     ):
-        later = snapshot.read_after(COMMITLOG, bounds_append_seq)
+        later = snapshot.read_to_summarize(COMMITLOG, between("append_seq", bounds_append_seq + 1))
         since = [tuple(row) for row in bounds_of(later, in_deleted_queue(snapshot)).collect()]
         log = (LOG_TOPIC, LOG_BOUNDS_QUEUE)
         first = next((least for topic, queue_id, least, _ in since if (topic, queue_id) == log), None)
         bounds += since
     return _merge_bounds(append_seq, bounds_append_seq, bounds), first
+
+
+# Each group of rows adds to the bounds of its queue, of the log and of the clock, so that one scan gives all three.
+_BOUNDS_OF_GROUP = f"""stack(3,
+    in_queue, topic, queue_id, queue_start, queue_end,
+    log_end IS NOT NULL, '{LOG_TOPIC}', {LOG_BOUNDS_QUEUE}, log_start, log_end,
+    log_end IS NOT NULL, '{LOG_TOPIC}', {LOG_CLOCK_QUEUE}, 0L, clock
+) AS (applies, topic, queue_id, min_offset, next_offset)"""
 
 
 def bounds_of(rows: DataFrame, deleted: Column | None = None, skips_redacted: bool = False) -> DataFrame:
@@ -211,40 +220,23 @@ def bounds_of(rows: DataFrame, deleted: Column | None = None, skips_redacted: bo
     1970 to 9999 are ignored, because an imported record may hold any value.
     """
     in_queue = has_queue_slot() if deleted is None else has_queue_slot() & ~deleted
-    by_queue = rows.where(in_queue).groupBy("topic", "queue_id")
-    first = F.min("queue_offset")
+    groups = rows.groupBy("topic", "queue_id", in_queue.alias("in_queue")).agg(*_aggregates(skips_redacted))
+    bounds = groups.selectExpr(_BOUNDS_OF_GROUP).where("applies").groupBy("topic", "queue_id")
+    return bounds.agg(F.expr("min(min_offset) AS min_offset"), F.expr("max(next_offset) AS next_offset"))
+
+
+@per_application
+def _aggregates(skips_redacted: bool) -> list[Column]:
+    first, end = F.min("queue_offset"), F.max(F.when(has_queue_slot(), next_in_queue()))
     if skips_redacted:
-        first = F.coalesce(F.min(F.when(has_content(), F.col("queue_offset"))), F.max(next_in_queue()))
-    queues = by_queue.agg(
-        first.alias("min_offset"),
-        F.max(next_in_queue()).alias("next_offset"),
-    )
-    store_timestamp = F.col("store_timestamp")
-    ends = rows.agg(
-        F.min("physical_offset").alias("log_start"),
-        F.max(F.col("physical_offset") + F.col("size_bytes")).alias("log_end"),
-        F.coalesce(F.max(F.when(store_timestamp.between(0, LAST_MS), store_timestamp)), F.lit(0)).alias(
-            "clock"
-        ),
-    ).where(F.col("log_end").isNotNull())
-    log = ends.select(
-        F.inline(
-            F.array(
-                _log_row(LOG_BOUNDS_QUEUE, F.col("log_start"), F.col("log_end")),
-                _log_row(LOG_CLOCK_QUEUE, F.lit(0).cast("long"), F.col("clock")),
-            )
-        )
-    )
-    return queues.unionAll(log)
-
-
-def _log_row(queue_id: int, least: Column, next_offset: Column) -> Column:
-    return F.struct(
-        F.lit(LOG_TOPIC).alias("topic"),
-        F.lit(queue_id).alias("queue_id"),
-        least.alias("min_offset"),
-        next_offset.alias("next_offset"),
-    )
+        first = F.coalesce(F.min(F.when(has_content(), F.col("queue_offset"))), end)
+    return [
+        first.alias("queue_start"),
+        end.alias("queue_end"),
+        F.expr("min(physical_offset) AS log_start"),
+        F.expr("max(physical_offset + size_bytes) AS log_end"),
+        F.expr(f"max(IF(store_timestamp BETWEEN 0 AND {LAST_MS}, store_timestamp, 0)) AS clock"),
+    ]
 
 
 def _merge_bounds(append_seq: int, bounds_append_seq: int, found: list) -> LogOffsets:
