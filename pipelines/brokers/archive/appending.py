@@ -6,6 +6,7 @@ on the log, this appends each message once, however many runs pull it.
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TypedDict
 
 from pyspark.sql import functions as F
@@ -24,6 +25,7 @@ from commitlake.pipelines.storage.log.archive_positions import (
     Positions,
     positions_writes,
     read_archive_positions,
+    remember_positions,
     with_losses,
 )
 from commitlake.pipelines.storage.log.whole_import import expect_whole_import
@@ -136,7 +138,10 @@ def plan_append(
     }
     placed = staged.rows(placement.places)
     rows = log_rows(placed, columns, placement.log_offsets, F.col("append_id"), settings.segment_bytes)
-    writes = append_writes(snapshot, redact_copies(snapshot, rows), placement.planned, placement.log_offsets)
+    remember = partial(remember_positions, snapshot, dict(positions)) if can_defer else None
+    writes = append_writes(
+        snapshot, redact_copies(snapshot, rows), placement.planned, placement.log_offsets, remember
+    )
     return Plan((*writes, *checkpoint), result)
 
 

@@ -3,9 +3,8 @@
 Puts, re-appends and imports all use this module.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
-from functools import partial
 
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
@@ -44,17 +43,27 @@ def log_offsets_after(
 
 
 def append_writes(
-    snapshot: Snapshot, rows: DataFrame, planned: PlannedContents, after: LogOffsets
+    snapshot: Snapshot,
+    rows: DataFrame,
+    planned: PlannedContents,
+    after: LogOffsets,
+    on_commit: Callable[[str], None] | None = None,
 ) -> tuple[Write, ...]:
     """Return the Delta writes that append `rows` to the commit log. `after` holds the resulting end offsets.
 
     Replica acknowledgements beyond the log end are reset first, so that they do not count for the new rows. The end
     offsets are then checkpointed in `queue_bounds` if recomputing them would need a long scan.
+
+    Args:
+        on_commit: Called with the token of the append's commit.
     """
-    append = replace(
-        snapshot.append(COMMITLOG, rows, planned=planned),
-        on_commit=partial(remember_log_offsets, snapshot, after),
-    )
+
+    def remember(token: str) -> None:
+        remember_log_offsets(snapshot, after, token)
+        if on_commit is not None:
+            on_commit(token)
+
+    append = replace(snapshot.append(COMMITLOG, rows, planned=planned), on_commit=remember)
     many_appends = after.append_seq - after.bounds_append_seq >= APPENDS_BETWEEN_BOUNDS
     many_rows = planned.rows is not None and planned.rows >= ROWS_BETWEEN_BOUNDS
     bounds = (bounds_write(snapshot, after),) if many_appends or many_rows else ()

@@ -24,6 +24,7 @@ UpstreamQueue = tuple[str, str, int]
 _LOST, _LOST_MS, _GAP_MS = "lost:", "lost_ms:", "gap_ms:"
 # Followed by a topic. Its version grows when an outage begins and when it ends, so it is odd during one.
 _OUTAGE = "outage:"
+_OWN_APPEND = ("archive positions after own append",)
 
 
 @dataclass(frozen=True)
@@ -61,6 +62,11 @@ def read_archive_positions(snapshot: Snapshot) -> Positions:
         return {}
     tables = (ARCHIVE_POSITIONS, QUEUE_BOUNDS, COMMITLOG)
     return snapshot.cached("archive positions", tables, lambda: _read_positions(snapshot))
+
+
+def remember_positions(snapshot: Snapshot, positions: Positions, token: str) -> None:
+    """Cache the positions after our own append, which has this token, so that the next round need not query the log."""
+    snapshot.store.cache.put(_OWN_APPEND, (snapshot.identity(ARCHIVE_POSITIONS), token), positions)
 
 
 def positions_writes(snapshot: Snapshot, positions: Positions, may_lose: bool = False) -> tuple[Write, ...]:
@@ -180,6 +186,10 @@ def _checkpoint(snapshot: Snapshot) -> dict[UpstreamQueue, ArchivePosition]:
 
 
 def _read_positions(snapshot: Snapshot) -> Positions:
+    versions = snapshot.identity(ARCHIVE_POSITIONS), snapshot.last_token(COMMITLOG)
+    own: Positions | None = snapshot.store.cache.get(_OWN_APPEND, versions)
+    if own is not None:
+        return own
     checkpoint = _checkpoint(snapshot)
     if snapshot.is_empty(COMMITLOG) and all(each.physical_offset is None for each in checkpoint.values()):
         return checkpoint

@@ -26,6 +26,7 @@ RECORD_IDENTITY = (
     "store_timestamp",
     "append_id",
 )
+_RECORDS_KEPT = 1_000
 
 
 def is_same_record(one: Sequence[Any] | None, other: Sequence[Any] | None) -> bool:
@@ -131,10 +132,20 @@ def _one_row(
     snapshot: Snapshot, chosen: Callable[[Column, Column], Column], since: int, before: int = LONG_MAX
 ) -> Row | None:
     """Return the first (`min_by`) or last (`max_by`) record in [since, before)."""
-    offset = F.col("physical_offset")
-    rows = snapshot.read_to_summarize(COMMITLOG, between("physical_offset", since, before - 1))
-    found = _with_comparable_crc(rows).agg(chosen(F.struct(*RECORD_IDENTITY), offset).alias("row")).first()
-    return None if found is None else found.row
+    within = between("physical_offset", since, before - 1)
+    # A round checks the record at which the previous one ended. A data file never changes, so neither does the answer.
+    files = tuple(file.name for file in snapshot.listed_files(COMMITLOG) or () if within.may_match(file))
+    known: dict[object, Row] = snapshot.store.cache.get_or_compute(
+        ("records",), (snapshot.table_id(COMMITLOG),), dict
+    )
+    if (row := known.get(key := (chosen, since, before, files))) is None:
+        rows = _with_comparable_crc(snapshot.read_to_summarize(COMMITLOG, within))
+        row = rows.agg(chosen(F.struct(*RECORD_IDENTITY), F.col("physical_offset"))).collect()[0][0]
+        if files and row is not None:
+            if len(known) >= _RECORDS_KEPT:
+                known.clear()
+            known[key] = row
+    return row
 
 
 def _with_comparable_crc(rows: DataFrame) -> DataFrame:
