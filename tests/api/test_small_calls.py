@@ -6,7 +6,6 @@ from commitlake import Store
 from commitlake.pipelines.engine.runtime import query_size
 from commitlake.pipelines.engine.runtime.profiles import parse_profile
 from commitlake.pipelines.engine.runtime.resources import PROFILES
-from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.messaging.inputs import reader
 from commitlake.pipelines.storage.store import commit, snapshot
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
@@ -34,16 +33,6 @@ def put(library, directory, name, *messages, now_ms=START_MS):
 @pytest.mark.quick
 def test_small_settings_are_those_of_the_profile():
     assert parse_profile(PROFILES / "small.conf") == query_size.SMALL_SETTINGS
-
-
-def test_large_data_restores_the_settings(spark):
-    session = cloned(spark)
-    session.conf.unset("spark.sql.adaptive.enabled")
-    before = session.conf.getAll
-    query_size.tune_for_small_data(session)
-    assert session.conf.get(PARTITIONS) == "1"
-    query_size.tune_for_large_data(session)
-    assert session.conf.getAll == before
 
 
 @pytest.mark.parametrize(("limit", "partitions"), [(1_000, "1"), (0, "2")], ids=["small", "large"])

@@ -32,8 +32,8 @@ from commitlake.pipelines.brokers.remoting.errors import RemotingError
 from commitlake.pipelines.brokers.remoting.pulled_records import message_ids, selected
 from commitlake.pipelines.brokers.remoting.pulling import PullRange, last_identity, pull_range
 from commitlake.pipelines.brokers.remoting.routes import RemoteQueue
+from commitlake.pipelines.engine.runtime.query_size import QuerySize, sized
 from commitlake.pipelines.engine.spark_internals.partitioning import repartition_by_id
-from commitlake.pipelines.engine.spark_internals.sessions import cloned, moved
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.rocketmq.flags import BORN_HOST_IPV6, STORE_HOST_IPV6, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.message_ids import OFFSET_DIGITS
@@ -77,6 +77,7 @@ _PLACED = pa.schema([*_CHUNK, *map(SCHEMA.field, ("physical_offset", "topic", "q
 _STAGED = pa.schema([("id", pa.string()), ("summary", pa.binary()), ("chunk", pa.binary())])
 # Parquet would fill a dictionary for these columns, and then discard it.
 _MOSTLY_UNIQUE = ("physical_offset", "queue_offset", "body_crc", "body", "properties", "append_id")
+_NO_DICTIONARIES = {f"parquet.enable.dictionary#{name}": "false" for name in _MOSTLY_UNIQUE}
 _SLICES = pa.schema([("part", pa.int32()), ("slice", pa.binary())])
 
 
@@ -178,13 +179,14 @@ class StagedRanges:
         parts_per_task = -(-(end - first) // (tasks * PART_BYTES))
         parts = range(first, end, -(-(end - first) // (tasks * parts_per_task)))
         slice_chunks = partial(_sliced, places=places, known=known, parts=parts)
-        slices = self.cached.select("id", "chunk").mapInArrow(slice_chunks, from_arrow_schema(_SLICES))
-        shuffled = repartition_by_id(slices, tasks, (F.col("part") / parts_per_task).cast("int"))
-        rows = shuffled.sortWithinPartitions("part").mapInArrow(_merged, from_arrow_schema(_PLACED))
-        writer = cloned(rows.sparkSession)
-        for name in _MOSTLY_UNIQUE:
-            writer.conf.set(f"parquet.enable.dictionary#{name}", "false")
-        return moved(rows, writer)
+        chunks, schema = self.cached.select("id", "chunk"), from_arrow_schema(_PLACED)
+        if len(parts) == 1:
+            rows = chunks.coalesce(1).mapInArrow(lambda batches: _merged(slice_chunks(batches)), schema)
+        else:
+            slices = chunks.mapInArrow(slice_chunks, from_arrow_schema(_SLICES))
+            shuffled = repartition_by_id(slices, tasks, (F.col("part") / parts_per_task).cast("int"))
+            rows = shuffled.sortWithinPartitions("part").mapInArrow(_merged, schema)
+        return sized(rows, QuerySize.LARGE, _NO_DICTIONARIES)
 
 
 @contextmanager

@@ -1,14 +1,19 @@
-"""Run an operation's queries with settings for small data, until it reads something large.
+"""Choose the Spark settings for the size of a query.
 
 Code generation, adaptive planning and shuffles take most of a small query's time, and large queries need all three.
+Code that knows its size asks `session_for`, whose sessions never change. An operation on the queue learns its size only
+from the files that it opens, so it starts with `assume_small_reads`, and its readers call `note_large_read`.
 """
 
 import threading
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import Enum, auto
 from weakref import WeakKeyDictionary
 
 from pyspark.sql import DataFrame, SparkSession
 
-from commitlake.pipelines.engine.spark_internals.sessions import cloned, moved
+from commitlake.pipelines.engine.spark_internals.sessions import cloned, moved, settings_of
 
 # Up to these sizes of a table scan and of input files, a warm session is faster with the settings below.
 SMALL_ROWS, SMALL_INPUT_BYTES = 20_000, 512 * 1024
@@ -20,46 +25,111 @@ SMALL_SETTINGS = {
     "spark.sql.shuffle.partitions": "1",
     "spark.databricks.delta.snapshotPartitions": "1",
 }
+# These are not in small.conf, which also applies to the user's own SQL.
+_LIGHT_PLANNING = {
+    "spark.sql.constraintPropagation.enabled": "false",
+    "spark.sql.lightweightPlanChangeValidation": "false",
+    "spark.sql.ui.explainMode": "simple",
+}
+_SMALL = SMALL_SETTINGS | _LIGHT_PLANNING
+# For a query of many rows, in a session whose profile or size has turned code generation off.
+COMPILED = {"spark.sql.codegen.wholeStage": "true", "spark.sql.codegen.factoryMode": "FALLBACK"}
 
-# The settings to restore in each session that is tuned for small data. None stands for Spark's default.
-_replaced: WeakKeyDictionary[SparkSession, dict[str, str | None]] = WeakKeyDictionary()
-# The tables of a round share a session. No thread may continue until another has restored all its settings.
-_restoring = threading.Lock()
-_small_copies: WeakKeyDictionary[SparkSession, SparkSession] = WeakKeyDictionary()
-
-
-def tune_for_small_data(spark: SparkSession) -> None:
-    """Apply SMALL_SETTINGS to a session of our own. Whatever reads more in it must call `tune_for_large_data`."""
-    conf = spark.conf
-    _replaced.setdefault(spark, {name: conf.get(name, None) for name in SMALL_SETTINGS})
-    for name, value in SMALL_SETTINGS.items():
-        conf.set(name, value)
+# None stands for Spark's default.
+_Settings = Mapping[str, str | None]
 
 
-def tune_for_large_data(spark: SparkSession) -> None:
-    """Undo `tune_for_small_data`, if it was applied. DataFrames that have not run yet get the restored settings."""
-    with _restoring:
-        for name, value in _replaced.pop(spark, {}).items():
-            spark.conf.unset(name) if value is None else spark.conf.set(name, value)
+class QuerySize(Enum):
+    """Whether a query gets the settings for small data, or keeps those of the profile or the caller."""
+
+    SMALL = auto()
+    LARGE = auto()
+
+    @classmethod
+    def small_if(cls, is_small: bool) -> "QuerySize":
+        return cls.SMALL if is_small else cls.LARGE
 
 
-def small_session(spark: SparkSession) -> SparkSession:
-    """Return a session with SMALL_SETTINGS, and leave this one, which other threads may use, as it is."""
-    if has_one_partition(spark):
-        return spark
-    if spark not in _small_copies:
-        copy = cloned(spark)
-        tune_for_small_data(copy)
-        _small_copies[spark] = copy
-    return _small_copies[spark]
+@dataclass(frozen=True)
+class _Choice:
+    size: QuerySize
+    more: frozenset[tuple[str, str]]
 
 
-def with_small_settings(rows: DataFrame) -> DataFrame:
-    """Run a query of few rows in `small_session`."""
-    spark = small_session(rows.sparkSession)
-    return (rows if spark is rows.sparkSession else moved(rows, spark)).coalesce(1)
+_lock = threading.Lock()
+# The values that the settings for small data have replaced in a session.
+_replaced: WeakKeyDictionary[SparkSession, _Settings] = WeakKeyDictionary()
+# The sessions that `session_for` has returned.
+_fixed: WeakKeyDictionary[SparkSession, _Choice] = WeakKeyDictionary()
+# The copies of a session, each with the settings that the original had then.
+_copies: WeakKeyDictionary[SparkSession, dict[_Choice, tuple[object, SparkSession]]] = WeakKeyDictionary()
+
+
+def session_for(spark: SparkSession, size: QuerySize, more: Mapping[str, str] | None = None) -> SparkSession:
+    """Return a copy of a session with the settings for a size, and with `more`, which must be constants.
+
+    Threads and rounds share the copy for as long as `spark` keeps its settings, so do not change it. A query runs in the
+    session of its leftmost DataFrame, but each file scan keeps the reader settings of the session that opened it.
+    """
+    choice = _Choice(size, frozenset((more or {}).items()))
+    with _lock:
+        own = _fixed.get(spark)
+        if own is not None and own.size is size and own.more >= choice.more:
+            return spark
+        copies, current = _copies.setdefault(spark, {}), None if own else settings_of(spark)
+        if choice not in copies or copies[choice][0] != current:
+            copy = cloned(spark)
+            _apply(copy, _replaced.get(spark, {}))
+            if size is QuerySize.SMALL:
+                _make_small(copy)
+            _apply(copy, more or {})
+            copies[choice], _fixed[copy] = (current, copy), choice
+        return copies[choice][1]
+
+
+def sized(rows: DataFrame, size: QuerySize, more: Mapping[str, str] | None = None) -> DataFrame:
+    """Move a query to `session_for` its size."""
+    return moved(rows, session_for(rows.sparkSession, size, more))
+
+
+def in_one_task(rows: DataFrame) -> DataFrame:
+    """Run a query of few rows with the settings for small data, and without a shuffle."""
+    return (rows if has_one_partition(rows.sparkSession) else sized(rows, QuerySize.SMALL)).coalesce(1)
 
 
 def has_one_partition(spark: SparkSession) -> bool:
     """Return whether the session's shuffles have a single partition."""
     return spark in _replaced or spark.conf.get("spark.sql.shuffle.partitions") == "1"
+
+
+def operation_session(spark: SparkSession) -> SparkSession:
+    """Return a copy of a session that an operation may change. It has the settings for large data."""
+    with _lock:
+        copy = cloned(spark)
+        _apply(copy, _replaced.get(spark, {}))
+    return copy
+
+
+def assume_small_reads(spark: SparkSession) -> None:
+    """Give an `operation_session` the settings for small data, until `note_large_read`."""
+    with _lock:
+        assert spark not in _fixed, "a shared session never changes"
+        if spark not in _replaced:
+            _make_small(spark)
+
+
+def note_large_read(spark: SparkSession) -> None:
+    """End `assume_small_reads`, also for the DataFrames that have not run yet. Other sessions are unaffected."""
+    with _lock:
+        if spark not in _fixed:
+            _apply(spark, _replaced.pop(spark, {}))
+
+
+def _make_small(spark: SparkSession) -> None:
+    _replaced[spark] = {name: spark.conf.get(name, None) for name in _SMALL}
+    _apply(spark, _SMALL)
+
+
+def _apply(spark: SparkSession, settings: _Settings) -> None:
+    for name, value in settings.items():
+        spark.conf.unset(name) if value is None else spark.conf.set(name, value)

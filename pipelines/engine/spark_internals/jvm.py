@@ -7,7 +7,7 @@ from collections.abc import Callable, Hashable, Iterator, Mapping
 from functools import lru_cache, wraps
 from typing import Any, ParamSpec, TypeVar
 
-from py4j.java_gateway import JavaClass, JavaMember, JavaPackage, is_instance_of
+from py4j.java_gateway import JavaClass, JavaMember, JavaPackage, JVMView, is_instance_of
 from py4j.protocol import Py4JError as Py4JError  # Exported for `except` clauses in other packages.
 from py4j.protocol import Py4JJavaError as Py4JJavaError
 from pyspark import SparkConf, SparkContext
@@ -98,6 +98,29 @@ class _Names:
 
 
 names_in = lru_cache(maxsize=1)(_Names)
+
+
+def cache_class_lookups(spark: SparkSession) -> None:
+    """Make PySpark itself look up each class and static method only once, instead of for every column that it builds."""
+    view: Any = spark._jvm
+    view.__class__ = _CachingView
+
+
+class _CachingView(JVMView):
+    def __getattr__(self, name: str) -> Any:
+        member = super().__getattr__(name)
+        if isinstance(member, JavaClass):
+            member.__class__ = _CachingClass
+            setattr(self, name, member)
+        return member
+
+
+class _CachingClass(JavaClass):
+    def __getattr__(self, name: str) -> Any:
+        member = super().__getattr__(name)
+        if isinstance(member, JavaMember):  # a field's value can change
+            setattr(self, name, member)
+        return member
 
 
 def java_session(spark: SparkSession) -> Any:

@@ -6,7 +6,6 @@ from commitlake.pipelines.engine.spark_internals.jvm import is_class, java_sessi
 
 DELTA_EXTENSION = "io.delta.sql.DeltaSparkSessionExtension"
 DELTA_CATALOG = "org.apache.spark.sql.delta.catalog.DeltaCatalog"
-_WHOLE_STAGE_CODEGEN, _EXPRESSION_CODEGEN = "spark.sql.codegen.wholeStage", "spark.sql.codegen.factoryMode"
 
 
 @per_application_by(lambda _: None)
@@ -24,11 +23,20 @@ def cloned(spark: SparkSession) -> SparkSession:
     return SparkSession(spark.sparkContext, java_session(spark).cloneSession())
 
 
-def compile_plans(spark: SparkSession) -> None:
-    """Re-enable code generation in a session that was tuned for a small workload."""
-    if spark.conf.get(_WHOLE_STAGE_CODEGEN) == "false":
-        spark.conf.set(_WHOLE_STAGE_CODEGEN, "true")
-        spark.conf.unset(_EXPRESSION_CODEGEN)
+def settings_of(spark: SparkSession) -> object:
+    """Return a value that compares equal while the session has the same settings. It stays in the JVM."""
+    return java_session(spark).conf().getAll()
+
+
+@per_application_by(lambda _: None)
+def is_local(spark: SparkSession) -> bool:
+    """Return whether the application's only executor is in the driver's process."""
+    return bool(java_session(spark).sparkContext().isLocal())
+
+
+def drop_checkpoint(rows: DataFrame) -> None:
+    """Free the result of `localCheckpoint` now, instead of after a garbage collection. `RDD.unpersist` would warn."""
+    java_session(rows.sparkSession).sparkContext().unpersistRDD(rows._jdf.logicalPlan().rdd().id(), False)
 
 
 def make_active(spark: SparkSession) -> None:
@@ -38,5 +46,7 @@ def make_active(spark: SparkSession) -> None:
 
 def moved(rows: DataFrame, spark: SparkSession) -> DataFrame:
     """Rebind a DataFrame's logical plan to another session of the same application."""
+    if rows.sparkSession is spark:
+        return rows
     of_rows = jvm(spark).org.apache.spark.sql.classic.Dataset.ofRows
     return DataFrame(of_rows(java_session(spark), rows._jdf.logicalPlan()), spark)

@@ -104,7 +104,7 @@ def _compare(
         rows = (each for plan in compared.values() for each in plan.rows)
         with loaded_messages(log.snapshot, spark, rows) as loaded:
             for name, plan in compared.items():
-                messages = survey.messages_for(plan.rows, survey.parsed.sparkSession, loaded)
+                messages = survey.messages_for(plan.rows, spark, loaded)
                 yield TableComparison(chosen[name].uri, _differences(log, messages, plan, chosen[name].rows))
 
 

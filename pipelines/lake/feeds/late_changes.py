@@ -6,7 +6,6 @@ from dataclasses import dataclass
 
 from pyspark.sql import DataFrame, SparkSession
 
-from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
 from commitlake.pipelines.lake.feeds.feed_log import FeedLog
 from commitlake.pipelines.lake.feeds.known_formats import FORMATS
 from commitlake.pipelines.lake.feeds.model import problems
@@ -20,7 +19,6 @@ from commitlake.pipelines.lake.feeds.survey import surveyed_range
 from commitlake.pipelines.lake.feeds.writing.overtaken import late_rank
 from commitlake.pipelines.lake.feeds.writing.watermarks import AppliedRound
 from commitlake.pipelines.lake.targets.feed_directory import TableName
-from commitlake.pipelines.lake.targets.sessions import SMALL_RANGE_BYTES
 
 # Problems of a change that may only have arrived before an older one.
 _OF_EARLY_CHANGES = (problems.UNKNOWN_ROW, problems.TOAST)
@@ -79,8 +77,6 @@ def searched(
         return
     order = FORMATS[log.definition.changes].event_order
     bounds = {bound for each in searches.values() for bound in (each.start, each.plan.start)}
-    if max(bounds) - min(bounds) > SMALL_RANGE_BYTES:
-        tune_for_large_data(spark)
     with surveyed_range(log.snapshot, spark, log.definition, bounds - {max(bounds)}, max(bounds)) as survey:
         rows = [each for each in survey.events if isinstance(each, RowEvent)]
         for search in searches.values():

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from commitlake.pipelines.engine.runtime.query_size import tune_for_small_data
+from commitlake.pipelines.engine.runtime.query_size import QuerySize
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.errors import CommitConflictError, describe_failure
 from commitlake.pipelines.lake.feeds.decisions.reconfiguration import (
@@ -65,7 +65,7 @@ from commitlake.pipelines.lake.targets.resumption import (
     find_membership,
     rebuild_command,
 )
-from commitlake.pipelines.lake.targets.sessions import SMALL_RANGE_BYTES, target_session
+from commitlake.pipelines.lake.targets.sessions import target_session
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.targets.target import APP_PREFIX, Target, TargetChange, change_target
 from commitlake.pipelines.lake.targets.upkeep import after_refresh, set_deletion_vectors
@@ -264,6 +264,7 @@ def _adopt(context: JobContext, uri: str, request: FeedRequest) -> None:
 def _step(context: JobContext, uri: str, progress: _Progress) -> tuple[Definition, FeedState, int] | None:
     """Change the feed's definition, or run one round. Return its definition, state and offset if it is up to date."""
     change = TargetChange(target_session(context.spark), state_uri(uri))
+    change.set_size(QuerySize.SMALL)  # the feed's own table has no rows
     feed, snapshot = change.target, context.store.snapshot()  # the log is pinned last, as for any target
     snapshot.version(ERASURES)
     assert feed.definition is not None
@@ -311,11 +312,9 @@ def _run_round(
     progress: _Progress,
 ) -> list[TargetChange] | None:
     """Run a round, update `state`, and return the written tables. None if it must be planned without deferring any."""
-    spark, uri, definition = change.spark, change.target.uri.rpartition("/")[0], log.definition
+    spark, uri, definition = change.target.spark, change.target.uri.rpartition("/")[0], log.definition
     is_new = Round.unfinished(change.target) is None
     starts, end = round_starts(state, terms), this.end.offset
-    if end - min(starts) <= SMALL_RANGE_BYTES:
-        tune_for_small_data(spark)
     if is_new:  # a later loss may be above the end of an unfinished round
         state.losses = find_losses(log, state, end)
     with surveyed(log.snapshot, spark, definition, starts, end, state.ids) as survey:
@@ -371,7 +370,7 @@ def _reconfigure(
             )
         position = Position(log.min_offset, append_seq=log.offsets.append_seq)
         change.versions |= Round.after(change.target, position).finished  # abandons an unfinished round
-    events = earlier_events(change.spark, stored, log, decision.searched_topics)
+    events = earlier_events(change.target.spark, stored, log, decision.searched_topics)
     state = reconfigured(stored, decision, events, log)
     _register(context, uri, definition)
     commit_state(change, definition, state, position)

@@ -1,14 +1,9 @@
 """Open the tables of a round, and read the facts about them that its decisions need."""
 
-from collections.abc import Sequence
-
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.engine.runtime.query_size import small_session
 from commitlake.pipelines.errors import CommitConflictError, StoreError
 from commitlake.pipelines.lake.feeds.decisions.stops import TableFindings, overlaps
-from commitlake.pipelines.lake.feeds.loaded_messages import is_small_load
-from commitlake.pipelines.lake.feeds.model.events import TableEvent
 from commitlake.pipelines.lake.feeds.model.feed_state import ROUND, FeedState, Round
 from commitlake.pipelines.lake.feeds.model.source_table import SourceTable
 from commitlake.pipelines.lake.feeds.writing.tables import before_round, stored_state
@@ -24,14 +19,10 @@ class RoundTables:
         changes: The uncommitted change of each.
     """
 
-    def __init__(
-        self, spark: SparkSession, uri: str, owner: str, this: Round, events: Sequence[TableEvent]
-    ) -> None:
+    def __init__(self, spark: SparkSession, uri: str, owner: str, this: Round) -> None:
         self._spark, self._uri, self._owner, self._this = spark, uri, owner, this
         self.changes: dict[TableName, TargetChange] = {}
         self._before: dict[TableName, Target | None] = {}
-        others = {name for each in events if not is_small_load(each) for name in each.names}
-        self._small = {name for each in events for name in each.names} - others
 
     def open(self, name: TableName, state: FeedState) -> TableFindings:
         """Begin a change of a table, and return what its directory holds.
@@ -40,9 +31,7 @@ class RoundTables:
             CommitConflictError: If the table has applied a later round.
             StoreError: If it belongs to another store.
         """
-        # Code generation and adaptive planning would take most of the time of a table that gets only a small load.
-        spark = small_session(self._spark) if name in self._small else self._spark
-        self.changes[name] = TargetChange(spark, table_uri(self._uri, name))
+        self.changes[name] = TargetChange(self._spark, table_uri(self._uri, name))
         table = self.changes[name].target
         if table.version.transaction_version(ROUND) > self._this.number:
             raise CommitConflictError(f"Another run has advanced {table.uri}.")

@@ -12,6 +12,7 @@ from functools import partial
 
 from pyspark.sql import DataFrame, SparkSession
 
+from commitlake.pipelines.engine.runtime.query_size import QuerySize, has_one_partition
 from commitlake.pipelines.errors import CommitConflictError, describe_failure
 from commitlake.pipelines.lake.feeds.decisions.notes import note_events, written_entry
 from commitlake.pipelines.lake.feeds.decisions.replay_marks import (
@@ -37,7 +38,7 @@ from commitlake.pipelines.lake.feeds.decisions.stops import (
 )
 from commitlake.pipelines.lake.feeds.feed_log import FeedLog
 from commitlake.pipelines.lake.feeds.late_changes import Search, plan_search, searched
-from commitlake.pipelines.lake.feeds.loaded_messages import LoadedMessages, loaded_messages
+from commitlake.pipelines.lake.feeds.loaded_messages import LoadedMessages, is_small_load, loaded_messages
 from commitlake.pipelines.lake.feeds.model import problems, table_status
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, Problem, Round, TableEntry
 from commitlake.pipelines.lake.feeds.model.plan import TablePlan
@@ -55,6 +56,7 @@ from commitlake.pipelines.lake.feeds.writing.tables import (
 )
 from commitlake.pipelines.lake.feeds.writing.watermarks import applied_rounds
 from commitlake.pipelines.lake.targets.feed_directory import TableName
+from commitlake.pipelines.lake.targets.sessions import feed_session
 from commitlake.pipelines.lake.targets.target import Target, TargetChange
 from commitlake.pipelines.storage.store.threads import spark_thread_pool, table_threads
 
@@ -85,7 +87,7 @@ class FeedRound:
         self._spark, self._log, self._this, self._survey = spark, log, this, survey
         self._scope = decide_scope(state, terms, resolved_in(state, survey.events))
         self.needs_waiting = self._scope.needs_waiting
-        self._tables = RoundTables(spark, uri, log.snapshot.store.uri, this, self._scope.events)
+        self._tables = RoundTables(spark, uri, log.snapshot.store.uri, this)
         self._observed = {name: table_status.observed_problems(state, name) for name in state.observed}
         self._bases: dict[TableName, Target] = {}
         self._plans: dict[TableName, TablePlan] = {}
@@ -201,6 +203,7 @@ class FeedRound:
         base, owner = None if plan.base is None else self._bases[plan.base], log.snapshot.store.uri
         if self.state.tables[name].lost_from is not None:
             change.mark_diverged()
+        change.spark = feed_session(self._spark, self._size_of(plan, earlier))
         try:
             parsed = self._survey.messages_for(plan.rows, change.spark, loaded)
             return write_table(
@@ -208,6 +211,11 @@ class FeedRound:
             )
         except Exception as failure:
             return failure
+
+    def _size_of(self, plan: TablePlan, earlier: DataFrame | None) -> QuerySize:
+        """Return the size of a table's changes. `write_table` raises it if they concern many stored rows."""
+        read = [] if all(map(is_small_load, plan.rows)) else [self._survey.parsed, earlier]
+        return QuerySize.small_if(all(each is None or has_one_partition(each.sparkSession) for each in read))
 
     def _note_results(
         self,

@@ -1,16 +1,18 @@
 """Parse a range of a feed's messages once, and summarize it as events."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence, Set
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial, reduce
 from typing import Any
 
-from pyspark import StorageLevel
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.runtime.query_size import has_one_partition, tune_for_large_data
+from commitlake.pipelines.engine.runtime.caching import cached
+from commitlake.pipelines.engine.runtime.query_size import (
+    has_one_partition,
+)
 from commitlake.pipelines.engine.spark_internals.sessions import moved
 from commitlake.pipelines.lake.feeds.feed_messages import (
     as_texts,
@@ -36,7 +38,7 @@ from commitlake.pipelines.lake.feeds.ordering.protocols import ANY_TABLE
 from commitlake.pipelines.lake.feeds.summaries import BOUNDED, as_events
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.position import for_topic, retained_from
-from commitlake.pipelines.lake.targets.sessions import SMALL_RANGE_BYTES
+from commitlake.pipelines.lake.targets.sessions import feed_session, size_of_range
 from commitlake.pipelines.storage.store.holes import holes_of_log
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -64,7 +66,7 @@ class Survey:
         """Return parsed messages that include those of these events. The rows of a load are read only now."""
         frames = [loaded.of(each, spark) for each in rows if each.load is not None]
         if not frames or len(frames) < len(rows):
-            frames.insert(0, self.parsed if spark is self.parsed.sparkSession else moved(self.parsed, spark))
+            frames.insert(0, moved(self.parsed, spark))
         return reduce(partial(DataFrame.unionByName, allowMissingColumns=True), frames)
 
 
@@ -87,8 +89,6 @@ def surveyed(
         if barriers <= {*starts}:
             yield _with_loads(survey, barriers, feed_ids)
             return
-    if end - min(barriers) > SMALL_RANGE_BYTES:
-        tune_for_large_data(spark)
     with surveyed_range(snapshot, spark, definition, {*starts, *barriers}, end) as survey:
         yield _with_loads(survey, barriers, feed_ids)
 
@@ -123,13 +123,14 @@ def surveyed_range(
     if LOADS_TOPIC in definition.topics:
         is_listed += f" AND NOT ({IS_LOADED_ROW})"
     messages, changes = read_messages(snapshot, is_listed, min(starts), end), definition.changes
-    with _cached(spark, changes, messages) as parsed:
+    with _cached(feed_session(spark, size_of_range(min(starts), end)), changes, messages) as parsed:
         groups = summarize(parsed, starts)
         resent = sorted({each["topic"] for each in groups if each["may_be_copy"]})
         if not resent:
             yield _survey(snapshot, parsed, definition, groups, starts, end)
             return
-    with _cached(spark, changes, without_copies(snapshot, messages, resent)) as parsed:
+    originals = without_copies(snapshot, messages, resent)  # searches the log outside the range
+    with _cached(spark, changes, originals) as parsed:
         yield _survey(snapshot, parsed, definition, summarize(parsed, starts), starts, end)
 
 
@@ -190,11 +191,8 @@ def _cached(spark: SparkSession, changes: str, messages: DataFrame) -> Iterator[
     parsed = _parsed(spark, changes, messages)
     # Sorted, so that the query of one table skips the cached batches of the others.
     parsed = parsed.coalesce(1) if has_one_partition(spark) else parsed.sortWithinPartitions("table")
-    parsed.persist(StorageLevel.MEMORY_AND_DISK_DESER)
-    try:
-        yield parsed
-    finally:
-        parsed.unpersist()
+    with ExitStack() as cache:
+        yield cached(cache, parsed)
 
 
 def parse(texts: DataFrame, changes: str) -> DataFrame:

@@ -1,7 +1,6 @@
 """Replace rows of a keyed table, by rewriting their files or by marking them. Upserts and change feeds share this."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import reduce
 
@@ -9,8 +8,8 @@ from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as t
 
+from commitlake.pipelines.engine.runtime.query_size import COMPILED, QuerySize, has_one_partition, session_for
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
-from commitlake.pipelines.engine.spark_internals.sessions import cloned, compile_plans, make_active
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.deletion_vectors import VECTORS_PROPERTY, is_worth_marking
 from commitlake.pipelines.lake.targets.layout import SMALL_TABLE_BYTES, SORTED, Layout, live_bytes
@@ -32,6 +31,8 @@ MAX_BROADCAST_KEYS = 500_000
 _MAX_LISTED_KEYS = 1000
 # A scan of a table's keys needs no code generation up to this size of the table.
 _INTERPRETED_SCAN_BYTES = 12 * 1024**2
+# Other scans have small batches, because a row can hold a whole message.
+_KEY_SCAN = COMPILED | {"spark.sql.parquet.columnarReaderBatchSize": "4096"}
 
 
 def is_small(table: Target) -> bool:
@@ -44,34 +45,28 @@ def marks_rows(table: Target) -> bool:
     return is_wanted and table.version.table_property(VECTORS_PROPERTY) == "true" and not is_small(table)
 
 
-@contextmanager
-def scan_session(change: TargetChange) -> Iterator[SparkSession]:
-    """Provide a session for a scan of the table's keys, so that the small queries around it need no code generation."""
+def scan_session(change: TargetChange, reads_only_keys: bool) -> SparkSession:
+    """Return a session for a scan of the whole table, so that the small queries around it need no code generation."""
     if change.target.size_bytes <= _INTERPRETED_SCAN_BYTES:
-        yield change.spark
-        return
-    session = cloned(change.spark)
-    compile_plans(session)
-    try:
-        yield session
-    finally:
-        make_active(change.spark)
+        return change.spark
+    size = QuerySize.small_if(has_one_partition(change.spark))
+    return session_for(change.spark, size, _KEY_SCAN if reads_only_keys else COMPILED)
 
 
-def count_keys(changes: DataFrame, name: str) -> tuple[int, Column]:
+def count_keys(changes: DataFrame, name: str) -> tuple[int, Column | None]:
     """Count changes, and return a condition that stored rows with their values of the key column `name` satisfy.
 
-    Parquet's own statistics let a scan skip most of a sorted file with it.
+    Parquet's own statistics let a scan skip most of a sorted file with it. There is none if a value may be NULL.
     """
     column, kind = quoted_name(name), changes.schema[name].dataType
     if not isinstance(kind, t.IntegralType | t.StringType):
-        return changes.count(), F.lit(True)
+        return changes.count(), None
     # Spark's strings can hold bytes that are not UTF-8, which Python would not give back.
     is_exact = f"bool_and(is_valid_utf8({column}))" if isinstance(kind, t.StringType) else "true"
     aggregates = ("count(*)", f"count({column})", is_exact, f"min({column})", f"max({column})")
     count, known, exact, least, greatest = changes.selectExpr(*aggregates).collect()[0]
     if not count or known < count or not exact:
-        return count, F.lit(True)
+        return count, None
     if count > _MAX_LISTED_KEYS:
         bounds = (least, greatest) if isinstance(kind, t.StringType) else _coarse_bounds(least, greatest)
         return count, F.col(column).between(*bounds)

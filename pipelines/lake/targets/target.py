@@ -17,6 +17,7 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
+from commitlake.pipelines.engine.runtime.query_size import QuerySize, session_for
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.engine.spark_internals.delta_schemas import physical_schema, with_mapping_of
@@ -27,7 +28,7 @@ from commitlake.pipelines.engine.spark_internals.delta_transaction import (
     TableChange,
     changed_metadata,
 )
-from commitlake.pipelines.engine.spark_internals.sessions import cloned, make_active, moved
+from commitlake.pipelines.engine.spark_internals.sessions import make_active, moved
 from commitlake.pipelines.errors import CommitConflictError, StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.targets.change_data import changed_rows, has_change_data
@@ -185,7 +186,7 @@ class TargetChange:
     """An uncommitted change of a target. Its files stay invisible until `commit`.
 
     Attributes:
-        spark: The session in which to build the rows.
+        spark: The session that reads and writes the rows.
         target: The version that the change is based on.
         versions: Further transaction versions to commit, by application id.
         committed_ms: The system time of its commit.
@@ -213,6 +214,10 @@ class TargetChange:
     def removes_files(self) -> bool:
         return bool(self._removed)
 
+    def set_size(self, size: QuerySize) -> None:
+        """Choose the session of the reads and writes that follow. `target.rows` keeps its own."""
+        self.spark = session_for(self.target.spark, size)
+
     def files(self) -> list[AddAction]:
         """List the data files that the target had when the change began."""
         return self.target.files
@@ -222,22 +227,20 @@ class TargetChange:
         removed = {file.name for file in self._removed}
         return [*(file for file in self.files() if file.name not in removed), *self._marked, *self._added]
 
-    def read(self, files: Sequence[AddAction]) -> DataFrame:
-        """Return the rows of some of `files()`."""
+    def read(self, files: Sequence[AddAction], session: SparkSession | None = None) -> DataFrame:
+        """Return the rows of some of `files()`, optionally in another session."""
         _expect_no_lost_files(self.target.uri, self._lost_files)
-        make_active(self.spark)
-        return self._files.read(self.spark, files)
+        make_active(session or self.spark)  # the scan keeps the settings of the active session
+        try:
+            return self._files.read(session or self.spark, files)
+        finally:
+            make_active(self.spark)
 
     def read_each(self, files: Sequence[AddAction]) -> DataFrame:
         """Like `read`, with one partition per file."""
-        session = cloned(self.spark)
-        for name, value in _ONE_TASK_PER_FILE.items():
-            session.conf.set(name, value)
-        make_active(session)  # the scan keeps the settings of this session
-        try:
-            return moved(self._files.read(session, files), self.spark)
-        finally:
-            make_active(self.spark)
+        return moved(
+            self.read(files, session_for(self.spark, QuerySize.LARGE, _ONE_TASK_PER_FILE)), self.spark
+        )
 
     def define(
         self, definition: Definition, owner: str, schema: StructType, more: Mapping[str, str] | None = None
@@ -265,7 +268,8 @@ class TargetChange:
         """Write rows to new data files, and return those."""
         self._expect_readable_rows()
         make_active(self.spark)
-        files = [file.updated(tags=tags) if tags else file for file in self._files.write(rows)]
+        written = self._files.write(moved(rows, self.spark))
+        files = [file.updated(tags=tags) if tags else file for file in written]
         self._added += files
         return files
 
@@ -346,7 +350,9 @@ class TargetChange:
         under_lock(
             self.spark,
             target.uri,
-            lambda: commit_change(target.log, change, check=self._expect_no_foreign_change),
+            lambda: commit_change(
+                TableLog(self.spark, target.uri), change, check=self._expect_no_foreign_change
+            ),
         )
         with suppress(Exception):  # `maintain` deletes the copies that are left
             delete_files(self.spark, f"{target.uri}/{COPIES_DIRECTORY}", ended_vector_files(removed))

@@ -7,14 +7,16 @@ expired messages are kept, because they cannot be derived again.
 
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from pyspark.sql import DataFrame
+from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
-from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data, tune_for_small_data
+from commitlake.pipelines.engine.runtime.query_size import QuerySize, in_one_task
+from commitlake.pipelines.engine.spark_internals.sessions import moved
 from commitlake.pipelines.errors import BadInput, Command
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION
@@ -52,6 +54,7 @@ from commitlake.pipelines.lake.topics.rewinding import (
 from commitlake.pipelines.lake.topics.rows import (
     body_field_names,
     earliest_version,
+    stored_messages,
     target_rows,
     topic_messages,
 )
@@ -63,7 +66,9 @@ from commitlake.pipelines.lake.topics.upsert import (
     key_columns,
     with_history,
 )
+from commitlake.pipelines.storage.body_schemas.decoding import decoded_by_java
 from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR, MESSAGE
+from commitlake.pipelines.storage.body_schemas.versions import read_histories
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.direct_reads import is_always_null
 from commitlake.pipelines.storage.store.epochs import read_epochs
@@ -108,7 +113,8 @@ class RefreshCounts:
 
 def refresh(context: JobContext, uri: str, request: RefreshRequest) -> RefreshCounts:
     """Refresh an existing target, and report truncations and messages that could not be used."""
-    counts = change_target(context.spark, uri, lambda change: _refresh(context, change, request))
+    with nullcontext() if request.scan is None else request.scan.in_use():
+        counts = change_target(context.spark, uri, lambda change: _refresh(context, change, request))
     if counts.truncated_to is not None:
         context.warn(
             f"the log was truncated at byte {counts.truncated_to}, so the rows of later messages were removed from {uri}"
@@ -232,11 +238,8 @@ def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest)
     if _widen_schema(context, plan, target, scan):
         return _refresh(context, change, request)
 
-    (tune_for_small_data if plan.is_small_append else tune_for_large_data)(change.spark)
-    stored = None if scan is None else scan.messages(definition.topic)
-    messages = topic_messages(
-        snapshot, change.spark, definition.topic, plan.start, plan.end, stored, definition
-    )
+    change.set_size(QuerySize.small_if(plan.is_small_append))
+    messages = _messages(plan, change.spark, scan)
     rows, schema = target_rows(snapshot, messages, definition, target.rows.schema)
     kept = rewind(snapshot, change, definition, schema, plan.bounds(target.rows.schema), plan.is_rebuild)
     if not found.is_own or (definition, schema) != (target.definition, target.rows.schema):
@@ -313,6 +316,18 @@ def _widen_schema(context: JobContext, plan: _Plan, target: Target, scan: Shared
         None if has_select else target,
         examined,
     )
+
+
+def _messages(plan: _Plan, spark: SparkSession, scan: SharedScan | None) -> DataFrame:
+    """Return the typed view of the planned messages."""
+    snapshot, topic, only_java = plan.snapshot, plan.definition.topic, False
+    stored = scan.messages(topic) if scan else stored_messages(snapshot, topic, plan.start, plan.end)
+    history = read_histories(snapshot).get(topic)
+    if history is not None and scan is not None:
+        only_java = scan.needs_only_java(history)
+    elif history is not None and plan.end - plan.start <= SMALL_RANGE_BYTES:
+        only_java = topic in decoded_by_java(in_one_task(moved(stored, spark)), [history])
+    return topic_messages(snapshot, spark, topic, plan.start, plan.end, stored, plan.definition, only_java)
 
 
 def _append(

@@ -22,7 +22,7 @@ from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.originals import VERSION_SQL, with_original_versions
 from commitlake.pipelines.lake.targets.remainders import topic_remainders
 from commitlake.pipelines.lake.topics.omitted_bodies import without_held_bodies
-from commitlake.pipelines.storage.body_schemas.decoding import typed_rows
+from commitlake.pipelines.storage.body_schemas.decoding import java_decoder, typed_rows
 from commitlake.pipelines.storage.body_schemas.names import (
     BODY_ERROR,
     MESSAGE,
@@ -77,6 +77,7 @@ def topic_messages(
     end: int,
     stored: DataFrame | None = None,
     target: Definition | None = None,
+    needs_only_java: bool = False,
 ) -> DataFrame:
     """Return the typed view of a topic's messages at the physical offsets [start, end), in the session `spark`.
 
@@ -85,17 +86,18 @@ def topic_messages(
     Args:
         stored: The `stored_messages` of that range, if the caller has them.
         target: With its `omit_bodies`, leave out of `message` each body that its columns give back.
+        needs_only_java: The messages are `decoded_by_java`.
     """
-    messages = (
-        stored_messages(snapshot, topic, start, end)
-        if stored is None
-        else moved(stored, snapshot.store.spark)
-    )
+    messages = stored_messages(snapshot, topic, start, end) if stored is None else stored
     history = read_histories(snapshot).get(topic)
     if history is not None:
+        decoded = java_decoder(spark, history) if needs_only_java else None
+        # Other decoders may have to change the settings of their session.
+        messages = moved(messages, snapshot.store.spark if decoded is None else spark)
         if target is not None and target.omit_bodies:
             messages = without_held_bodies(messages, history[-1], target)
-        typed, remainders = typed_rows(messages, history), topic_remainders(snapshot, history, start, end)
+        typed = typed_rows(messages, history, decoded=decoded)
+        remainders = topic_remainders(snapshot, history, start, end)
         return moved(typed if remainders is None else typed.unionByName(remainders), spark)
     unreadable = F.when(
         F.col("payload").isNull(), "the compressed body is corrupt or expands beyond maxUnpackedBytes"

@@ -1,24 +1,27 @@
 """Read and examine the new messages of many topics at once, for the refreshes of their tables."""
 
 import pickle
+import threading
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial, reduce
 
 import pyarrow as pa
-from pyspark import StorageLevel
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
-from commitlake.pipelines.engine.runtime.query_size import tune_for_small_data
+from commitlake.pipelines.engine.runtime.caching import cached
+from commitlake.pipelines.engine.runtime.query_size import QuerySize, has_one_partition
 from commitlake.pipelines.engine.spark_internals.sessions import make_active, moved
 from commitlake.pipelines.lake.targets.position import fingerprint_before
-from commitlake.pipelines.lake.targets.sessions import SMALL_RANGE_BYTES, target_session
+from commitlake.pipelines.lake.targets.sessions import size_of_range, target_session
 from commitlake.pipelines.lake.topics.rows import log_messages
+from commitlake.pipelines.storage.body_schemas.decoding import decoded_by_java
 from commitlake.pipelines.storage.body_schemas.shapes import Sample, summarize
-from commitlake.pipelines.storage.body_schemas.versions import SchemaVersion, read_histories
+from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory, SchemaVersion, read_histories
 from commitlake.pipelines.storage.body_schemas.widening import unknown_parts, widen
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.replicas import confirm_offset
@@ -57,26 +60,49 @@ class SharedScan:
         self._starts = {topic: start for topic, start in starts.items() if earliest <= start < self._end}
         latest = (histories[topic][-1] for topic in self._starts if topic in histories)
         self._inferred = {each.topic: each for each in latest if each.inferred_from is not None}
-        self._rows = _read(snapshot, self._starts, self._end) if self._starts else None
+        self._cache, self._users, self._lock = ExitStack(), 1, threading.Lock()
+        self._rows = self._uncached = _read(snapshot, self._starts, self._end) if self._starts else None
         self._examined: Mapping[str, _Examined] = {}
+        self._for_java: Mapping[str, SchemaHistory] = {}
         try:
             if self._rows is not None:
-                shared = (start for start, count in Counter(self._starts.values()).items() if count > 1)
-                for offset in (*shared, self._end):
-                    fingerprint_before(
-                        snapshot, offset
-                    )  # now cached, or several threads would run this query
-                self._examined = _examine(self._rows, self._inferred, is_of_feed)
+                self._prepare(snapshot, self._rows, is_of_feed)
         except BaseException:
             self.release()
             raise
         finally:
             make_active(snapshot.store.spark)
 
+    def _prepare(self, snapshot: Snapshot, rows: DataFrame, is_of_feed: FeedTest) -> None:
+        """Run the queries that the refreshes would otherwise repeat."""
+        is_small, histories = has_one_partition(rows.sparkSession), read_histories(snapshot)
+        if is_small or len(self._starts) > 1:
+            self._rows = rows = cached(self._cache, rows, is_shared=True)
+        shared = (start for start, count in Counter(self._starts.values()).items() if count > 1)
+        for offset in (*shared, self._end):
+            fingerprint_before(snapshot, offset)
+        self._examined = _examine(rows, self._inferred, is_of_feed)
+        if is_small:
+            typed = (histories[topic] for topic in self._starts if topic in histories)
+            self._for_java = {topic: histories[topic] for topic in decoded_by_java(rows, typed)}
+
     def release(self) -> None:
-        """Drop the cached messages. A refresh that still uses them reads the log instead."""
-        if self._rows is not None and self._rows.is_cached:
-            self._rows.unpersist()
+        """Drop the cached messages once no refresh has them `in_use`. A later refresh reads the log instead."""
+        with self._lock:
+            self._users -= 1
+            if not self._users:
+                self._rows = self._uncached
+                self._cache.close()
+
+    @contextmanager
+    def in_use(self) -> Iterator[None]:
+        """Keep the results of `messages` valid for the block, which may outlast its round."""
+        with self._lock:
+            self._users += 1
+        try:
+            yield
+        finally:
+            self.release()
 
     def covers(self, snapshot: Snapshot, topic: str, start: int, end: int) -> bool:
         """Return whether it has exactly the `stored_messages` for these arguments."""
@@ -86,6 +112,10 @@ class SharedScan:
     def messages(self, topic: str) -> DataFrame:
         assert self._rows is not None
         return self._rows.where(f"topic = {text_literal(topic)}")
+
+    def needs_only_java(self, history: SchemaHistory) -> bool:
+        """Return whether a topic's messages were `decoded_by_java` with this schema."""
+        return self._for_java.get(history[-1].topic) == history
 
     def sample(self, snapshot: Snapshot, topic: str) -> Sample | None:
         """Return the summary of a topic's messages, if it was made with the inferred schema that the snapshot has."""
@@ -108,21 +138,19 @@ def _read(snapshot: Snapshot, starts: Mapping[str, int], end: int) -> DataFrame:
     topics: defaultdict[int, list[str]] = defaultdict(list)
     for topic, start in starts.items():
         topics[start].append(topic)
-    spark, first = target_session(snapshot.store.spark), min(topics)
+    first = min(topics)
+    size = size_of_range(first, end)
     conditions = [
         _is_among(names) & F.expr(f"physical_offset >= {start}L") for start, names in topics.items()
     ]
     while len(conditions) > 1:  # in pairs, because a deep expression overflows Spark's stack
         conditions = [reduce(Column.__or__, conditions[n : n + 2]) for n in range(0, len(conditions), 2)]
-    rows = moved(log_messages(snapshot, first, end).where(conditions[0]), spark)
-    is_small = end - first <= SMALL_RANGE_BYTES
-    if is_small:
-        tune_for_small_data(spark)
-    if len(starts) == 1:
-        return rows
+    rows = moved(
+        log_messages(snapshot, first, end).where(conditions[0]), target_session(snapshot.store.spark, size)
+    )
+    rows = rows.coalesce(1) if size is QuerySize.SMALL else rows
     # Sorted, so that the query of one topic skips the cached batches of the others.
-    rows = (rows.coalesce(1) if is_small else rows).sortWithinPartitions("topic", "physical_offset")
-    return rows.persist(StorageLevel.MEMORY_AND_DISK_DESER)
+    return rows if len(starts) == 1 else rows.sortWithinPartitions("topic", "physical_offset")
 
 
 def _is_among(topics: Iterable[str]) -> Column:

@@ -178,7 +178,8 @@ def _stored_versions(
     if files:
         rows = change.read(files).to(schema)
         if not rewriting.is_small(change.target):
-            rows = rows.where(rewriting.count_keys(changed_keys, keys[0])[1])
+            _, may_match = rewriting.count_keys(changed_keys, keys[0])
+            rows = rows if may_match is None else rows.where(may_match)
         sources.append(rewriting.with_locations(change.target, rows))
     if carried is not None:
         sources.append(carried.withColumns({FILE: F.lit(None).cast("string"), ROW: F.lit(None).cast("long")}))

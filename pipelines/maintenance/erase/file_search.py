@@ -8,7 +8,7 @@ from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructField
 
-from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
+from commitlake.pipelines.engine.runtime.query_size import note_large_read
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.engine.spark_internals.delta_schemas import physical_name, physical_schema
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import STRICT_READ, DeltaSnapshot
@@ -32,7 +32,7 @@ def current_files_holding(spark: SparkSession, version: DeltaSnapshot, find: Fin
         with suppress(AnalysisException):  # a file is missing, which Delta reports if it has to read it
             rows = _scan(spark, version, {file.name: file.size for file in files}, STRICT_READ)
     if rows is None:
-        tune_for_large_data(spark)
+        note_large_read(spark)
         rows = _with_file_names(version.read(spark))
     return _file_names(find(rows))
 
@@ -60,7 +60,7 @@ def _scan(
         rows = rows.select(*map(_with_logical_names, version.schema), FILE_NAME)
     if len(sizes) <= MAX_DIRECT_FILES and sum(sizes.values()) <= SMALL_BYTES:
         return rows.coalesce(1)
-    tune_for_large_data(spark)
+    note_large_read(spark)
     return rows
 
 

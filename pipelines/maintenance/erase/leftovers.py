@@ -11,7 +11,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
-from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
+from commitlake.pipelines.engine.runtime.query_size import note_large_read
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.deletion import delete_rows
@@ -255,7 +255,7 @@ def _expired_rows(snapshot: Snapshot) -> Iterator[tuple[Target, Column]]:
     offset, log = F.col(OFFSET), read_unverified_log_offsets(snapshot)
     for target in owned_targets(snapshot):
         if (files := target.version.listed_files) is None or not are_small(files):
-            tune_for_large_data(snapshot.store.spark)
+            note_large_read(snapshot.store.spark)
         start = max((for_topic(snapshot, log, topic).min_offset for topic in target.topics), default=0)
         yield target, (offset < start) | touches_a_hole(snapshot, offset, offset + 1)
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from pyspark.sql import DataFrame
 
-from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
+from commitlake.pipelines.engine.runtime.query_size import note_large_read
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.lake.targets.registry import own_registrations
 from commitlake.pipelines.maintenance.recovery.damaged import DamagedTable, damaged_tables, is_a_store
@@ -227,7 +227,7 @@ def _check_files(context: JobContext, repair: bool, discard: bool) -> tuple[list
         StoreTables.open(context.spark, context.store_uri)  # raises BadInput
     before = damaged = damaged_tables(store)
     if damaged:
-        tune_for_large_data(context.spark)  # repairs read files that no snapshot lists
+        note_large_read(context.spark)  # repairs read files that no snapshot lists
     if damaged and (repair or discard):
         repair_files(context, store, damaged, partial(dispatch, context))
         damaged = damaged_tables(store)

@@ -17,7 +17,7 @@ from commitlake.pipelines.engine.plugins.loading import (
     load_hook,
 )
 from commitlake.pipelines.engine.plugins.signatures import Slot, find_slot
-from commitlake.pipelines.engine.runtime.query_size import has_one_partition, tune_for_large_data
+from commitlake.pipelines.engine.runtime.query_size import has_one_partition, note_large_read
 from commitlake.pipelines.engine.spark_internals.arrow import row_limited_batches
 from commitlake.pipelines.engine.spark_internals.partitioning import repartition_by_id
 from commitlake.pipelines.errors import StoreError
@@ -105,7 +105,7 @@ class ListenerDelivery:
             StoreError: If the listener cannot be loaded on a worker or returns an invalid result.
         """
         if self.is_dataframe:
-            tune_for_large_data(self._context.spark)  # the listener may join the messages with anything
+            note_large_read(self._context.spark)  # the listener may join the messages with anything
             return deliver_dataframe(
                 batch, self._function, selection, self._context.store.settings["maxUnpackedBytes"]
             )

@@ -6,7 +6,7 @@ from urllib.parse import unquote
 
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.engine.runtime.query_size import SMALL_INPUT_BYTES, tune_for_large_data
+from commitlake.pipelines.engine.runtime.query_size import SMALL_INPUT_BYTES, note_large_read
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.column_names import ColumnSpec, normalized
 from commitlake.pipelines.messaging.inputs.csv_reader import CsvReader, open_csv
@@ -39,7 +39,7 @@ def open_reader(
     """
     # A Delta table's files are listed without their sizes.
     if listing.version is not None or sum(file.size_bytes for file in listing.files) > SMALL_INPUT_BYTES:
-        tune_for_large_data(spark)
+        note_large_read(spark)
     files, hashes = listing.files, uri_hashes(spark, listing.files)
     if listing.version is not None:
         return "delta", open_delta(spark, FileScan(files, hashes), spec, options, listing)

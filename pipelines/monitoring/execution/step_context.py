@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 
-from commitlake.pipelines.engine.runtime.query_size import tune_for_small_data
-from commitlake.pipelines.engine.spark_internals.sessions import cloned, make_active
+from commitlake.pipelines.engine.runtime.query_size import assume_small_reads, operation_session
+from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.storage.store.commit import CommitResult, commit
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan, ResultT
@@ -25,14 +25,14 @@ class StepContext:
     def __init__(self, job: JobContext, run_id: str, label: str = "") -> None:
         self._job, self._label, self.run_id, self.store_uri = job, label, run_id, job.store_uri
         opened = job.store  # first, because opening a store fits the session to its largest messages
-        self.spark = cloned(job.spark)
+        self.spark = operation_session(job.spark)
         self.store = StoreTables(self.spark, opened.uri)
         self.store.cache = opened.cache
 
     def begin(self) -> None:
         """Prepare the calling thread for a round's work, which is small until it reads something large."""
         make_active(self.spark)
-        tune_for_small_data(self.spark)
+        assume_small_reads(self.spark)
 
     @property
     def wrote(self) -> bool:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pyspark.sql import DataFrame, Row
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.runtime.query_size import with_small_settings
+from commitlake.pipelines.engine.runtime.query_size import in_one_task
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.lake.listing import describe_tables
 from commitlake.pipelines.lake.status import backlogs, target_statuses
@@ -190,7 +190,7 @@ def _consumer_lag(snapshot: Snapshot) -> list[Row]:
             frames[COMMITLOG.name] = frame_of(spark, [], COMMITLOG.columns)
         progress = ViewReader(snapshot, frames).frame(CONSUMER_PROGRESS.name)
         lag = progress.groupBy("group", "topic").agg(F.expr("sum(CAST(lag AS DOUBLE))"))
-        return (with_small_settings(lag) if reads_no_messages else lag).collect()
+        return (in_one_task(lag) if reads_no_messages else lag).collect()
 
     return snapshot.cached("consumer lag", tables_under(CONSUMER_PROGRESS.name), query)
 

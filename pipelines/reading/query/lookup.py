@@ -13,7 +13,7 @@ from collections.abc import Collection
 from pyspark.sql import Column, DataFrame, Row, SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
+from commitlake.pipelines.engine.runtime.query_size import note_large_read
 from commitlake.pipelines.engine.spark_internals.files import existing_path
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.reading.query.queues import coverage_if_behind, expect_topic, read_queue
@@ -92,7 +92,7 @@ def read_keys(spark: SparkSession, path: str) -> DataFrame:
         BadInput: If the path does not exist.
     """
     existing_path(spark, expect_no_secret(path), "a file with one key per line")
-    tune_for_large_data(spark)
+    note_large_read(spark)
     lines = spark.read.text(literal_path(path)).select(F.col("value").alias("key"))
     return lines.where(F.col("key") != "").distinct()
 

@@ -3,7 +3,7 @@
 DataFrames try a faster Java function on JSON bodies first, if their session can load it.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
@@ -19,6 +19,7 @@ from commitlake.pipelines.storage.body_schemas.framing import (
 from commitlake.pipelines.storage.body_schemas.jars import enable_decoding
 from commitlake.pipelines.storage.body_schemas.json_bodies import decode_json_sql
 from commitlake.pipelines.storage.body_schemas.json_function import json_function_sql
+from commitlake.pipelines.storage.body_schemas.json_text import session_settings
 from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR, MESSAGE, column_names
 from commitlake.pipelines.storage.body_schemas.options import BodyFormat
 from commitlake.pipelines.storage.body_schemas.protobuf_bodies import decode_protobuf_sql
@@ -58,6 +59,31 @@ def decode_payload_sql(
     """Like `decode_sql` for the column `payload`, but faster, and valid only in this session."""
     general, fast = decode_sql(history, "payload", stored_ms), json_function_sql(spark, history, "payload")
     return general if fast is None else f"coalesce({fast}, {general})"
+
+
+def decoded_by_java(messages: DataFrame, histories: Iterable[SchemaHistory]) -> set[str]:
+    """Find, with one query, the topics of which the Java decoder accepts every `payload`.
+
+    For a few messages, this and `java_decoder` cost less than planning the long SQL of `decode_sql`.
+    """
+    calls = {
+        history[-1].topic: call
+        for history in histories
+        # `typed_rows` would apply those settings to a session that may be shared.
+        if not session_settings(history[-1].options)
+        and (call := json_function_sql(messages.sparkSession, history, "payload"))
+    }
+    if not calls:
+        return set()
+    cases = " ".join(f"WHEN {text_literal(topic)} THEN {call} IS NULL" for topic, call in calls.items())
+    declined = messages.selectExpr(f"collect_set(IF(CASE topic {cases} END, topic, NULL))").collect()[0][0]
+    return calls.keys() - declined
+
+
+def java_decoder(spark: SparkSession, history: SchemaHistory) -> Column | None:
+    """Return the `decoded` of `typed_rows` for messages that are `decoded_by_java`."""
+    call = json_function_sql(spark, history, "payload")
+    return None if call is None else F.expr(call)
 
 
 def _decode_framed_sql(history: SchemaHistory, framing: str, body: str, stored_ms: str) -> str:

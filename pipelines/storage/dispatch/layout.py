@@ -11,10 +11,9 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql import types as t
 
-from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
+from commitlake.pipelines.engine.runtime.query_size import COMPILED, QuerySize, sized
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.engine.spark_internals.partitioning import repartition_by_id
-from commitlake.pipelines.engine.spark_internals.sessions import cloned, compile_plans, moved
 from commitlake.schemas import CLAIMS, CONSUME_QUEUE, MESSAGE_INDEX, PARKED, Table
 
 # Small enough to write in parallel, large enough that a billion rows need only 1,000 files of about 20 MB.
@@ -135,27 +134,19 @@ def queue_spans(entries: DataFrame) -> list[QueueSpan]:
     return [QueueSpan(row.topic, row.queue_id, row.least, row.greatest + 1) for row in ranges.collect()]
 
 
-def compile_for(count: int, rows: DataFrame) -> None:
-    """Enable code generation in the DataFrame's session if `count` exceeds LARGE_WRITE_ROWS."""
-    if count > LARGE_WRITE_ROWS:
-        tune_for_large_data(rows.sparkSession)
-        compile_plans(rows.sparkSession)
+def compiled_for(count: int, rows: DataFrame) -> DataFrame:
+    """Run a query with code generation if `count` exceeds LARGE_WRITE_ROWS."""
+    return sized(rows, QuerySize.LARGE, COMPILED) if count > LARGE_WRITE_ROWS else rows
 
 
 def in_format_for(count: int, rows: DataFrame) -> DataFrame:
-    """Apply a more compact Parquet encoding to a large write, in a cloned session so that others are unaffected."""
-    if count <= LARGE_WRITE_ROWS:
-        return rows
-    session = cloned(rows.sparkSession)
-    for name, value in LARGE_WRITE_SETTINGS.items():
-        session.conf.set(name, value)
-    return moved(rows, session)
+    """Apply a more compact Parquet encoding to a large write."""
+    return sized(rows, QuerySize.LARGE, LARGE_WRITE_SETTINGS) if count > LARGE_WRITE_ROWS else rows
 
 
 def arranged(table: Table, rows: DataFrame, count: int) -> DataFrame:
     """Sort and partition `count` rows of a derived table by its lookup columns, so that readers can skip files."""
-    compile_for(count, rows)
-    return in_format_for(count, _ARRANGED[table.name](rows, count))
+    return in_format_for(count, _ARRANGED[table.name](compiled_for(count, rows), count))
 
 
 _ARRANGED: dict[str, Callable[[DataFrame, int], DataFrame]] = {

@@ -13,8 +13,8 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.runtime.query_size import (
     SMALL_ROWS,
     has_one_partition,
-    tune_for_large_data,
-    with_small_settings,
+    in_one_task,
+    note_large_read,
 )
 from commitlake.pipelines.engine.spark_internals.arrow import table_of
 from commitlake.pipelines.engine.spark_internals.delta_checkpoints import LogFiles, checkpoints_among
@@ -159,7 +159,7 @@ class Snapshot:
     def read_to_summarize(self, table: Table, within: RowFilter) -> DataFrame:
         """Like `read`, for a query that reads nothing else. If the files are small, it runs with the settings for that."""
         rows, is_small = self._scan(table, within)
-        return with_small_settings(rows) if is_small else rows
+        return in_one_task(rows) if is_small else rows
 
     def read_after(self, table: Table, append_seq: int) -> DataFrame:
         """Return the rows whose `append_seq` is greater than the given one."""
@@ -180,7 +180,7 @@ class Snapshot:
         if rows is None:
             rows = _with_all_columns(table, self._pin(table).read(self.store.spark))
         if not is_small or (row_count(files or ()) or 0) > SMALL_ROWS:
-            tune_for_large_data(self.store.spark)
+            note_large_read(self.store.spark)
         return rows.where(within.condition()) if within else rows, is_small
 
     def _matching_files(self, table: Table, *filters: RowFilter) -> list[AddAction] | None:

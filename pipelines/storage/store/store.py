@@ -8,7 +8,7 @@ from functools import cached_property
 from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.pipelines.engine.runtime.log_listing import enable_incremental_listing
-from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
+from commitlake.pipelines.engine.runtime.query_size import note_large_read
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.engine.spark_internals.delta_files import TableFiles
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog, is_delta_table
@@ -208,7 +208,7 @@ class StoreTables:
             return frame_of(self.spark, [], table.columns)
         if is_connect(self.spark):
             return ConnectTable(self.spark, self.path(table)).read(self.as_of_ms)
-        tune_for_large_data(self.spark)
+        note_large_read(self.spark)
         return self.delta(table).newest().read(self.spark, pinned=self.as_of_ms is not None)
 
     def delta(self, table: Table) -> TableLog:

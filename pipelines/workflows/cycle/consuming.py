@@ -4,7 +4,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.storage.store.context import JobContext
@@ -19,7 +18,6 @@ class ConsumerRounds(RepeatingJob[ConsumeResult]):
     """Repeats `consume` with these arguments."""
 
     def __init__(self, context: JobContext, schedule: Schedule, **arguments: Any) -> None:
-        tune_for_large_data(context.spark)  # a step's session returns to these settings for a backlog
         self._context = context
         self._steps = Steps(context.spark, reporting_backoff(context, is_repeating=True), threads=1)
         self._groups = Groups(

@@ -6,7 +6,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.lake.targets.result import closing_error
@@ -53,7 +52,6 @@ class QueueService(RepeatingJob[CycleResult]):
                 "--every reads its inputs repeatedly, so they cannot be stdin or pipes.",
                 code="INVALID_OPTION",
             )
-        tune_for_large_data(context.spark)  # a step's session returns to these settings for a backlog
         self._context, self._own = context, StepContext(context, context.run_id)
         self._maintains, self._has_groups = maintain, file is not None
         # By name, the derived tables that await a merge. It can take minutes, so the cycle does not wait for it.

@@ -11,7 +11,7 @@ from typing import TypeVar
 from pyspark.sql import Observation, SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.runtime.query_size import tune_for_small_data
+from commitlake.pipelines.engine.runtime.query_size import QuerySize
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.engine.spark_internals.jdbc import JdbcConnection
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
@@ -152,8 +152,7 @@ class Loader:
     def _read_together(self, loads: Sequence[TableLoad], staged: Staging) -> list[_Part]:
         """Stage the messages of small tables with one query. Only a load of one table can tell why its read was short."""
         counts = [partial(count_rows, self.connection, each.table, [ALL_KEYS]) for each in loads]
-        before, spark = [count() for count in counts], target_session(self.context.spark)
-        tune_for_small_data(spark)
+        before, spark = [count() for count in counts], target_session(self.context.spark, QuerySize.SMALL)
         listing, read = self._stage(spark, loads, [ALL_KEYS], staged)
         for each, rows, counted, count in zip(loads, read, before, counts, strict=True):
             if rows < counted and rows < count():

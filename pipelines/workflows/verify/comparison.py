@@ -15,9 +15,13 @@ from functools import reduce
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.runtime.query_size import SMALL_ROWS, tune_for_small_data
+from commitlake.pipelines.engine.runtime.query_size import (
+    SMALL_ROWS,
+    QuerySize,
+    session_for,
+)
 from commitlake.pipelines.engine.spark_internals.jdbc import JdbcConnection
-from commitlake.pipelines.engine.spark_internals.sessions import make_active
+from commitlake.pipelines.engine.spark_internals.sessions import make_active, moved
 from commitlake.pipelines.errors import StoreError, describe_failure, with_period
 from commitlake.pipelines.formatting import listed
 from commitlake.pipelines.lake.feeds.formats.loads import LoadedTable
@@ -176,8 +180,9 @@ class Comparer:
         rows, count = sides.of_source(["key", _DIGEST, "1 AS sign"])
         first = pin()
         if count <= SMALL_ROWS and is_small(first):
-            tune_for_small_data(spark)
-        rows = rows.union(sides.of_lake(first).selectExpr("key", _DIGEST, "-1"))
+            spark = session_for(spark, QuerySize.SMALL)
+            sides = replace(sides, spark=spark)
+        rows = moved(rows, spark).union(sides.of_lake(first).selectExpr("key", _DIGEST, "-1"))
         suspects = Suspects.of(kept(unmatched_keys(rows)))
         if suspects.keys == []:
             return replace(verdict, equal=count)

@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.api.argument_names import with_argument_names
-from commitlake.pipelines.engine.runtime.query_size import tune_for_small_data
-from commitlake.pipelines.engine.spark_internals.sessions import cloned, make_active, moved
+from commitlake.pipelines.engine.runtime.query_size import assume_small_reads, operation_session
+from commitlake.pipelines.engine.spark_internals.sessions import make_active, moved
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.monitoring.execution.failures import as_store_error
 from commitlake.pipelines.monitoring.execution.history import record_run
@@ -56,11 +56,11 @@ class LibraryRun(BaseRun):
 
     @cached_property
     def spark(self) -> SparkSession:
-        session = cloned(self.caller)
+        session = operation_session(self.caller)
         for name, value in engine_overrides(configured_settings(session)).items():
             session.conf.set(name, value)
         if self.job in FREQUENT_JOBS:
-            tune_for_small_data(session)
+            assume_small_reads(session)
         return session
 
     def info(self, text: str) -> None:

@@ -74,6 +74,18 @@ def test_topics_share_a_scan(cluster, spark, store, job, tmp_path, monkeypatch):
     assert query(lake / "C") == [(1,), (2,), (3,), (4,), (6,)]
 
 
+def test_scan_serves_refreshes_that_outlast_their_round(harness):
+    log = harness()
+    log.append({"topic": "A"}, {"topic": "B"}, {"topic": "A"})
+    scan = shared_scan.SharedScan(log.store.snapshot(), {"A": 0, "B": 0}, bool)
+    with scan.in_use():
+        running = scan.messages("A")
+        scan.release()
+        assert running.count() == 2
+    with scan.in_use():
+        assert scan.messages("B").count() == 1
+
+
 @pytest.mark.slow
 def test_slow_feed_and_maintenance_continue_during_later_rounds(cluster, job, tmp_path, monkeypatch):
     lake, write_table, released, written = tmp_path / "lake", rounds.write_table, threading.Event(), []

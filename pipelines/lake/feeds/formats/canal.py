@@ -130,10 +130,11 @@ def images(parsed: DataFrame, key: Sequence[str], kept: Sequence[str], shapes: S
     pairs = "slice(arrays_zip(data, old), 1, greatest(0, size(data)))"
     rows = parsed.selectExpr(*kept, "op", "body.data", "coalesce(body.old, array()) AS old")
     rows = rows.selectExpr(*kept, "op", f"posexplode_outer({pairs}) AS (number, pair)")
-    rows = rows.selectExpr(*kept, "op", "number", "pair.*")
     # `old` has only the changed columns, and NULL there is a value.
-    moves = " OR ".join(f"map_contains_key(old, {text_literal(name)})" for name in key) or "true"
-    rows = rows.selectExpr("*", f"op = 'UPDATE' AND coalesce({moves}, false) AS moves")
+    moves = " OR ".join(f"map_contains_key(pair.old, {text_literal(name)})" for name in key) or "true"
+    rows = rows.selectExpr(
+        *kept, "op", "number", "pair.*", f"op = 'UPDATE' AND coalesce({moves}, false) AS moves"
+    )
     rows = rows.selectExpr("*", "explode(IF(moves, array(true, false), array(false))) AS is_former")
     former = "transform_values(data, (name, value) -> IF(map_contains_key(old, name), old[name], value))"
     return rows.selectExpr(

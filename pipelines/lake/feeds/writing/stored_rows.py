@@ -2,14 +2,14 @@
 
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
-from pyspark import StorageLevel
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql import types as t
 
-from commitlake.pipelines.engine.runtime.query_size import tune_for_large_data
+from commitlake.pipelines.engine.runtime.caching import cached
+from commitlake.pipelines.engine.runtime.query_size import QuerySize
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
 from commitlake.pipelines.engine.spark_internals.sessions import moved
@@ -46,12 +46,14 @@ class StoredRows:
         files: The files to remove, if it replaces all rows.
         concerned: The rows that a change may concern. They have only their keys if the merge needs no other value.
         unchanged: The other rows, if it replaces all.
+        changes: The cached changes, if finding the rows has computed them.
         outdated: With `others` and `keeps_order`, the arguments of `RowWriter.replace`.
     """
 
     files: list[AddAction]
     concerned: DataFrame | None = None
     unchanged: DataFrame | None = None
+    changes: DataFrame | None = None
     outdated: OutdatedRows = field(default_factory=OutdatedRows)
     others: Callable[[DataFrame], DataFrame] = lambda rows: rows
     keeps_order: bool = True
@@ -60,12 +62,6 @@ class StoredRows:
 def stored_state(table: Target) -> SourceTable | None:
     text = table.version.table_property(TABLE_PROPERTY) if table.version.exists else None
     return None if text is None else table_json.from_json(text, table.uri)
-
-
-def cached(cache: ExitStack, rows: DataFrame) -> DataFrame:
-    """Keep rows in Spark's cache until `cache` is closed."""
-    cache.callback(rows.persist(StorageLevel.MEMORY_AND_DISK_DESER).unpersist)
-    return rows
 
 
 def keys_of(changes: DataFrame, plan: TablePlan) -> tuple[DataFrame, Column]:
@@ -83,7 +79,7 @@ def find_stored_rows(
     order: ChangeOrder,
     cache: ExitStack,
 ) -> StoredRows:
-    """Decide how much of a table a round rewrites. If that is much, the session gets the settings for large data."""
+    """Decide how much of a table a round rewrites. If that is much, the change becomes a large one."""
     table, files = change.target, change.files()
     keeps_files = base is table and plan.replayed_to is None and _has_same_columns(table, plan.state)
     if keeps_files and changes is None:
@@ -91,19 +87,21 @@ def find_stored_rows(
     if base is None or base.version.is_empty:
         return StoredRows(files)
     if not (is_small(base) or (keeps_files and plan.state.key and marks_rows(base))):
-        tune_for_large_data(change.spark)
+        change.set_size(QuerySize.LARGE)
     if keeps_files and changes is not None and not is_small(base):
-        return _in_files(change, plan, _Search.of(cached(cache, changes), plan), order, cache)
+        changes = cached(cache, moved(changes, change.spark))
+        return replace(_in_files(change, plan, _Search.of(changes, plan), order, cache), changes=changes)
     rows = as_current(change.read(files) if base is table else base.rows, plan)
     if changes is None:
         return StoredRows(files, unchanged=rows)
     if is_small(base):
         return StoredRows(files, rows)
-    search = _Search.of(cached(cache, changes), plan)
+    changes = cached(cache, moved(changes, change.spark))
+    search = _Search.of(changes, plan)
     unchanged = search.others(rows)
     if plan.replayed_to is not None:
         unchanged = unchanged.where(f"offset < {plan.start}")
-    return StoredRows(files, search.found(rows.where(search.may_match)), unchanged)
+    return StoredRows(files, search.found(rows.where(search.may_match)), unchanged, changes)
 
 
 def _has_same_columns(table: Target, state: SourceTable) -> bool:
@@ -131,7 +129,14 @@ class _Search:
         keys, matches = keys_of(replacing, plan)
         if not plan.state.key:
             return cls(replacing, keys.count(), F.lit(True), keys, matches)
-        count, may_match = count_keys(replacing, identity(plan)[0])
+        first, *others = identity(plan)
+        count, may_match = count_keys(replacing, first)
+        if may_match is None:
+            may_match = F.lit(True)
+        elif (
+            not others
+        ):  # no key is NULL, and Spark looks up a plain number much faster than a null-safe pair
+            matches = F.expr(f"{first} = key0")
         keys = F.broadcast(keys) if count <= MAX_BROADCAST_KEYS else keys
         return cls(replacing, count, may_match, keys, matches)
 
@@ -154,7 +159,7 @@ def _in_files(
     concerned = None if _needs_values(plan, search.changes, order) else stored_keys
     reads_all = concerned is None or has_change_data(change.target.version)
     if live_bytes(outdated.files if reads_all else outdated.rewritten) > SMALL_TABLE_BYTES:
-        tune_for_large_data(change.spark)
+        change.set_size(QuerySize.LARGE)
     if concerned is None:
         concerned = search.found(as_current(change.read(outdated.files), plan).where(search.may_match))
     return StoredRows(
@@ -173,14 +178,13 @@ def _locate(
     table, files, is_marking = change.target, change.files(), marks_rows(change.target)
     if len(files) == 1 and not is_marking:
         return OutdatedRows(files), None
-    stored = change.read([*map(with_marked_rows, files)] if is_marking else files)
+    session = scan_session(change, reads_only_keys=bool(plan.state.key))
+    stored = change.read([*map(with_marked_rows, files)] if is_marking else files, session)
     located = search.found(with_locations(table, as_current(stored, plan).where(search.may_match)))
-    located = located.select(*(identity(plan) if plan.state.key else []), FILE, ROW)
-    with scan_session(change) as session:
-        located = cached(cache, moved(located, session))
-        found = row_positions(files, located) if is_marking else None
-        if found is None:
-            return OutdatedRows(files_named(files, located)), None if is_marking else located.drop(FILE, ROW)
+    located = cached(cache, located.select(*(identity(plan) if plan.state.key else []), FILE, ROW))
+    found = row_positions(files, located) if is_marking else None
+    if found is None:
+        return OutdatedRows(files_named(files, located)), None if is_marking else located.drop(FILE, ROW)
     marked = marked_among(change.spark, table.uri, found)
     if gone := [(file_name(file), row) for file, rows in marked.items() for row in rows]:
         located = located.join(

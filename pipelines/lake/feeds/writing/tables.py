@@ -7,7 +7,9 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql import types as t
 
+from commitlake.pipelines.engine.runtime.caching import cached
 from commitlake.pipelines.engine.runtime.query_size import SMALL_ROWS, has_one_partition
+from commitlake.pipelines.engine.spark_internals.sessions import moved
 from commitlake.pipelines.lake.feeds.known_formats import FORMATS
 from commitlake.pipelines.lake.feeds.model import problems, table_json
 from commitlake.pipelines.lake.feeds.model.feed_state import ROUND, Problem, Round
@@ -27,7 +29,7 @@ from commitlake.pipelines.lake.feeds.writing.merging import (
 )
 from commitlake.pipelines.lake.feeds.writing.overtaken import without_overtaken
 from commitlake.pipelines.lake.feeds.writing.stored_rows import TABLE_PROPERTY as TABLE_PROPERTY
-from commitlake.pipelines.lake.feeds.writing.stored_rows import cached, find_stored_rows, keys_of
+from commitlake.pipelines.lake.feeds.writing.stored_rows import find_stored_rows, keys_of
 from commitlake.pipelines.lake.feeds.writing.stored_rows import stored_state as stored_state
 from commitlake.pipelines.lake.feeds.writing.watermarks import stored_watermark, watermark_versions
 from commitlake.pipelines.lake.targets.columns import OFFSET, ORIGINAL_NAME, ORIGINS
@@ -109,6 +111,7 @@ def write_table(
         old = find_stored_rows(change, plan, base, changes, order, cache)
         rows = None
         if changes is not None:
+            changes = moved(changes if old.changes is None else old.changes, change.spark)
             rows = _merged(changes, old.concerned, plan, order, cache)
             outcome = _note_findings(rows, plan, ignores_unknown_rows)
             rows = rows.where("is_kept").select(*value_columns(plan))
@@ -135,7 +138,8 @@ def _merged(
         return cached(cache, unmerged(changes.coalesce(1) if load.rows <= SMALL_ROWS else changes, plan))
     if not any(each.load and each.load.rows > SMALL_ROWS for each in plan.rows):
         return cached(cache, merged(changes, stored, plan, order, is_small))
-    loaded, later = cached(cache, changes).where("is_snapshot"), changes.where("NOT is_snapshot")
+    changes = cached(cache, changes)
+    loaded, later = changes.where("is_snapshot"), changes.where("NOT is_snapshot")
     keys, matches = keys_of(later, plan)
     keys = F.broadcast(keys) if keys.count() <= MAX_BROADCAST_KEYS else keys
     touched = later.unionByName(loaded.join(keys, matches, "left_semi"))

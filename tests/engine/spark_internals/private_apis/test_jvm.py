@@ -297,15 +297,35 @@ def test_sessions_cloned(spark):
     assert spark.conf.get("spark.sql.session.timeZone") == "UTC"
 
 
-def test_sessions_compile_plans(spark):
-    """Uses spark.sql.codegen.factoryMode, a setting that Spark does not document."""
-    interpreting = sessions.cloned(spark)
-    interpreting.conf.set("spark.sql.codegen.wholeStage", "false")
-    interpreting.conf.set("spark.sql.codegen.factoryMode", "NO_CODEGEN")
-    sessions.compile_plans(interpreting)
-    assert interpreting.conf.get("spark.sql.codegen.factoryMode") == "FALLBACK"
-    plan = interpreting.range(9).selectExpr("sum(id)")._jdf.queryExecution().executedPlan().toString()
-    assert "*(1)" in plan or "AdaptiveSparkPlan" in plan
+def test_sessions_settings_of(spark):
+    """Uses the equality of Scala's maps."""
+    copy = sessions.cloned(spark)
+    before = sessions.settings_of(copy)
+    assert sessions.settings_of(copy) == before
+    copy.conf.set("spark.sql.session.timeZone", "Asia/Tokyo")
+    assert sessions.settings_of(copy) != before
+
+
+def test_sessions_is_local(spark):
+    """Uses SparkContext.isLocal in Java."""
+    assert sessions.is_local.__wrapped__(spark) is True
+
+
+def test_sessions_drop_checkpoint(spark):
+    """Uses LogicalRDD.rdd and SparkContext.unpersistRDD."""
+    persisted = spark.sparkContext._jsc.getPersistentRDDs
+    before, rows = set(persisted()), spark.range(3).localCheckpoint()
+    assert set(persisted()) - before
+    sessions.drop_checkpoint(rows)
+    assert set(persisted()) <= before
+
+
+def test_jvm_cache_class_lookups(spark):
+    """Uses py4j's JVMView and JavaClass."""
+    jvm.cache_class_lookups(spark)
+    assert spark._jvm.Math.abs is spark._jvm.Math.abs
+    assert spark._jvm.Math.abs(-2) == 2
+    assert spark._jvm.NotYetLoaded is not spark._jvm.NotYetLoaded
 
 
 def test_sessions_make_active(spark):
