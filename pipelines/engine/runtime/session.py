@@ -9,6 +9,7 @@ from pyspark.errors import PySparkRuntimeError
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.runtime.class_archive import class_archive
+from commitlake.pipelines.engine.runtime.fixed_costs import lower_fixed_costs
 from commitlake.pipelines.engine.runtime.launcher import launcher_settings, launcher_variables
 from commitlake.pipelines.engine.runtime.profiles import (
     LOCAL_PROFILE,
@@ -98,6 +99,7 @@ def start_session(app_name: str, settings: Mapping[str, str]) -> SparkSession:
     for name in (_S3_AUTO_CONFIGURE, AUTO_LOAD_FORMATS):
         if spark.conf.get(name, None) is None:
             spark.conf.set(name, "true")
+    lower_fixed_costs(spark)
     return spark
 
 

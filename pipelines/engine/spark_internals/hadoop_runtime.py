@@ -19,7 +19,7 @@ class HadoopRuntime:
     def __init__(self, spark: SparkSession) -> None:
         self._java = jvm(spark)
         self._context = java_session(spark).sparkContext()
-        self._conf = self._context.hadoopConfiguration()
+        self.configuration = self._context.hadoopConfiguration()
         # Sessions derive their Hadoop configuration from the context's on every use.
         self._session_conf = java_session(spark).sessionState().newHadoopConf()
 
@@ -29,11 +29,15 @@ class HadoopRuntime:
 
     def has_class(self, name: str) -> bool:
         """Look for a class without loading it, because Hadoop caches failed loads."""
-        return self._conf.getResource(f"{name.replace('.', '/')}.class") is not None
+        return self.has_resource(f"{name.replace('.', '/')}.class")
+
+    def has_resource(self, name: str) -> bool:
+        """Return whether the driver's class path has a file."""
+        return self.configuration.getResource(name) is not None
 
     def add_jars(self, jars: Sequence[Path]) -> None:
         """Add local jars to the driver and ship them to the executors."""
-        loader = self._conf.getClassLoader()
+        loader = self.configuration.getClassLoader()
         if not is_java(loader, "org.apache.spark.util.MutableURLClassLoader"):
             raise StoreError(
                 "This Spark application cannot load jars while it runs. Start it with `--jars "
@@ -45,16 +49,23 @@ class HadoopRuntime:
             if not self._context.isLocal():
                 self._context.addJar(jar.as_uri())
 
+    def use_local_file_system(self, class_name: str) -> None:
+        """Serve file: paths with another class from now on."""
+        cached = self._java.org.apache.hadoop.fs.FileSystem.getLocal
+        cached(self.configuration).close()  # removes it from Hadoop's cache
+        self.configuration.set("fs.file.impl", class_name)
+        cached(self.configuration)
+
     def setting(self, name: str) -> str | None:
         """Return a Hadoop setting as the session sees it, or None if it is empty."""
         return self._session_conf.get(name) or None
 
     def source(self, name: str) -> str | None:
-        """Return where a setting's value comes from, such as core-default.xml, or None if it is not set."""
+        """Return where a setting's value comes from, such as core-default.xml, or None if that is unknown."""
         sources = self._session_conf.getPropertySources(name)
         return str(sources[0]) if sources else None
 
     def configure(self, settings: Mapping[str, str], source: str | None = None) -> None:
         """Set Hadoop settings for the whole application, optionally recording where they come from."""
         for name, value in settings.items():
-            self._conf.set(name, value, source)
+            self.configuration.set(name, value, source)
