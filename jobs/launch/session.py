@@ -10,6 +10,7 @@ from commitlake.jobs.launch.archive_building import build_if_missing
 from commitlake.pipelines.brokers.broker_files.data_source import FILTER_PUSHDOWN, register_data_source
 from commitlake.pipelines.engine.runtime.class_archive import class_archive
 from commitlake.pipelines.engine.runtime.delta_session import expect_delta
+from commitlake.pipelines.engine.runtime.hadoop_tuning import tune_hadoop
 from commitlake.pipelines.engine.runtime.profiles import (
     JAVA_OPTIONS,
     active_profile,
@@ -60,9 +61,12 @@ def session(
     """
     settings = merge_settings(_startup_settings(is_small, is_short, has_many_queries), more)
     archive = class_archive(settings) if starts_jvm() else None
-    is_submitted = not is_running() and not starts_jvm()
+    is_new = not is_running()
+    is_submitted = is_new and not starts_jvm()
     spark = start_session(app_name, settings)
     expect_delta(spark)
+    if is_new:
+        tune_hadoop(spark)
     if is_submitted:
         forward_sigterm(spark)
     if archive is not None:

@@ -9,7 +9,6 @@ from pyspark.errors import PySparkRuntimeError
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.runtime.class_archive import class_archive
-from commitlake.pipelines.engine.runtime.fixed_costs import lower_fixed_costs
 from commitlake.pipelines.engine.runtime.launcher import launcher_settings, launcher_variables
 from commitlake.pipelines.engine.runtime.profiles import (
     LOCAL_PROFILE,
@@ -19,7 +18,7 @@ from commitlake.pipelines.engine.runtime.profiles import (
     read_settings,
 )
 from commitlake.pipelines.engine.runtime.task_slots import settings_for_listeners
-from commitlake.pipelines.engine.spark_internals.jvm import is_running
+from commitlake.pipelines.engine.spark_internals.jvm import cache_class_lookups, is_running
 from commitlake.pipelines.errors import StoreError
 
 # Allows the first S3 URI to add jars and a log store to an application that commitlake started.
@@ -31,6 +30,7 @@ _COMMAND_ONLY_SETTINGS = (
     "spark.python.daemon.module",
     "spark.delta.logStore.file.impl",
     "spark.hadoop.spark.sql.streaming.checkpointFileManagerClass",
+    "spark.sql.ui.explainMode",
     WAREHOUSE,
 )
 
@@ -99,7 +99,7 @@ def start_session(app_name: str, settings: Mapping[str, str]) -> SparkSession:
     for name in (_S3_AUTO_CONFIGURE, AUTO_LOAD_FORMATS):
         if spark.conf.get(name, None) is None:
             spark.conf.set(name, "true")
-    lower_fixed_costs(spark)
+    cache_class_lookups(spark)
     return spark
 
 

@@ -1,10 +1,10 @@
-"""An application that commitlake starts gets a tuned Hadoop, which behaves as before."""
+"""A command's application gets a tuned Hadoop, which behaves as before."""
 
 import stat
 
 import pytest
 
-from commitlake.pipelines.engine.runtime.fixed_costs import LOCAL_FILE_SYSTEM
+from commitlake.pipelines.engine.runtime.hadoop_tuning import LOCAL_FILE_SYSTEM
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
 from commitlake.pipelines.engine.spark_internals.jvm import jvm

@@ -1,4 +1,4 @@
-"""Lower the fixed cost of each query in an application that commitlake has started."""
+"""Lower the fixed cost of each scan and write in a command's own application."""
 
 from contextlib import suppress
 
@@ -7,24 +7,23 @@ from pyspark.sql import SparkSession
 from commitlake.pipelines.engine.runtime.log_listing import load_log_stores
 from commitlake.pipelines.engine.spark_internals.delta_log_stores import LOG_STORE_PACKAGE
 from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
-from commitlake.pipelines.engine.spark_internals.jvm import cache_class_lookups, jvm
+from commitlake.pipelines.engine.spark_internals.jvm import Py4JJavaError, jvm
 from commitlake.pipelines.engine.spark_internals.sessions import is_local
 from commitlake.pipelines.errors import StoreError
 
-# With `false`, py4j and Hadoop stay as Spark has set them up.
-TUNE_RUNTIME = "spark.commitlake.tuneRuntime"
+# With `false`, Hadoop stays as Spark has set it up.
+TUNE_HADOOP = "spark.commitlake.tuneHadoop"
 LOCAL_FILE_SYSTEM = f"{LOG_STORE_PACKAGE}.ForklessLocalFileSystem"
 _DEFAULTS = f"{LOG_STORE_PACKAGE}.HadoopDefaults"
 _SITE_FILES = ("core-site.xml", "hdfs-site.xml")
 
 
-def lower_fixed_costs(spark: SparkSession) -> None:
-    """Tune py4j and Hadoop in a new application, before other threads use it. No result depends on this."""
-    if str(spark.conf.get(TUNE_RUNTIME, "true")).lower() == "false":
+def tune_hadoop(spark: SparkSession) -> None:
+    """Tune Hadoop in a new application, before other threads use it. Without the jar, it stays as it is."""
+    if str(spark.conf.get(TUNE_HADOOP, "true")).lower() == "false":
         return
-    cache_class_lookups(spark)
     hadoop = HadoopRuntime(spark)
-    with suppress(StoreError, OSError):  # opening a store warns if the jar is unavailable
+    with suppress(StoreError, OSError, Py4JJavaError):  # opening a store warns if the jar is unavailable
         load_log_stores(hadoop)
     if not hadoop.has_class(_DEFAULTS):
         return
