@@ -118,11 +118,11 @@ def assume_small_reads(spark: SparkSession) -> None:
             _make_small(spark)
 
 
-def note_large_read(spark: SparkSession) -> None:
-    """End `assume_small_reads`, also for the DataFrames that have not run yet. Other sessions are unaffected."""
+def note_large_read(spark: SparkSession, more: Mapping[str, str] | None = None) -> None:
+    """End `assume_small_reads` and apply `more`, also for the scans that are already open. Ignores shared sessions."""
     with _lock:
         if spark not in _fixed:
-            _apply(spark, _replaced.pop(spark, {}))
+            _apply(spark, {**_replaced.pop(spark, {}), **(more or {})})
 
 
 def _make_small(spark: SparkSession) -> None:

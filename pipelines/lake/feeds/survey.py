@@ -123,14 +123,14 @@ def surveyed_range(
     if LOADS_TOPIC in definition.topics:
         is_listed += f" AND NOT ({IS_LOADED_ROW})"
     messages, changes = read_messages(snapshot, is_listed, min(starts), end), definition.changes
-    with _cached(feed_session(spark, size_of_range(min(starts), end)), changes, messages) as parsed:
+    session = feed_session(spark, size_of_range(min(starts), end))
+    with _cached(session, changes, messages) as parsed:
         groups = summarize(parsed, starts)
         resent = sorted({each["topic"] for each in groups if each["may_be_copy"]})
         if not resent:
             yield _survey(snapshot, parsed, definition, groups, starts, end)
             return
-    originals = without_copies(snapshot, messages, resent)  # searches the log outside the range
-    with _cached(spark, changes, originals) as parsed:
+    with _cached(session, changes, without_copies(snapshot, messages, resent)) as parsed:
         yield _survey(snapshot, parsed, definition, summarize(parsed, starts), starts, end)
 
 

@@ -20,7 +20,7 @@ from commitlake.pipelines.storage.dispatch.entries import (
     message_index_entries,
 )
 from commitlake.pipelines.storage.dispatch.layout import (
-    compiled_for,
+    compile_for,
     in_format_for,
     in_hash_order,
     in_order_of,
@@ -200,7 +200,7 @@ def derived_rows(
 ) -> list[tuple[Table, Rows, int]]:
     """Compute the rows that `log` adds to each derived table, as (table, sorted rows, number of source log rows)."""
     new = survey(snapshot, log)
-    log = compiled_for(new.entries, log)
+    compile_for(new.entries, log)
     counts = {CONSUME_QUEUE.name: new.entries, MESSAGE_INDEX.name: new.indexed, PARKED.name: new.parked}
     return [
         (table, _sorted(table, _entries(snapshot, table, log), count) if count else [], count)

@@ -11,7 +11,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql import types as t
 
-from commitlake.pipelines.engine.runtime.query_size import COMPILED, QuerySize, sized
+from commitlake.pipelines.engine.runtime.query_size import COMPILED, QuerySize, note_large_read, sized
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.engine.spark_internals.partitioning import repartition_by_id
 from commitlake.schemas import CLAIMS, CONSUME_QUEUE, MESSAGE_INDEX, PARKED, Table
@@ -134,9 +134,10 @@ def queue_spans(entries: DataFrame) -> list[QueueSpan]:
     return [QueueSpan(row.topic, row.queue_id, row.least, row.greatest + 1) for row in ranges.collect()]
 
 
-def compiled_for(count: int, rows: DataFrame) -> DataFrame:
-    """Run a query with code generation if `count` exceeds LARGE_WRITE_ROWS."""
-    return sized(rows, QuerySize.LARGE, COMPILED) if count > LARGE_WRITE_ROWS else rows
+def compile_for(count: int, rows: DataFrame) -> None:
+    """Enable code generation in the DataFrame's session if `count` exceeds LARGE_WRITE_ROWS."""
+    if count > LARGE_WRITE_ROWS:
+        note_large_read(rows.sparkSession, COMPILED)
 
 
 def in_format_for(count: int, rows: DataFrame) -> DataFrame:
@@ -146,7 +147,8 @@ def in_format_for(count: int, rows: DataFrame) -> DataFrame:
 
 def arranged(table: Table, rows: DataFrame, count: int) -> DataFrame:
     """Sort and partition `count` rows of a derived table by its lookup columns, so that readers can skip files."""
-    return in_format_for(count, _ARRANGED[table.name](compiled_for(count, rows), count))
+    compile_for(count, rows)
+    return in_format_for(count, _ARRANGED[table.name](rows, count))
 
 
 _ARRANGED: dict[str, Callable[[DataFrame, int], DataFrame]] = {

@@ -6,6 +6,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from commitlake.pipelines.engine.runtime.query_size import note_large_read
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.lake.targets.result import closing_error
@@ -52,6 +53,7 @@ class QueueService(RepeatingJob[CycleResult]):
                 "--every reads its inputs repeatedly, so they cannot be stdin or pipes.",
                 code="INVALID_OPTION",
             )
+        note_large_read(context.spark)  # this session maintains the store, and each other step has its own
         self._context, self._own = context, StepContext(context, context.run_id)
         self._maintains, self._has_groups = maintain, file is not None
         # By name, the derived tables that await a merge. It can take minutes, so the cycle does not wait for it.

@@ -242,3 +242,15 @@ def test_maintenance_runs_once_when_it_is_due(harness, monkeypatch):
     ]
     assert [each.get("maintain", {}).get("files_compacted") for each in results] == [7, None, 7]
     assert len(runs) == 2
+
+
+def test_library_maintains_with_the_settings_for_large_data(queue, monkeypatch):
+    name, used = "spark.sql.shuffle.partitions", []
+    monkeypatch.setattr(upkeep, "is_maintenance_due", lambda *_: True)
+    monkeypatch.setattr(
+        upkeep,
+        "maintain_as_scheduled",
+        lambda run: used.append(run.spark.conf.get(name)) or MaintainResult(0, 0, 0, 0),
+    )
+    queue.run_cycle(maintain=True)
+    assert used == [queue.spark.conf.get(name)] != ["1"]
