@@ -22,6 +22,7 @@ from pyspark.sql import SparkSession
 sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.canal_messages import canal_change
 from benchmarks.figures import keep
+from benchmarks.peer.usage import own_cpu_seconds
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.session import session
 from commitlake.pipelines.workflows.sync.operation import SyncJob
@@ -73,14 +74,21 @@ def measure(work: Path, stack: ExitStack, count: int, rounds: int, warm_ups: int
         return time.perf_counter() - began
 
     print(f"creating {2 * count} tables: {timed_round(0, count, count):.1f} s", flush=True)
-    seconds, appends = [], []
+    seconds, cpu, appends = [], [], []
     for number in range(1, 1 + warm_ups + rounds):
+        before = own_cpu_seconds()
         seconds.append(timed_round(number, count, count))
+        cpu.append(own_cpu_seconds() - before)
         appends.append(statistics.median(timed_append() for _ in range(APPENDS_PER_ROUND)))
-        print(f"  round {number}: {seconds[-1]:.1f} s; a plain append: {appends[-1]:.3f} s", flush=True)
+        print(
+            f"  round {number}: {seconds[-1]:.1f} s, {cpu[-1]:.1f} CPU s; a plain append: {appends[-1]:.3f} s",
+            flush=True,
+        )
     median, append = statistics.median(seconds[warm_ups:]), statistics.median(appends[warm_ups:])
     print(f"a round: {median:.1f} s, per table {median / (2 * count) / append:.2f} × a plain append")
     keep(f"sync: a round of {2 * count} tables", median, "s", as_many_plain_appends=2 * count * append)
+    print(f"its CPU time: {(cpu_median := statistics.median(cpu[warm_ups:])):.1f} s")
+    keep(f"sync: CPU time of a round of {2 * count} tables", cpu_median, "s")
     for name, topics, feed_tables in (("topics", count, 0), ("feed tables", 0, count)):
         first = next_job_id(spark)
         taken = timed_round(1 + warm_ups + rounds, topics, feed_tables)

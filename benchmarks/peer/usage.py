@@ -16,6 +16,16 @@ import psutil
 Figures = dict[tuple[str, str], float]
 
 
+def own_cpu_seconds() -> float:
+    """Return the processor time of this process and its descendants, including those that have ended."""
+    total, this = 0.0, psutil.Process()
+    for each in (this, *this.children(recursive=True)):
+        with suppress(psutil.Error):
+            used = each.cpu_times()
+            total += used.user + used.system + used.children_user + used.children_system
+    return total
+
+
 class _Sample(NamedTuple):
     parent: int
     own_seconds: float
