@@ -198,11 +198,20 @@ def _converted(text: str, shown: ShapeField, column: SourceColumn, zone: str) ->
             if not (shown.is_sized or kind.scale):
                 return DecodedValue(sql, kind.sql, doubts={problems.NO_SIZE: f"{text} = ''"})
         case "decimal" if kind.sql != "string":  # a cast would round
-            is_rounded = f"instr({text}, '.') BETWEEN 1 AND length(rtrim('0', {text})) - {kind.scale + 1}"
-            sql = f"IF({is_rounded}, NULL, try_cast({text} AS {kind.sql}))"
+            sql = f"IF({_has_more_places(text, kind.scale)}, NULL, try_cast({text} AS {kind.sql}))"
         case _:
             sql = text if kind.sql == "string" else f"try_cast({text} AS {kind.sql})"
     return DecodedValue(sql, kind.sql)
+
+
+def _has_more_places(text: str, scale: int) -> str:
+    """Return SQL that tests whether a number needs more decimal places. Other producers than Canal may write exponents."""
+    plain = f"instr({text}, '.') BETWEEN 1 AND length(rtrim('0', {text})) - {scale + 1}"
+    digits, whole, exponent = (
+        f"regexp_extract({text}, '{pattern}')" for pattern in ("^([^eE]*[1-9])", "^([^.eE]*)", "[eE](.*)")
+    )
+    places = f"nullif(length(replace({digits}, '.')), 0) - length({whole}) - try_cast({exponent} AS double)"
+    return f"IF({text} RLIKE '[eE]', {places} > {scale}, {plain})"
 
 
 def _instant(wall: str, is_utc: str, zone: str, is_zero: str) -> DecodedValue:

@@ -196,7 +196,7 @@ CAUSES = {
     ),
     VALUE: Cause(
         _VALUE,
-        "The value of {subject} at store offset {offset} does not fit its type, as infinity does not, and became NULL",
+        "The value of {subject} at store offset {offset} does not fit its type and became NULL, as may later ones",
         "Correct it at the source, then {reload}",
     ),
     NULL_OR_DEFAULT: Cause(
