@@ -15,6 +15,7 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, FLOORS
 from tests.conftest import JobRun, write_jsonl
 from tests.model.log import Message, read_properties, record_size, slots_taken
+from tests.stored import log_records
 
 Commitlake = Callable[..., JobRun]
 
@@ -122,7 +123,7 @@ class StoreHarness:
         )
 
     def rows(self) -> list[Any]:
-        return self.store.commitlog.orderBy("physical_offset").collect()
+        return log_records(self.store)
 
     def by_key(self, key: str) -> list[Any]:
         return [row for row in self.rows() if read_properties(row.properties).get("UNIQ_KEY") == key]

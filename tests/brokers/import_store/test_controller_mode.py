@@ -17,6 +17,7 @@ from tests.brokers.import_store.test_import_store import (
     write_broker,
 )
 from tests.brokers.import_store.test_mirror import write_config
+from tests.stored import table_rows
 
 LOG = small_log(10)
 STARTS = [record.physical_offset for record in LOG]
@@ -85,7 +86,7 @@ def test_mirror_survives_a_failover(new_store, tmp_path):
     assert succeed(*follow).result["messages"] == 5
     assert succeed("promote", store).result["messages"] == 2
     assert bodies(store) == [*range(5), *range(105, 110)]
-    assert [row.next_offset for row in store.consumer_offsets.collect()] == [5, 5]
+    assert [row.next_offset for row in table_rows(store, "consumer_offsets")] == [5, 5]
     succeed("validate", store, "--suite", "log", "--suite", "queues", "--suite", "caches")
 
 

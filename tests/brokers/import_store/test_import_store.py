@@ -23,6 +23,7 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, QUEUE_BOUNDS
 from tests.conftest import JobRun
 from tests.model.records import Record, place, write_commitlog, write_queue
+from tests.stored import log_records, table_rows
 
 SEGMENT_BYTES = 1_024
 STORED = 1_700_000_000_000
@@ -62,7 +63,7 @@ def broker(tmp_path: Path) -> Path:
 
 
 def bodies(store: StoreTables) -> list[int]:
-    return [int(row.body) for row in store.commitlog.orderBy("physical_offset").collect()]
+    return [int(row.body) for row in log_records(store)]
 
 
 @pytest.mark.slow
@@ -75,7 +76,7 @@ def test_import_follows_a_growing_log(commitlake: Commitlake, store: StoreTables
         second.stderr
     )
     assert bodies(store) == list(range(19))
-    rows = store.commitlog.orderBy("physical_offset").collect()
+    rows = log_records(store)
     assert [row.physical_offset for row in rows] == [record.physical_offset for record in small_log(19)]
     assert [row.append_seq for row in rows] == [0] * 10 + [1] * 9
     log_offsets = read_log_offsets(store.snapshot())
@@ -100,9 +101,7 @@ def test_import_resumes_between_appends(store: StoreTables, broker: Path):
     recreate_tables(StoreTables(store.spark, store.uri), [QUEUE_BOUNDS])
     run(appends=3)
     assert bodies(store) == list(range(10))
-    assert [row.append_seq for row in store.commitlog.orderBy("physical_offset").collect()] == [0] * 4 + [
-        1
-    ] * 4 + [2] * 2
+    assert [row.append_seq for row in log_records(store)] == [0] * 4 + [1] * 4 + [2] * 2
     log_offsets = read_log_offsets(store.snapshot())
     assert (log_offsets.min_offset, log_offsets.next_of("orders", 0), log_offsets.next_of("orders", 1)) == (
         0,
@@ -286,7 +285,7 @@ def test_group_offsets_only_advance(commitlake: Commitlake, store: StoreTables, 
         )
         run = commitlake("import_store", "--store", store.uri, "--from", broker)
         assert run.exit_status == 0, run.stderr
-        return {(row.group, row.queue_id): row.next_offset for row in store.consumer_offsets.collect()}
+        return {(row.group, row.queue_id): row.next_offset for row in table_rows(store, "consumer_offsets")}
 
     assert offsets(2, 3) == {("G", 0): 2, ("G", 1): 3}
     ours = store.spark.createDataFrame([("mine", "orders", 0, "", 1, 0, 1)], CONSUMER_OFFSETS.columns)
@@ -302,7 +301,7 @@ def test_broker_without_a_log_imports_its_config(commitlake: Commitlake, store: 
     (broker / "config" / "topics.json").write_text(json.dumps({"topicConfigTable": {"T": topic}}))
     run = commitlake("import_store", "--store", store.uri, "--from", broker)
     assert (run.exit_status, run.result["messages"], run.result["truncated_at"]) == (0, 0, None), run.stderr
-    assert "T" in {row.topic for row in store.topics.collect()}
+    assert "T" in {row.topic for row in table_rows(store, "topics")}
 
 
 @pytest.mark.parametrize(
@@ -419,8 +418,8 @@ def test_live_broker_state_never_runs_ahead_of_imported_rows(
     monkeypatch.setattr(what, "read", read_and_go_on)
     run = commitlake("import_store", "--store", store.uri, "--from", living.root)
     assert run.exit_status == 0, run.stderr
-    imported = store.commitlog.count()
-    (offset,) = store.consumer_offsets.collect()
+    imported = len(table_rows(store, "commitlog"))
+    (offset,) = table_rows(store, "consumer_offsets")
     log_offsets = read_log_offsets(store.snapshot())
     assert offset.next_offset <= log_offsets.next_of("orders", 0)
     # Whatever of the broker was seen, the message is in its topic once.

@@ -17,6 +17,7 @@ from tests.brokers.import_store.test_import_store import (
     write_broker,
 )
 from tests.model.records import Record, place, write_commitlog, write_queue
+from tests.stored import table_rows
 
 
 @pytest.fixture
@@ -131,7 +132,7 @@ def test_offsets_past_a_truncation_are_moved_back(commitlake: Commitlake, store:
     (broker / "config" / "consumerOffset.json").write_text('{"offsetTable":{"orders@G":{0:5,1:5,9:3}}}')
     run = commitlake("import_store", "--store", store.uri, "--from", broker, "--quiet")
     assert run.exit_status == 0, run.stderr
-    offsets = {row.queue_id: row.next_offset for row in store.consumer_offsets.collect()}
+    offsets = {row.queue_id: row.next_offset for row in table_rows(store, "consumer_offsets")}
     # Nothing is known of queue 9: its rows may have expired.
     assert offsets == {0: 5, 1: 4, 9: 3}
     assert "group G has offset 5 in queue orders:1, which ends at 4" in run.stderr
@@ -193,10 +194,10 @@ def test_invalid_names_are_reported_and_create_no_metadata(
         'warning: group "G h" has the character " "',
         'warning: topic "T.dots" has the character "."',
     ]
-    assert {row.topic for row in store.topics.collect()} & {bad, "T", "T.dots"} == {"T"}
-    assert {row.group for row in store.subscription_groups.collect()} & {"G h", "G"} == {"G"}
-    assert [(row.group, row.topic) for row in store.consumer_offsets.collect()] == [("G", "T")]
-    assert [(row.group, row.expression) for row in store.subscriptions.collect()] == [("G", "a > 1")]
+    assert {row.topic for row in table_rows(store, "topics")} & {bad, "T", "T.dots"} == {"T"}
+    assert {row.group for row in table_rows(store, "subscription_groups")} & {"G h", "G"} == {"G"}
+    assert [(row.group, row.topic) for row in table_rows(store, "consumer_offsets")] == [("G", "T")]
+    assert [(row.group, row.expression) for row in table_rows(store, "subscriptions")] == [("G", "a > 1")]
     # What was written under the name can be read.
     assert commitlake("dispatch", "--store", store.uri).exit_status == 0
     asked = ("--topic", bad, "--queue-id", 0, "--offset", 0, "--output", "json")
@@ -211,7 +212,7 @@ def test_invalid_names_are_reported_and_create_no_metadata(
             True,
         )
     assert commitlake("redrive", "--store", store.uri, *where, "--to-topic", "T").exit_status == 0
-    assert {row.topic for row in store.topics.collect()} & {bad, "T", "T.dots"} == {"T"}
+    assert {row.topic for row in table_rows(store, "topics")} & {bad, "T", "T.dots"} == {"T"}
 
 
 @pytest.mark.slow
@@ -243,4 +244,4 @@ def test_topic_without_write_queues_is_reported(commitlake: Commitlake, store: S
     for target in ((), ("--to-topic", "new")):
         moved = commitlake("redrive", "--store", store.uri, "--where", "topic = 'T'", *target)
         assert (moved.exit_status, "has no write queues" in moved.stderr) == (2, True), moved.stderr
-    assert "new" not in {row.topic for row in store.topics.collect()}
+    assert "new" not in {row.topic for row in table_rows(store, "topics")}

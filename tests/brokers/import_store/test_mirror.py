@@ -38,6 +38,7 @@ from tests.brokers.import_store.test_import_store import (
 )
 from tests.conftest import write_jsonl
 from tests.model.records import place, write_commitlog, write_queue
+from tests.stored import table_rows
 
 Planner = Callable[[Snapshot], Plan]
 
@@ -62,14 +63,14 @@ def test_mirror_rejects_appends_until_promoted(
     follow = ("--from", broker.root, "--follow")
     put = ("--input", write_jsonl(tmp_path / "rows.jsonl", [{"topic": "orders", "body": "local"}]))
     first = succeed("import_store", store, *follow, "--every", 1, "--for", 0).result
-    assert (first["messages"], first["lag_bytes"], store.consume_queue.count()) == (2, 0, 2)
+    assert (first["messages"], first["lag_bytes"], len(table_rows(store, "consume_queue"))) == (2, 0, 2)
     for job in ("deliver", "run_cycle"):
         succeed(job, store, "--now", STORED + 60_000)
     assert commitlake("put_messages", "--store", store.uri, *put).result["error_code"] == "STORE_IS_MIRROR"
-    assert store.commitlog.count() == 2
+    assert len(table_rows(store, "commitlog")) == 2
     broker.go_on()
     succeed("promote", store)
-    assert store.consume_queue.count() == 3
+    assert len(table_rows(store, "consume_queue")) == 3
     assert commitlake("import_store", "--store", store.uri, *follow).result["error_code"] == "MIRROR_PROMOTED"
     assert succeed("deliver", store, "--now", STORED + 60_000).result["delivered"] == 0
     caplog.clear()
@@ -132,7 +133,7 @@ def test_topic_recreated_between_imports_survives_interruption(
         assert commitlake("import_store", "--store", store.uri, *follow).exit_status == 1
     assert succeed("import_store", store, *follow).result["messages"] == 2
     assert read_log_offsets(store.snapshot()).next_queue_offsets == {("orders", 0): 2}
-    assert sorted(row.physical_offset for row in store.consume_queue.collect()) == [2048, 2265]
+    assert sorted(row.physical_offset for row in table_rows(store, "consume_queue")) == [2048, 2265]
     assert {row.queue_id: row.lag for row in store.consumer_progress.where("topic = 'orders'").collect()} == {
         0: 1,
         1: 0,
@@ -196,7 +197,7 @@ def test_many_groups_take_one_commit(store: StoreTables, tmp_path: Path) -> None
     before = store.snapshot().version(CONSUMER_OFFSETS)
     succeed("import_store", store, "--from", broker)
     assert store.snapshot().version(CONSUMER_OFFSETS) == before + 1
-    assert {row.group: row.next_offset for row in store.consumer_offsets.collect()} == {
+    assert {row.group: row.next_offset for row in table_rows(store, "consumer_offsets")} == {
         f"g{number}": number % 5 for number in range(105)
     }
 
@@ -281,7 +282,7 @@ def test_import_and_consumer_keep_each_others_offsets(store: StoreTables, winner
         lambda snapshot: plan_commit(snapshot, "g", "", [OffsetAdvance(("T", 0), 5)], STORED),
     ]
     race(store, loser=planners[1 - winner], winner=planners[winner])
-    assert sorted((row.queue_id, row.next_offset) for row in store.consumer_offsets.collect()) == [
+    assert sorted((row.queue_id, row.next_offset) for row in table_rows(store, "consumer_offsets")) == [
         (0, 5),
         (1, 7),
     ]

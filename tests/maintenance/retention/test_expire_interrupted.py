@@ -39,6 +39,7 @@ from tests.maintenance.retention.test_expire import (
 )
 from tests.scenarios.aborts import abort_at
 from tests.scenarios.processes import Moment
+from tests.stored import table_rows
 
 
 @pytest.mark.slow
@@ -180,7 +181,7 @@ def test_interrupted_expiry_is_finished_at_any_hour(harness: Callable[..., Store
     one.job("dispatch", FOUR + 1, "--rebuild")
     finished = maintain(one, FOUR + HOUR)
     assert finished["segments_expired"] == (start // SEGMENT if step == "commit_log_deletion" else 0)
-    assert one.store.commitlog.count() == left + 1
+    assert len(table_rows(one.store, "commitlog")) == left + 1
     for table in DERIVED:
         assert one.store.read(table).where(F.col("segment") < start).isEmpty(), table.name
     assert_valid(one, FOUR + HOUR)

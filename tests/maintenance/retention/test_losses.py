@@ -6,6 +6,7 @@ import pytest
 
 from tests.harness import START_MS, StoreHarness
 from tests.maintenance.retention.test_expire import FOUR, HOUR, SETTINGS, maintain
+from tests.stored import table_rows
 
 
 @pytest.mark.slow
@@ -24,7 +25,7 @@ def test_dry_run_and_run_report_the_same_losses(harness: Callable[..., StoreHarn
     store.deliver(START_MS + HOUR)
     store.put(FOUR, {"topic": "T", "queue_id": 0, "body": "x" * 800})  # starts a new segment
     store.job("dispatch", FOUR)
-    assert store.store.failures.count() == 3
+    assert len(table_rows(store.store, "failures")) == 3
 
     before = len(store.rows())
     dry_run, real_run = (
@@ -38,7 +39,7 @@ def test_dry_run_and_run_report_the_same_losses(harness: Callable[..., StoreHarn
             "slow": {"unread": 3, "retries": 0, "dead_letters": 0},
         }
         assert "2 dead letters of group failing" in run.stderr
-    assert store.store.failures.count() == 0
+    assert len(table_rows(store.store, "failures")) == 0
     assert "group_losses" not in maintain(store, FOUR, "--dry-run")
 
 

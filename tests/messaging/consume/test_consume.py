@@ -13,6 +13,7 @@ from commitlake.pipelines.messaging.consume.delivery import ListenerDelivery
 from commitlake.schemas import CONSUMER_OFFSETS
 from tests.harness import SCHEDULE, START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
+from tests.stored import table_rows
 
 
 @pytest.fixture
@@ -46,7 +47,9 @@ def offset_of(row: Row) -> dict[str, int]:
 
 def offsets(store: StoreHarness, group: str = "g") -> dict[tuple[str, int], int]:
     """Return the group's offsets in the queues of T."""
-    rows = store.store.consumer_offsets.where(f"`group` = '{group}' AND topic = 'T'").collect()
+    rows = (
+        row for row in table_rows(store.store, "consumer_offsets") if (row.group, row.topic) == (group, "T")
+    )
     return {(row.topic, row.queue_id): row.next_offset for row in rows}
 
 

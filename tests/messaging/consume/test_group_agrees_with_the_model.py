@@ -20,6 +20,7 @@ from commitlake.pipelines.messaging.retry.send_back import plan_send_back
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
 from tests.model.group import LADDER_MS, RETRY, GroupModel, fails
+from tests.stored import table_rows
 
 TOPICS = ("T", "U")
 QUEUES = [(topic, number) for topic in TOPICS for number in range(4)]
@@ -201,7 +202,8 @@ class History:
 
     def expect_agreement(self) -> None:
         offsets = {
-            (row.topic, row.queue_id): row.next_offset for row in self.store.store.consumer_offsets.collect()
+            (row.topic, row.queue_id): row.next_offset
+            for row in table_rows(self.store.store, "consumer_offsets")
         }
         known = {queue: offset for queue, offset in self.model.offsets.items() if queue in offsets}
         assert {queue: offsets[queue] for queue in known} == known

@@ -19,6 +19,7 @@ from commitlake.schemas import CONSUMER_OFFSETS, FLOORS, Table
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
 from tests.messaging.consume.test_consume import consume, fill, offsets
+from tests.stored import table_rows
 
 YEAR_MS = 365 * 86_400_000
 
@@ -186,10 +187,10 @@ def test_import_and_consumer_replan_after_an_offset_conflict(
         return plan_advance_offsets(at, {("g", "T", 0): 4, ("g", *other): 3}, START_MS)
 
     assert beside(importer, consumer) == 1
-    found = {(row.topic, row.queue_id): row.next_offset for row in store.consumer_offsets.collect()}
+    found = {(row.topic, row.queue_id): row.next_offset for row in table_rows(store, "consumer_offsets")}
     assert found == {("T", 0): 4, other: 7}
     assert beside(lambda at: plan_commit(at, "g", "", [OffsetAdvance(other, 9)], START_MS), lambda at: plan_advance_offsets(
         at, {("g", "T", 0): 5}, START_MS
     )) == 1  # fmt: skip
-    found = {(row.topic, row.queue_id): row.next_offset for row in store.consumer_offsets.collect()}
+    found = {(row.topic, row.queue_id): row.next_offset for row in table_rows(store, "consumer_offsets")}
     assert found == {("T", 0): 5, other: 9}

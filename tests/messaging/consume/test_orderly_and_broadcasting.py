@@ -9,6 +9,7 @@ from commitlake.pipelines.reading.query.consumers import consumer_status
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
 from tests.messaging.consume.test_consume import consume, fill, offsets
+from tests.stored import table_rows
 
 
 @pytest.fixture
@@ -111,7 +112,7 @@ def test_broadcasting_clients_read_everything_and_never_retry(
     consume(store, START_MS, *broadcasting, *own)
     assert (tmp_path / "offsets.json").read_text().startswith('{"offsetTable":{{')
     assert len(store.rows()) == 2
-    clients = {row.client_id for row in store.store.consumer_offsets.collect()}
+    clients = {row.client_id for row in table_rows(store.store, "consumer_offsets")}
     assert clients == {"c1", "c2"}
 
 
@@ -154,7 +155,7 @@ def test_dataframe_listener_returns_a_status_per_row(
     )
     consume(store, START_MS, listeners.name("as_table"), consumed=2, failed=2, sent_back=2)
     assert {bytes(row.body) for row in store.rows() if row.purpose == "retry"} == {b"later", b"silent"}
-    errors = {row.error for row in store.store.failures.collect()}
+    errors = {row.error for row in table_rows(store.store, "failures")}
     assert errors == {"listener returned RECONSUME_LATER", "listener returned no status"}
 
 

@@ -8,6 +8,7 @@ import pytest
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, SUBSCRIPTION_GROUPS, TOPICS, Table
 from tests.harness import START_MS, StoreHarness, raw
 from tests.messaging.consume.listeners import Listeners
+from tests.stored import table_rows
 
 
 @pytest.fixture
@@ -63,7 +64,7 @@ def test_unreadable_store_rejects_pulls_and_consumers(
     consume = ("--group", "g", "--topic", "T", "--listener", listeners.name("accept"))
     for more in ((), ("--model", "broadcasting", "--client-id", "c")):
         assert said in store.job("consume", START_MS, *consume, *more, exit_status=2).stderr
-    assert store.store.consumer_offsets.isEmpty()
+    assert table_rows(store.store, "consumer_offsets") == []
     pulled = store.commitlake(
         "query", "pull", "--store", store.store.uri, "--topic", "T", "--queue-id", 0, "--offset", 0
     )

@@ -45,6 +45,7 @@ from commitlake.schemas import QUEUE_LOCKS
 from tests.harness import START_MS, StoreHarness
 from tests.prerequisites import needs_linux
 from tests.storage.store.earlier_versions import forget_tables
+from tests.stored import table_rows
 
 FIRST, SECOND = ("T", 0), ("T", 1)
 MINE = QueueLock("me", None, START_MS + LOCK_MS)
@@ -244,7 +245,7 @@ class Two:
         return [json.loads(line) for line in (self.directory / "handed").read_text().splitlines()]
 
     def offsets(self) -> dict[int, int]:
-        rows = self.store.store.consumer_offsets.where("topic = 'T'").collect()
+        rows = (row for row in table_rows(self.store.store, "consumer_offsets") if row.topic == "T")
         return {row.queue_id: row.next_offset for row in rows if row.next_offset}
 
 
@@ -269,7 +270,7 @@ def test_second_run_reads_only_unlocked_queues(two: Two, orderly: bool) -> None:
     assert "Skipping queue 0 of T" in said
     two.end(thread)
     assert (two.result["consumed"], two.offsets()) == (2, {0: 2, 1: 1})
-    assert two.store.store.queue_locks.isEmpty()
+    assert table_rows(two.store.store, "queue_locks") == []
     result, _ = two.run()
     assert (result["consumed"], result["queues_left"], two.offsets()) == (2, 0, {0: 4, 1: 1})
     of_queue = [offset for _, queue_id, offset in two.handed() if queue_id == 0]
@@ -295,7 +296,7 @@ def test_locks_are_renewed_while_a_run_reads(two: Two, monkeypatch: pytest.Monke
     monkeypatch.setattr(held_queues, "RENEWED_AFTER_SECONDS", 0.2)
     two.fill(0, 0)
     thread = two.begin(orderly=True)
-    [lock] = two.store.store.queue_locks.collect()
+    [lock] = table_rows(two.store.store, "queue_locks")
     deadline = time.monotonic() + 60
     # It is held by the renewal alone: the lock itself has ended by the clock of the second run.
     while (renewed_until(two.store.store, lock.holder) or 0) < lock.expires_ms + 1_000:
@@ -348,4 +349,4 @@ def test_lock_table_is_created_in_an_older_store(two: Two) -> None:
     forget_tables(two.store.store, QUEUE_LOCKS.generation)
     two.fill(0)
     assert two.run()[0]["consumed"] == 1
-    assert two.store.store.queue_locks.isEmpty()
+    assert table_rows(two.store.store, "queue_locks") == []

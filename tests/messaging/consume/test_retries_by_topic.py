@@ -20,6 +20,7 @@ from tests.harness import START_MS, raw
 from tests.messaging.consume.listeners import Listeners
 from tests.messaging.consume.test_group_agrees_with_the_model import FAILURES, overtaken
 from tests.storage.store.test_snapshot import expect_jobs
+from tests.stored import table_rows
 
 pytestmark = pytest.mark.slow
 
@@ -204,7 +205,7 @@ def test_unsubscribing_ends_a_topic_s_lag_and_retries_on_master_and_slave(shop, 
         assert run.exit_status == 0, run.stderr
         rows = store.store.spark.read.format("delta").load(str(tmp_path / "slave" / CONSUMER_OFFSETS.name))
         assert sorted(rows.select(*CONSUMER_OFFSETS.names).collect()) == sorted(
-            store.store.consumer_offsets.collect()
+            table_rows(store.store, "consumer_offsets")
         )
 
     replicate()

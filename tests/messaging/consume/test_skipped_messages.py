@@ -7,6 +7,7 @@ from commitlake.pipelines.messaging.consume.outcomes import ConsumeCounts
 from tests.harness import START_MS
 from tests.messaging.consume.listeners import Listeners
 from tests.paths import PROJECT
+from tests.stored import table_rows
 
 CASE = PROJECT / "tests" / "data" / "bodies" / "sql92-as-tags" / "messages.jsonl"
 
@@ -27,7 +28,7 @@ def test_sql92_filter_needs_its_type(harness, listeners, caplog):
         assert store.job(*command, *untyped, exit_status=2).result["error_code"] == "FILTER_TYPE_REQUIRED"
     with pytest.raises(BadInput, match="SQL92"):
         api.subscribe(group="g", topic=topic, filter="amount > 99")
-    assert (api.subscriptions.count(), api.consumer_offsets.count()) == (0, 0)
+    assert (len(table_rows(api, "subscriptions")), len(table_rows(api, "consumer_offsets"))) == (0, 0)
     api.stream(topic, filter="amount > 99")
     assert "SQL92" in caplog.text
 

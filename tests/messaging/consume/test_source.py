@@ -15,6 +15,7 @@ from tests.conftest import run_job
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
 from tests.replication.replicate.test_replicate import replicate, slave_of
+from tests.stored import table_rows
 
 
 @pytest.fixture
@@ -91,7 +92,9 @@ def test_messages_come_from_the_slave_and_writes_go_to_the_master(
     counts = slave.job(*consume, "--replica", "auto").result
     assert (counts["failed"], counts["sent_back"]) == (1, 1)
     assert [row[2] for row in listeners.handed()] == [1]
-    offsets = {(row.group, row.topic): row.next_offset for row in master.store.consumer_offsets.collect()}
+    offsets = {
+        (row.group, row.topic): row.next_offset for row in table_rows(master.store, "consumer_offsets")
+    }
     assert offsets["g", "T"] == 3
     assert [row.purpose for row in master.rows()[4:]] == ["retry", "retry"]
 

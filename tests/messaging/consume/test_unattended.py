@@ -19,6 +19,7 @@ from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome
 from commitlake.schemas import CONSUMER_OFFSETS
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.test_consume import fill, offsets
+from tests.stored import table_rows
 
 pytestmark = pytest.mark.slow
 
@@ -144,7 +145,7 @@ def test_reset_moves_broadcasting_clients(harness: Callable[..., StoreHarness], 
         assert run(store, model="broadcasting", **client).consumed == 2
         store.job(*reset, *arguments)
         assert run(store, model="broadcasting", **client).consumed == 2
-    assert {row.client_id for row in store.store.consumer_offsets.collect()} == {"c"}
+    assert {row.client_id for row in table_rows(store.store, "consumer_offsets")} == {"c"}
 
 
 def test_reset_of_one_queue_keeps_from_last_for_the_others(harness: Callable[..., StoreHarness]) -> None:
@@ -170,4 +171,4 @@ def test_dataframe_listener_reads_compressed_text(harness: Callable[..., StoreHa
     )
     store.job("dispatch", START_MS)
     assert run(store, listen).sent_back == 1
-    assert [row.error for row in store.store.failures.collect()] == ["z" * 2_000]
+    assert [row.error for row in table_rows(store.store, "failures")] == ["z" * 2_000]

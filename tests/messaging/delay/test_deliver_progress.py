@@ -18,6 +18,7 @@ from tests.harness import SCHEDULE, START_MS, WHEEL, StoreHarness
 from tests.messaging.delay.test_deliver import timed
 from tests.races import killed_before_writing
 from tests.storage.store.earlier_versions import keep_clocks_as_rows
+from tests.stored import table_rows
 
 
 @pytest.mark.slow
@@ -64,7 +65,7 @@ def test_clock_stored_by_an_earlier_version_is_used(with_a_clock: StoreHarness, 
     store.put(START_MS + 5_000, timed("late", 15))  # by a slower clock, when its time was over
     assert store.deliver(START_MS + 59_999)["delivered"] == 1
     assert times_delivered(store, "k10", "late", "k60") == [1, 1, 0]
-    assert "deliver:clock_ms" not in {row.follower for row in store.store.progress.collect()}
+    assert "deliver:clock_ms" not in {row.follower for row in table_rows(store.store, "progress")}
     assert store.deliver(START_MS + 60_000)["delivered"] == 1
     assert store.deliver(START_MS + 90_000)["delivered"] == 0
     assert times_delivered(store, "k10", "late", "k60") == [1, 1, 1]

@@ -20,6 +20,7 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import JobRun
 from tests.harness import DISCARDED, HALF, SCHEDULE, WHEEL
 from tests.model.log import read_properties
+from tests.stored import log_records
 
 pytestmark = pytest.mark.usefixtures("production_engine")
 
@@ -40,7 +41,7 @@ class Rows:
     """The rows of an imported log, indexed by the fields that link a copy to its source."""
 
     def __init__(self, store: StoreTables) -> None:
-        self.all = store.commitlog.orderBy("physical_offset").collect()
+        self.all = log_records(store)
         self.properties = {row.physical_offset: read_properties(row.properties) for row in self.all}
 
     def key(self, row: Any) -> str | None:

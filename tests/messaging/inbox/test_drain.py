@@ -19,6 +19,7 @@ from tests.messaging.inbox.drains import DrainingStore, drop, left_in
 from tests.model.log import read_properties
 from tests.soak.crashes import JobAborted
 from tests.storage.store.test_snapshot import expect_jobs
+from tests.stored import log_records, table_rows
 
 HOUR_MS = 3_600_000
 
@@ -30,7 +31,7 @@ def opened(spark, new_store, monkeypatch):
 
 
 def records(store):
-    return store.commitlog.orderBy("physical_offset").collect()
+    return log_records(store)
 
 
 def bodies(store):
@@ -174,7 +175,7 @@ def test_bad_files_and_messages_stop_nothing(opened, inbox, caplog):
     result = store.drain(inbox)
     assert bodies(store) == ["first", "other batch", "repeated property", '{"price":1.50}']
     assert result == InboxResult(appended=4, files=13, quarantined=4, rejected=8)
-    assert store.rejected_messages.count() == 8
+    assert len(table_rows(store, "rejected_messages")) == 8
     quarantined = list(inbox.glob("_quarantine/*/*.jsonl"))
     assert sorted(path.name for path in quarantined) == [
         "a:b [2.jsonl",
@@ -206,7 +207,7 @@ def test_each_message_is_put_once_through_kills(opened, inbox):
         store.drain(inbox)
         assert left_in(inbox) == []
     assert bodies(store) == sent
-    assert store.rejected_messages.count() == len(moments)
+    assert len(table_rows(store, "rejected_messages")) == len(moments)
     assert list(Path(store.uri).glob("_staging/*")) == []
 
 

@@ -13,6 +13,7 @@ from commitlake.pipelines.storage.log.count import CountedSplit
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import JobRun, write_jsonl
 from tests.scenarios.processes import SMALL_APPENDS, kill_when, start
+from tests.stored import log_records, table_rows
 
 Commitlake = Callable[..., JobRun]
 ROWS = 700
@@ -36,7 +37,7 @@ def out_of_order(directory: Path) -> tuple[Path, list[str]]:
 
 
 def bodies(store: StoreTables) -> list[str]:
-    return [bytes(row.body).decode() for row in store.commitlog.orderBy("physical_offset").collect()]
+    return [bytes(row.body).decode() for row in log_records(store)]
 
 
 def in_small_files(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -81,7 +82,7 @@ def test_interrupted_sorted_put_resumes(
     with monkeypatch.context() as patched:
         dies_after(patched, 2)
         assert commitlake(*arguments).exit_status == 1
-    there = store.commitlog.count()
+    there = len(table_rows(store, "commitlog"))
     assert 0 < there < ROWS
     again = commitlake(*arguments)
     assert again.exit_status == 0, again.stderr
@@ -99,13 +100,13 @@ def test_changed_part_boundaries_do_not_advise_a_duplicate_put(
     with monkeypatch.context() as patched:
         dies_after(patched, 2)
         commitlake("put_messages", "--store", store.uri, "--input", source)
-    there = store.commitlog.count()
+    there = len(table_rows(store, "commitlog"))
     monkeypatch.setattr(arrange, "FILE_BYTES", 2**40)
     monkeypatch.setattr(arrange, "SMALL_FILE_BYTES", 2**40)
     elsewhere = commitlake("put_messages", "--store", store.uri, "--input", source)
     assert elsewhere.exit_status == 2
     assert f"put only the rows from {there} on" in elsewhere.stderr
-    assert store.commitlog.count() == there
+    assert len(table_rows(store, "commitlog")) == there
 
 
 @pytest.mark.quick
@@ -129,7 +130,7 @@ def test_sorting_keeps_batches_whole(
     source = write_jsonl(tmp_path / "input.jsonl", rows)
     run = commitlake("put_messages", "--store", store.uri, "--input", source)
     assert run.exit_status == 0, run.stderr
-    queues = [row.queue_id for row in store.commitlog.orderBy("physical_offset").collect()]
+    queues = [row.queue_id for row in log_records(store)]
     assert queues == [batch % 4 for batch in range(6) for _ in range(60)]
 
 
@@ -149,7 +150,7 @@ def test_sorted_put_killed_between_appends_resumes(
     commits = Path(store.uri) / "commitlog" / "_delta_log" / "*.json"
     process = start(*arguments, before=f"{SMALL_APPENDS}\n{SMALL_FILES}")
     kill_when(process, commits, 1 + appends, with_jvm=True)
-    assert 0 < store.commitlog.count() < ROWS
+    assert 0 < len(table_rows(store, "commitlog")) < ROWS
     in_small_files(monkeypatch)
     again = commitlake(*arguments)
     assert again.exit_status == 0, again.stderr

@@ -12,6 +12,7 @@ from commitlake.pipelines.messaging.produce.counted_input import CountedInput
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import JobRun, write_jsonl
 from tests.harness import START_MS, StoreHarness
+from tests.stored import table_rows
 
 Commitlake = Callable[..., JobRun]
 
@@ -41,7 +42,7 @@ def test_file_that_grows_between_the_passes_is_not_put(
     run = commitlake("put_messages", "--store", store.uri, "--input", source)
     assert run.exit_status == 1, run.stderr
     assert (run.result["error_code"], "input.jsonl" in run.stderr) == ("INPUT_CHANGED", True), run.stderr
-    assert store.commitlog.count() == 0
+    assert len(table_rows(store, "commitlog")) == 0
     again = commitlake("put_messages", "--store", store.uri, "--input", source)
     assert (again.exit_status, again.result["appended"]) == (0, 6), again.stderr
 
@@ -56,7 +57,7 @@ def test_file_that_grows_while_it_is_written_is_not_put(
     run = commitlake("put_messages", "--store", store.uri, "--input", source)
     assert run.exit_status == 1, run.stderr
     assert "(Range [5, 5 + 1)" in run.stderr, run.stderr
-    assert store.commitlog.count() == 0
+    assert len(table_rows(store, "commitlog")) == 0
 
 
 def test_deleted_file_fails_even_in_a_lenient_session(
@@ -76,7 +77,7 @@ def test_deleted_file_fails_even_in_a_lenient_session(
     finally:
         for name in ("ignoreMissingFiles", "ignoreCorruptFiles"):
             store.spark.conf.unset(f"spark.sql.files.{name}")
-    assert (run.exit_status, store.commitlog.count()) == (1, 0), run.stderr
+    assert (run.exit_status, len(table_rows(store, "commitlog"))) == (1, 0), run.stderr
 
 
 @pytest.mark.parametrize("is_there", [False, True], ids=["made meanwhile", "changed meanwhile"])
@@ -108,7 +109,7 @@ def test_queue_count_change_between_passes_triggers_a_recount(
     monkeypatch.setattr(put_input, "count_input", count_and_change)
     run = commitlake("put_messages", "--store", store.uri, "--input", source)
     assert (run.exit_status, run.result.get("appended")) == (0, 20), run.stderr
-    stored = sorted((row.queue_id, row.queue_offset) for row in store.commitlog.collect())
+    stored = sorted((row.queue_id, row.queue_offset) for row in table_rows(store, "commitlog"))
     by_queue = [sum(queue == queue_id for queue_id, _ in stored) for queue in (0, 1)]
     assert stored == [(queue, offset) for queue in (0, 1) for offset in range(by_queue[queue])]
 
@@ -165,7 +166,7 @@ def test_finished_put_is_recognized_after_later_changes(
         assert run.exit_status == 0, run.stderr
         again = store.job("put_messages", START_MS + 20_000, "--input", source, *named).result
         assert (again["appended"], again["already"]) == (0, 3)
-    assert store.store.rejected_messages.isEmpty()
+    assert table_rows(store.store, "rejected_messages") == []
     store.assert_log_invariants()
 
 

@@ -13,6 +13,7 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import JobRun, write_jsonl
 from tests.harness import WHEEL, StoreHarness
 from tests.model.log import read_properties
+from tests.stored import log_records, table_rows
 
 Commitlake = Callable[..., JobRun]
 
@@ -29,11 +30,11 @@ def quarantined(commitlake: Commitlake, store: StoreTables, source: Path, *more:
     """Return the reason for each quarantined row, by body."""
     run = put(commitlake, store, source, "--on-bad", "quarantine", *more)
     assert run.exit_status == 0, run.stderr
-    return {row.raw: row.reason for row in store.rejected_messages.collect()}
+    return {row.raw: row.reason for row in table_rows(store, "rejected_messages")}
 
 
 def rows(store: StoreTables) -> list[Any]:
-    return store.commitlog.orderBy("physical_offset").collect()
+    return log_records(store)
 
 
 def body(row: Any) -> str:
@@ -244,7 +245,7 @@ def test_csv_files_have_one_header(
     assert rejected.result["error_code"] == "INPUT_SCHEMA_MISMATCH"
     assert "b.csv" in rejected.stderr
     assert "'topic', 'body', 'tags'" in rejected.stderr
-    assert store.commitlog.count() == 0
+    assert len(table_rows(store, "commitlog")) == 0
 
 
 def test_csv_rows_must_match_the_header(commitlake: Commitlake, store: StoreTables, tmp_path: Path) -> None:
@@ -314,7 +315,7 @@ def test_newline_in_a_name_is_preserved(harness: Callable[..., StoreHarness]) ->
         *[{"topic": "T", "body": "good", "born_host": host} for host in good],
     )
     run = one.job("put_messages", NOW, "--input", source, "--on-bad", "quarantine")
-    reasons = {json.loads(row.raw)["body"]: row.reason for row in one.store.rejected_messages.collect()}
+    reasons = {json.loads(row.raw)["body"]: row.reason for row in table_rows(one.store, "rejected_messages")}
     assert set(reasons) == set(cases)
     assert reasons["Orders\n"].startswith(r'topic "Orders\n" has a character other than letters')
     assert run.result["appended"] == len(good)

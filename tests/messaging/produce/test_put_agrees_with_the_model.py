@@ -13,6 +13,7 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import JobRun, write_jsonl
 from tests.model import producer
 from tests.model.log import Log
+from tests.stored import log_records
 
 pytestmark = pytest.mark.usefixtures("production_engine")
 
@@ -63,7 +64,7 @@ def random_row(chance: random.Random, number: int) -> dict[str, Any]:
 
 
 def facts(store: StoreTables) -> list[tuple[Any, ...]]:
-    rows = store.commitlog.orderBy("physical_offset").collect()
+    rows = log_records(store)
     return [
         (
             row.segment, row.physical_offset, row.size_bytes, row.topic, row.queue_id, row.queue_offset, row.flag,

@@ -6,6 +6,7 @@ import pytest
 
 from commitlake.jobs.launch.run import Run
 from tests.harness import START_MS, StoreHarness
+from tests.stored import table_rows
 
 DAY_MS = 86_400_000
 
@@ -27,7 +28,9 @@ def test_future_clock_is_rejected_unless_forced(
     cycle = store.job("run_cycle", START_MS + DAY_MS + 1, "--input", source, exit_status=2)
     assert "--force-clock" in cycle.stderr
     assert len(store.rows()) == 1
-    assert "New" not in {topic.topic for topic in store.store.topics.collect()}  # nothing at all was written
+    assert "New" not in {
+        topic.topic for topic in table_rows(store.store, "topics")
+    }  # nothing at all was written
     assert store.put(START_MS + DAY_MS, row)["appended"] == 1
     forced = store.job("put_messages", START_MS + 3 * DAY_MS, "--input", source, "--force-clock").result
     assert forced["appended"] == 1

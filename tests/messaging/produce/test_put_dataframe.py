@@ -14,6 +14,7 @@ from tests.messaging.produce.conftest import CrashAfter
 from tests.messaging.produce.puts import put, put_error
 from tests.model.log import read_properties
 from tests.races import in_threads
+from tests.stored import table_rows
 
 
 def numbered(spark: SparkSession, count: int, prefix: str = "") -> DataFrame:
@@ -124,7 +125,11 @@ def test_send_puts_and_dispatches(harness: Callable[..., StoreHarness]) -> None:
         "p": "1=2",
         "UNIQ_KEY": sent["unique_key"],
     }
-    assert (sent["queue_offset"], sent["due_ms"], store.store.consume_queue.count()) == (0, None, 1)
+    assert (sent["queue_offset"], sent["due_ms"], len(table_rows(store.store, "consume_queue"))) == (
+        0,
+        None,
+        1,
+    )
 
 
 @pytest.mark.slow

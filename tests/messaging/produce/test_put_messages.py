@@ -20,6 +20,7 @@ from commitlake.pipelines.storage.rocketmq.compression import (
 )
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import JobRun, write_jsonl
+from tests.stored import log_records, table_rows
 
 Commitlake = Callable[..., JobRun]
 
@@ -70,7 +71,7 @@ def test_multi_tag_flag_is_set_on_pending_messages_too(
     rows = [{"topic": "one"}, {"topic": "several"}, {"topic": "several", "delay_level": 1}]
     source = write_jsonl(tmp_path / "a.jsonl", [{"body": "b", **row} for row in rows])
     assert put(commitlake, store, source).exit_status == 0
-    assert [row.sys_flag for row in store.commitlog.orderBy("physical_offset").collect()] == [0, 2, 2]
+    assert [row.sys_flag for row in log_records(store)] == [0, 2, 2]
 
 
 def test_missing_unique_key_is_generated(commitlake: Commitlake, store: StoreTables, tmp_path: Path) -> None:
@@ -141,7 +142,7 @@ def test_one_bad_row_rejects_the_put(commitlake: Commitlake, store: StoreTables,
     assert "line 51:" not in run.stderr
     assert "and 5 more" in run.stderr
     assert bodies(store) == []
-    assert "orders" not in {row.topic for row in store.topics.collect()}
+    assert "orders" not in {row.topic for row in table_rows(store, "topics")}
 
 
 @pytest.mark.parametrize("options", [(), ("--selector", "random")], ids=["by arrival", "by a selector"])
@@ -202,7 +203,7 @@ def test_topic_is_auto_created_with_four_queues_or_rejected(
     source = write_jsonl(tmp_path / "a.jsonl", [{"topic": "new", "body": str(n)} for n in range(8)])
     run = put(commitlake, store, source)
     assert run.result["appended"] == 8
-    assert {row.queue_id for row in store.commitlog.collect()} == {0, 1, 2, 3}
+    assert {row.queue_id for row in table_rows(store, "commitlog")} == {0, 1, 2, 3}
     assert store.topics.where("topic = 'new'").first().write_queue_nums == 4  # type: ignore[union-attr]
     strict = new_store(autoCreateTopicEnable="false")
     rejected = put(commitlake, strict, source)
@@ -219,7 +220,7 @@ def test_round_robin_continues_across_puts(
             store,
             write_jsonl(tmp_path / f"{number}.jsonl", [{"topic": "T", "body": "x"}] * count),
         )
-    queues = [row.queue_id for row in store.commitlog.orderBy("physical_offset").collect()]
+    queues = [row.queue_id for row in log_records(store)]
     assert queues == [0, 1, 2, 3, 0, 1]
 
 
@@ -277,7 +278,7 @@ def test_bad_row_without_arrival_does_not_block_the_others(
             run.stderr
         )
     assert bodies(store) == ["first", "second"]
-    reasons = {row.reason for row in store.rejected_messages.collect()}
+    reasons = {row.reason for row in table_rows(store, "rejected_messages")}
     assert {reason.partition(";")[0] for reason in reasons} == {"not a JSON object", 'arrival is "abc"'}
 
 
@@ -286,7 +287,7 @@ def test_bodies_are_compressed_only_when_asked(
 ) -> None:
     rows = [{"topic": "T", "body": "a" * 500}, {"topic": "T", "body": "b"}]
     put(commitlake, store, write_jsonl(tmp_path / "a.jsonl", rows), "--compress-over", "100")
-    long, short = store.commitlog.orderBy("physical_offset").collect()
+    long, short = log_records(store)
     assert long.sys_flag == 0x301
     assert bytes(long.body) == zlib.compress(b"a" * 500, 5)
     assert long.body_crc == zlib.crc32(bytes(long.body)) & 0x7FFFFFFF
@@ -330,9 +331,7 @@ def test_oversized_batch_is_rejected_or_split(
     assert rejected.exit_status == 2
     assert "batch 'b' is 670 bytes; at most 400 (maxMessageSize)" in rejected.stderr
     assert put(commitlake, store, source, "--split-batches").result["appended"] == 5
-    placed = [
-        (row.queue_id, row.queue_offset) for row in store.commitlog.orderBy("physical_offset").collect()
-    ]
+    placed = [(row.queue_id, row.queue_offset) for row in log_records(store)]
     assert placed == [(0, 0), (0, 1), (1, 0), (1, 1), (2, 0)]  # each part takes its own turn
 
 
@@ -347,7 +346,7 @@ def test_batch_with_two_topics_is_rejected(
     run = put(commitlake, store, write_jsonl(tmp_path / "a.jsonl", rows), "--on-bad", "quarantine")
     assert (run.result["appended"], run.result["rejected"]) == (1, 2)
     assert bodies(store) == ["1"]
-    assert store.rejected_messages.count() == 2
+    assert len(table_rows(store, "rejected_messages")) == 2
 
 
 def test_custom_selector_chooses_the_queue(
@@ -360,7 +359,7 @@ def test_custom_selector_chooses_the_queue(
     source = write_jsonl(tmp_path / "a.jsonl", [{"topic": "T", "body": "x" * n} for n in range(6)])
     run = put(commitlake, store, source, "--selector", "my_selectors:by_length")
     assert run.exit_status == 0, run.stderr
-    assert [row.queue_id for row in store.commitlog.orderBy("physical_offset").collect()] == [
+    assert [row.queue_id for row in log_records(store)] == [
         0,
         1,
         2,
@@ -388,7 +387,7 @@ def test_random_selector_is_repeatable(
         store = new_store()
         run = put(commitlake, store, source, "--selector", "random", "--batch-id", batch_id)
         assert (run.exit_status, run.result["appended"]) == (0, 96), run.stderr
-        return [row.queue_id for row in store.commitlog.orderBy("physical_offset").collect()]
+        return [row.queue_id for row in log_records(store)]
 
     first, again, other = queues("one"), queues("one"), queues("two")
     assert first == again
@@ -405,7 +404,7 @@ def test_random_selector_keeps_a_batch_in_one_queue(
     rows = [{"topic": "T", "body": f"{n}", "batch": f"b{n // 8}"} for n in range(64)]
     run = put(commitlake, store, write_jsonl(tmp_path / "a.jsonl", rows), "--selector", "random")
     assert (run.exit_status, run.result["appended"]) == (0, 64), run.stderr
-    queues = [row.queue_id for row in store.commitlog.orderBy("physical_offset").collect()]
+    queues = [row.queue_id for row in log_records(store)]
     assert all(len(set(queues[first : first + 8])) == 1 for first in range(0, 64, 8))
     assert len(set(queues)) > 1
 
@@ -421,7 +420,7 @@ def test_csv_and_delta_inputs(commitlake: Commitlake, store: StoreTables, tmp_pa
     text.write_text('topic,body,properties\nT,"two\nlines","{""p"": ""1""}"\n')
     run = put(commitlake, store, text, "--format", "csv")
     assert run.exit_status == 0, run.stderr
-    binary, lines = store.commitlog.orderBy("physical_offset").collect()
+    binary, lines = log_records(store)
     assert bytes(binary.body) == b"\x00\xff"
     assert bytes(lines.body) == b"two\nlines"
     assert lines.properties.startswith("p\x011\x02")

@@ -11,6 +11,7 @@ from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_make_
 from commitlake.pipelines.storage.store.commit import commit
 from tests.harness import SCHEDULE, START_MS, StoreHarness, lineage, place, raw
 from tests.model.log import read_properties
+from tests.stored import table_rows
 
 RETRY_G, DEAD_G = "%RETRY%g", "%DLQ%g"
 
@@ -80,7 +81,7 @@ def test_failed_message_is_retried_or_dead_lettered_vectors_22_to_27(
     assert store.deliver(START_MS + 10_001)["delivered"] == 2
     delivered = [row for row in store.rows() if row.topic == RETRY_G and row.purpose == "deliver"]
     assert [(row.reconsume_times, row.origin_offset) for row in delivered] == [(1, rows[0].physical_offset)]
-    topics = {row.topic: row.write_queue_nums for row in store.store.topics.collect()}
+    topics = {row.topic: row.write_queue_nums for row in table_rows(store.store, "topics")}
     assert (topics[RETRY_G], topics[DEAD_G], topics["%RETRY%h"]) == (1, 1, 1)
     store.assert_log_invariants()
 
@@ -130,7 +131,7 @@ def test_failure_without_retry_queues_is_dropped_and_counted_vector_28(
     path = store.input({"physical_offset": row.physical_offset})
     result = store.job("send_back", START_MS, "--group", "g", "--input", path).result
     assert (result["dropped"], result["sent_back"], len(store.rows())) == (1, 0, 1)
-    assert [failure.outcome for failure in store.store.failures.collect()] == ["dropped"]
+    assert [failure.outcome for failure in table_rows(store.store, "failures")] == ["dropped"]
 
 
 def test_request_for_an_unknown_message_is_rejected(harness: Callable[..., StoreHarness]) -> None:

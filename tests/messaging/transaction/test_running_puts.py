@@ -18,6 +18,7 @@ from commitlake.pipelines.storage.store.leases import LOCK_MS, MAX_CLOCK_SKEW_MS
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.produce.puts import context_of
 from tests.messaging.transaction.test_checkers import committed, half
+from tests.stored import table_rows
 
 pytestmark = pytest.mark.slow
 
@@ -113,7 +114,7 @@ def test_running_put_keeps_its_messages_from_checks_and_rollbacks(billing):
         assert billing.check() == (2, 0, 2)
         assert billing.roll_back("c") == (0, 1)
     assert (put.result(), billing.warnings) == ((2, 0, 0, 1), [])
-    assert store.store.queue_locks.isEmpty()
+    assert table_rows(store.store, "queue_locks") == []
     assert billing.check(8_000) == (1, 1, 0)
     assert sorted(committed(store)) == sorted(billing.booked) == ["b", "c", "unsure"]
 

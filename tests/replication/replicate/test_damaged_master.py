@@ -16,6 +16,7 @@ from commitlake.schemas import COMMITLOG, HOLES
 from tests.harness import START_MS, StoreHarness
 from tests.replication.replicate.test_replicate import log_of, replicate, slave_of
 from tests.storage.store.test_planned import has_every_row_twice, written
+from tests.stored import table_rows
 
 
 @pytest.mark.slow
@@ -32,7 +33,7 @@ def test_append_awaiting_repair_is_not_copied(
         master.job("put_messages", START_MS, "--input", source)
     rejected = replicate(slave.store.uri, master.store.uri, exit_status=1)
     assert "validate --repair" in rejected.stderr
-    assert slave.store.commitlog.count() == 1
+    assert len(table_rows(slave.store, "commitlog")) == 1
     master.job("validate", START_MS, "--suite", "log", "--repair")
     master.job("put_messages", START_MS, "--input", source)
     replicate(slave.store.uri, master.store.uri)
@@ -71,7 +72,7 @@ def test_invalid_rows_are_not_copied(
     )
     rejected = replicate(slave.store.uri, master.store.uri, exit_status=1)
     assert reason in rejected.stderr
-    assert slave.store.commitlog.count() == 1
+    assert len(table_rows(slave.store, "commitlog")) == 1
 
 
 def lose_an_append(master: StoreHarness, append_seq: int) -> None:

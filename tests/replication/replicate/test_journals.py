@@ -13,6 +13,7 @@ from tests.conftest import write_jsonl
 from tests.harness import START_MS, StoreHarness
 from tests.replication.replicate.test_replicate import slave_of
 from tests.rows_read import rows_read
+from tests.stored import table_rows
 
 
 @pytest.mark.slow
@@ -35,9 +36,9 @@ def test_failover_ingests_only_unreplicated_files(
     assert new.job("put_messages", START_MS + 1, "--input", landing).result["appended"] == 1
     assert [bytes(row.body) for row in new.rows() if row.topic == "T"] == [b"replicated", b"unreplicated"]
     old.job("replicate", START_MS + 1, "--master", new.store.uri)
-    assert set(old.store.ingestions.collect()) == set(new.store.ingestions.collect())
+    assert set(table_rows(old.store, "ingestions")) == set(table_rows(new.store, "ingestions"))
     for store in (old.store, new.store):
-        assert [row.source_offset for row in store.failures.collect()] == [0]
+        assert [row.source_offset for row in table_rows(store, "failures")] == [0]
 
 
 @pytest.mark.slow

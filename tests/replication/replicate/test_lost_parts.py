@@ -28,6 +28,7 @@ from tests.races import killed_at
 from tests.replication.replicate.conftest import Split
 from tests.replication.replicate.test_replicate import log_of, replicate, slave_of
 from tests.storage.store.test_planned import has_every_row_twice, written
+from tests.stored import table_rows
 
 pytestmark = pytest.mark.slow
 
@@ -80,7 +81,7 @@ def test_lost_tail_of_an_old_master_is_truncated(lost_tail: Split, more: tuple[d
         new.put(START_MS + 2, *more)
     followed = replicate(old.store.uri, new.store.uri).result
     assert (followed["copied"], followed["truncated_from"]) == (1 + len(more), new.rows()[1].physical_offset)
-    assert [row.next_offset for row in old.store.consumer_offsets.collect()] == [1]
+    assert [row.next_offset for row in table_rows(old.store, "consumer_offsets")] == [1]
     expect_one_log(old, new)
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 0
 
@@ -93,7 +94,7 @@ def test_lost_tail_truncation_resumes_after_a_kill_at_each_step(
         with killed_at(monkeypatch, truncate, step):
             replicate(old.store.uri, new.store.uri, exit_status=9)
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 1
-    assert [row.next_offset for row in old.store.consumer_offsets.collect()] == [1]
+    assert [row.next_offset for row in table_rows(old.store, "consumer_offsets")] == [1]
     expect_one_log(old, new)
 
 

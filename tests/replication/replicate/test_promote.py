@@ -23,6 +23,7 @@ from tests.harness import START_MS, StoreHarness
 from tests.replication.replicate.test_replicate import bounds_of, log_of, replicate, slave_of
 from tests.storage.store.earlier_versions import forget_tables
 from tests.storage.store.test_planned import has_every_row_twice, written
+from tests.stored import table_rows
 
 
 def promote(slave: StoreHarness, *more: object, exit_status: int = 0) -> dict:
@@ -46,7 +47,7 @@ def test_old_master_rejoins_and_keeps_its_truncated_rows(
     old.put(START_MS, {"topic": "T", "body": "lost"}, {"topic": "Only", "body": "lost"})
     old.job("dispatch", START_MS)
     old.job("reset_offsets", START_MS, "--group", "g", "--topic", "Only", "--skip-accumulation")
-    reached = max(row.next_offset for row in old.store.consumer_offsets.collect())
+    reached = max(row.next_offset for row in table_rows(old.store, "consumer_offsets"))
 
     promoted = promote(new, "--old-master", old.store.uri)
     end = max(row[1] + row[2] for row in shared)
@@ -116,7 +117,7 @@ def test_put_that_was_planned_before_the_promotion_is_rejected(
     late = old.run("put_messages", START_MS, "--input", source)
     assert late.exit_status == 2
     assert f"is a slave of {new.store.uri}" in late.stderr
-    assert [bytes(row.body) for row in old.store.commitlog.collect()] == [b"b"]
+    assert [bytes(row.body) for row in table_rows(old.store, "commitlog")] == [b"b"]
     assert new.job("put_messages", START_MS, "--input", source).result["appended"] == 1
 
 

@@ -17,6 +17,7 @@ from commitlake.schemas import COMMITLOG, REPLICAS, SUBSCRIPTION_GROUPS, SUBSCRI
 from tests.conftest import JobRun, run_job
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
+from tests.stored import log_records, table_rows
 
 COPIED = [name for name in COMMITLOG.names if name != "append_seq"]
 
@@ -35,8 +36,7 @@ def slave_of(master: StoreHarness, directory: Path, *more: Any) -> StoreHarness:
 
 
 def log_of(store: StoreTables, since: int = 0) -> list[tuple[Any, ...]]:
-    rows = store.commitlog.where(F.col("physical_offset") >= since).select(*COPIED)
-    return sorted((tuple(row) for row in rows.collect()), key=lambda row: row[1])
+    return [tuple(row[name] for name in COPIED) for row in log_records(store) if row.physical_offset >= since]
 
 
 def bounds_of(store: StoreTables) -> dict[tuple[str, int], tuple[int, int]]:
@@ -72,7 +72,9 @@ def test_slave_equals_its_master(
         assert sorted(map(str, slave.store.read(table).collect())) == sorted(
             map(str, master.store.read(table).collect())
         )
-    assert sorted(slave.store.consumer_offsets.collect()) == sorted(master.store.consumer_offsets.collect())
+    assert sorted(table_rows(slave.store, "consumer_offsets")) == sorted(
+        table_rows(master.store, "consumer_offsets")
+    )
     end = read_log_offsets(master.store.snapshot()).next_offset
     assert [tuple(row) for row in master.store.replicas.collect()] == [
         ("1", slave.store.uri, "SLAVE", end, True, START_MS)
@@ -87,10 +89,10 @@ def test_slave_equals_its_master(
     again = replicate(slave.store.uri, master.store.uri).result
     assert (again["copied"], again["truncated_from"]) == (1, None)
     assert log_of(slave.store) == log_of(master.store)
-    assert "V" not in {row.topic for row in slave.store.topics.collect()}
+    assert "V" not in {row.topic for row in table_rows(slave.store, "topics")}
     offsets = {
         (row.group, row.topic, row.queue_id): row.next_offset
-        for row in slave.store.consumer_offsets.collect()
+        for row in table_rows(slave.store, "consumer_offsets")
     }
     assert offsets["g", "T", 0] == 1
     assert offsets["h", "T", 0] > 1
@@ -111,7 +113,7 @@ def test_new_slave_may_begin_with_the_last_segment(
     slave = slave_of(master, tmp_path / "slave", "--from-last-file")
     end = read_log_offsets(master.store.snapshot()).next_offset
     assert log_of(slave.store) == log_of(master.store, end - end % 1024)
-    assert slave.store.commitlog.count() < master.store.commitlog.count()
+    assert len(table_rows(slave.store, "commitlog")) < len(table_rows(master.store, "commitlog"))
     # Queues without a message there go on at the master's end all the same.
     assert {queue: end for queue, (_, end) in bounds_of(slave.store).items()} == {
         queue: end for queue, (_, end) in bounds_of(master.store).items()

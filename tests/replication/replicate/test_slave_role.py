@@ -25,6 +25,7 @@ from tests.conftest import run_job
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
 from tests.replication.replicate.test_replicate import bounds_of, log_of, replicate, slave_of
+from tests.stored import table_rows
 
 
 @pytest.fixture(scope="module")
@@ -108,7 +109,7 @@ def test_duplicate_replica_id_is_rejected_before_copying(
     monkeypatch.setattr(replication, "replica_id_of", beside_the_first)
     rejected = replicate(two.uri, master.store.uri, exit_status=2)
     assert f"The replica id 1 belongs to the store at {one.uri}" in rejected.stderr
-    assert two.commitlog.count() == 0
+    assert len(table_rows(two, "commitlog")) == 0
     replicate(two.uri, master.store.uri, "--replica-id", "2")
     assert {row.replica_id: row.uri for row in master.store.replicas.collect()} == {
         "1": one.uri,

@@ -25,6 +25,7 @@ from tests.conftest import JobRun, run_job
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
 from tests.replication.replicate.test_replicate import replicate, slave_of
+from tests.stored import table_rows
 
 
 def put(master: StoreHarness, *arguments: Any, exit_status: int = 0) -> JobRun:
@@ -44,7 +45,7 @@ def end_of(store: StoreHarness) -> int:
 
 def entries_of(store: StoreHarness) -> int:
     store.job("dispatch", START_MS)
-    return store.store.consume_queue.count()
+    return len(table_rows(store.store, "consume_queue"))
 
 
 def acks_of(master: StoreHarness) -> dict[str, tuple[int, bool]]:
@@ -138,7 +139,7 @@ def test_consumers_read_up_to_the_confirm_offset(
     assert read_by(two, "own", listeners) == 1
     assert read_by(master, "g", listeners) == 1
     master.job("dispatch", START_MS, "--rebuild")
-    assert master.store.consume_queue.count() == 2
+    assert len(table_rows(master.store, "consume_queue")) == 2
 
     # A slave that is gone for good is waited for, until it is forgotten.
     replicate(two.store.uri, master.store.uri)
@@ -166,7 +167,7 @@ def test_slave_shows_nothing_before_its_first_run_has_ended(
         killed.setattr(replication, "plan_ack", lambda *_, **__: sys.exit(9))
         replicate(uri, master.store.uri, "--replica-id", "2", exit_status=9)
     two = StoreHarness(master.commitlake, StoreTables(master.store.spark, uri), tmp_path)
-    assert two.store.commitlog.count() == 2
+    assert len(table_rows(two.store, "commitlog")) == 2
     assert (entries_of(two), entries_of(master)) == (0, 1)
     for each in (one.store.uri, uri):
         replicate(each, master.store.uri)
@@ -267,5 +268,5 @@ def test_confirm_offset_moving_back_repeats_no_entry(
     master.job("dispatch", START_MS)
     replicate(slave.store.uri, master.store.uri)
     master.job("dispatch", START_MS)
-    assert sorted(row.queue_offset for row in master.store.consume_queue.collect()) == [0, 1, 2]
+    assert sorted(row.queue_offset for row in table_rows(master.store, "consume_queue")) == [0, 1, 2]
     master.assert_log_invariants()

@@ -28,6 +28,7 @@ from tests.harness import START_MS, StoreHarness
 from tests.replication.replicate.conftest import Split
 from tests.replication.replicate.test_replicate import log_of, replicate, slave_of
 from tests.storage.store.test_planned import has_every_row_twice, written
+from tests.stored import table_rows
 
 pytestmark = pytest.mark.slow
 
@@ -40,7 +41,7 @@ def expect_one_log(old: StoreHarness, new: StoreHarness) -> None:
     assert log_of(old.store) == log_of(new.store)
     assert cut_rows(old) == ["old-0", "old-1"]
     old.job("dispatch", START_MS)
-    assert old.store.consume_queue.count() == old.store.commitlog.count()
+    assert len(table_rows(old.store, "consume_queue")) == len(table_rows(old.store, "commitlog"))
     assert old.job("validate", START_MS, "--full").result["broken"] == 0
 
 
@@ -141,7 +142,7 @@ def test_run_killed_while_copying_an_epoch_resumes(
         assert again["truncated_from"] is None
         store = StoreTables(new.store.spark, str(slave))
         assert store.cut_rows.count() == 0
-        assert log_of(store) == log_of(new.store)[-store.commitlog.count() :]
+        assert log_of(store) == log_of(new.store)[-len(table_rows(store, "commitlog")) :]
 
 
 def test_put_planned_as_master_is_rejected_after_demotion(

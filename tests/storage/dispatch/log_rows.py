@@ -8,6 +8,7 @@ from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG
+from tests.stored import table_rows
 
 PLAIN: dict[str, Any] = {
     "segment": 0,
@@ -55,7 +56,7 @@ def log_rows(spark: SparkSession, *given: dict[str, Any]) -> DataFrame:
 
 def append(store: StoreTables, *given: dict[str, Any]) -> None:
     """Append the rows to a store's log."""
-    before = store.commitlog.count()
+    before = len(table_rows(store, "commitlog"))
     placed = [
         {"physical_offset": 100 * place, "queue_offset": place, **row}
         for place, row in enumerate(given, before)

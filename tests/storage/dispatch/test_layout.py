@@ -29,6 +29,7 @@ from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CONSUME_QUEUE, DERIVED, MESSAGE_INDEX
 from tests.storage.dispatch.log_rows import append, log_rows, properties
+from tests.stored import table_rows
 
 # How Parquet calls an encoding that keeps what a number differs from the one before it.
 DIFFERENCES = "DELTA_BINARY_PACKED"
@@ -96,7 +97,11 @@ def test_unshuffled_rows_are_sorted_within_each_task(
         rows.equals(rows.sort_by([(name, "ascending") for name in rows.schema.names])) for rows in in_files
     )
     assert len(list(Path(store.uri, "message_index").glob("*.parquet"))) == 2
-    assert store.consume_queue.select("physical_offset").distinct().count() == store.commitlog.count() == 40
+    assert (
+        store.consume_queue.select("physical_offset").distinct().count()
+        == len(table_rows(store, "commitlog"))
+        == 40
+    )
 
 
 @pytest.mark.slow

@@ -25,6 +25,7 @@ from commitlake.pipelines.storage.store.write_files import write_files
 from commitlake.schemas import CONSUME_QUEUE, MESSAGE_INDEX
 from tests.conftest import JobRun
 from tests.storage.dispatch.log_rows import append, properties
+from tests.stored import table_rows
 
 MESSAGE = {"properties": properties(UNIQ_KEY="u", TAGS="TagA", KEYS="k")}
 
@@ -81,12 +82,12 @@ def test_merge_keeps_every_row_and_dispatch_continues(
     for _ in range(3):
         append(store, MESSAGE, MESSAGE)
         commit(store, plan_dispatch)
-    before = sorted(store.message_index.collect())
+    before = sorted(table_rows(store, "message_index"))
     assert len(runs_of(store.snapshot(), MESSAGE_INDEX)) == 3
     merged = commit(store, lambda at: plan_merge(at, MESSAGE_INDEX, fan_in=2))
     assert merged.result == {"files_compacted": 3}
     assert runs_of(store.snapshot(), MESSAGE_INDEX) == [SortedRun(0, 2, 12)]
-    assert sorted(store.message_index.collect()) == before
+    assert sorted(table_rows(store, "message_index")) == before
     append(store, MESSAGE)
     assert commit(store, plan_dispatch).counts["message_index"] == 2
     assert runs_of(store.snapshot(), MESSAGE_INDEX) == [SortedRun(0, 2, 12), SortedRun(3, 3, 2)]
@@ -150,7 +151,7 @@ def test_maintain_merges_runs_and_reports_files(
     for _ in range(3):
         append(store, MESSAGE)
         commit(store, plan_dispatch)
-    before = sorted(store.consume_queue.collect())
+    before = sorted(table_rows(store, "consume_queue"))
     dry = commitlake("maintain", "--store", store.uri, "--dry-run").result
     assert len(runs_of(store.snapshot(), CONSUME_QUEUE)) == 3
     done = commitlake("maintain", "--store", store.uri).result
@@ -160,5 +161,5 @@ def test_maintain_merges_runs_and_reports_files(
     assert dry["files_compacted"] >= 9
     assert (done["segments_expired"], done["rolled"]) == (0, 0)
     assert len(runs_of(store.snapshot(), CONSUME_QUEUE)) == 1
-    assert sorted(store.consume_queue.collect()) == before
+    assert sorted(table_rows(store, "consume_queue")) == before
     assert commitlake("maintain", "--store", store.uri).result["files_compacted"] == 0
