@@ -38,7 +38,7 @@ from commitlake.pipelines.lake.targets.resumption import (
     mark_for_erasures,
     unapplied_truncation,
 )
-from commitlake.pipelines.lake.targets.sessions import SMALL_RANGE_BYTES
+from commitlake.pipelines.lake.targets.sessions import size_of_range
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.targets.target import Target, TargetChange, change_target, row_count
 from commitlake.pipelines.lake.targets.upkeep import after_refresh
@@ -204,7 +204,7 @@ class _Plan:
     def is_small_append(self) -> bool:
         """Whether it reads few messages, and none of the target's rows."""
         is_append = self.decision.action == "continue" and not self.definition.upsert_key
-        return is_append and self.end - self.start <= SMALL_RANGE_BYTES
+        return is_append and size_of_range(self.start, self.end) is QuerySize.SMALL
 
     @property
     def may_wait(self) -> bool:
@@ -325,7 +325,7 @@ def _messages(plan: _Plan, spark: SparkSession, scan: SharedScan | None) -> Data
     history = read_histories(snapshot).get(topic)
     if history is not None and scan is not None:
         only_java = scan.needs_only_java(history)
-    elif history is not None and plan.end - plan.start <= SMALL_RANGE_BYTES:
+    elif history is not None and size_of_range(plan.start, plan.end) is QuerySize.SMALL:
         only_java = topic in decoded_by_java(in_one_task(moved(stored, spark)), [history])
     return topic_messages(snapshot, spark, topic, plan.start, plan.end, stored, plan.definition, only_java)
 

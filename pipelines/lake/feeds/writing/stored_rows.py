@@ -133,9 +133,8 @@ class _Search:
         count, may_match = count_keys(replacing, first)
         if may_match is None:
             may_match = F.lit(True)
-        elif (
-            not others
-        ):  # no key is NULL, and Spark looks up a plain number much faster than a null-safe pair
+        elif not others:
+            # No key is NULL, and Spark looks up a plain number much faster than a null-safe pair.
             matches = F.expr(f"{first} = key0")
         keys = F.broadcast(keys) if count <= MAX_BROADCAST_KEYS else keys
         return cls(replacing, count, may_match, keys, matches)
