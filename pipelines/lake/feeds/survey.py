@@ -130,7 +130,8 @@ def surveyed_range(
         if not resent:
             yield _survey(snapshot, parsed, definition, groups, starts, end)
             return
-    with _cached(session, changes, without_copies(snapshot, messages, resent)) as parsed:
+    # The search for the originals reads the whole log, however small the range is.
+    with _cached(spark, changes, without_copies(snapshot, messages, resent)) as parsed:
         yield _survey(snapshot, parsed, definition, summarize(parsed, starts), starts, end)
 
 

@@ -9,6 +9,7 @@ from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import NullType
 
+from commitlake.pipelines.engine.runtime.query_size import SMALL_ROWS, note_large_read
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.column_names import ColumnSpec, map_columns
 from commitlake.pipelines.messaging.inputs.files import InputPaths, list_input, path_list
@@ -79,6 +80,8 @@ def read_requests(
     _raise_if_any(
         pc.drop_null(table["problem"])[: BAD_REQUESTS_LISTED + 1].to_pylist(), describe_source(source)
     )
+    if table.num_rows > SMALL_ROWS:
+        note_large_read(spark)
     numbered = table.select(list(columns)).add_column(0, "request", pa.array(np.arange(table.num_rows)))
     # Spark stops reading an Arrow table at an empty chunk.
     return spark.createDataFrame(numbered.combine_chunks())

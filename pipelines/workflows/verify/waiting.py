@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.query_size import session_for
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import listed
@@ -25,6 +26,7 @@ from commitlake.pipelines.lake.feeds.model.units import LOG_START
 from commitlake.pipelines.lake.feeds.survey import parsed_messages
 from commitlake.pipelines.lake.feeds.writing.tables import stored_plan
 from commitlake.pipelines.lake.targets.feed_directory import TableName, state_uri, table_uri
+from commitlake.pipelines.lake.targets.sessions import size_of_range
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.storage.log.archive_positions import Outages
 from commitlake.pipelines.storage.store.context import JobContext
@@ -139,6 +141,7 @@ class _Progress:
         """Read the new messages. Return the time of each queue that has any: the connector's, or else another's."""
         log, known = read_log_offsets(snapshot), self._sizes
         start = max(self._scanned, log.min_offset, log.next_offset - _LOOK_BACK_BYTES)
+        spark = session_for(spark, size_of_range(start, log.next_offset))
         topics = self.connector.topics
         sizes = {queue: size for queue, size in log.next_queue_offsets.items() if queue[0] in topics and size}
         self._sizes, self._scanned = sizes, log.next_offset

@@ -10,6 +10,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from commitlake.pipelines.engine.runtime import query_size
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.files import list_input
 from commitlake.pipelines.messaging.inputs.messages import open_input
@@ -112,3 +113,11 @@ def test_requests_from_a_dataframe(spark):
     with pytest.raises(BadInput) as raised:
         read_requests(spark, spark.sql("SELECT 1.5 AS physical_offset"), REQUEST)
     assert raised.value.code == "INVALID_REQUESTS"
+
+
+@pytest.mark.parametrize(("count", "is_small"), [(1, True), (query_size.SMALL_ROWS + 1, False)])
+def test_many_requests_end_the_settings_for_small_data(spark, count, is_small):
+    session = query_size.operation_session(spark)
+    query_size.assume_small_reads(session)
+    read_requests(session, spark.range(count).toDF("physical_offset"), REQUEST)
+    assert query_size.has_one_partition(session) == is_small
