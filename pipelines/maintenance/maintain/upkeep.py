@@ -3,6 +3,7 @@
 import math
 import os
 import time
+from collections import Counter
 from contextlib import suppress
 
 from pyspark.sql import Row, SparkSession
@@ -36,6 +37,9 @@ def small_files(store: StoreTables, table: Table, below_bytes: int = SMALL_FILE_
     snapshot = store.snapshot()
     if snapshot.file_count(table) < 2:
         return 0
+    if (listed := snapshot.listed_files(table)) is not None:
+        counts = Counter(frozenset(file.partition.items()) for file in listed if file.size < below_bytes)
+        return sum(count for count in counts.values() if count > 1)
     small = snapshot.files(table).where(F.col("size") < below_bytes)
     of_partition = small.groupBy(F.to_json("partitionValues").alias("partition")).count()
     found = of_partition.where("count > 1").agg(F.sum("count")).first()

@@ -1,20 +1,25 @@
 """Count the unread messages, retries and dead letters that each consumer group loses to retention."""
 
 from collections.abc import Iterator, Mapping
+from functools import reduce
 
-from pyspark.sql import Column
+from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
-from commitlake.pipelines.storage.rocketmq.names import RESERVED_GROUP_PREFIX, RETRY_PREFIX
+from commitlake.pipelines.storage.rocketmq.names import (
+    DEAD_LETTER_PREFIX,
+    RESERVED_GROUP_PREFIX,
+    RETRY_PREFIX,
+)
 from commitlake.pipelines.storage.rocketmq.queue_slots import next_in_queue
 from commitlake.pipelines.storage.rocketmq.redaction import is_erased, is_expired_early
 from commitlake.pipelines.storage.store.floors import in_deleted_queue
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.views.read import ViewReader, read_view
+from commitlake.pipelines.storage.views.read import ViewReader
 from commitlake.pipelines.storage.views.retries import SURVEYED_QUEUES_SQL, UNREAD_SURVEYED_SQL
-from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, SUBSCRIPTION_GROUPS
+from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, FAILURES, SUBSCRIPTION_GROUPS
 
 NOUNS = {
     "unread": ("unread message", "unread messages"),
@@ -37,32 +42,51 @@ def losses_where(snapshot: Snapshot, expires: Column) -> GroupLosses:
     Unread messages are counted like consumer lag, before any subscription filter. Erased messages, those that have expired
     already and redriven dead letters do not count.
     """
+    # The views take seconds to plan and scan the log several times, so those that can find nothing are left out.
+    reader = ViewReader(snapshot)
+    has_retries, has_dead_letters = (
+        reader.frame(COMMITLOG.name)
+        .where(expires)
+        .agg(*(F.bool_or(F.col("topic").startswith(each)) for each in (RETRY_PREFIX, DEAD_LETTER_PREFIX)))
+        .collect()[0]
+    )
+    parts = []
+    if has_retries or not snapshot.is_empty(CONSUMER_OFFSETS):
+        parts.append(_unread(snapshot, reader, expires))
+    if has_retries:
+        parts.append(_surveyed_retries(reader, expires))
+    if has_dead_letters or not snapshot.is_empty(FAILURES):  # an oversized dead letter stays in its own topic
+        parts.append(_dead_letters(reader, expires))
+    if not parts:
+        return {}
+    totals = (
+        reduce(DataFrame.unionByName, parts).where("messages > 0").groupBy("group", "kind").sum("messages")
+    )
+    losses: dict[str, dict[str, int]] = {}
+    for group, kind, messages in sorted(totals.collect()):  # at most three rows per group
+        losses.setdefault(group, dict.fromkeys(NOUNS, 0))[kind] = messages
+    return losses
+
+
+def _unread(snapshot: Snapshot, reader: ViewReader, expires: Column) -> DataFrame:
+    """Count each queue's expiring messages from a group's offset on, or from `surveyed_to` in a retry queue."""
     erased = F.collect_list(F.when(is_erased(), F.col("queue_offset"))).alias("erased")
     queues = (
-        snapshot.read(COMMITLOG)
+        reader.frame(COMMITLOG.name)
         .where(expires & has_queue_entry() & ~in_deleted_queue(snapshot) & ~is_expired_early())
         .groupBy("topic", "queue_id")
         .agg(F.min("queue_offset").alias("start"), F.max(next_in_queue()).alias("end"), erased)
     )
-    reader = ViewReader(snapshot)
     spark, offsets = snapshot.store.spark, reader.frame(CONSUMER_OFFSETS.name)
-    # Below `surveyed_to`, a retry queue has read and unread messages of different topics, so they are counted singly.
     surveyed = spark.sql(SURVEYED_QUEUES_SQL, consumer_offsets=offsets).selectExpr(
         f"substring(surveyed_topic, {len(RETRY_PREFIX) + 1}) AS `group`",
         "surveyed_topic AS topic",
         "surveyed_queue_id AS queue_id",
         "surveyed_to",
     )
-    retries = (
-        spark.sql(UNREAD_SURVEYED_SQL, consumer_offsets=offsets, commitlog=reader.frame(COMMITLOG.name))
-        .where(expires)
-        .select(F.substr("topic", F.lit(len(RETRY_PREFIX) + 1)).alias("group"))
-        .join(reader.frame(SUBSCRIPTION_GROUPS.name), "group", "left_semi")
-        .withColumns({"kind": F.lit("retries"), "messages": F.lit(1)})
-    )
     first = F.greatest("start", "next_offset", "surveyed_to")
-    unread = (
-        read_view(snapshot, "consumer_progress")
+    return (
+        reader.frame("consumer_progress")
         # System groups hold a broker's bookkeeping positions, not unread messages.
         .where(~F.col("group").startswith(RESERVED_GROUP_PREFIX))
         .join(queues, ["topic", "queue_id"])
@@ -75,17 +99,26 @@ def losses_where(snapshot: Snapshot, expires: Column) -> GroupLosses:
             ),
         )
     )
-    dead_letters = (
-        read_view(snapshot, "dead_letters")
+
+
+def _surveyed_retries(reader: ViewReader, expires: Column) -> DataFrame:
+    """Below `surveyed_to`, a retry queue has read and unread messages of different topics, so they are counted singly."""
+    log, offsets = reader.frame(COMMITLOG.name), reader.frame(CONSUMER_OFFSETS.name)
+    return (
+        log.sparkSession.sql(UNREAD_SURVEYED_SQL, consumer_offsets=offsets, commitlog=log)
+        .where(expires)
+        .select(F.substr("topic", F.lit(len(RETRY_PREFIX) + 1)).alias("group"))
+        .join(reader.frame(SUBSCRIPTION_GROUPS.name), "group", "left_semi")
+        .withColumns({"kind": F.lit("retries"), "messages": F.lit(1)})
+    )
+
+
+def _dead_letters(reader: ViewReader, expires: Column) -> DataFrame:
+    return (
+        reader.frame("dead_letters")
         .where(expires & ~F.col("redriven"))
         .select("group", F.lit("dead_letters").alias("kind"), F.lit(1).alias("messages"))
     )
-    lost = unread.unionByName(retries).unionByName(dead_letters)
-    totals = lost.where("messages > 0").groupBy("group", "kind").sum("messages")
-    losses: dict[str, dict[str, int]] = {}
-    for group, kind, messages in sorted(totals.collect()):  # at most three rows per group
-        losses.setdefault(group, dict.fromkeys(NOUNS, 0))[kind] = messages
-    return losses
 
 
 def added_losses(*parts: GroupLosses) -> GroupLosses:
