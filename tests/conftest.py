@@ -41,7 +41,9 @@ os.environ["COMMITLAKE_CLASS_ARCHIVE"] = "read-only"
 # Subprocess JVMs are short-lived and start a third faster without the C2 compiler. Every Java launcher reads this
 # variable, so it also reaches spark-submit, cluster workers and Airflow tasks.
 JAVA_OPTIONS = "JDK_JAVA_OPTIONS"
-os.environ[JAVA_OPTIONS] = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m"
+QUICK_START = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m -XX:MetaspaceSize=400m"
+# They would all verify the same classes again. The suite's own JVM and those of the install tests do verify them.
+os.environ[JAVA_OPTIONS] = f"{QUICK_START} -XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote"
 # The suite's own JVM gets the C2 compiler if the selected tests take longer than this.
 LONG_RUN_SECONDS = 600
 
@@ -120,6 +122,7 @@ def spark(request: pytest.FixtureRequest) -> SparkSession:
     from commitlake.jobs.launch.session import session
 
     with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(JAVA_OPTIONS, QUICK_START)
         if sum(map(shards.expected_seconds, request.session.items)) > LONG_RUN_SECONDS:
             patch.delenv(JAVA_OPTIONS)
         spark = session("commitlake tests")

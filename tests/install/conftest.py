@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.conftest import PROJECT
+from tests.conftest import JAVA_OPTIONS, PROJECT, QUICK_START
 from tests.install.toolchains import find_java_home, find_python
 
 UV = Path(sys.executable).with_name("uv")
@@ -124,7 +124,8 @@ def _install(engine: Engine, root: Path, requirement: str, **variables: Path) ->
 
 def users_environment() -> dict[str, str]:
     of_checkout = ("PYTHON", "PYSPARK", "SPARK", "VIRTUAL_ENV", "COMMITLAKE_SPARK_CONF", "COMMITLAKE_JARS")
-    return {name: value for name, value in os.environ.items() if not name.startswith(of_checkout)}
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(of_checkout)}
+    return inherited | {JAVA_OPTIONS: QUICK_START}
 
 
 def _run(*command: object, cwd: Path, **variables: Path | str) -> str:
