@@ -27,22 +27,14 @@ jobs:
           - lint types site coverage
           - test-install
           - test-shard SHARD=core
-          - test-shard SHARD=1/16
-          - test-shard SHARD=2/16
-          - test-shard SHARD=3/16
-          - test-shard SHARD=4/16
-          - test-shard SHARD=5/16
-          - test-shard SHARD=6/16
-          - test-shard SHARD=7/16
-          - test-shard SHARD=8/16
-          - test-shard SHARD=9/16
-          - test-shard SHARD=10/16
-          - test-shard SHARD=11/16
-          - test-shard SHARD=12/16
-          - test-shard SHARD=13/16
-          - test-shard SHARD=14/16
-          - test-shard SHARD=15/16
-          - test-shard SHARD=16/16
+          - test-shard SHARD=1/8
+          - test-shard SHARD=2/8
+          - test-shard SHARD=3/8
+          - test-shard SHARD=4/8
+          - test-shard SHARD=5/8
+          - test-shard SHARD=6/8
+          - test-shard SHARD=7/8
+          - test-shard SHARD=8/8
     steps:
       - run: apt-get update && apt-get install -y --no-install-recommends openjdk-17-jdk-headless maven
       - uses: actions/checkout@v4
