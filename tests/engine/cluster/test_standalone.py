@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pyspark
 import pytest
@@ -61,6 +63,14 @@ class Cluster:
         )  # fmt: skip
         lines = ran.stdout.splitlines()
         return JobRun(ran.returncode, json.loads(lines[-1]) if lines else {}, lines[:-1], ran.stderr)
+
+    def submit_together(self, *commands: tuple[object, ...], modules: Path) -> list[dict[str, Any]]:
+        """Run commands in one Spark application, check that all succeed, and return their results."""
+        script = modules / "commands.txt"
+        script.write_text("\n".join(shlex.join(map(str, command)) for command in commands))
+        shell = self.submit("shell", "--file", script, modules=modules)
+        assert shell.exit_status == 0, "\n".join([*shell.lines, shell.stderr])
+        return [json.loads(line) for line in shell.lines if line.startswith('{"job"')]
 
 
 @pytest.fixture(scope="module")
@@ -138,13 +148,19 @@ class Even:
 
 
 @pytest.mark.nightly
-def test_cycle_and_a_group_on_two_workers(
-    cluster: Cluster, new_store: Callable[..., StoreTables], commitlake: Callable[..., JobRun], tmp_path: Path
+def test_import_cycle_and_a_group_on_two_workers(
+    cluster: Cluster,
+    golden_broker: Callable[[str], Path],
+    new_store: Callable[..., StoreTables],
+    commitlake: Callable[..., JobRun],
+    tmp_path: Path,
 ) -> None:
     store = new_store()
     modules = tmp_path / "modules"
     modules.mkdir()
-    (modules / "code_of_the_driver.py").write_text(MODULE)
+    # One module per job, so that neither can rely on code that the other has shipped.
+    for name in ("producer_code", "consumer_code"):
+        (modules / f"{name}.py").write_text(MODULE)
     half = {
         "topic": "T",
         "transaction": True,
@@ -176,17 +192,24 @@ def test_cycle_and_a_group_on_two_workers(
         notes = [note for folder in cluster.folders for note in folder.glob(f"app-*/*/{kind}")]
         return sorted(body for note in notes for body in note.read_text().split())
 
-    arguments = ("--store", store.uri, "--input", messages, "--checker", "code_of_the_driver:check")
-    cycle = cluster.submit("run_cycle", *arguments, modules=modules)
-    assert cycle.exit_status == 0, cycle.stderr
-    assert cycle.result["put_messages"]["appended"] == 2000
-    assert cycle.result["deliver"]["delivered"] == 4
-    asked = cycle.result["check_transactions"]
+    group = ("--group", "g", "--topic", "T", "--listener", "consumer_code:listen")
+    even = ("--filter-type", "CLASS", "--filter", "consumer_code:Even")
+    imported, cycle, read = cluster.submit_together(
+        ("import_store", "--store", tmp_path / "imported", "--from", golden_broker("a"), "--quiet"),
+        ("run_cycle", "--store", store.uri, "--input", messages, "--checker", "producer_code:check"),
+        ("consume", "--store", store.uri, *group, *even),
+        modules=modules,
+    )
+    assert imported["messages"] == 958
+
+    assert cycle["put_messages"]["appended"] == 2000
+    assert cycle["deliver"]["delivered"] == 4
+    asked = cycle["check_transactions"]
     assert (asked["checked"], asked["committed"], asked["rolled_back"]) == (2, 1, 1)
     assert noted("checked") == ["COMMIT", "ROLLBACK"]
     # The four parked, the two thousand put, and the copies of the four, which are due; the two halves, their questions, the
     # message committed, and a mark of each end.
-    assert cycle.result["dispatch"]["queue_entries"] == 2008 + 7
+    assert cycle["dispatch"]["queue_entries"] == 2008 + 7
 
     # Both workers have had executors, with the packages unpacked beside them.
     assert all(list(folder.glob("app-*/*/packages/pyarrow")) for folder in cluster.folders)
@@ -198,23 +221,8 @@ def test_cycle_and_a_group_on_two_workers(
     assert sum(queue["n"] for queue in counted) == 2005
     assert all(queue["n"] == queue["next"] for queue in counted)
 
-    group = ("--group", "g", "--topic", "T", "--listener", "code_of_the_driver:listen")
-    even = ("--filter-type", "CLASS", "--filter", "code_of_the_driver:Even")
-    read = cluster.submit("consume", "--store", store.uri, *group, *even, modules=modules)
-    assert read.exit_status == 0, read.stderr
-    assert (read.result["consumed"], read.result["sent_back"], read.result["filtered"]) == (999, 1, 1005)
+    assert (read["consumed"], read["sent_back"], read["filtered"]) == (999, 1, 1005)
     assert noted("handed") == sorted(f"{number}-{row}" for number in range(4) for row in range(0, 500, 2))
-
-
-@pytest.mark.nightly
-def test_import_on_two_workers(
-    cluster: Cluster, golden_broker: Callable[[str], Path], tmp_path: Path
-) -> None:
-    imported = cluster.submit(
-        "import_store", "--store", tmp_path / "store", "--from", golden_broker("a"), "--quiet"
-    )
-    assert imported.exit_status == 0, imported
-    assert imported.result["messages"] == 958
 
 
 @pytest.mark.nightly
