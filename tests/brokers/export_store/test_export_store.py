@@ -1,7 +1,9 @@
 """`commitlake export_store` reproduces the bytes of an imported broker."""
 
+import errno
 import fcntl
 import json
+import os
 import shutil
 import uuid
 from collections.abc import Callable
@@ -42,12 +44,27 @@ def broker_and_export(
     return golden_broker(request.param), made / "export", JobRun.load(made / "run.json")
 
 
-def files_of(directory: Path) -> dict[str, bytes]:
-    """Return the non-empty files. A broker preallocates its next file."""
-    contents = {
-        str(file.relative_to(directory)): file.read_bytes() for file in directory.rglob("*") if file.is_file()
+def without_padding(path: Path) -> bytes:
+    """Read a file up to its trailing zeros. A segment is a sparse gigabyte, so its last hole is not read."""
+    with path.open("rb") as file:
+        end = 0
+        try:
+            while True:
+                start = os.lseek(file.fileno(), end, os.SEEK_DATA)
+                end = os.lseek(file.fileno(), start, os.SEEK_HOLE)
+        except OSError as error:
+            if error.errno != errno.ENXIO:  # ENXIO means that no data follows
+                raise
+        return os.pread(file.fileno(), end, 0).rstrip(b"\0")
+
+
+def files_of(directory: Path) -> dict[str, tuple[int, bytes]]:
+    """Return the size and content of the non-empty files. A broker preallocates its next file."""
+    return {
+        str(file.relative_to(directory)): (file.stat().st_size, content)
+        for file in directory.rglob("*")
+        if file.is_file() and (content := without_padding(file))
     }
-    return {name: content for name, content in contents.items() if any(content)}
 
 
 def test_log_bytes_match_the_broker(broker_and_export: tuple[Path, Path, JobRun]) -> None:
