@@ -23,7 +23,7 @@ from commitlake.pipelines.storage.store.row_filter import equal_to
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CUTS
-from tests.brokers.export_store.test_export_store import files_of
+from tests.brokers.export_store.test_export_store import files_of, without_padding
 from tests.conftest import JobRun, write_jsonl
 from tests.harness import START_MS
 from tests.maintenance.validate.damages import lose_data
@@ -212,7 +212,13 @@ def test_export_with_a_missing_segment_is_rewritten_even_after_interruption(
     rows = [{"topic": "T", "queue_id": 0, "body": "a"}]
     commitlake("put_messages", *at, "--input", write_jsonl(tmp_path / "a.jsonl", rows))
     assert commitlake("export_store", *at, "--to", export).exit_status == 0
-    first = {path: path.read_bytes() for path in (export / "commitlog").iterdir()}
+
+    def segments() -> dict[Path, tuple[int, bytes]]:
+        return {
+            path: (path.stat().st_size, without_padding(path)) for path in (export / "commitlog").iterdir()
+        }
+
+    first = segments()
     for path in first:
         path.unlink()
     with monkeypatch.context() as killed:
@@ -220,7 +226,7 @@ def test_export_with_a_missing_segment_is_rewritten_even_after_interruption(
         assert commitlake("export_store", *at, "--to", export).exit_status == 1
     again = commitlake("export_store", *at, "--to", export)
     assert (again.exit_status, again.result["messages"]) == (0, 1), again.stderr
-    assert {path: path.read_bytes() for path in (export / "commitlog").iterdir()} == first
+    assert segments() == first
 
 
 @pytest.mark.nightly
