@@ -43,8 +43,8 @@ def test_tables_have_status_rows_lag_and_proof(harness, spark, tmp_path):
     feed = Feed(harness())
     store = feed.store
     assert store.tables().tables == ()
-    feed.put(person("INSERT", (1, "ann"), (2, "bob"), (3, "cy")), person("INSERT", (1, "x"), table="gone"))
-    feed.put({"id": 1}, topic="Orders")
+    feed.append(person("INSERT", (1, "ann"), (2, "bob"), (3, "cy")), person("INSERT", (1, "x"), table="gone"))
+    feed.append({"id": 1}, topic="Orders")
     feed.refresh(deletion_vectors=True)
     store.materialize("Orders", to=tmp_path / "Orders")
     prove(spark, feed, {("shop", "t"): None})
@@ -81,9 +81,9 @@ def test_tables_have_status_rows_lag_and_proof(harness, spark, tmp_path):
     assert proofs == {"shop.t": START_MS / 1000}
 
     # The feed stops a new table, a message waits, and a directory is deleted.
-    feed.put(TIMED)
+    feed.append(TIMED)
     assert feed.harness.run("materialize", START_MS, "--to", feed.to).exit_status == 1
-    feed.put(person("INSERT", (4, "di")))
+    feed.append(person("INSERT", (4, "di")))
     shutil.rmtree(tmp_path / "Orders")
     assert listed() == {
         "lake.orders": ("stopped", None, None, None, "TARGET_NOT_FOUND"),
@@ -112,10 +112,10 @@ def test_tables_have_status_rows_lag_and_proof(harness, spark, tmp_path):
 def test_sql_reads_tables_by_their_catalog_names(harness, spark, tmp_path, monkeypatch):
     feed, opened = Feed(harness()), []
     store = feed.store
-    feed.put(person("INSERT", (1, "ann"), table="a_b"))
+    feed.append(person("INSERT", (1, "ann"), table="a_b"))
     feed.refresh()
-    feed.put(person("INSERT", (2, "bob"), table="a-b"))  # the same name, and its directory sorts first
-    feed.put({"id": 7}, topic="Orders")
+    feed.append(person("INSERT", (2, "bob"), table="a-b"))  # the same name, and its directory sorts first
+    feed.append({"id": 7}, topic="Orders")
     feed.refresh()
     store.materialize("Orders", to=tmp_path / "messages")
     suffixed = catalog_names(["shop", "a-b"])[1]
@@ -168,13 +168,13 @@ def test_sql_reads_tables_by_their_catalog_names(harness, spark, tmp_path, monke
 def test_table_that_needs_a_rebuild_is_stopped(harness, spark, tmp_path):
     feed = Feed(harness())
     store = feed.store
-    feed.put(person("INSERT", (1, "ann")))
+    feed.append(person("INSERT", (1, "ann")))
     feed.refresh()
     for topic in ("Orders", "Carts"):
-        feed.put({"id": 1}, topic=topic)
+        feed.append({"id": 1}, topic=topic)
         store.materialize(topic, to=tmp_path / topic)
     store.set_body_schema("Orders", "id BIGINT")
-    feed.put({"id": 2}, topic="Orders")
+    feed.append({"id": 2}, topic="Orders")
 
     def listed():
         found = store.tables(now_ms=START_MS + 5_000).tables
@@ -222,8 +222,8 @@ def test_report_lists_problems_first_and_as_text():
 @pytest.mark.slow
 def test_feed_of_a_newer_release_does_not_hide_other_targets(harness, tmp_path, monkeypatch):
     feed = Feed(harness())
-    feed.put(person("INSERT", (1, "ann")))
-    feed.put({"id": 1}, topic="Orders")
+    feed.append(person("INSERT", (1, "ann")))
+    feed.append({"id": 1}, topic="Orders")
     feed.refresh()
     feed.store.materialize("Orders", to=tmp_path / "Orders")
     monkeypatch.setattr(stored_json, "VERSION", stored_json.VERSION - 1)
