@@ -27,11 +27,13 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import DERIVED, QUEUE_BOUNDS
 from tests.conftest import MadeOnce, write_jsonl
 from tests.harness import START_MS, StoreHarness
+from tests.lake.scenario import read_with_delta_rs
 from tests.maintenance.retention.test_expire import (
     FOUR,
     HOUR,
     SEGMENT,
     SETTINGS,
+    apply_retention,
     assert_valid,
     maintain,
     messages,
@@ -40,6 +42,17 @@ from tests.maintenance.retention.test_expire import (
 from tests.scenarios.aborts import abort_at
 from tests.scenarios.processes import Moment
 from tests.stored import table_rows
+
+
+@pytest.fixture
+def with_old_messages(spark, commitlake, harness, made_once: MadeOnce, tmp_path: Path) -> StoreHarness:
+    """A dispatched store with 20 old messages and a recent one."""
+
+    def make(directory: Path) -> None:
+        shutil.copytree(old_store(harness, *messages(20)).store.uri, directory / "store")
+
+    copy = shutil.copytree(made_once("old-messages", make) / "store", tmp_path / "copy")
+    return StoreHarness(commitlake, StoreTables(spark, str(copy)), tmp_path)
 
 
 @pytest.mark.slow
@@ -117,10 +130,10 @@ def test_expiry_survives_an_append_before_each_commit(harness: Callable[..., Sto
 
 @pytest.mark.slow
 def test_put_planned_before_expiry_keeps_the_new_log_start(
-    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    with_old_messages: StoreHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each append of the put writes bounds from the log offsets that it read before counting."""
-    one = old_store(harness, *messages(20))
+    one = with_old_messages
     source = tmp_path / "files"
     source.mkdir()
     for file in range(3):
@@ -151,7 +164,7 @@ def test_put_planned_before_expiry_keeps_the_new_log_start(
     assert min(log_offsets.min_queue_offsets.values()) > 0
     # When counting began, and after the expiry: what the put itself writes it knows.
     assert [found.min_offset for found in offsets_read] == [0, begun[0]]
-    maintain(one)
+    apply_retention(one)
     assert_valid(one, FOUR)
 
 
@@ -238,8 +251,8 @@ def test_killed_maintain_recovers(
 
 
 @pytest.mark.slow
-def test_mismatched_append_stops_expiry(harness: Callable[..., StoreHarness]) -> None:
-    one = old_store(harness, *messages(20))
+def test_mismatched_append_stops_expiry(with_old_messages: StoreHarness) -> None:
+    one = with_old_messages
     commit(one.store, lambda at: plan_expiry(at, FOUR, 72, "run"))
     not_as_planned = RuntimeError("not as planned")
     with (
@@ -252,15 +265,15 @@ def test_mismatched_append_stops_expiry(harness: Callable[..., StoreHarness]) ->
 
 
 @pytest.mark.nightly
-def test_log_stream_continues_after_expiry(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
-    one = old_store(harness, *messages(20))
+def test_log_stream_continues_after_expiry(with_old_messages: StoreHarness, tmp_path: Path) -> None:
+    one = with_old_messages
 
     def follow() -> int:
         stream = one.store.spark.readStream.format("delta").option("ignoreDeletes", True)
         rows = stream.load(f"{one.store.uri}/commitlog").select("physical_offset").writeStream.format("delta")
         started = rows.option("checkpointLocation", str(tmp_path / "at")).trigger(availableNow=True)
         started.start(str(tmp_path / "rows")).awaitTermination()
-        return one.store.spark.read.format("delta").load(str(tmp_path / "rows")).count()
+        return len(read_with_delta_rs(str(tmp_path / "rows")))
 
     assert follow() == 21
     maintain(one)
