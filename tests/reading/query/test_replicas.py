@@ -7,24 +7,38 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from pyspark.sql import SparkSession
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.reading.query.replicas import Candidate, replica_to_query
 from commitlake.pipelines.storage.store.store import StoreTables
-from tests.harness import START_MS, StoreHarness
+from tests.conftest import MadeOnce
+from tests.harness import START_MS, Commitlake, StoreHarness
+from tests.reading.query.replica_sets import copy_replica_set
 from tests.replication.replicate.test_replicate import replicate, slave_of
 
 
 @pytest.fixture
 def trio(
-    harness: Callable[..., StoreHarness], tmp_path: Path
+    spark: SparkSession,
+    commitlake: Commitlake,
+    harness: Callable[..., StoreHarness],
+    made_once: MadeOnce,
+    tmp_path: Path,
 ) -> tuple[StoreHarness, StoreHarness, StoreHarness]:
     """A master with four messages, a slave 1 that has them and a slave 2 that has two."""
-    master = harness(haMaxGapNotInSync="300")
-    master.put(START_MS, {"topic": "T"}, {"topic": "T"})
-    slow = slave_of(master, tmp_path / "slow", "--replica-id", "2")
-    master.put(START_MS, {"topic": "T"}, {"topic": "T"})
-    fast = slave_of(master, tmp_path / "fast", "--replica-id", "1")
+
+    def make(directory: Path) -> None:
+        empty = harness(haMaxGapNotInSync="300")
+        shutil.copytree(empty.store.uri, directory / "master")
+        master = StoreHarness(commitlake, StoreTables(spark, str(directory / "master")), directory)
+        master.put(START_MS, {"topic": "T"}, {"topic": "T"})
+        slave_of(master, directory / "slow", "--replica-id", "2")
+        master.put(START_MS, {"topic": "T"}, {"topic": "T"})
+        slave_of(master, directory / "fast", "--replica-id", "1")
+
+    made = made_once("query-replica-trio", make)
+    master, fast, slow = copy_replica_set(spark, commitlake, made, tmp_path, "master", "fast", "slow")
     return master, fast, slow
 
 
