@@ -1,36 +1,53 @@
 """Choosing the replica that a group reads from."""
 
+import shutil
 import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
+from pyspark.sql import SparkSession
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.consume import source
 from commitlake.pipelines.messaging.consume.source import ConsumerStores, consumer_stores, position_of
 from commitlake.pipelines.reading.query.replicas import replica_to_query
-from tests.conftest import run_job
-from tests.harness import START_MS, StoreHarness
+from commitlake.pipelines.storage.store.store import StoreTables
+from tests.conftest import MadeOnce, run_job
+from tests.harness import START_MS, Commitlake, StoreHarness
 from tests.messaging.consume.listeners import Listeners
+from tests.reading.query.replica_sets import copy_replica_set
 from tests.replication.replicate.test_replicate import replicate, slave_of
 from tests.stored import table_rows
 
 
 @pytest.fixture
-def pair(harness: Callable[..., StoreHarness], tmp_path: Path) -> tuple[StoreHarness, StoreHarness]:
+def pair(
+    spark: SparkSession,
+    commitlake: Commitlake,
+    harness: Callable[..., StoreHarness],
+    made_once: MadeOnce,
+    tmp_path: Path,
+) -> tuple[StoreHarness, StoreHarness]:
     """A master and its slave 1, which serves consumers: three messages of queue 0, the group g at the second."""
-    master = harness(
-        slaveReadEnable="true", accessMessageInMemoryMaxRatio="0", mappedFileSizeCommitLog="1024"
-    )
-    master.job("topics", START_MS, "create", "T", "--queues", "1")
-    master.put(START_MS, *[{"topic": "T", "body": "b" * 400, "queue_id": 0} for _ in range(3)])
-    master.job("dispatch", START_MS)
-    master.job("topics", START_MS, "create-group", "g")
-    master.job("reset_offsets", START_MS, "--group", "g", "--topic", "T", "--to-offset", "1")
-    slave = slave_of(master, tmp_path / "slave", "--replica-id", "1")
-    slave.job("dispatch", START_MS)
+
+    def make(directory: Path) -> None:
+        empty = harness(
+            slaveReadEnable="true", accessMessageInMemoryMaxRatio="0", mappedFileSizeCommitLog="1024"
+        )
+        shutil.copytree(empty.store.uri, directory / "master")
+        master = StoreHarness(commitlake, StoreTables(spark, str(directory / "master")), directory)
+        master.job("topics", START_MS, "create", "T", "--queues", "1")
+        master.put(START_MS, *[{"topic": "T", "body": "b" * 400, "queue_id": 0} for _ in range(3)])
+        master.job("dispatch", START_MS)
+        master.job("topics", START_MS, "create-group", "g")
+        master.job("reset_offsets", START_MS, "--group", "g", "--topic", "T", "--to-offset", "1")
+        slave = slave_of(master, directory / "slave", "--replica-id", "1")
+        slave.job("dispatch", START_MS)
+
+    made = made_once("consume-replica-pair", make)
+    master, slave = copy_replica_set(spark, commitlake, made, tmp_path, "master", "slave")
     return master, slave
 
 
