@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
 import pytest
 
@@ -137,7 +138,7 @@ WEB_IDENTITY = {
 )
 @needs_jdk
 def test_requests_are_signed_as_configured(aws, home, variables, signer):
-    # The command runs with a made-up home directory, and must find every jar in the cache.
+    # The command runs with a made-up home directory, and must find every jar and the class archive in the cache.
     fetch_jars(
         [*with_group_dependencies(installed_delta_artifact()), *s3_artifacts(installed_hadoop_version())]
     )
@@ -146,13 +147,14 @@ def test_requests_are_signed_as_configured(aws, home, variables, signer):
     env = {
         **{
             name: os.environ[name]
-            for name in ("PATH", "JAVA_HOME", "COMMITLAKE_SPARK_CONF")
+            for name in ("PATH", "JAVA_HOME", "COMMITLAKE_SPARK_CONF", "COMMITLAKE_CLASS_ARCHIVE")
             if name in os.environ
         },
         **OFFLINE,
         **dict.fromkeys(endpoints, f"http://{LOOPBACK}:{aws.server_port}"),
         **{name: value.format(home=home) for name, value in variables.items()},
         "HOME": str(home),
+        "XDG_CACHE_HOME": os.environ.get("XDG_CACHE_HOME") or str(Path.home() / ".cache"),
         "COMMITLAKE_MAVEN_REPOSITORY": home.as_uri(),
         "COMMITLAKE_JARS": str(jar_cache()),
         # With this hosts file, the JVM can resolve no other machine's name.
