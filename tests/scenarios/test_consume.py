@@ -138,8 +138,9 @@ def test_concurrent_orderly_runs_deliver_each_message_once(group: Group) -> None
     (group.directory / "hold").touch()
     first = group.start("--orderly")
     group.wait_until_it_reads(first)
-    status, said = end(group.start("--orderly"))
-    assert (status, '"queues_left": 3' in said) == (0, True), said
+    second = (*group.arguments[:-1], "listener_of_a_scene:at_once", "--orderly")
+    counts = group.store.job("consume", START_MS, *second).result
+    assert (counts["queues_left"], counts["consumed"], counts["failed"]) == (3, 0, 0)
     assert group.offsets() == [None, None, None]
     os.remove(group.directory / "hold")
     status, said = end(first)
