@@ -56,7 +56,7 @@ def pair(prebuilt_pair: MadeAgain) -> Split:
     """A master with a message, and its slave."""
 
     def make(master: StoreHarness, directory: Path) -> StoreHarness:
-        master.put(START_MS, {"topic": "T"})
+        master.put(START_MS, {"topic": "T", "queue_id": 0})
         return slave_of(master, directory)
 
     return prebuilt_pair("pair", make)
