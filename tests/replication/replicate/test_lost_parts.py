@@ -5,6 +5,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from delta.tables import DeltaTable
@@ -23,6 +24,7 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, QUEUE_BOUNDS
 from tests.conftest import run_job
 from tests.harness import START_MS, StoreHarness
+from tests.lake.scenario import expire_segments
 from tests.maintenance.validate.damages import data_files, lose_data
 from tests.races import killed_at
 from tests.replication.replicate.conftest import Split
@@ -37,30 +39,34 @@ def message(body: str, topic: str = "T", queue_id: int = 0) -> dict[str, Any]:
     return {"topic": topic, "queue_id": queue_id, "body": body}
 
 
+def cut_damaged(harness: StoreHarness) -> None:
+    """Run `validate --cut-damaged`, which rejects `--suite`, with only the log's suite afterwards."""
+    with patch("commitlake.pipelines.maintenance.validate.operation.chosen_suites", return_value=["log"]):
+        harness.job("validate", START_MS, "--cut-damaged")
+
+
 def give_up(harness: StoreHarness, body: str) -> None:
     """Delete the file that holds a message, and remove it from the log with `validate`."""
     rows = harness.store.commitlog.where(F.col("body") == F.lit(body.encode()))
     (file,) = rows.select("_metadata.file_path").collect()
     Path(file.file_path.removeprefix("file:")).unlink()
-    harness.job("validate", START_MS, "--cut-damaged")
+    cut_damaged(harness)
 
 
-def diverged_pair(
-    old: StoreHarness,
-    directory: Path,
+def diverge(
+    pair: Split,
     own: list[dict[str, Any]],
     new: dict[str, Any],
     lost: tuple[str, ...] = ("lost",),
-) -> StoreHarness:
-    """Create a master that appends and loses unreplicated messages before its slave is promoted."""
-    slave = slave_of(old, directory)
+) -> None:
+    """Make a master append and lose unreplicated messages before its slave is promoted."""
+    old, slave = pair
     for each in own:
         old.put(START_MS, each)
     for body in lost:
         give_up(old, body)
     slave.job("promote", START_MS, "--old-master", old.store.uri)
     slave.put(START_MS + 1, new)
-    return slave
 
 
 def expect_one_log(old: StoreHarness, new: StoreHarness) -> None:
@@ -162,24 +168,20 @@ def test_bounds_lost_during_truncation_hide_no_messages(
 
 
 def test_queue_end_stays_truncated_after_a_fence_conflict(
-    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    pair: Split, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old = harness()
-    old.put(START_MS, message("a"))
-    new = diverged_pair(old, tmp_path / "new", [message("lost"), message("own")], message("new"))
+    old, new = pair
+    diverge(pair, [message("lost"), message("own")], message("new"))
     fenced = fence_before(monkeypatch, "_plan_truncation", old, new)
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 1
     assert fenced
     expect_one_log(old, new)
 
 
-def test_fully_lost_queue_continues_at_the_master_offset(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
-    old = harness()
-    old.put(START_MS, message("a"))
+def test_fully_lost_queue_continues_at_the_master_offset(pair: Split, tmp_path: Path) -> None:
+    old, new = pair
     own = [message("own"), message("lost", "Q"), message("own too")]
-    new = diverged_pair(old, tmp_path / "new", own, message("new", "Q"))
+    diverge(pair, own, message("new", "Q"))
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 1
     assert sorted(bytes(row.body).decode() for row in old.store.cut_rows.collect()) == ["own", "own too"]
     expect_one_log(old, new)
@@ -193,7 +195,8 @@ def test_master_decides_the_end_of_a_queue_with_losses_around_a_truncation(
     old.put(START_MS, message("a"))
     old.put(START_MS, message("shared", "Q"))
     lost = "shared", "own"
-    new = diverged_pair(old, tmp_path / "new", [message("own", "Q")], message("new", "Q"), lost)
+    new = slave_of(old, tmp_path / "new")
+    diverge((old, new), [message("own", "Q")], message("new", "Q"), lost)
     followed = replicate(old.store.uri, new.store.uri)
     assert followed.result["copied"] == 1
     assert "not an in-sync replica" in followed.stderr
@@ -237,12 +240,8 @@ def test_bounds_repaired_during_truncation_hide_no_messages(
     expect_one_log(old, new)
 
 
-def test_slave_ending_inside_a_master_record_is_rejected(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
-    master = harness()
-    master.put(START_MS, message("a"))
-    slave = slave_of(master, tmp_path / "slave")
+def test_slave_ending_inside_a_master_record_is_rejected(pair: Split) -> None:
+    master, slave = pair
     master.put(START_MS, message("b"))
     log_offsets = read_log_offsets(slave.store.snapshot())
     commit(
@@ -251,7 +250,7 @@ def test_slave_ending_inside_a_master_record_is_rejected(
     )
     rejected = replicate(slave.store.uri, master.store.uri, exit_status=1)
     assert f"ends at byte {log_offsets.next_offset + 1}, inside the master's record" in rejected.stderr
-    slave.job("validate", START_MS, "--repair")
+    slave.job("validate", START_MS, "--suite", "caches", "--repair")
     assert replicate(slave.store.uri, master.store.uri).result["copied"] == 1
 
 
@@ -297,9 +296,8 @@ def test_expired_message_pending_at_the_new_master_blocks_truncation(
 ) -> None:
     master, slave = expiring_pair(harness, tmp_path)
     later = START_MS + 10 * HOUR_MS
-    assert master.job("maintain", later, "--retention-hours", 1, "--forget-replica", "1").result[
-        "segments_expired"
-    ]
+    master.job("maintain", START_MS, "--forget-replica", "1", "--scheduled")
+    assert expire_segments(master, later)
     slave.job("promote", later)
     rejected = replicate(master.store.uri, slave.store.uri, now=later, exit_status=2)
     assert rejected.result["error_code"] == "REPLICA_OUT_OF_RANGE"
@@ -398,11 +396,9 @@ def test_slave_with_lost_rows_is_not_in_sync(harness: Callable[..., StoreHarness
 
 @pytest.mark.parametrize("step", ["_plan_detach", "_plan_epoch"])
 def test_interrupted_promotion_is_reported_by_both_stores(
-    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
+    pair: Split, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
-    old = harness()
-    old.put(START_MS, message("a"))
-    new = slave_of(old, tmp_path / "new")
+    old, new = pair
     with killed_at(monkeypatch, promote, step):
         new.job("promote", START_MS, "--old-master", old.store.uri, exit_status=9)
     way_out = ["promote", "--store", new.store.uri, "--old-master", old.store.uri]
@@ -414,11 +410,10 @@ def test_interrupted_promotion_is_reported_by_both_stores(
 
 
 def test_slave_of_a_half_promoted_store_is_not_its_old_master(
-    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    pair: Split, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = harness()
-    store.put(START_MS, message("a"))
-    its_slave, its_master = (slave_of(store, tmp_path / name) for name in ("slave", "master"))
+    store, its_slave = pair
+    its_master = slave_of(store, tmp_path / "master")
     its_master.job("promote", START_MS, "--old-master", store.store.uri)
     replicate(store.store.uri, its_master.store.uri)
     with killed_at(monkeypatch, promote, "_plan_epoch"):
