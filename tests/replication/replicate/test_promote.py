@@ -20,6 +20,7 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, CUTS, EPOCHS
 from tests.conftest import run_job
 from tests.harness import START_MS, StoreHarness
+from tests.replication.replicate.conftest import Split
 from tests.replication.replicate.test_replicate import bounds_of, log_of, replicate, slave_of
 from tests.storage.store.earlier_versions import forget_tables
 from tests.storage.store.test_planned import has_every_row_twice, written
@@ -99,11 +100,9 @@ def test_old_master_rejoins_and_keeps_its_truncated_rows(
 
 @pytest.mark.slow
 def test_put_that_was_planned_before_the_promotion_is_rejected(
-    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    pair: Split, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old = harness()
-    old.put(START_MS, {"topic": "T"})
-    new = slave_of(old, tmp_path / "new")
+    old, new = pair
     source = old.input({"topic": "T", "body": "in flight"})
     write = committing._write
 
@@ -122,12 +121,9 @@ def test_put_that_was_planned_before_the_promotion_is_rejected(
 
 
 @pytest.mark.slow
-def test_second_of_two_promotions_follows_the_first(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
-    old = harness()
-    old.put(START_MS, {"topic": "T"})
-    first, second = (slave_of(old, tmp_path / name) for name in ("first", "second"))
+def test_second_of_two_promotions_follows_the_first(pair: Split, tmp_path: Path) -> None:
+    old, first = pair
+    second = slave_of(old, tmp_path / "second")
     promote(first, "--old-master", old.store.uri)
     rejected = second.run("promote", START_MS, "--old-master", old.store.uri)
     assert rejected.exit_status == 2
@@ -146,10 +142,8 @@ def test_second_of_two_promotions_follows_the_first(
 
 
 @pytest.mark.slow
-def test_unfenced_master_is_truncated_on_rejoin(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
-    old = harness()
-    old.put(START_MS, {"topic": "T", "body": "both"})
-    new = slave_of(old, tmp_path / "new")
+def test_unfenced_master_is_truncated_on_rejoin(pair: Split) -> None:
+    old, new = pair
     warned = new.job("promote", START_MS, "--epoch", "7")
     assert "is not fenced" in warned.stderr
     assert warned.result["epoch"] == 7
@@ -165,12 +159,8 @@ def test_unfenced_master_is_truncated_on_rejoin(harness: Callable[..., StoreHarn
 
 
 @pytest.mark.slow
-def test_old_master_of_an_earlier_version_is_upgraded_for_fencing(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
-    old = harness()
-    old.put(START_MS, {"topic": "T"})
-    new = slave_of(old, tmp_path / "new")
+def test_old_master_of_an_earlier_version_is_upgraded_for_fencing(pair: Split) -> None:
+    old, new = pair
     forget_tables(old.store, CUTS.generation + 1)
     shutil.rmtree(old.store.path(CUTS))
     before = old.store.snapshot().transaction_version(COMMITLOG)
@@ -268,12 +258,8 @@ def test_promoting_a_master_reports_it(harness: Callable[..., StoreHarness]) -> 
 
 
 @pytest.mark.slow
-def test_old_master_must_rejoin_before_another_promotion(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
-    old = harness()
-    old.put(START_MS, {"topic": "T", "body": "both"})
-    new = slave_of(old, tmp_path / "new")
+def test_old_master_must_rejoin_before_another_promotion(pair: Split) -> None:
+    old, new = pair
     old.put(START_MS, {"topic": "T", "body": "old"})
     promote(new, "--old-master", old.store.uri)
     new.put(START_MS, {"topic": "T", "body": "new"})
@@ -289,10 +275,9 @@ def test_old_master_must_rejoin_before_another_promotion(
 
 
 @pytest.mark.slow
-def test_promotion_must_name_the_current_master(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
-    old = harness()
-    old.put(START_MS, {"topic": "T"})
-    first, second = (slave_of(old, tmp_path / name) for name in ("first", "second"))
+def test_promotion_must_name_the_current_master(pair: Split, tmp_path: Path) -> None:
+    old, first = pair
+    second = slave_of(old, tmp_path / "second")
     promote(first, "--old-master", old.store.uri)
     rejected = second.run("promote", START_MS)
     assert rejected.exit_status == 2
@@ -303,11 +288,9 @@ def test_promotion_must_name_the_current_master(harness: Callable[..., StoreHarn
 
 @pytest.mark.slow
 def test_damaged_append_of_the_old_master_is_truncated_before_fencing(
-    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    pair: Split, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old = harness()
-    old.put(START_MS, {"topic": "T", "body": "both"})
-    new = slave_of(old, tmp_path / "new")
+    old, new = pair
     with monkeypatch.context() as patched:
         written(patched, put.Put, "log_rows", has_every_row_twice)
         source = old.input({"topic": "T", "body": "twice"})
@@ -315,7 +298,7 @@ def test_damaged_append_of_the_old_master_is_truncated_before_fencing(
     promoted = new.run("promote", START_MS, "--old-master", old.store.uri)
     assert promoted.exit_status == 0, promoted.stderr
     assert "was damaged: append 1 of the log holds 2 rows" in promoted.stderr
-    assert old.bodies() == ["both"]
+    assert old.bodies() == ["b"]
     assert [bytes(row.body) for row in old.store.cut_rows.collect()] == [b"twice"] * 2
     shutil.rmtree(new.store.uri)
     promote(old)
@@ -367,12 +350,8 @@ def test_old_master_with_a_lost_file_is_fenced(harness: Callable[..., StoreHarne
 
 
 @pytest.mark.slow
-def test_old_master_named_late_is_not_reported_as_fenced(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
-    old = harness()
-    old.put(START_MS, {"topic": "T"})
-    new = slave_of(old, tmp_path / "new")
+def test_old_master_named_late_is_not_reported_as_fenced(pair: Split) -> None:
+    old, new = pair
     promote(new, "--epoch", 2)
     assert promote(new, "--epoch", 2)["epoch"] == 2
     for number in ((), ("--epoch", 2), ("--epoch", 3)):
