@@ -14,6 +14,7 @@ from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.row_filter import equal_to
 from commitlake.schemas import COMMITLOG, HOLES
 from tests.harness import START_MS, StoreHarness
+from tests.replication.replicate.conftest import Split
 from tests.replication.replicate.test_replicate import log_of, replicate, slave_of
 from tests.storage.store.test_planned import has_every_row_twice, written
 from tests.stored import table_rows
@@ -50,12 +51,8 @@ def test_append_awaiting_repair_is_not_copied(
     ],
     ids=["crc", "length", "queue"],
 )
-def test_invalid_rows_are_not_copied(
-    harness: Callable[..., StoreHarness], tmp_path: Path, broken: dict[str, str], reason: str
-) -> None:
-    master = harness()
-    master.put(START_MS, {"topic": "T", "queue_id": 0})
-    slave = slave_of(master, tmp_path / "slave")
+def test_invalid_rows_are_not_copied(pair: Split, broken: dict[str, str], reason: str) -> None:
+    master, slave = pair
     master.put(START_MS, *[{"topic": "T", "queue_id": 0}] * 3)
     is_middle = F.col("queue_offset") == 2
     at = master.store.snapshot()
