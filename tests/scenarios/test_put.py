@@ -86,20 +86,20 @@ def test_ctrl_c_ends_a_put_with_one_line(new_store: Callable[..., StoreTables], 
 
 
 def race_with_another_process(patch: pytest.MonkeyPatch, directory: str) -> None:
-    """Append each file separately, and wait for the other process before the first write and the first append."""
+    """Append each file separately. Wait for the other process before the first write, topic creation and append."""
     write = committing._write
 
     def meet(step: str) -> None:
         Path(directory, f"{step}-{os.getpid()}").touch()
         deadline = time.monotonic() + 180
         while len(list(Path(directory).glob(f"{step}-*"))) < 2:
-            assert time.monotonic() < deadline, f"the other process did not reach its first {step}"
+            assert time.monotonic() < deadline, f"the other process did not reach the step {step}"
             time.sleep(0.02)
 
     def meet_and_write(store: StoreTables, writes: Any, committed: Any) -> None:
         meet("write")
-        if any(each.table.name == "commitlog" for each in writes):
-            meet("append")
+        for table in sorted({each.table.name for each in writes} & {"topics", "commitlog"}):
+            meet(table)
         write(store, writes, committed)
 
     patch.setattr(committing, "_write", meet_and_write)
