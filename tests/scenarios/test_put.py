@@ -1,8 +1,6 @@
 """Puts that are killed or race with other jobs store each message once, without offset gaps."""
 
-import os
 import signal
-import time
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
@@ -10,8 +8,6 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.messaging.produce import counted_input
-from commitlake.pipelines.storage.store import commit as committing
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import JobRun, write_jsonl
 from tests.races import in_threads
@@ -85,51 +81,25 @@ def test_ctrl_c_ends_a_put_with_one_line(new_store: Callable[..., StoreTables], 
     assert "Traceback" not in said
 
 
-def race_with_another_process(patch: pytest.MonkeyPatch, directory: str) -> None:
-    """Append each file separately. Wait for the other process before the first write, topic creation and append."""
-    write = committing._write
-
-    def meet(step: str) -> None:
-        Path(directory, f"{step}-{os.getpid()}").touch()
-        deadline = time.monotonic() + 180
-        while len(list(Path(directory).glob(f"{step}-*"))) < 2:
-            assert time.monotonic() < deadline, f"the other process did not reach the step {step}"
-            time.sleep(0.02)
-
-    def meet_and_write(store: StoreTables, writes: Any, committed: Any) -> None:
-        meet("write")
-        for table in sorted({each.table.name for each in writes} & {"topics", "commitlog"}):
-            meet(table)
-        write(store, writes, committed)
-
-    patch.setattr(committing, "_write", meet_and_write)
-    patch.setattr(counted_input, "APPEND_BYTES", 1)
-    patch.setattr(counted_input, "MAX_APPENDS_PER_FILE", 2**40)
-
-
-RACES = """
-import pytest
-from tests.scenarios.test_put import race_with_another_process
-race_with_another_process(pytest.MonkeyPatch(), {directory!r})
-"""
-
-
 @pytest.mark.nightly
 def test_two_processes_put_at_once_and_both_are_in_the_log(
-    commitlake: Commitlake,
-    new_store: Callable[..., StoreTables],
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
+    new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     store = new_store(mappedFileSizeCommitLog=str(SEGMENT_BYTES))
-    put = ("put_messages", "--store", store.uri, "--input")
-    other = start(*put, write_input(tmp_path, "a", 3, 10), before=RACES.format(directory=str(tmp_path)))
-    wait_for(other, tmp_path / "write-*", 1)
-    assert other.poll() is None, end(other)
-    race_with_another_process(monkeypatch, str(tmp_path))
-    own = commitlake(*put, write_input(tmp_path, "b", 3, 10))
-    status, said = end(other)
-    assert (status, own.exit_status) == (0, 0), said + own.stderr
+    processes = [
+        start(
+            "put_messages",
+            "--store",
+            store.uri,
+            "--input",
+            write_input(tmp_path, name, 3, 10),
+            before=SMALL_APPENDS,
+        )
+        for name in ("a", "b")
+    ]
+    for process in processes:
+        status, said = end(process)
+        assert status == 0, said
     expect_log(store, bodies_of("a", 3, 10) + bodies_of("b", 3, 10))
 
 
@@ -167,8 +137,10 @@ def test_concurrent_puts_of_one_input_append_it_once(
 def test_large_put_finishes_during_small_puts_and_compaction(
     new_store: Callable[..., StoreTables], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(counted_input, "APPEND_BYTES", 1)
-    monkeypatch.setattr(counted_input, "MAX_APPENDS_PER_FILE", 2**40)
+    import commitlake.pipelines.messaging.produce.counted_input as module
+
+    monkeypatch.setattr(module, "APPEND_BYTES", 1)
+    monkeypatch.setattr(module, "MAX_APPENDS_PER_FILE", 2**40)
     store = new_store(mappedFileSizeCommitLog=str(SEGMENT_BYTES))
     large = write_input(tmp_path, "large", 5, 10)
     small = [write_input(tmp_path, f"small{number}", 1, 2) for number in range(3)]

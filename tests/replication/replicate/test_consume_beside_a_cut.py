@@ -142,7 +142,7 @@ def test_truncation_beyond_the_consumed_range_changes_nothing(
             written(patched, put.Put, "log_rows", has_every_row_twice)
             twice = one.input({"topic": "T", "body": "twice"})
             assert one.run("put_messages", START_MS, "--input", twice).exit_status == 1
-        one.job("validate", START_MS, "--suite", "log", "--repair")
+        one.job("validate", START_MS, "--repair")
 
     during_consume(monkeypatch, set_aside)
     consume = ("consume", START_MS, "--group", "g", "--topic", "T", "--listener", listeners.name("accept"))

@@ -5,7 +5,6 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import pytest
 from delta.tables import DeltaTable
@@ -24,7 +23,6 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, QUEUE_BOUNDS
 from tests.conftest import run_job
 from tests.harness import START_MS, StoreHarness
-from tests.lake.scenario import expire_segments
 from tests.maintenance.validate.damages import data_files, lose_data
 from tests.races import killed_at
 from tests.replication.replicate.conftest import Split
@@ -39,18 +37,12 @@ def message(body: str, topic: str = "T", queue_id: int = 0) -> dict[str, Any]:
     return {"topic": topic, "queue_id": queue_id, "body": body}
 
 
-def cut_damaged(harness: StoreHarness) -> None:
-    """Run `validate --cut-damaged`, which rejects `--suite`, with only the log's suite afterwards."""
-    with patch("commitlake.pipelines.maintenance.validate.operation.chosen_suites", return_value=["log"]):
-        harness.job("validate", START_MS, "--cut-damaged")
-
-
 def give_up(harness: StoreHarness, body: str) -> None:
     """Delete the file that holds a message, and remove it from the log with `validate`."""
     rows = harness.store.commitlog.where(F.col("body") == F.lit(body.encode()))
     (file,) = rows.select("_metadata.file_path").collect()
     Path(file.file_path.removeprefix("file:")).unlink()
-    cut_damaged(harness)
+    harness.job("validate", START_MS, "--cut-damaged")
 
 
 def diverge(
@@ -250,7 +242,7 @@ def test_slave_ending_inside_a_master_record_is_rejected(pair: Split) -> None:
     )
     rejected = replicate(slave.store.uri, master.store.uri, exit_status=1)
     assert f"ends at byte {log_offsets.next_offset + 1}, inside the master's record" in rejected.stderr
-    slave.job("validate", START_MS, "--suite", "caches", "--repair")
+    slave.job("validate", START_MS, "--repair")
     assert replicate(slave.store.uri, master.store.uri).result["copied"] == 1
 
 
@@ -296,8 +288,9 @@ def test_expired_message_pending_at_the_new_master_blocks_truncation(
 ) -> None:
     master, slave = expiring_pair(harness, tmp_path)
     later = START_MS + 10 * HOUR_MS
-    master.job("maintain", START_MS, "--forget-replica", "1", "--scheduled")
-    assert expire_segments(master, later)
+    assert master.job("maintain", later, "--retention-hours", 1, "--forget-replica", "1").result[
+        "segments_expired"
+    ]
     slave.job("promote", later)
     rejected = replicate(master.store.uri, slave.store.uri, now=later, exit_status=2)
     assert rejected.result["error_code"] == "REPLICA_OUT_OF_RANGE"

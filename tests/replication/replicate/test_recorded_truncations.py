@@ -22,7 +22,6 @@ from tests.conftest import run_job
 from tests.harness import START_MS, StoreHarness
 from tests.maintenance.validate.damages import lose_data
 from tests.replication.replicate.conftest import Split
-from tests.replication.replicate.test_lost_parts import cut_damaged
 from tests.replication.replicate.test_replicate import log_of, replicate, slave_of
 from tests.replication.replicate.test_truncate import expect_one_log
 from tests.storage.store.test_planned import has_every_row_twice, written
@@ -174,7 +173,7 @@ def test_truncation_within_master_holes_spares_the_slave(
     written(monkeypatch, put.Put, "log_rows", has_every_row_twice)
     master.job("put_messages", START_MS, "--input", damaged, exit_status=1)
     monkeypatch.undo()
-    master.job("validate", START_MS, "--suite", "log", "--repair")
+    master.job("validate", START_MS, "--repair")
     bodies = [body, "b1", "b2"]
     for each in bodies:
         master.put(START_MS + 1, {"topic": "T", "queue_id": 0, "body": each})
@@ -183,6 +182,6 @@ def test_truncation_within_master_holes_spares_the_slave(
     assert follows == (truncation.physical_offset if body == "b0" else 1024)
     slave = slave_of(master, tmp_path / "slave")
     lose_data("commitlog", -len(bodies))(Path(master.store.uri))
-    cut_damaged(master)
+    master.job("validate", START_MS, "--cut-damaged")
     assert replicate(slave.store.uri, master.store.uri).result["copied"] == 0
     assert slave.bodies() == ["a", *bodies]
