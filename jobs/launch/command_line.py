@@ -9,6 +9,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Sequence
+from importlib import resources
 from operator import itemgetter
 from pathlib import Path
 from typing import Any, NoReturn, TextIO
@@ -23,7 +24,6 @@ from commitlake.jobs.launch.printable import printable
 from commitlake.pipelines.errors import with_period
 from commitlake.pipelines.monitoring.execution.result_line import result_line
 
-JOBS_FOLDER = Path(__file__).resolve().parent.parent
 EXIT_DONE, EXIT_FAILED, EXIT_BAD_INPUT, EXIT_VIOLATION = 0, 1, 2, 3
 # After Ctrl-C, typer returns this status instead of raising.
 _INTERRUPTED = 130
@@ -193,7 +193,7 @@ def discard_output(stream: TextIO) -> None:
 
 def summary(job_name: str) -> str:
     """Read the first line of a command's docstring without importing its module."""
-    source = (JOBS_FOLDER / f"{job_name}.py").read_text(encoding="utf-8")
+    source = (resources.files("commitlake.jobs") / f"{job_name}.py").read_text(encoding="utf-8")
     functions = [node for node in ast.parse(source).body if isinstance(node, ast.FunctionDef)]
     described = next(node for node in functions if node.name == job_name)
     return (ast.get_docstring(described) or "").partition("\n")[0]

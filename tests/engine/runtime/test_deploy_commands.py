@@ -102,8 +102,10 @@ def test_jobs_import_with_only_the_bundled_packages(tmp_path: Path) -> None:
     jobs = {path.stem for path in (PROJECT / "jobs").glob("*.py") if '"__main__"' in path.read_text()}
     imports = "\n".join(f"import commitlake.jobs.{job}" for job in sorted(jobs - {"validate", "report"}))
     env = {"PYTHONPATH": f"{tmp_path}:{tmp_path}/code.zip"}
-    imported = subprocess.run([sys.executable, "-S", "-c", imports], env=env, capture_output=True, text=True)
+    code = f"{imports}\nfrom commitlake.jobs.launch.cli import run\nrun(['--help'])"
+    imported = subprocess.run([sys.executable, "-S", "-c", code], env=env, capture_output=True, text=True)
     assert imported.returncode == 0, imported.stderr
+    assert "put_messages" in imported.stdout
 
 
 def test_dag_upgrade_replaces_unedited_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
