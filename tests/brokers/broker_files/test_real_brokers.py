@@ -143,8 +143,11 @@ def test_deleted_recreated_and_shrunk_topics(real_broker: Brokers, tmp_path: Pat
     progress = store.consumer_progress.orderBy("topic", "queue_id").select(
         *answers["consumer_progress"][0], "lag"
     )
+    # The broker hides the unread messages of the queues that Shrunk has lost, but here they count as lag.
+    stranded = {"group": "reader", "topic": "Shrunk", "max_offset": 2, "next_offset": 0, "lag": 2}
     assert [row.asDict() for row in progress.collect()] == [
-        {**row, "lag": 0} for row in answers["consumer_progress"]
+        *({**row, "lag": 0} for row in answers["consumer_progress"]),
+        *({**stranded, "queue_id": queue_id} for queue_id in (2, 3)),
     ]
     assert [consumed(store, "reader", topic) for topic in ("Again", "Shrunk")] == [0, 0]
     again = succeed("import_store", store, "--from", broker.files / "store")
