@@ -220,3 +220,12 @@ def test_failing_table_is_reported_once_in_a_repeating_run(harness, monkeypatch)
     run = feed.harness.job("materialize", START_MS, "--every", 1, exit_status=1)
     assert (run.result["error_code"], next(attempts)) == ("TARGET_REFRESH_FAILED", 2)
     assert (run.stderr.count("shop.t is not being updated"), run.stderr.count("the disk is full")) == (1, 1)
+
+
+def test_redriven_change_is_not_applied_again(harness):
+    feed = Feed(harness())
+    feed.append(person("INSERT", (1, "a")), person("DELETE", (1, "a")), person("INSERT", (2, "b")))
+    feed.refresh()
+    assert feed.harness.job("redrive", START_MS, "--where", "physical_offset = 0").result["redriven"] == 1
+    feed.append(person("INSERT", (3, "c")))
+    assert (feed.refresh().written, feed.rows()) == (1, [(2, "b"), (3, "c")])
