@@ -114,7 +114,7 @@ def put_messages(
     )
     if result.appended and not dispatch:
         run.info(
-            f"{plural(result.appended, 'message awaits', 'messages await')} `commitlake dispatch`; "
+            f"{plural(result.appended, 'new message awaits', 'new messages await')} `commitlake dispatch`; "
             "--dispatch does both steps at once"
         )
     if batch_id is None and not result.appended and result.already:
