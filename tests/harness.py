@@ -7,6 +7,8 @@ from typing import Any
 
 from pyspark.sql import Row
 
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.maintenance.retention.expire import expire
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
@@ -34,6 +36,13 @@ def place(row: Any) -> tuple[str, int]:
 
 def lineage(row: Any) -> tuple[int | None, str | None, str | None]:
     return row.source_offset, row.purpose, row.claim
+
+
+def apply_retention(uri, now_ms, hours):
+    """Roll pending messages and delete old segments, without the slower compaction and checkpoints of `maintain`."""
+    run = Run("maintain", str(uri), now_ms, quiet=True)
+    with run.at_end:
+        return expire(run, hours)
 
 
 class StoreHarness:

@@ -10,9 +10,8 @@ from deltalake import DeltaTable
 from commitlake import Store
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.lake.targets.target import Target
-from commitlake.pipelines.maintenance.retention.expire import expire
 from commitlake.pipelines.maintenance.retention.topics import expire_topics
-from tests.harness import START_MS
+from tests.harness import START_MS, apply_retention
 
 TOPIC = "Orders"
 DAY_MS = 86_400_000
@@ -79,10 +78,8 @@ class Scenario:
 
 
 def expire_segments(harness, now_ms, hours=1):
-    """Apply only the segment retention of `maintain`, whose compaction takes longer. Returns the segments deleted."""
-    run = Run("maintain", harness.store.uri, now_ms, quiet=True)
-    with run.at_end:
-        return expire(run, hours).segments
+    """Return the number of segments that a retention of these hours deletes."""
+    return apply_retention(harness.store.uri, now_ms, hours).segments
 
 
 def expire_messages(harness, now_ms):

@@ -10,7 +10,6 @@ import pytest
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.maintenance.maintain.operation import hours_kept
 from commitlake.pipelines.maintenance.retention import expire
 from commitlake.pipelines.maintenance.retention.pending import next_pending, rolled_copies
@@ -24,7 +23,7 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CLAIMS, DERIVED, PARKED
 from tests.brokers.broker_files.conftest import GOLDEN_CONF
 from tests.conftest import JobRun, write_jsonl
-from tests.harness import SCHEDULE, START_MS, WHEEL, StoreHarness, raw
+from tests.harness import SCHEDULE, START_MS, WHEEL, StoreHarness, apply_retention, raw
 from tests.model.log import read_properties
 from tests.stored import table_rows
 
@@ -54,13 +53,6 @@ def old_store(harness: Callable[..., StoreHarness], *rows: dict[str, Any], **set
 
 def maintain(one: StoreHarness, now: int = FOUR, *arguments: Any) -> dict[str, Any]:
     return one.job("maintain", now, *arguments).result
-
-
-def apply_retention(one: StoreHarness, now: int = FOUR, hours: int = 72) -> expire.ExpiryOutcome:
-    """Roll pending messages and delete old segments, without the compaction and checkpoints of `maintain`."""
-    run = Run("maintain", one.store.uri, now, quiet=True)
-    with run.at_end:
-        return expire.expire(run, hours)
 
 
 def assert_valid(one: StoreHarness, now: int) -> None:
@@ -142,7 +134,7 @@ def test_corrected_input_is_detected_after_expiry(
     bad = [*rows[:2], rows[2] | {"queue_id": -1}, *rows[3:]]
     assert one.job(put[0], FOUR - HOUR, *put[1:], one.input(*bad)).result["appended"] == 3
     one.job("dispatch", FOUR - HOUR)
-    assert apply_retention(one).segments > 1
+    assert apply_retention(one.store.uri, FOUR, hours=72).segments > 1
     first = min(row.physical_offset for row in one.rows() if row.append_id.startswith("mine:"))
     assert (first == read_log_offsets(one.store.snapshot()).min_offset) == begins_the_log
     rejected = one.run(put[0], FOUR + 2, *put[1:], one.input(*rows))
@@ -204,7 +196,7 @@ def test_immediately_due_import_stays_due_after_rolling(
     one.put(START_MS, *messages(10))
     one.put(FOUR - HOUR, *messages(3, body="young"))
     one.job("dispatch", FOUR - HOUR)
-    assert apply_retention(one).rolled == 2
+    assert apply_retention(one.store.uri, FOUR, hours=72).rolled == 2
     assert one.deliver(FOUR)["delivered"] == 1
     assert [row.topic for row in one.by_key("far")][-1] == "T"
     assert one.deliver(due)["delivered"] == 1
@@ -298,14 +290,14 @@ def test_previously_expired_rows_hide_no_pending_message(
     one.job("dispatch", FOUR - HOUR)
     # The sorted run of the parked rows is large, and stays as it is; that of their claims is sorted again.
     with mock.patch.object(expire, "LARGE_RUN_ROWS", 6):
-        apply_retention(one, START_MS + 90 * HOUR, hours=80)
+        apply_retention(one.store.uri, START_MS + 90 * HOUR, hours=80)
     stayed = {row.unique_key for row in table_rows(one.store, PARKED.name)}
     assert {"short 1", "short 2", "ended"} < stayed
     assert table_rows(one.store, CLAIMS.name) == []
 
     assert maintain(one, FOUR, "--retention-hours", 50, "--dry-run")["rolled"] == 10
     with mock.patch.object(expire, "MAX_COPIES_PER_APPEND", 2):
-        assert apply_retention(one, hours=50).rolled == 10
+        assert apply_retention(one.store.uri, FOUR, hours=50).rolled == 10
     one.job("dispatch", FOUR)
     assert [row.unique_key for row in one.store.half_messages.collect()] == ["open"]
     assert one.deliver(far + 1_000)["delivered"] == 9

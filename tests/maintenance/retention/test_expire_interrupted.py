@@ -26,14 +26,13 @@ from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import DERIVED, QUEUE_BOUNDS
 from tests.conftest import MadeOnce, write_jsonl
-from tests.harness import START_MS, StoreHarness
+from tests.harness import START_MS, StoreHarness, apply_retention
 from tests.lake.scenario import read_with_delta_rs
 from tests.maintenance.retention.test_expire import (
     FOUR,
     HOUR,
     SEGMENT,
     SETTINGS,
-    apply_retention,
     assert_valid,
     maintain,
     messages,
@@ -164,7 +163,7 @@ def test_put_planned_before_expiry_keeps_the_new_log_start(
     assert min(log_offsets.min_queue_offsets.values()) > 0
     # When counting began, and after the expiry: what the put itself writes it knows.
     assert [found.min_offset for found in offsets_read] == [0, begun[0]]
-    apply_retention(one)
+    apply_retention(one.store.uri, FOUR, hours=72)
     assert_valid(one, FOUR)
 
 

@@ -7,26 +7,17 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
-from commitlake.pipelines.maintenance.retention.expire import expire
 from commitlake.pipelines.storage.log import append
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_log_offsets
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import write_jsonl
-from tests.harness import START_MS
+from tests.harness import START_MS, apply_retention
 from tests.maintenance.validate.damaged_store import complaints, job, validate
 from tests.maintenance.validate.damages import (
     lose_data,
     lose_table,
 )
-
-
-def expire_full_segments(store: Path) -> int:
-    """Apply a retention of zero hours, and return the number of segments deleted."""
-    run = Run("maintain", str(store), START_MS + 60_000, quiet=True)
-    with run.at_end:
-        return expire(run, 0).segments
 
 
 @pytest.mark.slow
@@ -141,7 +132,7 @@ def test_bounds_never_roll_back_past_expired_messages(
     """Their queue offsets would otherwise be reused."""
 
     def expire_and_lose(store: Path) -> None:
-        assert expire_full_segments(store)
+        assert apply_retention(store, START_MS + 60_000, hours=0).segments
         forget_logs(spark)
         lose_data("queue_bounds", -1)(store)
 
@@ -160,7 +151,7 @@ def test_lost_bounds_are_rebuilt_unless_messages_expired(
     assert validate(store, "--suite", "caches", "--repair") == {}
     found, before = (read_log_offsets(StoreTables(spark, str(each)).snapshot()) for each in (store, whole))
     assert (found.next_offset, found.next_queue_offsets) == (before.next_offset, before.next_queue_offsets)
-    assert expire_full_segments(store)
+    assert apply_retention(store, START_MS + 60_000, hours=0).segments
     forget_logs(spark)
     lose_table("queue_bounds")(store)
     assert "have expired" in job(store, "validate", "--repair", exit_status=1).stderr
