@@ -23,9 +23,9 @@ from benchmarks.canal_messages import bulk_inserts, canal_change
 from benchmarks.figures import keep
 from benchmarks.sync_width import send
 from commitlake import Store
+from commitlake.jobs.launch.repeating import CONCURRENT_STEPS
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.session import session
-from commitlake.jobs.sync import REPEATING_SETTINGS
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
 from commitlake.pipelines.workflows.sync.operation import SyncJob
 from tests.brokers.remoting.fake_cluster import fake_cluster
@@ -51,7 +51,7 @@ def data_bytes(table: Path) -> int:
 
 
 def measure(work: Path, stack: ExitStack, rows: int, every: float, rounds: int) -> None:
-    spark = session("commitlake benchmark", has_many_queries=True, **REPEATING_SETTINGS)
+    spark = session("commitlake benchmark", has_many_queries=True, **CONCURRENT_STEPS)
     cluster, large, keys = (
         stack.enter_context(fake_cluster()),
         work / "lake/canal/shop/orders",

@@ -69,6 +69,13 @@ def test_each_benchmark_has_a_small_size() -> None:
     assert {*SMALL, *ALONE} == {file.stem for file in FOLDER.glob("*.py")} - NO_BENCHMARKS
 
 
+@pytest.mark.parametrize("name", SMALL | ALONE)
+def test_benchmark_loads(monkeypatch, name):
+    """Benchmarks import internal names, and otherwise run only for a release."""
+    monkeypatch.syspath_prepend(str(FOLDER))
+    assert callable(runpy.run_path(str(FOLDER / f"{name}.py"))["main"])
+
+
 @pytest.mark.release
 def test_run_becomes_a_line_of_the_history_and_a_page(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
