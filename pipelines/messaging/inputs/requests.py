@@ -18,7 +18,7 @@ from commitlake.pipelines.messaging.inputs.reader import open_reader
 from commitlake.pipelines.messaging.inputs.scan import SPLIT_COLUMNS, translating_read_errors
 from commitlake.pipelines.messaging.inputs.table_reader import mapped_rows
 from commitlake.pipelines.messaging.inputs.values import identifier, quoted, whole_number
-from commitlake.pipelines.storage.log.claims import in_spans, spans_of_offsets
+from commitlake.pipelines.storage.log.claims import at_offsets, spans_of_offsets
 from commitlake.pipelines.storage.log.park import is_parking_topic
 from commitlake.pipelines.storage.rocketmq.ascii_case import ascii_upper
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id, offset_in_id
@@ -130,17 +130,17 @@ def with_log_rows(snapshot: Snapshot, requests: DataFrame) -> DataFrame:
     Args:
         requests: Has `request`, `physical_offset` and `message_id`, and no other column of the log.
     """
-    log = snapshot.read(COMMITLOG).select(
-        F.col("physical_offset").alias("row_offset"),
-        message_id().alias("row_id"),
-        *[name for name in COMMITLOG.names if name not in ("physical_offset", "body", "source_offset")],
-    )
     located = requests.withColumn(
         "asked_offset", F.coalesce("physical_offset", offset_in_id(F.col("message_id")))
     )
     # Collects eight bytes per request, to prune the scan of the log.
     offsets = located.select("asked_offset").where(F.col("asked_offset").isNotNull()).toArrow()
-    log = log.where(in_spans("row_offset", spans_of_offsets(offsets.column("asked_offset").to_numpy())))
+    spans = spans_of_offsets(offsets.column("asked_offset").to_numpy())
+    log = snapshot.read(COMMITLOG, at_offsets(spans)).select(
+        F.col("physical_offset").alias("row_offset"),
+        message_id().alias("row_id"),
+        *[name for name in COMMITLOG.names if name not in ("physical_offset", "body", "source_offset")],
+    )
     matches = (F.col("row_offset") == F.col("asked_offset")) & (
         F.col("message_id").isNull() | (ascii_upper("message_id") == F.col("row_id"))
     )

@@ -7,11 +7,12 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.storage.log.claims import in_spans, spans_of_offsets
+from commitlake.pipelines.storage.log.claims import at_offsets, spans_of_offsets
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Write
+from commitlake.pipelines.storage.store.row_filter import RowFilter
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.retries import OVERSIZED
 from commitlake.schemas import COMMITLOG, FAILURES
@@ -29,14 +30,13 @@ def failure_writes(snapshot: Snapshot, group: str, failures: pa.Table, now_ms: i
     """
     spans = spans_of_offsets(failures.column("source_offset").to_numpy())
     new = snapshot.store.spark.createDataFrame(failures.combine_chunks())
-    if not snapshot.is_empty(FAILURES):
-        recorded = snapshot.read(FAILURES).where(in_spans("source_offset", spans))
-        new = new.join(recorded, list(FAILURES.key), "left_anti")
+    if snapshot.may_have(FAILURES, nearby := RowFilter({"source_offset": spans})):
+        new = new.join(snapshot.read(FAILURES, nearby), list(FAILURES.key), "left_anti")
         if new.isEmpty():
             return ()
     origins = (
-        snapshot.read(COMMITLOG)
-        .where(in_spans("physical_offset", spans) & has_content())  # an error may quote an erased message
+        snapshot.read(COMMITLOG, at_offsets(spans))
+        .where(has_content())  # an error may quote an erased message
         .select(
             F.col("physical_offset").alias("source_offset"),
             F.coalesce("origin_offset", "physical_offset").alias("origin_offset"),

@@ -10,7 +10,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.plugins.hooks import call_hook_per_row
 from commitlake.pipelines.messaging.retry.send_back import DROPPED, RETRY
-from commitlake.pipelines.storage.log.claims import in_spans, spans_of_offsets
+from commitlake.pipelines.storage.log.claims import at_offsets, spans_of_offsets
 from commitlake.pipelines.storage.log.message import Columns, Message, StoredMessage, message_columns
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
@@ -57,9 +57,9 @@ def notify_sent_back(snapshot: Snapshot, group: str, outcomes: pa.Table, hook: A
         .where(F.col("outcome") != DROPPED)
         .select(F.col("source_offset").alias("physical_offset"), "outcome", "error")
     )
+    spans = spans_of_offsets(outcomes.column("source_offset").to_numpy())
     rows = (
-        snapshot.read_in_tasks(COMMITLOG)
-        .where(in_spans("physical_offset", spans_of_offsets(outcomes.column("source_offset").to_numpy())))
+        snapshot.read_in_tasks(COMMITLOG, at_offsets(spans))
         .where(has_content())
         .join(F.broadcast(sent), "physical_offset")
         .select(*message_columns(store.settings["maxUnpackedBytes"]), "outcome", "error")

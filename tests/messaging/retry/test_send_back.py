@@ -5,9 +5,11 @@ from collections.abc import Callable
 import pytest
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.messaging.retry.send_back import RETRY, plan_send_back, sent_back_copies
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_make_topics
+from commitlake.pipelines.storage.store import direct_reads
 from commitlake.pipelines.storage.store.commit import commit
 from tests.harness import SCHEDULE, START_MS, StoreHarness, lineage, place, raw
 from tests.model.log import read_properties
@@ -223,3 +225,18 @@ def test_retry_query_plan_stays_small(
         store.commitlog.withColumns(decided), SubscriptionGroupConfig("g"), store.settings
     ).explain("extended")
     assert 10_000 < len(capsys.readouterr().out) < 100_000
+
+
+@pytest.mark.slow
+def test_send_back_reads_only_the_files_of_its_messages(harness, monkeypatch):
+    """A read through Delta replays the table's log, which a running consumer would repeat for every failure."""
+    store, replayed, read = harness(), [], DeltaSnapshot.read
+    offsets = [store.append({})[0].physical_offset for _ in range(4)]
+    monkeypatch.setattr(direct_reads, "MAX_DIRECT_FILES", 2)
+    monkeypatch.setattr(DeltaSnapshot, "read", lambda at, *rest: replayed.append(at.path) or read(at, *rest))
+    for offset in offsets:
+        store.job("dispatch", START_MS)
+        replayed.clear()
+        store.job("send_back", START_MS, "--group", "g", "--input", store.input({"physical_offset": offset}))
+        assert replayed == []
+    assert sorted(row.source_offset for row in table_rows(store.store, "failures")) == offsets
