@@ -53,7 +53,7 @@ package: setup ## Write the cluster bundle and profiles to dist/
 wheel: setup ## Build the sdist and the wheel in dist/
 	$(VENV)/uv build --quiet --no-build-isolation --python $(VENV)/python
 
-test: setup-dev ## Run the default tests; WITH=spark,core,3/8,oldest adds those to the same Spark sessions
+test: setup-dev ## Run the default tests; WITH=spark,core,3/10,oldest adds those to the same Spark sessions
 	$(PYTEST_PARALLEL) --shard "default$(WITH:%=,%)" --durations=15
 
 test-quick: setup-dev ## Run a small subset, for the edit-test loop
@@ -68,7 +68,7 @@ test-all: prepare-slow ## Run the short and integration tests together, sharing 
 test-nightly: prepare-slow ## Run the longest scenarios, including crashes and clusters
 	$(PYTEST) -m "nightly and not install" -v
 
-test-shard: setup-dev ## Run some of the other tests: SHARD=spark, core, 3/8 or spark,core,3/8
+test-shard: setup-dev ## Run some of the other tests: SHARD=spark, core, 3/10 or spark,core,3/10
 	$(PYTEST_PARALLEL) -m "not install" --shard "$(SHARD)" --durations=15
 
 test-changed: setup-dev ## Run all tests of the packages that differ from a commit: SINCE=main

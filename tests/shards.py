@@ -146,6 +146,6 @@ def select(items, wanted):
             chosen |= {item for part, tests in parts.items() if shards[part] == int(number) for item in tests}
         else:
             raise pytest.UsageError(
-                f"--shard is {name!r}; expected default, spark, core, oldest, newest or N/COUNT, such as 3/8"
+                f"--shard is {name!r}; expected default, spark, core, oldest, newest or N/COUNT, such as 3/10"
             )
     return [item for item in items if item in chosen]

@@ -27,14 +27,16 @@ jobs:
           - lint types site coverage
           - test-install
           - test-shard SHARD=core
-          - test-shard SHARD=1/8
-          - test-shard SHARD=2/8
-          - test-shard SHARD=3/8
-          - test-shard SHARD=4/8
-          - test-shard SHARD=5/8
-          - test-shard SHARD=6/8
-          - test-shard SHARD=7/8
-          - test-shard SHARD=8/8
+          - test-shard SHARD=1/10
+          - test-shard SHARD=2/10
+          - test-shard SHARD=3/10
+          - test-shard SHARD=4/10
+          - test-shard SHARD=5/10
+          - test-shard SHARD=6/10
+          - test-shard SHARD=7/10
+          - test-shard SHARD=8/10
+          - test-shard SHARD=9/10
+          - test-shard SHARD=10/10
     steps:
       - run: apt-get update && apt-get install -y --no-install-recommends openjdk-17-jdk-headless maven
       - uses: actions/checkout@v4
