@@ -129,6 +129,7 @@ def _calendar(journal: Journal) -> dict[str, Any]:
 
 def _session(options: SoakOptions) -> SparkSession:
     os.environ["COMMITLAKE_SPARK_CONF"] = str(PROJECT / "spark-conf" / "test.conf")
+    os.environ.pop("JDK_JAVA_OPTIONS", None)  # the suite's, for short-lived JVMs
     return session("commitlake soak", **options.conf)
 
 
