@@ -12,7 +12,7 @@ from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Write
-from commitlake.pipelines.storage.store.row_filter import RowFilter
+from commitlake.pipelines.storage.store.row_filter import RowFilter, equal_to
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.retries import OVERSIZED
 from commitlake.schemas import COMMITLOG, FAILURES
@@ -59,4 +59,4 @@ def oversized_failures(snapshot: Snapshot) -> DataFrame:
 
     Nothing was appended for them; the original message serves as the dead letter.
     """
-    return snapshot.read(FAILURES).where(F.col("outcome") == OVERSIZED)
+    return snapshot.read(FAILURES, equal_to(outcome=OVERSIZED))

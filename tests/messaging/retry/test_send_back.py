@@ -7,6 +7,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.messaging.retry.send_back import RETRY, plan_send_back, sent_back_copies
+from commitlake.pipelines.storage.log import append
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_make_topics
 from commitlake.pipelines.storage.store import direct_reads
@@ -230,13 +231,17 @@ def test_retry_query_plan_stays_small(
 @pytest.mark.slow
 def test_send_back_reads_only_the_files_of_its_messages(harness, monkeypatch):
     """A read through Delta replays the table's log, which a running consumer would repeat for every failure."""
-    store, replayed, read = harness(), [], DeltaSnapshot.read
-    offsets = [store.append({})[0].physical_offset for _ in range(4)]
-    monkeypatch.setattr(direct_reads, "MAX_DIRECT_FILES", 2)
-    monkeypatch.setattr(DeltaSnapshot, "read", lambda at, *rest: replayed.append(at.path) or read(at, *rest))
+    store = harness()
+    # The appends since the last bounds are also read, so both limits shrink.
+    monkeypatch.setattr(append, "ROWS_BETWEEN_BOUNDS", 1)
+    monkeypatch.setattr(direct_reads, "MAX_DIRECT_FILES", 1)
+    for _ in range(3):
+        store.put(START_MS, {"topic": "T"})
+    offsets = [row.physical_offset for row in store.rows()]
     for offset in offsets:
         store.job("dispatch", START_MS)
-        replayed.clear()
-        store.job("send_back", START_MS, "--group", "g", "--input", store.input({"physical_offset": offset}))
-        assert replayed == []
+        request = store.input({"physical_offset": offset})
+        with monkeypatch.context() as patch:
+            patch.setattr(DeltaSnapshot, "read", lambda at, *_: pytest.fail(f"Delta has read {at.path}"))
+            store.job("send_back", START_MS, "--group", "g", "--input", request)
     assert sorted(row.source_offset for row in table_rows(store.store, "failures")) == offsets
