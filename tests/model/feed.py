@@ -91,7 +91,7 @@ class Feed(Target):
         has_gap: Whether messages have expired before it applied them, so that it may have missed a statement.
         has_lost_messages: Whether it has had a gap, or has followed another log or applied an erasure after messages
             had expired.
-        awaits_reload: Whether a reload of VISITS has been requested.
+        awaits_reload: Whether a reload of VISITS has been requested since the table was last created.
     """
 
     topic: ClassVar[str] = BINLOG
@@ -107,6 +107,8 @@ class Feed(Target):
         start = store.start_of(self.topic)
         self.has_gap |= self.position_in(store) < start
         self.has_lost_messages |= self.is_behind(store) or (self.has_diverged(store) and start > 0)
+        unread = changes_in(store.log[max(self.position_in(store), start) :], self.topic)
+        self.awaits_reload &= not any((each.kind, each.table) == ("a new table", VISITS) for each in unread)
         self.rows = [(index, row) for index, row in self.rows if index < start]
         for index, record in list(enumerate(store.log))[start:]:
             for change in record.remaining if record.topic == self.topic else ():

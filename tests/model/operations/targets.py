@@ -112,7 +112,7 @@ class RefreshUpsert(Refresh):
 
 @dataclass(frozen=True)
 class RefreshFeed(Refresh):
-    """With `reload`, it also requests a reload of VISITS. There is no MySQL to load from, so only `cancel` ends that."""
+    """With `reload`, it also requests a reload of VISITS. There is no MySQL to load from, so the request waits."""
 
     name, reads, writes = FEED, {"binlog", "erasures"}, {FEED}
     reload: bool = False
@@ -131,6 +131,7 @@ class RefreshFeed(Refresh):
         feed.awaits_reload = self.reload or (feed.awaits_reload and not self.cancel)
         model.note("a request for a reload is withdrawn", self.cancel)
         super().apply(model, observed)
+        feed.awaits_reload |= self.reload  # the request follows every stored message
 
 
 @dataclass(frozen=True)
