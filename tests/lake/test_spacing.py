@@ -8,8 +8,8 @@ import pytest
 from commitlake.pipelines.lake.feeds.operation import materialize_feed
 from commitlake.pipelines.lake.operation import refresh_registered
 from commitlake.pipelines.lake.status import target_statuses
-from commitlake.pipelines.lake.targets import spacing
-from commitlake.pipelines.lake.targets.replaced import allowed_bytes
+from commitlake.pipelines.lake.targets import cleanup, replaced, spacing, upkeep
+from commitlake.pipelines.lake.targets.replaced import Replaced, allowed_bytes
 from commitlake.pipelines.lake.targets.spacing import Rewrite, RewriteSpacing, intervals
 from tests.lake.feeds.messages import Feed, canal_ddl, person
 from tests.lake.scenario import Scenario
@@ -28,8 +28,8 @@ def whole(*sizes):
 @pytest.mark.parametrize("every", [1, 10])
 def test_an_hour_of_rewrites_uses_up_the_allowance(rewrites, every):
     found = intervals(rewrites, every)
-    replaced = sum(each.replaced_bytes * 3600 / found.get(name, every) for name, each in rewrites.items())
-    assert replaced == pytest.approx(allowed_bytes(sum(each.table_bytes for each in rewrites.values())))
+    hourly = sum(each.replaced_bytes * 3600 / found.get(name, every) for name, each in rewrites.items())
+    assert hourly == pytest.approx(allowed_bytes(sum(each.table_bytes for each in rewrites.values())))
     assert min(found.values()) > every
 
 
@@ -125,3 +125,23 @@ def test_spacing_continues_in_the_next_process(harness, monkeypatch):
     later = time.time() + 3600
     monkeypatch.setattr(spacing, "time", SimpleNamespace(time=lambda: later))
     assert run_once("done") == ({1: "done"}, False)
+
+
+@pytest.mark.slow
+def test_next_process_makes_up_for_a_missed_cleanup_before_it_rewrites(harness, monkeypatch):
+    orders = Scenario(harness(), "id INT, status STRING")
+    monkeypatch.setattr(upkeep, "delete_replaced_files", lambda _: 0)  # as if killed after each commit
+    for status in ("new", "paid"):
+        orders.append({"id": 1, "status": status})
+        orders.materialize("--upsert-key", "id")
+    slow_down(monkeypatch)
+    monkeypatch.setattr(replaced, "MIN_KEPT_MS", 0)
+    monkeypatch.setattr(replaced, "_RESERVE_BYTES", -1)
+    for module in (cleanup, spacing):
+        monkeypatch.setattr(module, "allowed_bytes", lambda _: 1)
+
+    orders.append({"id": 1, "status": "sent"})
+    refresh_registered(orders.context, spacing=RewriteSpacing(orders.context, every=10))
+    totals = Replaced.of(orders.target.version)
+    assert (totals.deleted_files, totals.held_files) == (1, 1)
+    assert orders.state("id", "status") == {1: "sent"}

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from time import monotonic
 
 from commitlake.pipelines.formatting import duration, size
-from commitlake.pipelines.lake.targets.cleanup import keyed_tables
+from commitlake.pipelines.lake.targets.cleanup import delete_replaced_files, keyed_tables
 from commitlake.pipelines.lake.targets.replaced import MIN_KEPT_MS, Replaced, allowed_bytes
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.storage.store.context import JobContext
@@ -76,13 +76,18 @@ class RewriteSpacing:
             }
 
     def _resume(self) -> None:
-        for table in keyed_tables(self._context):
-            if (totals := Replaced.of(table.version)).last_bytes and table.uri not in self._rewrites:
+        tables = {table: Replaced.of(table.version) for table in keyed_tables(self._context)}
+        for table, totals in tables.items():
+            if totals.last_bytes and table.uri not in self._rewrites:
                 age_seconds = max(0, time.time() - totals.last_ms / 1000)
                 self._rewrites[table.uri] = Rewrite(
                     totals.last_bytes, table.size_bytes, monotonic() - age_seconds
                 )
                 self._inherited.add(table.uri)
+        # An earlier process may have died between a rewrite and its cleanup. The limit has no room for a second rewrite.
+        held_bytes = sum(totals.held_bytes for totals in tables.values())
+        if held_bytes > allowed_bytes(sum(each.table_bytes for each in self._rewrites.values())):
+            delete_replaced_files(self._context)
         self._has_resumed = True
 
     def note_deferred(self, uri: str) -> None:
