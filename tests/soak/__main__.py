@@ -69,6 +69,7 @@ NUMBERS = {
 
 
 def main() -> int:
+    os.environ.pop("JDK_JAVA_OPTIONS", None)  # the suite's, for short-lived JVMs
     parser = _parser()
     given = {name: value for name, value in vars(parser.parse_args()).items() if value is not None}
     if existing := given.get("resume") or given.get("check"):
@@ -129,7 +130,6 @@ def _calendar(journal: Journal) -> dict[str, Any]:
 
 def _session(options: SoakOptions) -> SparkSession:
     os.environ["COMMITLAKE_SPARK_CONF"] = str(PROJECT / "spark-conf" / "test.conf")
-    os.environ.pop("JDK_JAVA_OPTIONS", None)  # the suite's, for short-lived JVMs
     return session("commitlake soak", **options.conf)
 
 
