@@ -139,7 +139,7 @@ def scheduled_since_dispatch(snapshot: Snapshot) -> int:
 def deliver_hint(messages: int, store_uri: str) -> str:
     """Build the notice that some messages are parked until they are due and the `deliver` job runs."""
     return (
-        f"{plural(messages, 'delayed message or retry awaits', 'delayed messages or retries await')} delivery; "
+        f"{plural(messages, 'new delayed message or retry awaits', 'new delayed messages or retries await')} delivery; "
         f"once due, run `commitlake deliver --store {shlex.quote(store_uri)}`"
     )
 
