@@ -24,7 +24,7 @@ from commitlake.pipelines.messaging.transaction.halves import ROLL, halves, has_
 from commitlake.pipelines.storage.log.claims import (
     SETTLE,
     Span,
-    in_spans,
+    at_offsets,
     spans_of,
     spans_of_offsets,
     unclaimed,
@@ -118,7 +118,7 @@ def _open_halves(snapshot: Snapshot, log_start: int) -> DataFrame:
     )
     left = unclaimed(snapshot, rows, [(0, log_start - 1)])
     if has_imports(snapshot):
-        log = snapshot.read(COMMITLOG).where(in_spans("physical_offset", spans_of(rows)))
+        log = snapshot.read(COMMITLOG, at_offsets(spans_of(rows)))
         placed = log.select(F.col("physical_offset").alias("source_offset"), "queue_offset", "append_id")
         ended = settled_before_import(snapshot, left.join(placed, "source_offset"))
         left = left.join(ended, "source_offset", "left_anti")
@@ -143,7 +143,7 @@ def _in_log(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span]) -> DataF
     A derived table that is ahead of the log lists records that cannot be re-appended. A batch of only such rows would
     stop the re-appending early, and retention would delete the remaining pending messages.
     """
-    log = snapshot.read(COMMITLOG).where(in_spans("physical_offset", spans) & has_content())
+    log = snapshot.read(COMMITLOG, at_offsets(spans)).where(has_content())
     return rows.join(
         log.select(F.col("physical_offset").alias("source_offset")), "source_offset", "left_semi"
     )

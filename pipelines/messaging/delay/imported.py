@@ -9,7 +9,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.dispatch.entries import message_index_entries
 from commitlake.pipelines.storage.log.claims import (
-    in_spans,
+    at_offsets,
     spans_of,
     spans_of_offsets,
 )
@@ -33,8 +33,9 @@ def settled_by_import(
     """
     spans = spans_of_offsets(chunk.column("source_offset").to_numpy())
     properties = F.col("properties")
-    log = snapshot.read(COMMITLOG).where(F.col("append_id").startswith(IMPORT_PREFIX))
-    imported = log.where(in_spans("physical_offset", spans)).select(
+    is_imported = F.col("append_id").startswith(IMPORT_PREFIX)
+    log = snapshot.read(COMMITLOG, at_offsets(spans))
+    imported = log.where(is_imported).select(
         F.col("physical_offset").alias("source_offset"),
         "queue_id",
         "queue_offset",
@@ -62,8 +63,10 @@ def settled_by_import(
     slots = chunk.filter(pc.equal(chunk.column("kind"), "timer")).column("due_ms")
     if len(slots):
         times = pc.min_max(slots).as_py()
-        timed = log.where(
-            (F.col("topic") == TIMER_TOPIC) & F.col("due_ms").between(times["min"], times["max"])
+        timed = snapshot.read(COMMITLOG).where(
+            is_imported
+            & (F.col("topic") == TIMER_TOPIC)
+            & F.col("due_ms").between(times["min"], times["max"])
         )
         settled = settled.unionByName(_settled_in_the_timer(timed, beyond.where(F.col("kind") == "timer")))
     return settled.distinct()
@@ -129,8 +132,7 @@ def _delivered_by_broker(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
     )
     spans = spans_of(entry.join(row, may_be_back, "left_semi"), "physical_offset")
     returned = (
-        snapshot.read(COMMITLOG)
-        .where(in_spans("physical_offset", spans))
+        snapshot.read(COMMITLOG, at_offsets(spans))
         .alias("log")
         .where(RETURNED_BY_BROKER)
         .selectExpr(*RETURNED_COLUMNS)

@@ -19,6 +19,7 @@ from commitlake.pipelines.storage.rocketmq.message_ids import message_id
 from commitlake.pipelines.storage.rocketmq.record import BLANK_BYTES
 from commitlake.pipelines.storage.store.context import JobContext, resolve_time
 from commitlake.pipelines.storage.store.result import OperationResult
+from commitlake.pipelines.storage.store.row_filter import equal_to
 from commitlake.pipelines.times import format_time
 from commitlake.schemas import COMMITLOG
 
@@ -105,9 +106,7 @@ def send(
         put = put_messages(context, message, dispatch=True, force_clock=force_clock)
     except InvalidRowsError as failure:
         raise invalid_message(failure.reasons[0]) from None
-    record = (
-        context.store.snapshot().read(COMMITLOG).where(F.col("physical_offset") == F.lit(put.first_offset))
-    )
+    record = context.store.snapshot().read(COMMITLOG, equal_to(physical_offset=put.first_offset))
     (stored,) = record.select(
         message_id().alias("message_id"),
         F.coalesce(target_queue(F.col("properties"))[1], "queue_id").alias("queue_id"),

@@ -22,7 +22,7 @@ from commitlake.pipelines.messaging.transaction.halves import (
     settled_before_import,
     settling_claims,
 )
-from commitlake.pipelines.storage.log.claims import MARK, SETTLE, in_spans, spans_of
+from commitlake.pipelines.storage.log.claims import MARK, SETTLE, spans_of
 from commitlake.pipelines.storage.log.copies import (
     MAX_COPIES_PER_APPEND,
     copies_of,
@@ -143,7 +143,7 @@ def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int, has_running_pu
         .agg(F.max("physical_offset").alias("newest"))
     )
     known = ends.join(newest, "origin", "left")
-    claims = settling_claims(snapshot).drop("origin_offset").where(in_spans("source_offset", spans))
+    claims = settling_claims(snapshot, spans).drop("origin_offset")
     claims = claims.withColumnsRenamed({"source_offset": "newest", "purpose": "settled_as"})
     known = known.join(claims, "newest", "left")
     if has_imports(snapshot):

@@ -4,10 +4,12 @@ Status checks and retention append a half message again, and each new record sup
 an `origin_offset`, and the newest one represents the transaction.
 """
 
+from collections.abc import Sequence
+
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.storage.log.claims import SETTLE, claims_taken
+from commitlake.pipelines.storage.log.claims import SETTLE, Span, claims_taken
 from commitlake.pipelines.storage.log.park import parked_rows
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.names import OP_TOPIC
@@ -24,13 +26,13 @@ def halves(snapshot: Snapshot, condition: Column) -> DataFrame:
     return parked_rows(snapshot, (F.col("kind") == "half") & condition)
 
 
-def settling_claims(snapshot: Snapshot) -> DataFrame:
-    """Return the scheduled and transactional log records that are no longer pending.
+def settling_claims(snapshot: Snapshot, spans: Sequence[Span] | None = None) -> DataFrame:
+    """Return the scheduled and transactional log records that are no longer pending, optionally only in `spans`.
 
     `purpose` is the action that resolved the record, such as a commit. `source_offset` is the record's physical offset,
     and `origin_offset` is that of the message's first record.
     """
-    settling = claims_taken(snapshot).where(F.col("claim") == SETTLE)
+    settling = claims_taken(snapshot, spans).where(F.col("claim") == SETTLE)
     return settling.select("source_offset", "origin_offset", "purpose")
 
 

@@ -2,6 +2,9 @@
 
 import pytest
 
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
+from commitlake.pipelines.storage.log import append
+from commitlake.pipelines.storage.store import direct_reads
 from tests.conftest import run_job
 from tests.harness import START_MS
 from tests.storage.store.test_snapshot import expect_jobs
@@ -48,3 +51,13 @@ def test_delayed_message_goes_to_the_queue_of_its_sharding_key(harness):
         ord("7") % store.store.topics.where("topic = 'T'").first().write_queue_nums,
     )
     store.assert_log_invariants()
+
+
+@pytest.mark.slow
+def test_send_reads_only_the_file_of_its_message(harness, monkeypatch):
+    store = harness()
+    monkeypatch.setattr(append, "ROWS_BETWEEN_BOUNDS", 1)
+    monkeypatch.setattr(direct_reads, "MAX_DIRECT_FILES", 2)
+    monkeypatch.setattr(DeltaSnapshot, "read", lambda at, *_: pytest.fail(f"Delta has read {at.path}"))
+    arguments = ("--topic", "T", "--sharding-key", "7", "body")
+    assert [store.job("send", START_MS, *arguments).result["queue_offset"] for _ in range(3)] == [0, 1, 2]
