@@ -46,7 +46,7 @@ def test_ticks_profile_matches_small_commands() -> None:
         read_settings(PROJECT / "spark-conf" / f"{name}.conf") for name in ("local", "small", "ticks")
     )
     java = "spark.driver.extraJavaOptions"
-    assert ticks == local | small | {java: local[java].replace("GC", f"GC {SHORT_RUN}", 1)}
+    assert ticks == local | small | {java: f"{local[java]} {SHORT_RUN}"}
 
 
 def test_running_session_keeps_its_settings(spark: SparkSession) -> None:
