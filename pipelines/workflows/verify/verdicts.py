@@ -72,7 +72,7 @@ class TableVerdict:
 
     @property
     def status(self) -> Literal["proved", "differs", "unproved"]:
-        """`proved` needs every column, and more equal rows than changing ones. Otherwise it `differs` or is `unproved`."""
+        """`proved` needs every column, and at least as many equal rows as changing ones."""
         if self.missing or self.extra or self.different or self.different_structure or self.is_only_in_lake:
             return "differs"
         is_open = self.problem or self.skipped_columns or self.unsettled or self.changing > self.equal
