@@ -6,11 +6,11 @@ statistics of the old files into the new commit.
 """
 
 import json
+import threading
 import time
 import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
 from typing import Any, Literal
 
 from pyspark.sql import DataFrame, SparkSession
@@ -109,17 +109,16 @@ class DataFiles:
         self._spark, self.base = spark, base
         self.metadata: Mapping[str, Any] | None = None
         self.begun_ms = time.time_ns() // 1_000_000
-
-    @cached_property
-    def _transaction(self) -> Any:
-        return _begin(self._spark, self.base)
+        self._with_metadata: Any = None
+        self._lock = threading.Lock()
 
     def set_metadata(self, metadata: Mapping[str, Any]) -> None:
         """Write files for this schema and partitioning. Call it at most once, before `write`."""
         make_active(self._spark)
+        self._with_metadata = _begin(self._spark, self.base)
         # The flag ignores the session's default table properties.
-        self._transaction.updateMetadata(_action(self._spark, "metaData", metadata), True)
-        updated = json.loads(self._transaction.metadata().json())["metaData"]
+        self._with_metadata.updateMetadata(_action(self._spark, "metaData", metadata), True)
+        updated = json.loads(self._with_metadata.metadata().json())["metaData"]
         # Delta has turned the properties that request a feature into this transaction's protocol, but another one commits.
         self.metadata = {
             **updated,
@@ -137,7 +136,12 @@ class DataFiles:
 
     def write(self, rows: DataFrame) -> list[AddAction]:
         """Write data files, which stay invisible until they are committed. Delta checks the table's constraints."""
-        return parsed_files(self._spark, self._transaction.writeFiles(rows._jdf))
+        # A Delta transaction is not thread-safe, so each write has its own. With new metadata, the writes take turns
+        # instead, because another transaction would give new columns other physical names.
+        if self._with_metadata is None:
+            return parsed_files(self._spark, _begin(self._spark, self.base).writeFiles(rows._jdf))
+        with self._lock:
+            return parsed_files(self._spark, self._with_metadata.writeFiles(rows._jdf))
 
 
 def commit_after(spark: SparkSession, newest: DeltaSnapshot, change: TableChange, token: str) -> None:
