@@ -15,7 +15,10 @@ from commitlake.pipelines.lake.targets import stored_json
 from commitlake.pipelines.lake.targets.definition import Definition
 from tests.paths import DATA
 
-pytestmark = [pytest.mark.quick, pytest.mark.parametrize("release", ["8b6253d", "6c2f4db", "b16f8c4"])]
+pytestmark = [
+    pytest.mark.quick,
+    pytest.mark.parametrize("release", ["8b6253d", "6c2f4db", "b16f8c4", "b8dac19"]),
+]
 
 FORMATS = {
     "commitlake.definition": (Definition.from_json, Definition.to_json),
@@ -26,9 +29,10 @@ FORMATS = {
 
 @cache
 def released(name, release):
-    """Return every value that a release gave a table property in its fixture."""
+    """Return every value that a release gave a table property in its fixture, in each table's commit order."""
     with tarfile.open(DATA / "released" / f"store-{release}.tar.gz") as archive:
         commits = [each for each in archive if "_delta_log" in each.name and each.name.endswith(".json")]
+        commits.sort(key=lambda each: each.name)
         actions = [json.loads(line) for each in commits for line in archive.extractfile(each)]
     properties = [each["metaData"]["configuration"] for each in actions if "metaData" in each]
     return [each[name] for each in properties if name in each]
@@ -64,7 +68,7 @@ def test_newer_state_is_refused(name, release):
 def test_released_feed_keeps_its_proofs_and_new_ones(release):
     state = FeedState.from_json(released("commitlake.feed", release)[-1], "lake")
     proofs = dict(state.proved_ms)
-    assert len(proofs) == {"b16f8c4": 6}.get(release, 0)
+    assert len(proofs) == {"b16f8c4": 6, "b8dac19": 4}.get(release, 0)
     state.proved_ms["shop", "a.b"] = proofs["shop", "a.b"] = 1_700_000_000_000
     assert FeedState.from_json(state.to_json(), "lake").proved_ms == proofs
 

@@ -19,8 +19,7 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import STORE_SETTINGS
 from tests.databases.replay import difference
 from tests.harness import START_MS, Commitlake
-from tests.lake.feeds.recordings import assert_equals_source, recording
-from tests.lake.marking import has_written_vectors, scan
+from tests.lake.marking import scan
 from tests.paths import DATA
 from tests.workflows.sync.lakes import query
 
@@ -92,26 +91,9 @@ def assert_follow_up(commitlake: Commitlake, steps: list[dict]) -> None:
         assert reported == step.get("reported", {}), step["command"]
 
 
-@pytest.mark.slow
-def test_released_lake_with_snapshots_continues(commitlake: Commitlake, unpack_release) -> None:
-    """The lake has a loaded table with deletion vectors, an unfinished round and load, and a feed with `--source`."""
-    case = unpack_release("6c2f4db")
-    assert has_written_vectors(Path("lake/canal/shop/orders"))
-
-    def tables_that_differ() -> list[str]:
-        return [path for path, table in case["sources"].items() if difference(scan(path).to_pylist(), table)]
-
-    assert tables_that_differ() == ["lake/canal/shop/orders", "lake/canal/shop/carts"]
-    *refreshes, rebuild = case["follow_up"]
-    assert "--rebuild" in rebuild["command"]
-    for steps in (refreshes, [rebuild]):
-        assert_follow_up(commitlake, steps)
-        assert tables_that_differ() == []
-        # The load of this table has no end marker, so it must not count as complete.
-        assert "shop.stock" in next(each["reported"] for each in reversed(steps) if "reported" in each)
-    for name, table in recording("debezium-mysql-a").tables.items():
-        assert_equals_source(f"east/east_{name.replace('.', '/')}", table)
-    assert query("newest", "id, version", "id") == [(0, 4), (2, 2), (3, 3), (9, 9)]
+def differing_tables(case: dict) -> list[str]:
+    """Return the tables of a release's lake whose rows are not those of their source."""
+    return [path for path, table in case["sources"].items() if difference(scan(path).to_pylist(), table)]
 
 
 @pytest.mark.slow
@@ -127,10 +109,7 @@ def test_released_lake_with_proofs_continues(spark, commitlake: Commitlake, unpa
     assert "--rebuild" in rebuild["command"]
     for steps in (refreshes, [rebuild]):
         assert_follow_up(commitlake, steps)
-        differing = [
-            path for path, table in case["sources"].items() if difference(scan(path).to_pylist(), table)
-        ]
-        assert differing == ["lake/canal/shop/stock", "lake/canal/shop/visits"]
+        assert differing_tables(case) == ["lake/canal/shop/stock", "lake/canal/shop/visits"]
     proved = [each.source_table for each in Store(spark, "store").tables().tables if each.proved_ms]
     assert proved == [f"shop.{name}" for name in ("carts", "codes", "items", "notes", "orders", "stock")]
     # Only the body that is not JSON is kept.
@@ -140,3 +119,18 @@ def test_released_lake_with_proofs_continues(spark, commitlake: Commitlake, unpa
         *((n, n + 0.5, None, None) for n in range(4, 7)),
         (7, None, "c", None),
     ]
+
+
+@pytest.mark.slow
+def test_released_queue_service_and_lake_continue(commitlake: Commitlake, unpack_release) -> None:
+    """The queue has retries of two topics, a killed put and a half-drained inbox. The lake has an erased row."""
+    case = unpack_release("b8dac19")
+    assert len(list(Path("inbox").rglob("*.jsonl"))) == 3
+
+    *steps, rebuild = case["follow_up"]
+    assert "--rebuild" in rebuild["command"]
+    for part in (steps, [rebuild]):
+        assert_follow_up(commitlake, part)
+        assert differing_tables(case) == ["lake/canal/shop/stock", "lake/canal/shop/people"]
+        assert query("lake/canal/shop/people", "id, mail", "id") == [(1, "one@example.com")]
+    assert list(Path("inbox").rglob("*.jsonl")) == []

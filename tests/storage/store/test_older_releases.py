@@ -11,7 +11,8 @@ from pyspark.sql import SparkSession
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import Commitlake
 from tests.lake.feeds.recordings import assert_equals_source, recording
-from tests.storage.store.test_formats import assert_follow_up, unpack_release  # noqa: F401
+from tests.lake.marking import has_written_vectors
+from tests.storage.store.test_formats import assert_follow_up, differing_tables, unpack_release  # noqa: F401
 from tests.workflows.sync.lakes import query
 
 
@@ -70,3 +71,21 @@ def test_released_lake_continues(commitlake: Commitlake, unpack_release) -> None
     assert query("newest", "id, version", "id") == [(0, 4), (2, 2), (3, 3), (9, 9)]
     amounts = [(0, 9.5), (1, 1.25), (2, 2.25), (4, 4.25), (5, 5.25)]
     assert query("current", "id, amount", "id") == amounts
+
+
+@pytest.mark.slow
+def test_released_lake_with_snapshots_continues(commitlake: Commitlake, unpack_release) -> None:  # noqa: F811
+    """The lake has a loaded table with deletion vectors, an unfinished round and load, and a feed with `--source`."""
+    case = unpack_release("6c2f4db")
+    assert has_written_vectors(Path("lake/canal/shop/orders"))
+    assert differing_tables(case) == ["lake/canal/shop/orders", "lake/canal/shop/carts"]
+    *refreshes, rebuild = case["follow_up"]
+    assert "--rebuild" in rebuild["command"]
+    for steps in (refreshes, [rebuild]):
+        assert_follow_up(commitlake, steps)
+        assert differing_tables(case) == []
+        # The load of this table has no end marker, so it must not count as complete.
+        assert "shop.stock" in next(each["reported"] for each in reversed(steps) if "reported" in each)
+    for name, table in recording("debezium-mysql-a").tables.items():
+        assert_equals_source(f"east/east_{name.replace('.', '/')}", table)
+    assert query("newest", "id, version", "id") == [(0, 4), (2, 2), (3, 3), (9, 9)]
