@@ -213,7 +213,7 @@ class Cycle:
             errors.append(failure)
         if drained.files:
             context.info(
-                f"inbox: {drained.appended:,} messages appended from {plural(drained.files, 'file')}"
+                f"inbox: {plural(drained.appended, 'message')} appended from {plural(drained.files, 'file')}"
             )
         return drained, errors
 
@@ -231,8 +231,8 @@ class Cycle:
         )
         if put.appended or self.unmerged is None:
             context.info(
-                f"put: {put.appended:,} messages appended, {put.already:,} already stored, {put.rejected:,} rejected; "
-                f"the log ends at byte {put.next_offset:,}"
+                f"put: {plural(put.appended, 'message')} appended, {put.already:,} already stored, "
+                f"{put.rejected:,} rejected; the log ends at byte {put.next_offset:,}"
             )
         return put
 
@@ -277,7 +277,7 @@ def _run_round(
     reasons = " (cancelled, undeliverable, or delivered before an import)" if delivered.skipped else ""
     if delivered.delivered or delivered.skipped or not is_service:
         context.info(
-            f"deliver: {delivered.delivered:,} messages delivered, {delivered.skipped:,} skipped{reasons}"
+            f"deliver: {plural(delivered.delivered, 'message')} delivered, {delivered.skipped:,} skipped{reasons}"
         )
     results = {}
     for name, step in transaction_steps.items():
