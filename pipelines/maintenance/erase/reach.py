@@ -8,7 +8,8 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.lake.targets.registry import all_registrations, own_registrations
 from commitlake.pipelines.maintenance.erase.predicate import Predicate
-from commitlake.pipelines.storage.log.append_ids import INBOX_PREFIX
+from commitlake.pipelines.storage.log.append_ids import INBOX_PREFIX, TRACE_PREFIX
+from commitlake.pipelines.storage.log.ingestions import BATCH
 from commitlake.pipelines.storage.rocketmq.upstream import is_archived
 from commitlake.pipelines.storage.store.epochs import read_epochs
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
@@ -17,16 +18,21 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, INGESTIONS, PUBLISH_POSITIONS, REMAINDERS
 
 MAX_NAMED = 10
+_INPUT_ROWS = r":\d+-\d+$"
+# The batches with these ids have no input that their id could help to find.
+_GENERATED_ID = rf"\A({IMPORT_PREFIX}|{TRACE_PREFIX}|(inbox|stdin|dataframe|cancel)-[0-9a-f]{{32}}\z)"
 _NOT_IN_REMAINDERS = re.compile(r"\b(keys|unique_key|properties|flag|born_host)\b", re.IGNORECASE)
 
 
 def out_of_reach(snapshot: Snapshot, records: DataFrame) -> Iterator[str]:
     """Describe the inputs that the records came from, the groups that read them, and the copies that no store tracks."""
-    batches = records.select(F.regexp_replace("append_id", r":\d+-\d+$", "").alias("batch_id")).distinct()
-    inputs = snapshot.read(INGESTIONS).where(F.col("kind").isin("file", "delta")).join(batches, "batch_id")
+    journal = snapshot.read(INGESTIONS)
+    inputs = journal.where(F.col("kind").isin("file", "delta")).join(_batches(records), "batch_id")
     offsets = snapshot.read(CONSUMER_OFFSETS).join(records, ["topic", "queue_id"])
     if named := _names(inputs.select(F.substring_index("name", "#", 1))):
         yield f"the inputs of the puts that stored them: {named}"
+    if named := _names(_with_unnamed_inputs(journal, records)):
+        yield f"whatever else was put under these batch ids, such as a file that was put again: {named}"
     if not records.where(F.col("append_id").startswith(IMPORT_PREFIX)).isEmpty():
         yield "the broker directory that they were imported from"
     if not records.where(is_archived()).isEmpty():
@@ -65,6 +71,30 @@ def unsearched(snapshot: Snapshot, predicate: Predicate) -> Iterator[str]:
         all_registrations(snapshot).keys() - {each.uri for each in own_registrations(snapshot)}
     ):
         yield f"{uri} was materialized before this store was moved or copied. Run `commitlake materialize --rebuild` for it"
+
+
+def _with_unnamed_inputs(journal: DataFrame, records: DataFrame) -> DataFrame:
+    """Return the ids of the batches that put the records, if the journal does not name all of their inputs.
+
+    An unchanged input that is put again stays recorded under its first batch only, and a batch of only such inputs is not
+    recorded at all. Rejected rows cannot be told from an unnamed input's rows, so a batch with them may be returned too.
+    """
+    is_batch, is_whole = F.col("kind") == BATCH, F.coalesce(F.col("position") < 0, F.lit(False))
+    batches = _batches(records.where(F.col("append_id").rlike(_INPUT_ROWS) & ~is_archived()))
+    batches = batches.where(~F.col("batch_id").rlike(_GENERATED_ID))
+    named = (
+        journal.withColumn("batch_id", F.when(is_batch, F.col("name")).otherwise(F.col("batch_id")))
+        .join(batches, "batch_id")
+        .groupBy("batch_id", "kind", "name")
+        .agg(*(F.max_by(name, "seq").alias(name) for name in ("position", "messages", "end_row")))
+        .groupBy("batch_id")
+        .agg((F.some(~is_batch & ~is_whole) | (F.sum("messages") >= F.max("end_row"))).alias("is_named"))
+    )
+    return batches.join(named.where("is_named"), "batch_id", "left_anti")
+
+
+def _batches(records: DataFrame) -> DataFrame:
+    return records.select(F.regexp_replace("append_id", _INPUT_ROWS, "").alias("batch_id")).distinct()
 
 
 def _has_inbox(snapshot: Snapshot) -> bool:

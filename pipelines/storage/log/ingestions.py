@@ -29,7 +29,7 @@ from commitlake.schemas import COMMITLOG
 from commitlake.schemas.ingestions import INGESTIONS
 
 FILE, DELTA, DATAFRAME = "file", "delta", "dataframe"
-_BATCH, _LEGACY = "batch", "legacy"
+BATCH, _LEGACY = "batch", "legacy"
 # The `position` of an input that was put as a whole under a user's batch id, and of one that left such a batch unappended.
 WHOLE, WITHDRAWN = -1, -2
 # Beyond this many batch ids, scanning the log's append ids is cheaper than planning one predicate per id.
@@ -170,7 +170,7 @@ class Journal:
         The append also saves the current progress of every other batch in this journal.
         """
         batches = {**self.batches, **({} if batch is None else {batch.batch_id: batch})}
-        rows = [*map(vars, inputs), *(_batch_row(_BATCH, each) for each in batches.values())]
+        rows = [*map(vars, inputs), *(_batch_row(BATCH, each) for each in batches.values())]
         if self.seq < 0:
             rows += [_batch_row(_LEGACY, each) for each in self.legacy.values()]
         numbered = [{**row, "seq": self.seq + 1} for row in rows]
@@ -301,11 +301,11 @@ def _read_stored(
     if seq < 0:
         return seq, [], [], {}
     is_requested = equal_to(kind=kind) & between("name", first_name, last_name)
-    rows = _rows(snapshot, is_requested, equal_to(kind=_BATCH, seq=seq), equal_to(kind=_LEGACY))
+    rows = _rows(snapshot, is_requested, equal_to(kind=BATCH, seq=seq), equal_to(kind=_LEGACY))
     return (
         seq,
         [JournalInput(*_INPUT_FIELDS(row)) for row in rows if row["kind"] == kind],
-        [_batch(row) for row in rows if row["kind"] == _BATCH],
+        [_batch(row) for row in rows if row["kind"] == BATCH],
         {row["name"]: _batch(row) for row in rows if row["kind"] == _LEGACY},
     )
 
@@ -330,7 +330,7 @@ def _verified(snapshot: Snapshot, recent: Sequence[JournalBatch]) -> dict[str, J
     verified = _reconciled(snapshot, [*newest, *(batch for batch in recent if not batch.is_complete)])
     if all(verified[batch.batch_id].end_offset == batch.end_offset for batch in newest):
         return verified
-    every = {row["name"]: _batch(row) for row in _rows(snapshot, equal_to(kind=_BATCH))}
+    every = {row["name"]: _batch(row) for row in _rows(snapshot, equal_to(kind=BATCH))}
     return _reconciled(snapshot, list(every.values()))
 
 
