@@ -17,7 +17,7 @@ from tests.paths import DATA
 
 pytestmark = [
     pytest.mark.quick,
-    pytest.mark.parametrize("release", ["8b6253d", "6c2f4db", "b16f8c4", "b8dac19"]),
+    pytest.mark.parametrize("release", ["8b6253d", "6c2f4db", "b16f8c4", "ba9074f"]),
 ]
 
 FORMATS = {
@@ -68,7 +68,7 @@ def test_newer_state_is_refused(name, release):
 def test_released_feed_keeps_its_proofs_and_new_ones(release):
     state = FeedState.from_json(released("commitlake.feed", release)[-1], "lake")
     proofs = dict(state.proved_ms)
-    assert len(proofs) == {"b16f8c4": 6, "b8dac19": 4}.get(release, 0)
+    assert len(proofs) == {"b16f8c4": 6, "ba9074f": 4}.get(release, 0)
     state.proved_ms["shop", "a.b"] = proofs["shop", "a.b"] = 1_700_000_000_000
     assert FeedState.from_json(state.to_json(), "lake").proved_ms == proofs
 

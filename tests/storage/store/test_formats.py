@@ -124,7 +124,7 @@ def test_released_lake_with_proofs_continues(spark, commitlake: Commitlake, unpa
 @pytest.mark.slow
 def test_released_queue_service_and_lake_continue(commitlake: Commitlake, unpack_release) -> None:
     """The queue has retries of two topics, a killed put and a half-drained inbox. The lake has an erased row."""
-    case = unpack_release("b8dac19")
+    case = unpack_release("ba9074f")
     assert len(list(Path("inbox").rglob("*.jsonl"))) == 3
 
     *steps, rebuild = case["follow_up"]
