@@ -2,13 +2,17 @@
 
 from collections.abc import Iterator, Sequence
 
+from pyspark import SparkFiles
+
 from commitlake.pipelines.engine.spark_internals.files import write_bytes
+from commitlake.pipelines.engine.spark_internals.sessions import is_local
 from commitlake.pipelines.messaging.inbox.reading import FileLines
 from commitlake.pipelines.messaging.inputs.files import InputListing, files_at
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.produce.put_input import BatchCounts, PutOptions, put_input
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.uris import local_path
 
 _OPTIONS = PutOptions(InputOptions("jsonl"), on_bad="quarantine", delays_from_birth=True)
 
@@ -16,14 +20,14 @@ _OPTIONS = PutOptions(InputOptions("jsonl"), on_bad="quarantine", delays_from_bi
 def append_lines(context: JobContext, batch_id: str, files: Sequence[FileLines]) -> BatchCounts:
     """Put the files' lines under a batch id, unless the log has them. Invalid rows go to `rejected_messages`.
 
-    The lines are joined in the store's `_staging`, because Spark is slow with many tiny files, and its executors may not
-    see the inbox.
+    The lines are joined in another directory, because Spark is slow with many tiny files, and its executors may not see
+    the inbox.
     """
     parts = list(_joined(files))
     if not parts:
         return BatchCounts(batch_id)
-    remove_staged(context.store, batch_id)
     directory = _staging(context.store, batch_id)
+    context.store.remove(directory)
     try:
         for number, part in enumerate(parts):
             write_bytes(context.spark, f"{directory}/{number:06}.jsonl", part)
@@ -32,12 +36,12 @@ def append_lines(context: JobContext, batch_id: str, files: Sequence[FileLines])
         )
         return put_input(context, listing, _OPTIONS, batch_id, journaled={})
     finally:
-        remove_staged(context.store, batch_id)
+        context.store.remove(directory)
 
 
 def remove_staged(store: StoreTables, batch_id: str) -> None:
     """Delete the joined lines of a batch, which a killed drain leaves behind."""
-    store.remove(_staging(store, batch_id))
+    store.remove(_in_store(store, batch_id))
 
 
 def _joined(files: Sequence[FileLines]) -> Iterator[bytes]:
@@ -58,4 +62,11 @@ def _plain_fields(files: Sequence[FileLines]) -> frozenset[str] | None:
 
 
 def _staging(store: StoreTables, batch_id: str) -> str:
+    """A local master can use Spark's temporary directory, which saves a remote store about 25 requests per drain."""
+    if local_path(store.uri) is None and is_local(store.spark):
+        return f"file:{SparkFiles.getRootDirectory()}/{batch_id}"
+    return _in_store(store, batch_id)
+
+
+def _in_store(store: StoreTables, batch_id: str) -> str:
     return f"{store.path_of('_staging')}/{batch_id}"

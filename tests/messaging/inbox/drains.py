@@ -8,10 +8,10 @@ import pytest
 
 from commitlake import Store
 from commitlake.api.method import OperationMethod
-from commitlake.pipelines.messaging.inbox import appending
 from commitlake.pipelines.messaging.inbox.listing import ready_files
 from commitlake.pipelines.messaging.inbox.operation import drain_inbox
 from commitlake.pipelines.messaging.produce import put_input
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.soak.crashes import JobAborted
 from tests.stored import log_records
 
@@ -63,6 +63,6 @@ def kill_drain(store, inbox, owner, step, *, after=False, **options):
 
     with pytest.MonkeyPatch.context() as patch, pytest.raises(JobAborted):  # noqa: PT012
         if owner is put_input:
-            patch.setattr(appending, "remove_staged", lambda *_: None)
+            patch.setattr(StoreTables, "remove", lambda *_: None)
         patch.setattr(owner, step, die)
         store.drain(inbox, **options)
