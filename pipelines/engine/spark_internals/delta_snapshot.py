@@ -32,7 +32,7 @@ from commitlake.pipelines.engine.spark_internals.delta_file_lists import (
     column_maximum,
 )
 from commitlake.pipelines.engine.spark_internals.files import read_bytes
-from commitlake.pipelines.engine.spark_internals.jvm import java_session, jvm
+from commitlake.pipelines.engine.spark_internals.jvm import java_session, jvm, per_application_by
 from commitlake.pipelines.engine.spark_internals.lost_rows import LostRows, loses_rows
 from commitlake.pipelines.flushing import hadoop_checksum
 from commitlake.pipelines.uris import S3_SCHEMES, scheme_of
@@ -45,6 +45,8 @@ TRANSACTION_RETENTION = "delta.setTransactionRetentionDuration"
 FILES_LISTED = 20_000
 # Largest checkpoint to read on the driver. It also lists the files removed in the last week.
 CHECKPOINT_BYTES = 8 * 1024**2
+# Largest commit file on S3 to keep in memory.
+CACHED_COMMIT_BYTES = 64 * 1024
 
 # A version whose state is known: its number, its commit's id and that state.
 KnownState = tuple[int, str, TableState]
@@ -246,21 +248,32 @@ class DeltaSnapshot:
     def commits_after(self, since: int) -> Iterator[DeltaCommit]:
         """Yield the commits after version `since`, newest first, stopping at one that Delta's log cleanup has deleted."""
         for version in range(self.version, since, -1):
-            commit = self.last_commit if version == self.version else self._table.commit(version)
-            if commit is None:
+            if (commit := self.commit(version)) is None:
                 return
             yield commit
 
     @cached_property
     def last_commit(self) -> DeltaCommit | None:
         """The commit that created this version, or None if its file does not exist."""
+        return self._read_commit(self.version)
+
+    def commit(self, version: int) -> DeltaCommit | None:
+        """Return the commit that created a version, or None if its file does not exist."""
+        return self.last_commit if version == self.version else self._read_commit(version)
+
+    def _read_commit(self, version: int) -> DeltaCommit | None:
+        """On S3, use the listing of the commits since the checkpoint, which saves two requests for a known one."""
         if scheme_of(self._table.path) in S3_SCHEMES:
-            # The listing has the file's size, which saves a HEAD request.
-            listed = self.java.logSegment().deltas().lastOption()
-            if listed.isDefined() and (path := listed.get().getPath()).getName() == commit_file(self.version):
-                content = read_bytes(self._table.spark, path.toString(), listed.get().getLen())
-                return DeltaCommit.parse(self.version, content.decode())
-        return self._table.commit(self.version)
+            listed = self.java.logSegment().deltas()
+            count = int(listed.size())
+            if 0 <= (index := count - 1 - (self.version - version)) < count:
+                file = listed.apply(index)
+                if (path := str(file.getPath().toString())).endswith(f"/{commit_file(version)}"):
+                    size_bytes = int(file.getLen())
+                    read = _cached_commit if size_bytes <= CACHED_COMMIT_BYTES else _listed_commit
+                    with suppress(OSError):  # it may have been deleted since
+                        return read(self._table.spark, path, version, size_bytes, file.getModificationTime())
+        return self._table.commit(version)
 
     def write_checkpoint(self) -> None:
         """Checkpoint this version without Delta's cleanup of old commits, which other sessions may still need.
@@ -331,7 +344,7 @@ class DeltaSnapshot:
         version, commit_id, state = self.known_state or (-1, "", EMPTY_STATE)
         # The id shows whether the table was replaced since, for example by a backup.
         is_useful = version >= 0 and checkpoint - 1 <= version <= self.version
-        if not is_useful or getattr(self._table.commit(version), "id", None) != commit_id:
+        if not is_useful or getattr(self.commit(version), "id", None) != commit_id:
             if sum(size for _, size in parts) > CHECKPOINT_BYTES:
                 return None
             version, state, directory = checkpoint, EMPTY_STATE, f"{self._table.path}/_delta_log"
@@ -342,6 +355,15 @@ class DeltaSnapshot:
                 state = state.after([actions])
         commits = [commit.actions for commit in self.commits_after(version)]
         return state.after(reversed(commits)) if len(commits) == self.version - version else None
+
+
+def _listed_commit(
+    spark: SparkSession, path: str, version: int, size_bytes: int, modified_ms: int
+) -> DeltaCommit:
+    return DeltaCommit.parse(version, read_bytes(spark, path, size_bytes).decode())
+
+
+_cached_commit = per_application_by(lambda spark, *file: file)(_listed_commit)
 
 
 def listed_bytes(scan: DataFrame) -> int:

@@ -46,7 +46,7 @@ _CONFIGURATION = (TOPICS, SUBSCRIPTION_GROUPS, SUBSCRIPTIONS, STORE_SETTINGS, FL
 
 
 def snapshot_for_turns(store: StoreTables) -> Snapshot:
-    """Pin the tables that every turn reads, so that a job's consumers can share their versions.
+    """Pin the tables that every turn reads, to decide which of a job's consumers need one.
 
     Offsets come first, so that they cannot be ahead of the log or lack an older subscription. The log comes last.
     """

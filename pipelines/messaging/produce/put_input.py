@@ -50,6 +50,7 @@ from commitlake.pipelines.storage.metadata.topic_warnings import commit_topics
 from commitlake.pipelines.storage.metadata.topics import plan_make_topics, read_topics
 from commitlake.pipelines.storage.rocketmq.compression import Codec
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.recent_versions import forget_versions
 from commitlake.pipelines.storage.store.replicas import expect_enough_copies
 from commitlake.pipelines.storage.store.role import expect_master, expect_not_mirror
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -145,6 +146,7 @@ def put_input(
         before_append: Called after validation and before the first append.
     """
     store = context.store
+    forget_versions()  # the sender may have changed a topic just before it wrote the files
     snapshot = store.snapshot()
     source = open_input(context.spark, listing, options.input)
     for warning in source.warnings:

@@ -4,6 +4,8 @@ import threading
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
+from commitlake.pipelines.storage.store.recent_versions import RecentVersions
+
 T = TypeVar("T")
 Versions = tuple[Any, ...]
 
@@ -16,6 +18,7 @@ class StoreCache:
     """
 
     def __init__(self) -> None:
+        self.versions = RecentVersions()
         self._entries: dict[tuple[str, ...], tuple[Versions, Any]] = {}
         self._computing: dict[tuple[tuple[str, ...], Versions], threading.RLock] = {}
 

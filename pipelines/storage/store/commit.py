@@ -63,7 +63,6 @@ def commit(
         BadInput: If the store's role does not allow the plan.
     """
     store.expect_now()
-    reused = store.reuse_versions(None)
     committed: CommitResult[ResultT] = CommitResult()
 
     def attempt(turn: Turn) -> CommitResult[ResultT]:
@@ -75,8 +74,6 @@ def commit(
         return committed
 
     retry_in_turn(store, attempt, attempts)
-    if not (committed.wrote or committed.lost_races):
-        store.reuse_versions(reused)
     return committed
 
 

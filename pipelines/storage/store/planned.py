@@ -152,12 +152,11 @@ def _damage_of(snapshot: Snapshot) -> AppendMismatch | None:
     append_seq = snapshot.transaction_version(COMMITLOG)
     if append_seq < 0:
         return None
-    table = snapshot.store.delta(COMMITLOG)
-    commit = table.commit_numbered(app_id(COMMITLOG), append_seq, snapshot.version(COMMITLOG))
-    planned = None if commit is None else plan_of(commit.token)
+    commit = snapshot.commit_numbered(COMMITLOG, append_seq)
+    planned = None if commit is None else plan_of(commit.info.token)
     if commit is None or planned is None:
         return None
-    found = table.added_rows(commit.version, "physical_offset") or _scan_append(snapshot, append_seq)
+    found = commit.added_rows("physical_offset") or _scan_append(snapshot, append_seq)
     return None if is_as_planned(planned, found) else AppendMismatch(append_seq, planned, found)
 
 

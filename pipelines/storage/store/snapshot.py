@@ -18,6 +18,7 @@ from commitlake.pipelines.engine.runtime.query_size import (
 )
 from commitlake.pipelines.engine.spark_internals.arrow import table_of
 from commitlake.pipelines.engine.spark_internals.delta_checkpoints import LogFiles, checkpoints_among
+from commitlake.pipelines.engine.spark_internals.delta_commits import DeltaCommit
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction, row_count
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
@@ -65,6 +66,8 @@ class OpenStore(Protocol):
 
     def delta(self, table: Table) -> TableLog: ...
 
+    def version_to_pin(self, table: Table) -> DeltaSnapshot: ...
+
 
 class Snapshot:
     """The tables of a store, each pinned to its latest version on first use.
@@ -72,10 +75,9 @@ class Snapshot:
     Rows and transaction versions come from the same Delta version, so a write planned from stale rows conflicts.
     """
 
-    def __init__(self, store: OpenStore, like: "Snapshot | None" = None) -> None:
-        """With `like`, a snapshot of the same location, start from the versions that it has pinned."""
+    def __init__(self, store: OpenStore) -> None:
         self.store = store
-        self._pinned: dict[str, DeltaSnapshot] = {} if like is None else dict(like._pinned)
+        self._pinned: dict[str, DeltaSnapshot] = {}
 
     def version(self, table: Table) -> int:
         """Return the pinned Delta version, or -1 for an optional table that does not exist."""
@@ -121,9 +123,14 @@ class Snapshot:
     def commit_id(self, table: Table, version: int) -> str | None:
         """Return the Delta txnId of a version, or None if its commit file does not exist."""
         pinned = self._pinned.get(table.name)
-        if pinned is not None and pinned.version == version and pinned.last_commit is not None:
-            return pinned.last_commit.id
+        if pinned is not None and (commit := pinned.commit(version)) is not None:
+            return commit.id
         return self.store.delta(table).commit_id(version)
+
+    def commit_numbered(self, table: Table, number: int) -> DeltaCommit | None:
+        """Return the commit that set the table's transaction version to `number`, or None if it has expired."""
+        commits = self._pin(table).commits_after(-1)
+        return next((each for each in commits if each.transaction_version(app_id(table)) == number), None)
 
     def last_token(self, table: Table) -> str | None:
         """Return the user metadata of the commit that created the pinned version, or None if its file does not exist."""
@@ -331,7 +338,7 @@ class Snapshot:
         if table.name not in self._pinned:
             if table in DERIVED:
                 self._pin(PROGRESS)  # progress may lag the table that it describes, but must not be ahead
-            found = self.store.delta(table).newest()
+            found = self.store.version_to_pin(table)
             if not found.exists and not table.optional:
                 remedy = remedy_for_missing(self.store.uri, (table,))
                 raise TableMissingError(f"The store at {self.store.uri} has no table {table.name}: {remedy}.")

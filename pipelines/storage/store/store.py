@@ -2,7 +2,8 @@
 
 import os
 import shlex
-import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import datetime
 from functools import cached_property
 
@@ -13,6 +14,7 @@ from commitlake.pipelines.engine.runtime.query_size import note_large_read
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.engine.spark_internals.delta_files import TableFiles
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog, is_delta_table
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.engine.spark_internals.files import default_scheme, hadoop_path, move_path
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.storage.rocketmq.settings import Settings
@@ -58,7 +60,7 @@ class StoreTables:
         self.tiny_files = TinyFileReader(spark) if scheme_of(self.uri) in S3_SCHEMES else None
         self.as_of_ms = None if as_of is None else epoch_ms(spark, "as_of", as_of)
         self._is_checked_for_writing = False
-        self._reused: dict[int, Snapshot] = {}
+        self._reuses_versions = False
         if self.as_of_ms is not None:
             self._expect_history(self.as_of_ms)
 
@@ -221,18 +223,22 @@ class StoreTables:
 
     def snapshot(self) -> Snapshot:
         """Return a repeatable-read view of the store, which fixes each table's Delta version when it is first read."""
-        return Snapshot(self, self._reused.get(threading.get_ident()))
+        return Snapshot(self)
 
-    def reuse_versions(self, snapshot: Snapshot | None) -> Snapshot | None:
-        """Let this thread's new snapshots start from another's versions, until it writes or passes None.
+    def version_to_pin(self, table: Table) -> DeltaSnapshot:
+        """Return a table's latest version, or within `reusing_versions` a recent one."""
+        recent = self.cache.versions
+        reused = recent.reusable(table.name) if self._reuses_versions else None
+        return reused or recent.read(table.name, self.delta(table).newest)
 
-        Each check for a table's latest version costs a request on S3. The snapshot must have pinned its tables in an
-        order that suits every reader, and after this thread's last commit. Returns the one that it replaces.
-        """
-        replaced = self._reused.pop(threading.get_ident(), None)
-        if snapshot is not None and snapshot.store.uri == self.uri:
-            self._reused[threading.get_ident()] = snapshot
-        return replaced
+    @contextmanager
+    def reusing_versions(self) -> Iterator[None]:
+        """Within the block, snapshots may miss another process's last commits. See recent_versions.py."""
+        self._reuses_versions = True
+        try:
+            yield
+        finally:
+            self._reuses_versions = False
 
     @cached_property
     def settings(self) -> Settings:

@@ -41,6 +41,7 @@ from commitlake.pipelines.engine.spark_internals.files import flush_files, lengt
 from commitlake.pipelines.errors import CommitConflictError
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.old_files import delete_files, history_before
+from commitlake.pipelines.storage.store.recent_versions import forget_versions
 from commitlake.pipelines.storage.store.retries import retry_conflicts
 from commitlake.pipelines.storage.store.threads import map_files
 
@@ -108,6 +109,8 @@ def commit_change(
         with suppress(Exception):
             _delete_uncommitted(table, [*change.added, *change.change_data])
         raise
+    finally:
+        forget_versions()
     flush_commit(table, version)
     return version
 

@@ -17,6 +17,7 @@ from typing import TypeVar
 
 from commitlake.pipelines.errors import CommitConflictError
 from commitlake.pipelines.storage.store.lock import holds_lock, under_lock
+from commitlake.pipelines.storage.store.recent_versions import forget_versions
 from commitlake.pipelines.storage.store.retries import ATTEMPTS, retry_conflicts
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.tickets import Ticket, TicketQueue, lease_after
@@ -87,10 +88,12 @@ class Turn:
             self._queue.wait_for_turn(self._ticket)
             # A local write that began before the ticket would overtake the new plan.
             under_lock(self._store.spark, self._store.uri, lambda: None)
+            forget_versions()
         began = time.monotonic()
         try:
             return attempt(self)
         except CommitConflictError:
+            forget_versions()
             if self._scopes:
                 # At the back, so that a writer that loses even in its turn does not hold up the others.
                 ticket = self._queue.join(self._scopes, lease_after(time.monotonic() - began))

@@ -17,7 +17,6 @@ from commitlake.pipelines.messaging.consume.statistics import CallStatistics
 from commitlake.pipelines.messaging.consume.tail import LogTail
 from commitlake.pipelines.monitoring.execution.step_context import StepContext
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
 from commitlake.pipelines.workflows.steps import Steps
 
@@ -134,7 +133,7 @@ class Groups:
                 self._waiting.append(member)
             else:
                 self._note_success(member)
-        self._start_waiting(snapshot)
+        self._start_waiting()
 
     def finish(self) -> None:
         """Complete the turns and calls, commit all offsets and release the locks."""
@@ -195,11 +194,11 @@ class Groups:
         """A consumer with a limit gets one turn per interval, so that the limit is a rate."""
         return member.consumer.arguments.has_limit and member.started_at >= self._schedule.interval_start()
 
-    def _start_waiting(self, snapshot: Snapshot | None = None) -> None:
+    def _start_waiting(self) -> None:
         if self._schedule.is_stopped:
             self._waiting = []
         for member in (each for each in self._waiting if not each.needs_slot):
-            self._start_turn(member, None, snapshot)
+            self._start_turn(member, None)
         self._waiting = [member for member in self._waiting if member.needs_slot]
         if not self._waiting:
             return
@@ -219,12 +218,10 @@ class Groups:
         for member in starting:
             self._start_turn(member, None if slots == math.inf else max(int(slots) // count, 1))
 
-    def _start_turn(self, member: _Member, max_tasks: int | None, snapshot: Snapshot | None = None) -> None:
+    def _start_turn(self, member: _Member, max_tasks: int | None) -> None:
         member.started_at, member.is_reported_slow = time.monotonic(), False
         ends_at = math.inf if self._schedule.every is None else member.started_at + TURN_SECONDS
-        turn = partial(
-            _take_turn, member.context, member.consumer, max_tasks, self._schedule, ends_at, snapshot
-        )
+        turn = partial(_take_turn, member.context, member.consumer, max_tasks, self._schedule, ends_at)
         self._steps.start(member.name, turn, partial(self._apply, member))
         self._steps.when_ended(member.name, partial(self._wake_if_behind, ends_at))
 
@@ -265,7 +262,6 @@ def _take_turn(
     max_tasks: int | None,
     schedule: Schedule,
     ends_at: float,
-    snapshot: Snapshot | None,
 ) -> ConsumeResult:
     context.begin()
     batches = 0
@@ -280,12 +276,8 @@ def _take_turn(
         # Calls continue after the turn, which ends in time for the next cycle's messages.
         return schedule.every / 2 if schedule.every is not None and schedule.has_next_round else math.inf
 
-    store = context.store  # the turn may choose another replica
-    store.reuse_versions(snapshot)
-    try:
+    with context.store.reusing_versions():
         return consumer.take_turn(max_tasks, must_end, linger_seconds)
-    finally:
-        store.reuse_versions(None)
 
 
 def _close(member: _Member) -> ConsumeResult:

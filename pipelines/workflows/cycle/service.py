@@ -23,6 +23,7 @@ from commitlake.pipelines.storage.dispatch.operation import (
     merge_runs,
 )
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.recent_versions import forget_versions
 from commitlake.pipelines.workflows import upkeep
 from commitlake.pipelines.workflows.cycle.checks import TransactionChecks
 from commitlake.pipelines.workflows.cycle.consumers_file import ConsumersFile
@@ -100,18 +101,13 @@ class QueueService(RepeatingJob[CycleResult]):
         context.begin()
         for store in (context.store, self._context.store):
             store.read_settings_again()
-        if self._deferral is not None and self._deferral.applies_to(context.store.snapshot()):
-            result = self._run_deferring_cycle(self._deferral)
-        else:
-            if self._last is not None:
-                self._groups.start_turns()  # those that were still running when the last cycle ended
-            result = self._run_cycle(self._cycle)
-            self._groups.start_turns()
-            if self._deferral is not None:
-                self._deferral.note_dispatch(result.dispatch.dispatched_to)
-        self._start_upkeep()
-        self._checks.start_if_due(result)
-        warn_of_unread_topics(context, result.inbox, self._listed)
+        forget_versions()
+        # Not for the refresh, which must read the log after its targets.
+        with context.store.reusing_versions():
+            result = self._run_cycle_and_turns()
+            self._start_upkeep()
+            self._checks.start_if_due(result)
+            warn_of_unread_topics(context, result.inbox, self._listed)
         if result.inbox is not None and result.inbox.has_more:
             self._schedule.wake()
         self._last = self._cycle.with_refresh(context, result)
@@ -145,6 +141,17 @@ class QueueService(RepeatingJob[CycleResult]):
 
     def readings(self) -> JobReadings:
         return JobReadings(self._groups.successes(), self._groups.statistics(), self._cycle.inbox)
+
+    def _run_cycle_and_turns(self) -> CycleResult:
+        if self._deferral is not None and self._deferral.applies_to(self._own.store.snapshot()):
+            return self._run_deferring_cycle(self._deferral)
+        if self._last is not None:
+            self._groups.start_turns()  # those that were still running when the last cycle ended
+        result = self._run_cycle(self._cycle)
+        self._groups.start_turns()
+        if self._deferral is not None:
+            self._deferral.note_dispatch(result.dispatch.dispatched_to)
+        return result
 
     def _run_cycle(self, cycle: Cycle) -> CycleResult:
         context, is_first, earlier = self._own, self._last is None, [*map(str, self._input_errors)]

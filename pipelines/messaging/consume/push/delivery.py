@@ -185,7 +185,6 @@ class PushDelivery:
             pool.settings = _settings(self._context, run.options)
             run.taken_messages = sum(each.buffer.messages for each in read)
             run.taken_bytes = sum(each.buffer.size_bytes for each in read)
-        self._context.store.reuse_versions(None)  # the rest of the turn can last, and must see changes
         self._pull_and_wait(run, linger_seconds)
         self.settle(2 * linger_seconds())  # a turn lingers for half an interval
         for reader in readers:

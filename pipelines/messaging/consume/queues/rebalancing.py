@@ -89,7 +89,6 @@ class Rebalancer:
         def must_end_now() -> bool:
             nonlocal watch_at, is_due
             if time.monotonic() >= watch_at:
-                self._context.store.reuse_versions(None)  # a long turn must see changes
                 is_due, watch_at = is_due or self.needs_turn(self._context.store.snapshot()), math.inf
             watch_at = min(watch_at, time.monotonic() + WATCH_SECONDS)
             return must_end() or is_due
