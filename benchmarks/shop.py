@@ -74,16 +74,22 @@ def is_paid(order: int) -> bool:
 
 
 class Shop:
-    """The shop's files in the directory `work`, and the processes that serve it."""
+    """The shop's files in the directory `work`, and the processes that serve it. `root` is the URI of an HDFS."""
 
     def __init__(
-        self, work: Path, way: str, groups: int, asked: argparse.Namespace, s3: FaultProxy | None
+        self,
+        work: Path,
+        way: str,
+        groups: int,
+        asked: argparse.Namespace,
+        s3: FaultProxy | None,
+        root: str | None = None,
     ) -> None:
-        self._work, self._s3, self._variables = work, s3, dict(os.environ)
+        self._work, self._s3, self.variables = work, s3, dict(os.environ)
         self._python, self._producer = str(asked.python), Producer(work / "inbox")
-        self.store = str(work / "store") if s3 is None else f"s3a://{s3.new_bucket()}/store"
+        self.store = f"{root or work}/store" if s3 is None else f"s3a://{s3.new_bucket()}/store"
         if s3 is not None:
-            self._variables["COMMITLAKE_SPARK_CONF"] = str(
+            self.variables["COMMITLAKE_SPARK_CONF"] = str(
                 s3.write_profile(work / "minio.conf", LOCAL_PROFILE)
             )
         self.groups = [*GROUP_OPTIONS, *(f"group{number}" for number in range(len(GROUP_OPTIONS), groups))]
@@ -160,7 +166,7 @@ class Shop:
 
     def _open(self, words: Sequence[str]) -> "subprocess.Popen[bytes]":
         with (self._work / "log").open("a") as log:
-            return subprocess.Popen(words, cwd=self._work, env=self._variables, stdout=log, stderr=log)
+            return subprocess.Popen(words, cwd=self._work, env=self.variables, stdout=log, stderr=log)
 
 
 def _order(number: int) -> dict[str, Any]:

@@ -1,8 +1,5 @@
 """Concurrent writers on a real HDFS, which has atomic file creation instead of our lock."""
 
-import json
-import subprocess
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -30,11 +27,9 @@ from commitlake.schemas import CUTS
 from tests.conftest import JobRun, write_jsonl
 from tests.engine.runtime.test_log_listing import listing
 from tests.harness import START_MS, StoreHarness
-from tests.prerequisites import installed
+from tests.hdfs import mini_hdfs
 from tests.races import in_threads, synchronize_saves
 from tests.scenarios.processes import SMALL_APPENDS, end, start
-
-PATIENCE_SECONDS = 120
 
 pytestmark = pytest.mark.slow
 
@@ -54,27 +49,8 @@ module.save = save_and_die
 
 @pytest.fixture(scope="module")
 def hdfs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Start a name node with one data node in a child process, and yield its address."""
-    folder = tmp_path_factory.mktemp("hdfs")
-    details = folder / "details.json"
-    spark_jars = Path(pyspark.__file__).parent / "jars"
-    with (folder / "log").open("w") as log:
-        process = subprocess.Popen(
-            ["java", "-Xmx512m", "-cp", f"{installed('hdfs')}/*:{spark_jars}/*",
-             "org.apache.hadoop.mapreduce.MiniHadoopClusterManager",
-             "-nomr", "-format", "-nnport", "0", "-datanodes", "1", "-writeDetails", str(details)],
-            cwd=folder, stdout=log, stderr=log,
-        )  # fmt: skip
-    try:
-        deadline = time.monotonic() + PATIENCE_SECONDS
-        while not details.exists() or not details.read_text():
-            assert process.poll() is None, (folder / "log").read_text()
-            assert time.monotonic() < deadline, "HDFS did not start"
-            time.sleep(0.1)
-        yield f"hdfs://127.0.0.1:{json.loads(details.read_text())['namenode_port']}"
-    finally:
-        process.kill()
-        process.wait()
+    with mini_hdfs(tmp_path_factory.mktemp("hdfs")) as address:
+        yield address
 
 
 def race(table: str, *work: Callable[[], Any]) -> list[Any]:
