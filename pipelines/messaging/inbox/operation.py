@@ -41,6 +41,7 @@ from commitlake.pipelines.messaging.produce.put import appended_ranges
 from commitlake.pipelines.messaging.produce.put_input import expect_accepts_puts
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
+from commitlake.pipelines.storage.store.recent_versions import forget_versions
 from commitlake.pipelines.storage.store.role import expect_master
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.table_commit import flush_commit
@@ -118,6 +119,7 @@ def _lock(inbox: Path) -> Iterator[bool]:
 
 def _drain(context: JobContext, batch: ClaimedBatch, names: Sequence[str]) -> InboxResult:
     """Go from the oldest messages to the newest: the kept batches, an interrupted batch, and the waiting files."""
+    forget_versions()  # another process may have drained the inbox just now
     snapshot = context.store.snapshot()
     expect_master(snapshot)
     read_log_offsets(snapshot)  # pins the log after its start offset

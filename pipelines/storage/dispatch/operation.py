@@ -9,6 +9,7 @@ from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
 from commitlake.pipelines.storage.dispatch.runs import FAN_IN, plan_merge
 from commitlake.pipelines.storage.provisioning.create import make_tables
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.recent_versions import forget_versions
 from commitlake.pipelines.storage.store.result import SUMMED, OperationResult
 from commitlake.schemas import CONSUME_QUEUE, DERIVED, MESSAGE_INDEX, Table
 
@@ -52,6 +53,7 @@ def dispatch_without_merging(
         committed = context.commit(lambda snapshot: plan_dispatch(snapshot, rebuild))
     except TableMissingError:
         make_tables(context.store)  # derived tables may have been deleted
+        forget_versions()  # another job may have created them
         committed = context.commit(lambda snapshot: plan_dispatch(snapshot, rebuild))
     written = [table for table in DERIVED if committed.counts.get(table.name)]
     result = DispatchResult(

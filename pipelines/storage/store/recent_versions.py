@@ -2,7 +2,8 @@
 
 A version is reused only until this process commits to any table, or finds that one has changed. All reused versions were
 therefore the latest at one recent moment, and their reader sees what it would have seen had it been paused since then. Every
-rule about the order of reads still holds.
+rule about the order of table reads still holds. Code that compares tables with other files, such as an inbox's, must call
+`forget_versions` after it has locked or listed those.
 """
 
 import threading

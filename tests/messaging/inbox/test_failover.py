@@ -1,6 +1,7 @@
 """An inbox loses and repeats no message through a failover, a restore or a lost reply of an NFS server."""
 
 import json
+import math
 import os
 import shutil
 from pathlib import Path
@@ -8,12 +9,16 @@ from pathlib import Path
 import pytest
 
 from commitlake import InboxResult, Producer, StoreError
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.messaging.consume.long_running import snapshot_for_turns
 from commitlake.pipelines.messaging.inbox import operation, replicating
 from commitlake.pipelines.messaging.inbox.batch import ClaimedBatch
 from commitlake.pipelines.messaging.inbox.kept import KeptBatches, list_kept
 from commitlake.pipelines.messaging.inbox.ownership import InboxOwner
+from commitlake.pipelines.monitoring.execution.step_context import StepContext
 from commitlake.pipelines.monitoring.metrics.job_metrics import with_inbox
 from commitlake.pipelines.monitoring.metrics.readings import take_readings
+from commitlake.pipelines.storage.store import recent_versions
 from tests.messaging.inbox.drains import DrainingStore, bodies, drop, kill_drain, left_in, waiting_rows
 from tests.storage.store.test_snapshot import expect_jobs
 
@@ -79,6 +84,22 @@ def test_files_are_kept_until_a_slave_has_their_messages(spark, opened, inbox, c
     with expect_jobs(spark, 0):
         assert master.drain(inbox) == InboxResult()
     assert (bodies(master), left_in(inbox)) == (list("abc"), [])
+
+
+@pytest.mark.slow
+def test_service_does_not_repeat_the_batch_that_another_process_has_just_kept(opened, inbox, monkeypatch):
+    monkeypatch.setattr(recent_versions, "MAX_AGE_SECONDS", math.inf)
+    master = opened(**SYNC)
+    slave_of(opened, master)
+    context = StepContext(Run("run_cycle", master.uri), "service")
+    for _ in range(2):  # the first reads count as changes
+        snapshot_for_turns(context.store)
+    with monkeypatch.context() as patch:  # as if in another process
+        patch.setattr(recent_versions, "_changes", recent_versions._changes)
+        send_and_drain(master, inbox, "a")
+    with context.store.reusing_versions():
+        assert operation.drain_inbox(context, str(inbox)) == InboxResult()
+    assert bodies(master) == ["a"]
 
 
 @pytest.mark.slow

@@ -11,6 +11,7 @@ from commitlake import BadInput, PartialFailureError, Producer, Store
 from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
 from commitlake.pipelines.messaging.consume import fetch, long_running, pacing
 from commitlake.pipelines.messaging.consume.offsets.committed import read_offsets
+from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.push import buffer, reader
 from commitlake.pipelines.storage.store.leases import read_locks
 from commitlake.pipelines.workflows import backoff, upkeep
@@ -129,6 +130,23 @@ def test_operators_changes_take_effect_while_offsets_are_deferred(queue, project
         result = service.finish().consumers["g"]
     assert (result.consumed, result.dead_lettered, result.filtered) == (6, 1, 1)
     assert not any(topic == "T" for topic, _ in read_offsets(queue.snapshot(), "g"))
+
+
+@pytest.mark.slow
+def test_unsubscribing_as_a_turn_starts_replays_nothing(queue, project, monkeypatch):
+    put(queue, "a")
+    with running(queue, project.with_groups(g={})) as service:
+        service.settle()
+        start = OffsetTracker.start
+
+        def unsubscribe_and_start(*arguments):
+            queue.unsubscribe(group="g", topic="T")
+            return start(*arguments)
+
+        monkeypatch.setattr(OffsetTracker, "start", unsubscribe_and_start)
+        put(queue, "b")
+        service.settle()
+        assert (project.calls("g"), service.failure.code) == (["a"], "CONSUMER_REMOVED")
 
 
 @pytest.mark.slow

@@ -3,6 +3,7 @@
 import math
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume import pacing
@@ -93,6 +94,10 @@ class OffsetTracker:
         self._truncations = KnownTruncations.before(snapshot)
         self._deferred = self._still_deferred(self._read_stored(snapshot))
         position = self.locate(snapshot)
+        if self.is_in_store and has_unsubscribed(
+            snapshot, self._group, self.client.selection.subscription.topic
+        ):
+            position = replace(position, ends=position.starts)  # without offsets, the topic would be replayed
         for warning in self.client.warnings(position, queues):
             self._context.warn(warning)
         for queue in queues:
