@@ -131,12 +131,14 @@ def measure(work: Path, asked: argparse.Namespace) -> None:
     shop = Shop(work, "service", GROUPS, asked, None)
     with serving(shop):
         time.sleep(asked.warm_up)
-        since = time.time()
+        since, used = time.time(), shop.usage()
         for sample in range(1, MEMORY_SAMPLES + 1):
             time.sleep(max(0, since + asked.minutes * 60 * sample / MEMORY_SAMPLES - time.time()))
-            used = shop.usage()
+            earlier, used = used, shop.usage()
+            cpu = 60 * (used["CPU seconds"] - earlier["CPU seconds"]) / (used["seconds"] - earlier["seconds"])
             print(
-                f"after {(time.time() - since) / 60:.0f} minutes: {used['memory']:,.0f} MB of memory",
+                f"after {(time.time() - since) / 60:.0f} minutes: {used['memory']:,.0f} MB of memory, "
+                f"{cpu:.0f} CPU seconds per minute",
                 flush=True,
             )
         until = time.time()
