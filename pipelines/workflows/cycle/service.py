@@ -39,6 +39,8 @@ from commitlake.pipelines.workflows.steps import Steps
 from commitlake.schemas import Table
 
 _MAINTENANCE, _COMPACTION = "the maintenance", "the compaction"
+# Up to this interval, the groups start before a cycle's deliveries, which then may have to wait for the next cycle.
+EARLY_TURNS_SECONDS = 2.0
 
 
 class QueueService(RepeatingJob[CycleResult]):
@@ -77,7 +79,9 @@ class QueueService(RepeatingJob[CycleResult]):
         self._groups = Groups(
             self._own, self._steps, schedule, listed, checking, checker_slots=self._checks.task_slots
         )
-        self._deferral = Deferral(self._groups.start_turns) if self._is_repeating and listed else None
+        self._starts_turns_early = (schedule.every or 0) <= EARLY_TURNS_SECONDS
+        on_append = self._groups.start_turns if self._starts_turns_early else lambda: None
+        self._deferral = Deferral(on_append) if self._is_repeating and listed else None
         self._traffic = TrafficLog(context)
         self._maintained: MaintainResult | None = None
         self._last: CycleResult | None = None
@@ -172,6 +176,8 @@ class QueueService(RepeatingJob[CycleResult]):
         """Run a cycle that starts the groups' turns after its appends, and dispatch only if that is due."""
         interval = self._schedule.interval_number()
         result = self._run_cycle(replace(self._cycle, deferral=deferral))
+        if not self._starts_turns_early:
+            self._groups.start_turns()
         if deferral.after_cycle(self._own.store.snapshot()).is_due:
             result = replace(result, dispatch=self._catch_up(deferral))
         if self._schedule.interval_number() > interval:

@@ -84,11 +84,11 @@ class Service:
 
 
 @contextmanager
-def running(store, project, **options):
+def running(store, project, every=1, **options):
     run = Run("run_cycle", store.uri)
     with run.at_end:
         job = QueueService(
-            run, Schedule(1), Cycle(**options), project and ConsumersFile.read(str(project.file))
+            run, Schedule(every), Cycle(**options), project and ConsumersFile.read(str(project.file))
         )
         with job.running():
             yield Service(job)

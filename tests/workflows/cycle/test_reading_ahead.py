@@ -3,6 +3,8 @@
 import json
 import math
 import re
+import time
+from pathlib import Path
 
 import pytest
 
@@ -20,6 +22,7 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.workflows.cycle import deferral, groups
 from commitlake.pipelines.workflows.cycle.deferral import Undispatched
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, CONSUMER_OFFSETS
+from tests.messaging.inbox.drains import drop
 from tests.workflows.cycle.queue import Project, running
 
 
@@ -243,3 +246,18 @@ def test_retry_arrives_without_a_dispatch_and_its_checkpoint_is_saved_later(queu
         before = seen_by(queue.snapshot(), FOLLOWER)
         assert service.finish().deliver.delivered == 3
     assert seen_by(queue.snapshot(), FOLLOWER).append_seq > before.append_seq
+
+
+@pytest.mark.slow
+def test_due_message_does_not_wait_for_another_long_interval(queue, project, inbox):
+    with running(queue, project.with_groups(g={}), every=3600, inbox=inbox) as service:
+        send(service, inbox, "first")
+        (hold := project.directory / "hold-g").touch()
+        Producer(inbox).send("T", "new")
+        due = {"topic": "T", "body": "due", "delay_level": 1, "born_timestamp": int(time.time() - 60) * 1000}
+        drop(Path(inbox), "other-1.jsonl", due)
+        service.round()
+        hold.unlink()
+        while not service.job.is_idle():
+            time.sleep(0.01)
+        assert project.calls("g") == ["first", "new", "due"]
