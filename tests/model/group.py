@@ -37,7 +37,7 @@ class GroupModel:
     """The queues, offsets and retries of one group with several topics. Messages are numbers.
 
     Attributes:
-        generations: Per queue, a number that each reset renews. A message is sent back once per generation.
+        generations: Per queue, a number that a reset or unsubscription renews. A message is sent back once per number.
         delayed: The retries that wait for their backoff.
         due: The retries that were delivered and are unread.
     """
@@ -78,7 +78,7 @@ class GroupModel:
     def unsubscribe(self, topic: str, now: int) -> int:
         self.topics.discard(topic)
         self.offsets = {queue: offset for queue, offset in self.offsets.items() if queue[0] != topic}
-        self.generations = {queue: each for queue, each in self.generations.items() if queue[0] != topic}
+        self.generations |= {queue: next(self.sequence) for queue in self.queues if queue[0] == topic}
         return self.dead_letter_retries(topic, now)
 
     def consume(

@@ -193,6 +193,7 @@ class LongRunningConsumer:
         group, topic, uri = self.arguments.group, self.arguments.topic, snapshot.store.uri
         if group not in read_groups(snapshot):
             found, remedy = "has been deleted", Command.of("topics", uri, "create-group", group)
+            effect = "resume it"
         elif topic is None or any(
             (each.group, each.topic) == (group, topic) for each in read_subscriptions(snapshot)
         ):
@@ -200,8 +201,9 @@ class LongRunningConsumer:
         else:
             found = f"has been unsubscribed from {topic}"
             remedy = Command.of("subscribe", uri, "--group", group, "--topic", topic)
+            effect = "let it start the topic anew, without its earlier offsets"
         self._consumer.pause(is_last=True)
         raise StoreError(
-            f"Group {group} {found}. Remove it from this job before the job restarts, or run {remedy} to resume it.",
+            f"Group {group} {found}. Remove it from this job before the job restarts, or run {remedy} to {effect}.",
             code="CONSUMER_REMOVED",
         )

@@ -10,7 +10,11 @@ from commitlake.pipelines.messaging.consume.retries.waiting import count_waiting
 from commitlake.pipelines.messaging.consume.subscriptions import read_subscriptions
 from commitlake.pipelines.messaging.retry.send_back import expect_sending_back
 from commitlake.pipelines.reading.query.queues import expect_topic
-from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig, read_groups
+from commitlake.pipelines.storage.metadata.groups import (
+    SubscriptionGroupConfig,
+    plan_first_generation,
+    read_groups,
+)
 from commitlake.pipelines.storage.rocketmq.names import retry_topic
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
@@ -97,6 +101,10 @@ def plan_unsubscribe(snapshot: Snapshot, group: str, topic: str) -> Plan[Removal
         writes.append(keyed_write(snapshot, CONSUMER_OFFSETS, [], group, [topic], is_first=False))
     if snapshot.rows(IN_FLIGHT, group=group, topic=topic):
         writes.append(keyed_write(snapshot, IN_FLIGHT, [], group, [topic], is_first=False))
+    if writes:
+        # The log records each failure under its generation, so a later subscription would skip those messages.
+        used = max((row.generation or 0 for row in offsets), default=0)
+        writes[:0] = plan_first_generation(snapshot, group, topic, used).writes
     result: Removal = {
         "subscriptions": sum(name == group for name, _ in after),
         "queues": len({row.queue_id for row in offsets}),

@@ -37,6 +37,8 @@ IGNORED_COLUMNS = (
 DEFAULT_RETRY_MAX_TIMES = 16
 # The attribute of a group whose `retry_max_times` was explicitly set to the default value.
 RETRY_LIMIT_IS_SET = "commitlake.retry.max.times.set"
+# Followed by a topic that the group has unsubscribed from, the attribute with the generation of its next offsets there.
+FIRST_GENERATION = "commitlake.first.generation."
 
 
 @dataclass(frozen=True)
@@ -79,7 +81,12 @@ class SubscriptionGroupConfig:
     @property
     def broker_attributes(self) -> dict[str, str]:
         """The attributes that RocketMQ defines."""
-        return {name: value for name, value in self.attributes.items() if name != RETRY_LIMIT_IS_SET}
+        own = (RETRY_LIMIT_IS_SET, FIRST_GENERATION)
+        return {name: value for name, value in self.attributes.items() if not name.startswith(own)}
+
+    def first_generation(self, topic: str) -> int:
+        """Return the generation in which a queue without an offset starts. No earlier subscription has used it."""
+        return int(self.attributes.get(FIRST_GENERATION + topic, 0))
 
     @property
     def without_effect(self) -> list[str]:
@@ -126,6 +133,15 @@ def _with_retry_queues(snapshot: Snapshot, name: str, plan: Plan, queues: int) -
         return plan
     raised = plan_retry_topics(snapshot, name, queues)
     return Plan((*raised.writes, *plan.writes), {"topics": int(bool(raised.writes or plan.writes))})
+
+
+def plan_first_generation(snapshot: Snapshot, name: str, topic: str, above: int) -> Plan:
+    """Plan to raise a group's `first_generation` of a topic above its own value and above another. Skips a missing group."""
+    if (group := read_groups(snapshot).get(name)) is None:
+        return Plan()
+    first = {FIRST_GENERATION + topic: str(max(group.first_generation(topic), above) + 1)}
+    changed = replace(group, attributes={**group.attributes, **first})
+    return _plan_groups(snapshot, lambda groups: {**groups, name: changed})
 
 
 def plan_delete_group(snapshot: Snapshot, name: str) -> Plan:

@@ -12,7 +12,9 @@ from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.maintenance.retention.losses import group_losses
 from commitlake.pipelines.messaging.consume.offsets.committed import plan_in_flight, read_in_flight
 from commitlake.pipelines.messaging.consume.operation import consume
+from commitlake.pipelines.messaging.consume.retries import waiting
 from commitlake.pipelines.reading.query.consumers import consumer_status
+from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.schemas import CONSUMER_OFFSETS, QUEUE_LOCKS
@@ -226,6 +228,30 @@ def test_unsubscribing_ends_a_topic_s_lag_and_retries_on_master_and_slave(shop, 
             store.run("unsubscribe", LATER_MS, "--group", group, "--topic", topic).result["error_code"]
             == code
         )
+
+
+def test_a_new_subscription_also_gets_the_messages_that_failed_in_an_earlier_one(shop):
+    shop.append(("orders", "fails"))
+    for options in ((), (), ("--from", "timestamp", "--timestamp", START_MS)):
+        assert shop.consume("orders", "never", *options) == ["fails"]
+        assert shop.job("unsubscribe", "orders").result["dead_lettered"] == 1
+    group = read_groups(shop.store.store.snapshot())["g"]
+    assert (group.first_generation("orders"), group.broker_attributes) == (3, {})
+
+
+def test_a_retry_that_is_delivered_during_the_unsubscription_leaves_no_lag(shop, monkeypatch):
+    shop.append(("orders", "fails"))
+    shop.consume("orders", "never")
+    send_back = waiting.commit_send_backs
+
+    def deliver_first(*arguments):
+        assert shop.store.job("deliver", LATER_MS + 60_000).result["delivered"] == 1
+        return send_back(*arguments)
+
+    monkeypatch.setattr(waiting, "commit_send_backs", deliver_first)
+    assert shop.job("unsubscribe", "orders", now=LATER_MS + 60_000).result["dead_lettered"] == 1
+    shop.store.job("dispatch", LATER_MS + 60_000)
+    assert shop.lag() == {}
 
 
 def test_a_running_consumer_cannot_undo_unsubscribing(shop):

@@ -26,6 +26,7 @@ from commitlake.pipelines.messaging.consume.offsets.truncations import KnownTrun
 from commitlake.pipelines.messaging.consume.options import From
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.reading.query.queues import read_queues
+from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.store.commit import CommitResult
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan, ResultT
@@ -88,9 +89,10 @@ class OffsetTracker:
         options, self._beyond_end = self.client.start, set()
         if self._deferred:
             self._expect_not_truncated(self._context.store.snapshot())
-        if options.from_ != From.first:
-            self._commit_first_offsets(self._context.store.snapshot())
         snapshot = self._context.store.snapshot()
+        if options.from_ != From.first or self._first_generation(snapshot):
+            self._commit_first_offsets(snapshot)
+            snapshot = self._context.store.snapshot()
         self._truncations = KnownTruncations.before(snapshot)
         self._deferred = self._still_deferred(self._read_stored(snapshot))
         position = self.locate(snapshot)
@@ -208,6 +210,10 @@ class OffsetTracker:
 
         self._commit_unless_truncated(plan)
 
+    def _first_generation(self, snapshot: Snapshot) -> int:
+        group = read_groups(snapshot).get(self._group) if self.is_in_store else None
+        return 0 if group is None else group.first_generation(self.client.selection.subscription.topic)
+
     def _commit_first_offsets(self, snapshot: Snapshot) -> None:
         """Store the initial offsets of all queues atomically when a group consumes for the first time.
 
@@ -218,13 +224,18 @@ class OffsetTracker:
         queues = queues_started_together(
             snapshot, start, selection, committed, reads_retries=not self._client_id
         )
+        topic, generation = selection.subscription.topic, self._first_generation(snapshot)
+        if generation and not (start.ignores_offsets and has_started(topic, committed)):
+            own = {queue for queue in self.client.queues if queue[0] == topic} - committed.keys()
+            queues = sorted(own.union(queues))
         if not queues:
             return
         advances, skipped = [], 0
         for queue, bounds in read_queues(snapshot, queues).items():
             offset = max(start_offset(snapshot, start, selection, bounds, committed), bounds.min_offset)
             origin = selection.origin_in(queue[0])
-            advances.append(OffsetAdvance(queue, offset, was=offset, is_exclusive=True, origin=origin))
+            first = generation if queue[0] == topic else 0
+            advances.append(OffsetAdvance(queue, offset, first, was=offset, is_exclusive=True, origin=origin))
             skipped += offset - bounds.min_offset
         if skipped and start.is_default:
             self._context.warn(
