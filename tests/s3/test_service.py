@@ -7,7 +7,7 @@ from urllib.parse import unquote
 import pytest
 
 from commitlake import Producer, Store
-from commitlake.pipelines.messaging.consume import long_running
+from commitlake.pipelines.messaging.consume import long_running, pacing
 from commitlake.pipelines.storage.store import recent_versions
 from commitlake.pipelines.workflows.cycle.deferral import Undispatched
 from tests.workflows.cycle.queue import Project, running
@@ -17,6 +17,7 @@ from tests.workflows.cycle.queue import Project, running
 def test_cycles_repeat_few_requests(on_s3, s3, tmp_path, monkeypatch):
     monkeypatch.setattr(recent_versions, "MAX_AGE_SECONDS", math.inf)
     monkeypatch.setattr(long_running, "IDLE_TURN_SECONDS", math.inf)
+    monkeypatch.setattr(pacing, "COMMIT_SECONDS", 1e-9)
     monkeypatch.setattr(Undispatched, "is_due", False)
     store, project = Store(on_s3.store.spark, on_s3.store.uri), Project(tmp_path).with_groups(a={}, b={})
     store.create_topic("T", queues=1)
@@ -31,7 +32,8 @@ def test_cycles_repeat_few_requests(on_s3, s3, tmp_path, monkeypatch):
         service.round()
         s3.requests.clear()
         service.round()
-        idle = Counter(unquote(path) for _, path in s3.requests)
+        # Leases are renewed on a timer.
+        idle = Counter(unquote(path) for _, path in s3.requests if "queue_locks" not in path)
         service.finish()
-    assert all("list-type" in path for path in idle)
+    assert all("list-type" in path for path in idle), idle
     assert set(idle.values()) == {1}, idle

@@ -251,6 +251,11 @@ def test_snapshot_last_commit(sample):
     assert sample.snapshot.last_commit.info.token == "a token"
 
 
+def test_snapshot_commit(sample):
+    """Uses the names of the files in Delta's log."""
+    assert (sample.snapshot.commit(0).info.token, sample.snapshot.commit(1)) == ("a token", None)
+
+
 def test_snapshot_commits_after(sample):
     """Uses the names of the files in Delta's log."""
     assert [[each.version for each in sample.snapshot.commits_after(since)] for since in (-1, 0)] == [[0], []]
