@@ -6,6 +6,7 @@ orderly one must have seen each key in order, and the measurements must have lev
 """
 
 import random
+import re
 import time
 from collections import defaultdict
 
@@ -15,6 +16,9 @@ from commitlake import Producer
 from tests.soak.sync_soak import COMPACTIONS, MIN_ROUNDS, RoundsProcess, growth, log_bytes
 
 GROUPS, KEYS, PLAIN_PER_ROUND = ("plain", "failing", "orderly"), 5, 4
+EXPECTED_WARNING = re.compile(
+    r"waits for its topic|group failing: message \w+ failed in attempt|Group failing has had \d+ more failure"
+)
 CONSUMERS = """
 [groups.plain]
 topic = "orders"
@@ -87,7 +91,7 @@ def soak_service(directory, options):
         "violations": [
             *message_violations(sent, stored, consumed),
             *(f"{each} was left behind" for each in leftovers),
-            *(each for each in service.warnings() if "waits for its topic" not in each),
+            *(each for each in service.warnings() if not EXPECTED_WARNING.search(each)),
             *growing,
         ],
     }
