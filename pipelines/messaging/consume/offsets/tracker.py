@@ -53,6 +53,7 @@ class OffsetTracker:
         self._defers, self._committed_at = defers and offsets_file is None, -math.inf
         self._deferred: dict[Queue, OffsetAdvance] = {}
         self._group = client.selection.subscription.group
+        self._topic = client.selection.subscription.topic
         # The committed offsets as this run last saw them, or the start offset of a queue without one.
         self._expected: dict[Queue, int] = {}
         # Start offsets to include in the next commit: of new queues, and of those whose offset was out of range.
@@ -96,9 +97,7 @@ class OffsetTracker:
         self._truncations = KnownTruncations.before(snapshot)
         self._deferred = self._still_deferred(self._read_stored(snapshot))
         position = self.locate(snapshot)
-        if self.is_in_store and has_unsubscribed(
-            snapshot, self._group, self.client.selection.subscription.topic
-        ):
+        if self.is_in_store and has_unsubscribed(snapshot, self._group, self._topic):
             position = replace(position, ends=position.starts)  # without offsets, the topic would be replayed
         for warning in self.client.warnings(position, queues):
             self._context.warn(warning)
@@ -212,7 +211,7 @@ class OffsetTracker:
 
     def _first_generation(self, snapshot: Snapshot) -> int:
         group = read_groups(snapshot).get(self._group) if self.is_in_store else None
-        return 0 if group is None else group.first_generation(self.client.selection.subscription.topic)
+        return 0 if group is None else group.first_generation(self._topic)
 
     def _commit_first_offsets(self, snapshot: Snapshot) -> None:
         """Store the initial offsets of all queues atomically when a group consumes for the first time.
@@ -224,7 +223,7 @@ class OffsetTracker:
         queues = queues_started_together(
             snapshot, start, selection, committed, reads_retries=not self._client_id
         )
-        topic, generation = selection.subscription.topic, self._first_generation(snapshot)
+        topic, generation = self._topic, self._first_generation(snapshot)
         if generation and not (start.ignores_offsets and has_started(topic, committed)):
             own = {queue for queue in self.client.queues if queue[0] == topic} - committed.keys()
             queues = sorted(own.union(queues))
@@ -248,7 +247,7 @@ class OffsetTracker:
     def _commit_unless_truncated(self, planner: Callable[[Snapshot], Plan[ResultT]]) -> CommitResult[ResultT]:
         def plan(snapshot: Snapshot) -> Plan:
             self._expect_not_truncated(snapshot)
-            if has_unsubscribed(snapshot, self._group, self.client.selection.subscription.topic):
+            if has_unsubscribed(snapshot, self._group, self._topic):
                 return Plan()
             return planner(snapshot)
 

@@ -87,22 +87,20 @@ def dead_letter_waiting(context: JobContext, group: str, topic: str, reason: str
     The dead letters take the claims that a delivery or another retry would take, so neither can follow. The offsets are
     committed afterwards, like those of a consumer.
     """
-
-    def ends() -> list[int]:
-        snapshot = context.store.snapshot()
-        queues = (
-            queue
-            for name in retry_topics_of(snapshot, group, topic)
-            for queue in all_queues_of(snapshot, name)
-        )
-        return [read_log_offsets(snapshot).next_of(*queue) for queue in queues]
-
-    before, dead_lettered = ends(), _dead_letter_once(context, group, topic, reason)
-    if (
-        ends() != before
-    ):  # a retry that was delivered meanwhile is a dead letter too, but would still count as lag
+    before = _retry_queue_ends(context.store.snapshot(), group, topic)
+    dead_lettered = _dead_letter_once(context, group, topic, reason)
+    # A retry that was delivered meanwhile is a dead letter too, but would still count as lag.
+    if _retry_queue_ends(context.store.snapshot(), group, topic) != before:
         dead_lettered += _dead_letter_once(context, group, topic, reason)
     return dead_lettered
+
+
+def _retry_queue_ends(snapshot: Snapshot, group: str, topic: str) -> list[int]:
+    return [
+        read_log_offsets(snapshot).next_of(*queue)
+        for name in retry_topics_of(snapshot, group, topic)
+        for queue in all_queues_of(snapshot, name)
+    ]
 
 
 def _dead_letter_once(context: JobContext, group: str, topic: str, reason: str) -> int:
