@@ -10,7 +10,6 @@ import pytest
 
 from commitlake import InboxResult, Producer, StoreError
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.messaging.consume.long_running import snapshot_for_turns
 from commitlake.pipelines.messaging.inbox import operation, replicating
 from commitlake.pipelines.messaging.inbox.batch import ClaimedBatch
 from commitlake.pipelines.messaging.inbox.kept import KeptBatches, list_kept
@@ -19,6 +18,7 @@ from commitlake.pipelines.monitoring.execution.step_context import StepContext
 from commitlake.pipelines.monitoring.metrics.job_metrics import with_inbox
 from commitlake.pipelines.monitoring.metrics.readings import take_readings
 from commitlake.pipelines.storage.store import recent_versions
+from commitlake.schemas import TABLES
 from tests.messaging.inbox.drains import DrainingStore, bodies, drop, kill_drain, left_in, waiting_rows
 from tests.storage.store.test_snapshot import expect_jobs
 
@@ -92,8 +92,8 @@ def test_service_does_not_repeat_the_batch_that_another_process_has_just_kept(op
     master = opened(**SYNC)
     slave_of(opened, master)
     context = StepContext(Run("run_cycle", master.uri), "service")
-    for _ in range(2):  # the first reads count as changes
-        snapshot_for_turns(context.store)
+    for table in TABLES * 2:  # a table's first read counts as a change
+        context.store.version_to_pin(table)
     with monkeypatch.context() as patch:  # as if in another process
         patch.setattr(recent_versions, "_changes", recent_versions._changes)
         send_and_drain(master, inbox, "a")
