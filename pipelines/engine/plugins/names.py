@@ -1,5 +1,6 @@
 """Resolve user code that is given as a callable or as `MODULE:NAME`. It must not import PySpark."""
 
+import errno
 import importlib
 import inspect
 import os
@@ -84,7 +85,8 @@ def resolve(option: str, target: Any, others: str = "") -> Any:
                 code="USER_CODE_NOT_FOUND",
             ) from failure
         raise BadInput(
-            f"{option} {target!r}: module {module_name} cannot be imported ({describe_exception(failure)}).",
+            f"{option} {target!r}: module {module_name} cannot be imported ({describe_exception(failure)})."
+            + (second_import_advice(failure) or ""),
             code="USER_CODE_IMPORT_FAILED",
         ) from failure
     if not hasattr(module, name):
@@ -118,6 +120,16 @@ def needs_driver(failure: BaseException) -> bool:
     in_spark = any(frame.f_globals.get("__name__", "").startswith("pyspark") for frame in frames)
     is_none = isinstance(failure, AttributeError) and failure.obj is None and "pyspark" in sys.modules
     return in_spark or is_none or (failure.__cause__ is not None and needs_driver(failure.__cause__))
+
+
+def second_import_advice(failure: BaseException) -> str | None:
+    """Return advice if an import failed on a port, lock or file that another process's import of the module may hold."""
+    if isinstance(failure, OSError) and failure.errno in (errno.EADDRINUSE, errno.EWOULDBLOCK, errno.EEXIST):
+        return (
+            " Its top-level code runs in each process that imports it. If that code can run only once, set "
+            "spark.commitlake.userCode=copy."
+        )
+    return None if failure.__cause__ is None else second_import_advice(failure.__cause__)
 
 
 def is_named(target: Any) -> bool:

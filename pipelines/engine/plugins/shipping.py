@@ -36,6 +36,7 @@ from commitlake.pipelines.engine.plugins.names import (
     added_search_path,
     importable,
     needs_driver,
+    second_import_advice,
     user_directories,
 )
 from commitlake.pipelines.engine.plugins.notices import warn_once
@@ -287,8 +288,10 @@ def _restore(
             _needs_driver.add(label)
             print(f"warning: {uses_spark_warning(label)}", file=sys.stderr)
             return _restore(label, sources, search_path, pickled, fallback)
+        advice = second_import_advice(failure) or (
+            " The packages, files and services that its module needs must be available on every executor."
+        )
         raise StoreError(
-            f"{label} cannot be loaded on a Spark worker ({type(failure).__name__}: {failure}). The packages, files and "
-            "services that its module needs must be available on every executor.",
+            f"{label} cannot be loaded on a Spark worker ({type(failure).__name__}: {failure}).{advice}",
             code="USER_CODE_FAILED_ON_WORKER",
         ) from failure

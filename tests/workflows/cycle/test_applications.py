@@ -9,6 +9,7 @@ from importlib import import_module
 import pytest
 
 from commitlake.pipelines.engine.plugins.policy import USER_CODE
+from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.listeners import failure_log
 from commitlake.pipelines.workflows.cycle import traffic
 from tests.messaging.consume.push.test_processes import until
@@ -170,6 +171,34 @@ def test_module_that_needs_spark_is_copied(queue, tmp_path, importing, is_servic
     else:
         queue.dispatch()
         assert queue.consume(group="g", topic="T", listener=f"{name}:listen").consumed == 1
+
+
+@pytest.mark.parametrize("is_service", [False, True])
+def test_module_that_can_run_only_once_names_the_remedy(spark, queue, tmp_path, importing, is_service):  # noqa: F811
+    name = f"app_{uuid.uuid4().hex}"
+    (tmp_path / f"{name}.py").write_text(
+        "import fcntl\nfrom commitlake import ConsumeStatus\n"
+        "LOCK = open(__file__)\nfcntl.flock(LOCK, fcntl.LOCK_EX | fcntl.LOCK_NB)\n"
+        "def listen(message): return ConsumeStatus.CONSUME_SUCCESS"
+    )
+    put(queue, "a")
+    queue.dispatch()
+    group = {"listener": f"{name}:listen"}
+
+    def consumed():
+        if not is_service:
+            return queue.consume(group="g", topic="T", **group).consumed
+        with running(queue, Project(tmp_path).with_groups(g=group, other=group)) as service:
+            service.settle()
+            return service.finish().consumers["g"].consumed
+
+    with pytest.raises(StoreError, match=f"can run only once, set {USER_CODE}=copy"):
+        consumed()
+    spark.conf.set(USER_CODE, "copy")
+    try:
+        assert consumed() == 1
+    finally:
+        spark.conf.unset(USER_CODE)
 
 
 def test_changes_drop_the_messages_behind_a_slow_call(spark, queue, tmp_path):  # noqa: F811
