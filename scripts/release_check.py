@@ -14,15 +14,16 @@ from pathlib import Path
 
 PROJECT = Path(__file__).resolve().parents[1]
 MAKE = ("make", "--no-print-directory")
+# A fix restarts the check, so the steps that CI does not run come early.
 STEPS = {
     "static checks": (*MAKE, "lint", "types", "site"),
-    "short and core tests": (*MAKE, "test", "WITH=spark,core"),
+    "calendar soak": (*MAKE, "soak", "ARGS=--only calendar"),
+    "fresh machine": (*MAKE, "test-fresh"),
+    "both engines": (*MAKE, "test-install"),
+    "shop with kills": (sys.executable, "benchmarks/shop.py", "--ways=service", "--loads=20x3", "--kills=3"),
     "critical tests": (*MAKE, "test-shard", "SHARD=critical"),
     "brief tests": (*MAKE, "test-shard", "SHARD=brief"),
-    "both engines": (*MAKE, "test-install"),
-    "fresh machine": (*MAKE, "test-fresh"),
-    "calendar soak": (*MAKE, "soak", "ARGS=--only calendar"),
-    "shop with kills": (sys.executable, "benchmarks/shop.py", "--ways=service", "--loads=20x3", "--kills=3"),
+    "short and core tests": (*MAKE, "test", "WITH=spark,core"),
 }
 
 
