@@ -38,7 +38,7 @@ _BYTES_AIMED_AT = 0.9
 def invalid_result(error: str) -> StoreError:
     """Build the error for a return value that indicates a bug in the listener rather than a bad message."""
     return StoreError(
-        f"The {error}. That call has failed, and the others were committed. Fix the listener.",
+        f"The {error}. That call has failed, and the calls that had succeeded were committed. Fix the listener.",
         code="LISTENER_RESULT_INVALID",
     )
 
