@@ -6,12 +6,12 @@ import sys
 from pathlib import Path
 
 import pytest
-from deltalake import DeltaTable
 
-from commitlake import Store
 from commitlake.pipelines.engine.runtime.archives import extract_archive
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.storage.log.archive_positions import Outages
+from commitlake.pipelines.messaging.inbox.kept import list_kept
+from commitlake.pipelines.messaging.inbox.ownership import read_owner
+from commitlake.pipelines.storage.store import tickets
 from commitlake.pipelines.storage.store.format_upgrade import require_format
 from commitlake.pipelines.storage.store.format_version import EXTENDED_FORMAT, FORMAT_PROPERTY
 from commitlake.pipelines.storage.store.sql_text import delta_table
@@ -97,31 +97,6 @@ def differing_tables(case: dict) -> list[str]:
 
 
 @pytest.mark.slow
-def test_released_lake_with_proofs_continues(spark, commitlake: Commitlake, unpack_release) -> None:
-    """The lake has proofs, problems that only MySQL showed, a waiting reload, an unfinished load and omitted bodies."""
-    case = unpack_release("b16f8c4")
-    assert Outages.read(StoreTables(spark, "store").snapshot(), ["Binlog", "Events"]).current == {"Events"}
-    (vector,) = Path("lake/canal/shop/orders/_delta_log/.deletion_vectors").glob("*.bin")
-    DeltaTable("lake/canal/shop/orders").vacuum(0, dry_run=False, enforce_retention_duration=False, full=True)
-    assert not Path("lake/canal/shop/orders", vector.name).exists()
-
-    *refreshes, rebuild = case["follow_up"]
-    assert "--rebuild" in rebuild["command"]
-    for steps in (refreshes, [rebuild]):
-        assert_follow_up(commitlake, steps)
-        assert differing_tables(case) == ["lake/canal/shop/stock", "lake/canal/shop/visits"]
-    proved = [each.source_table for each in Store(spark, "store").tables().tables if each.proved_ms]
-    assert proved == [f"shop.{name}" for name in ("carts", "codes", "items", "notes", "orders", "stock")]
-    # Only the body that is not JSON is kept.
-    assert query("lake/Events", "id, total, coupon, message.body_text") == [
-        *((n, n + 0.5, None, None) for n in range(4)),
-        (None, None, None, "not JSON"),
-        *((n, n + 0.5, None, None) for n in range(4, 7)),
-        (7, None, "c", None),
-    ]
-
-
-@pytest.mark.slow
 def test_released_queue_service_and_lake_continue(commitlake: Commitlake, unpack_release) -> None:
     """The queue has retries of two topics, a killed put and a half-drained inbox. The lake has an erased row."""
     case = unpack_release("ba9074f")
@@ -134,3 +109,23 @@ def test_released_queue_service_and_lake_continue(commitlake: Commitlake, unpack
         assert differing_tables(case) == ["lake/canal/shop/stock", "lake/canal/shop/people"]
         assert query("lake/canal/shop/people", "id, mail", "id") == [(1, "one@example.com")]
     assert list(Path("inbox").rglob("*.jsonl")) == []
+
+
+@pytest.mark.slow
+def test_released_failover_and_debezium_snapshots_continue(
+    commitlake: Commitlake, unpack_release, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A killed master left leases, a ticket and kept batches, one of which its slave lacks. Two snapshots are partial."""
+    case, inbox = unpack_release("6b3238d"), Path("inbox")
+    monkeypatch.setattr(tickets, "MAX_LEASE_SECONDS", 0)  # skips the wait for the killed writer
+    assert [each.term for each in list_kept(inbox)] == [read_owner(inbox).term] * 2
+    (ticket,) = Path("queue/_turns").glob("[0-9]*")
+    assert differing_tables(case) == ["lake/debezium/shop/heartbeat", "lake/debezium/shop/orders"]
+
+    *steps, rebuild = case["follow_up"]
+    assert "--rebuild" in rebuild["command"]
+    for part in (steps, [rebuild]):
+        assert_follow_up(commitlake, part)
+        assert differing_tables(case) == []
+    assert not ticket.exists()
+    assert sorted(path.name for path in inbox.iterdir()) == [".drain.lock", ".drain.owner"]

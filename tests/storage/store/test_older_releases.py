@@ -8,6 +8,8 @@ import pytest
 from deltalake import DeltaTable
 from pyspark.sql import SparkSession
 
+from commitlake import Store
+from commitlake.pipelines.storage.log.archive_positions import Outages
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import Commitlake
 from tests.lake.feeds.recordings import assert_equals_source, recording
@@ -89,3 +91,28 @@ def test_released_lake_with_snapshots_continues(commitlake: Commitlake, unpack_r
     for name, table in recording("debezium-mysql-a").tables.items():
         assert_equals_source(f"east/east_{name.replace('.', '/')}", table)
     assert query("newest", "id, version", "id") == [(0, 4), (2, 2), (3, 3), (9, 9)]
+
+
+@pytest.mark.slow
+def test_released_lake_with_proofs_continues(spark, commitlake: Commitlake, unpack_release) -> None:  # noqa: F811
+    """The lake has proofs, problems that only MySQL showed, a waiting reload, an unfinished load and omitted bodies."""
+    case = unpack_release("b16f8c4")
+    assert Outages.read(StoreTables(spark, "store").snapshot(), ["Binlog", "Events"]).current == {"Events"}
+    (vector,) = Path("lake/canal/shop/orders/_delta_log/.deletion_vectors").glob("*.bin")
+    DeltaTable("lake/canal/shop/orders").vacuum(0, dry_run=False, enforce_retention_duration=False, full=True)
+    assert not Path("lake/canal/shop/orders", vector.name).exists()
+
+    *refreshes, rebuild = case["follow_up"]
+    assert "--rebuild" in rebuild["command"]
+    for steps in (refreshes, [rebuild]):
+        assert_follow_up(commitlake, steps)
+        assert differing_tables(case) == ["lake/canal/shop/stock", "lake/canal/shop/visits"]
+    proved = [each.source_table for each in Store(spark, "store").tables().tables if each.proved_ms]
+    assert proved == [f"shop.{name}" for name in ("carts", "codes", "items", "notes", "orders", "stock")]
+    # Only the body that is not JSON is kept.
+    assert query("lake/Events", "id, total, coupon, message.body_text") == [
+        *((n, n + 0.5, None, None) for n in range(4)),
+        (None, None, None, "not JSON"),
+        *((n, n + 0.5, None, None) for n in range(4, 7)),
+        (7, None, "c", None),
+    ]
