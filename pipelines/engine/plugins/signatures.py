@@ -13,7 +13,6 @@ from contextlib import suppress
 from dataclasses import dataclass, fields
 from functools import partial
 from inspect import Parameter
-from itertools import pairwise
 from types import CodeType
 from typing import Any
 
@@ -40,8 +39,8 @@ class OptionalArgument:
         position: The number of required arguments.
         name: A parameter name that always gets the argument.
         is_declared: Returns whether a parameter is explicitly meant for the argument, wherever it stands.
-        is_meant: Judges any other parameter with a default at `position`, given the names that the function's code uses,
-            including `variable.attribute`. Returns None if it cannot tell.
+        is_meant: Judges any other parameter with a default at `position`, given the attributes that the function's code uses,
+            as `variable.attribute` or, if it assigns to that, `variable.attribute=`. Returns None if it cannot tell.
     """
 
     position: int
@@ -51,7 +50,7 @@ class OptionalArgument:
 
 
 def context_argument(context_type: type, *telling_fields: str) -> OptionalArgument:
-    """Describe a context that follows a message. Only code that takes this context uses the `telling_fields`."""
+    """Describe a context that follows a message. A parameter whose `telling_fields` are used is that context."""
 
     def is_declared(parameter: Parameter) -> bool:
         types = _annotated_types(parameter)
@@ -64,7 +63,8 @@ def context_argument(context_type: type, *telling_fields: str) -> OptionalArgume
         )
 
     def is_meant(parameter: Parameter, used_names: tuple[str, ...]) -> bool | None:
-        if _is_placeholder(parameter.default) and set(telling_fields) & set(used_names):
+        telling_uses = {f"{parameter.name}.{field}{use}" for field in telling_fields for use in ("", "=")}
+        if _is_placeholder(parameter.default) and telling_uses & set(used_names):
             return True
         # An annotation may name the user's own alias or protocol for the context.
         types = _annotated_types(parameter)
@@ -180,13 +180,19 @@ def _find_in(parameters: list[Parameter], argument: OptionalArgument, body: Any)
 def _used_names(body: Any) -> tuple[str, ...]:
     if not isinstance(code := getattr(body, "__code__", None), CodeType):
         return ()
-    # From Python 3.13 on, one instruction can load two variables.
-    attributes = (
-        f"{load.argval[-1] if isinstance(load.argval, tuple) else load.argval}.{use.argval}"
-        for load, use in pairwise(dis.get_instructions(code))
-        if use.opname == "LOAD_ATTR" and ("LOAD_FAST" in load.opname or load.opname == "LOAD_DEREF")
-    )
-    return (*code.co_names, *attributes)
+    instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
+    names = []
+    for load, use, following in zip(instructions, instructions[1:], instructions[2:], strict=False):
+        if "LOAD_FAST" in load.opname or load.opname == "LOAD_DEREF":
+            # From Python 3.13 on, one instruction can load two variables.
+            variable = load.argval[-1] if isinstance(load.argval, tuple) else load.argval
+            if use.opname == "LOAD_ATTR":
+                names.append(f"{variable}.{use.argval}")
+            elif use.opname == "STORE_ATTR":
+                names.append(f"{variable}.{use.argval}=")
+            elif use.opname == "COPY" and following.opname == "LOAD_ATTR":  # as in `+=`
+                names.append(f"{variable}.{following.argval}=")
+    return tuple(names)
 
 
 def _agreed(findings: list[_Finding]) -> _Finding:

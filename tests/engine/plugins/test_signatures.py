@@ -133,8 +133,16 @@ def test_ambiguous_parameter_gets_the_context_only_instead_of_none(form):
         assert receiver(FORMS[form](f"message, {name}{rest}"), warns_of=name) == expected
 
 
-def test_parameter_that_is_used_as_a_context_gets_it():
-    assert receiver(function_with("message, c=None", "c.ack_index")) == "c"
+@pytest.mark.parametrize("parameter", ["c=None", "c: 'Own | None' = None"])
+@pytest.mark.parametrize("use", ["c.ack_index", "c.ack_index = 0", "c.delay_level_when_next_consume += 1"])
+def test_parameter_that_is_used_as_a_context_gets_it(parameter, use):
+    assert receiver(function_with(f"message, {parameter}", f"if not message: {use}")) == "c"
+
+
+def test_context_field_of_another_object_decides_nothing():
+    use = "message or stats.ack_index"
+    assert receiver(function_with("message, db: sqlite3.Connection | None = None", use)) is None
+    assert receiver(function_with("message, c=None", use), warns_of="c") == "c"
 
 
 def test_parameter_of_another_type_with_the_fields_of_a_context_is_ambiguous():
