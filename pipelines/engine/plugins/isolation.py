@@ -26,9 +26,10 @@ from commitlake.pipelines.engine.plugins.call_runner import (
     CallTimeout,
 )
 from commitlake.pipelines.engine.plugins.channel import Channel
-from commitlake.pipelines.engine.plugins.child import Load, flush_output, serve
+from commitlake.pipelines.engine.plugins.child import Load, serve
 from commitlake.pipelines.engine.plugins.journal import NOT_CALLED, CallResults
 from commitlake.pipelines.engine.plugins.names import describe_exception
+from commitlake.pipelines.engine.plugins.output import flush_output
 from commitlake.pipelines.engine.plugins.shipping import pickle_with_parts
 from commitlake.pipelines.engine.plugins.supervisor import ChildProcess
 from commitlake.pipelines.engine.spark_internals.python_workers import reseed_numpy

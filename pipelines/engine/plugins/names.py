@@ -86,7 +86,7 @@ def resolve(option: str, target: Any, others: str = "") -> Any:
             ) from failure
         raise BadInput(
             f"{option} {target!r}: module {module_name} cannot be imported ({describe_exception(failure)})."
-            + (second_import_advice(failure) or ""),
+            + (second_import_advice(failure) or _event_loop_advice(failure)),
             code="USER_CODE_IMPORT_FAILED",
         ) from failure
     if not hasattr(module, name):
@@ -130,6 +130,11 @@ def second_import_advice(failure: BaseException) -> str | None:
             "spark.commitlake.userCode=copy."
         )
     return None if failure.__cause__ is None else second_import_advice(failure.__cause__)
+
+
+def _event_loop_advice(failure: BaseException) -> str:
+    needs_loop = isinstance(failure, RuntimeError) and text_of(failure) == "no running event loop"
+    return " Create its async client in the first call, and keep it in a global variable." * needs_loop
 
 
 def is_named(target: Any) -> bool:

@@ -47,6 +47,7 @@ class Interpreter:
                 env=self.environment,
                 stdin=subprocess.DEVNULL,
                 stdout=_STDERR,
+                stderr=_STDERR,  # also if it is not inheritable, because it replaces a closed one
                 pass_fds=[child_end.fileno()],
                 process_group=0,
             )

@@ -9,14 +9,15 @@ import math
 import threading
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from inspect import isawaitable
 from time import monotonic
 from typing import Any
 
 from commitlake.pipelines.engine.plugins import call_runner
-from commitlake.pipelines.engine.plugins.awaiting import event_loop, settle
+from commitlake.pipelines.engine.plugins.awaiting import ThreadLoop
 from commitlake.pipelines.engine.plugins.call_runner import (
     Call,
     CallFailure,
@@ -40,7 +41,41 @@ class CallThreads:
 
     def __init__(self, count: int) -> None:
         self.count = count
-        self.pool = ThreadPoolExecutor(count, "consume")
+        # A ThreadPoolExecutor hangs if gevent has patched its queue but not its threads.
+        self._waiting: deque[tuple[Future[None], Callable[[], None]]] = deque()
+        self._signals = threading.Semaphore(0)
+        self._threads: list[threading.Thread] = []
+        self._unfinished: set[Future[None]] = set()
+
+    def submit(self, work: Callable[[], None]) -> "Future[None]":
+        """Run a function in the next free thread. A thread is started only if all others are busy."""
+        future: Future[None] = Future()
+        self._unfinished.add(future)
+        future.add_done_callback(self._unfinished.discard)
+        self._waiting.append((future, work))
+        self._signals.release()
+        if len(self._threads) < min(self.count, len(self._unfinished)):
+            name = f"consume_{len(self._threads)}"
+            self._threads.append(threading.Thread(target=self._work, name=name))
+            self._threads[-1].start()
+        return future
+
+    def close(self) -> None:
+        """Let the threads end once they are idle."""
+        self._signals.release(self.count)
+
+    def _work(self) -> None:
+        while self._signals.acquire():
+            try:
+                future, work = self._waiting.popleft()
+            except IndexError:
+                return
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(work())
+                except BaseException as failure:
+                    future.set_exception(failure)
+            del future, work  # they refer to the code, which may be unloaded
 
     def run(
         self,
@@ -51,7 +86,7 @@ class CallThreads:
         reply: Callable[[Reply, int | None], None],
     ) -> None:
         """Make the calls of a series, and of those that arrive before it ends. Each is answered as soon as it ends."""
-        loop, changed, active = event_loop(), asyncio.Event(), list[_ThreadedRunner]()
+        loop, changed, active = ThreadLoop.current().loop, asyncio.Event(), list[_ThreadedRunner]()
         is_retiring = False
 
         def start(request: Request) -> None:
@@ -59,7 +94,7 @@ class CallThreads:
             active.append(runner)
             if is_retiring:
                 runner.close()
-            for future in runner.start(code, self.pool):
+            for future in runner.start(code, self):
                 future.add_done_callback(lambda _: loop.call_soon_threadsafe(changed.set))
 
         async def watch() -> None:
@@ -111,7 +146,9 @@ class _ThreadedRunner(CallRunner):
     ) -> None:
         super().__init__(supervision, journal)
         self.series_id, self.abandoned = series_id, 0
-        self._series, self._loop, self._thread = series, event_loop(), threading.local()
+        self._series = series
+        self._main = ThreadLoop.current()
+        self._thread = threading.local()
         lanes = dict[int, deque[int]]()
         for number in series.numbers:
             lanes.setdefault(number if series.lanes is None else series.lanes[number], deque()).append(number)
@@ -122,10 +159,10 @@ class _ThreadedRunner(CallRunner):
         # The deadline and number of each running invocation. Whichever thread removes an entry decides its result.
         self._running: dict[tuple[float, int], bool] = {}
 
-    def start(self, code: Any, pool: ThreadPoolExecutor) -> list["Future[None]"]:
+    def start(self, code: Any, threads: CallThreads) -> list["Future[None]"]:
         call = self._series.bind(code, self)
         count = 0 if self._is_closed else min(self._series.threads, len(self._ready))
-        self._futures = [pool.submit(self._serve, call) for _ in range(count)]
+        self._futures = [threads.submit(partial(self._serve, call)) for _ in range(count)]
         return self._futures
 
     def close(self) -> None:
@@ -166,8 +203,8 @@ class _ThreadedRunner(CallRunner):
         try:
             result = function(*arguments)
             if isawaitable(result):
-                settling = settle(result, finite(deadline))
-                return asyncio.run_coroutine_threadsafe(settling, self._loop).result().result()
+                settling = self._main.settle(result, finite(deadline))
+                return asyncio.run_coroutine_threadsafe(settling, self._main.loop).result().result()
             return result
         finally:
             is_late = monotonic() >= deadline
