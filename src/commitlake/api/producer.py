@@ -4,7 +4,7 @@ import inspect
 import logging
 import os
 import time
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -12,14 +12,13 @@ from functools import partial
 from typing import Any
 
 from commitlake.api.argument_names import with_argument_names
-from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inbox.directory import (
     create_directory,
     inbox_path,
     is_drained,
     reporting_file_errors,
 )
-from commitlake.pipelines.messaging.inbox.half_files import HalfFile
 from commitlake.pipelines.messaging.inbox.writing import write_messages
 from commitlake.pipelines.messaging.produce.message_row import (
     cancellation_row,
@@ -170,38 +169,72 @@ class Producer:
 
         Args:
             local_transaction: A function `execute(message) -> TransactionState`, which is called in this thread. It must
-                have committed to its database before it returns COMMIT. An exception is raised again. It can be
-                `async def`, unless the thread has a running event loop. In that case, use `asyncio.to_thread`.
+                have committed to its database before it returns COMMIT. An exception is raised again. An `async def`
+                runs on an event loop that this thread keeps from call to call. In an asyncio application, use
+                `send_in_transaction_async` instead.
             producer_group: Chooses the checker, as in `--checker GROUP=MODULE:NAME`.
 
         Raises:
             BadInput: If the message or the function is invalid. Nothing was sent, and the function was not called.
             StoreError: If the inbox cannot be written. The function was not called.
         """
-        _expect_local_transaction(local_transaction)
-        sent_ms = _now_ms(now_ms)
-        with _naming_arguments():
-            row = self._row(
-                sent_ms,
-                topic=topic,
-                body=body,
-                tags=tags,
-                keys=keys,
-                properties=properties,
-                sharding_key=sharding_key,
-                unique_key=unique_key,
-                queue_id=queue_id,
-            )
-            row = half_row(row, producer_group, sent_ms)
-        self._warn_if_not_drained()
-        half, state = HalfFile(self._inbox, row), TransactionState.UNKNOWN
-        try:
-            state = _state_of(local_transaction(_half_message(row)), row["unique_key"])
-        finally:
-            try:
-                half.end(state)
-            except StoreError as failure:  # raising would suggest that the local transaction has failed
-                log.warning("Could not record %s for message %s. %s", state.value, row["unique_key"], failure)
+        from commitlake.api import local_transactions  # a plain send need not load asyncio
+
+        local_transactions.expect_function(local_transaction, is_blocking=True)
+        row = self._half_row(
+            producer_group,
+            now_ms,
+            topic=topic,
+            body=body,
+            tags=tags,
+            keys=keys,
+            properties=properties,
+            sharding_key=sharding_key,
+            unique_key=unique_key,
+            queue_id=queue_id,
+        )
+        state = local_transactions.run(self._inbox, row, local_transaction)
+        return TransactionSendResult(row["unique_key"], state)
+
+    async def send_in_transaction_async(
+        self,
+        topic: str,
+        body: str | bytes,
+        *,
+        local_transaction: Callable[[Message], Awaitable[TransactionState] | TransactionState],
+        producer_group: str,
+        tags: str | None = None,
+        keys: str | Sequence[str] = (),
+        properties: Mapping[str, str] | None = None,
+        sharding_key: str | None = None,
+        unique_key: str | None = None,
+        queue_id: int | None = None,
+        now_ms: int | None = None,
+    ) -> TransactionSendResult:
+        """Like `send_in_transaction`, but await the local transaction in the caller's task, with its connections.
+
+        The files are written in a thread, so the event loop keeps running. If the task is cancelled before the local
+        transaction starts, nothing is sent. If it is cancelled during the local transaction, the checker decides.
+
+        Args:
+            local_transaction: An `async def execute(message) -> TransactionState`. A plain function would block the loop.
+        """
+        from commitlake.api import local_transactions
+
+        local_transactions.expect_function(local_transaction, is_blocking=False)
+        row = self._half_row(
+            producer_group,
+            now_ms,
+            topic=topic,
+            body=body,
+            tags=tags,
+            keys=keys,
+            properties=properties,
+            sharding_key=sharding_key,
+            unique_key=unique_key,
+            queue_id=queue_id,
+        )
+        state = await local_transactions.run_async(self._inbox, row, local_transaction)
         return TransactionSendResult(row["unique_key"], state)
 
     def cancel(self, topic: str, unique_key: str, *, now_ms: int | None = None) -> None:
@@ -228,72 +261,17 @@ class Producer:
             )
         self._has_sent = True
 
+    def _half_row(self, producer_group: str, now_ms: int | None, **arguments: Any) -> dict[str, Any]:
+        sent_ms = _now_ms(now_ms)
+        with _naming_arguments():
+            row = half_row(self._row(sent_ms, **arguments), producer_group, sent_ms)
+        self._warn_if_not_drained()
+        return row
+
     def _row(self, now_ms: int, **arguments: Any) -> dict[str, Any]:
         row = message_row(**arguments, now_ms=now_ms, resolve=partial(_delivery_ms, now_ms))
         expect_body_fits(row["body"], self._max_message_bytes, "max_message_bytes")
         return {**row, "born_timestamp": now_ms}
-
-
-def _expect_local_transaction(function: Any) -> None:
-    problem = None
-    if not callable(function):
-        problem = f"is of type {type(function).__name__}"
-    elif inspect.iscoroutinefunction(function) and _has_event_loop():
-        problem = "is an async function, which cannot run while this call blocks the thread's event loop"
-    else:
-        try:
-            inspect.signature(function).bind(None)
-        except TypeError:
-            problem = "cannot be called with one argument"
-        except ValueError:  # some built-in functions have no signature
-            pass
-    if problem:
-        raise BadInput(
-            f"`local_transaction` {problem}; expected a function execute(message). Nothing was sent.",
-            code="USER_CODE_INVALID",
-        )
-
-
-def _has_event_loop() -> bool:
-    import asyncio  # a plain send need not load it
-
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
-
-
-def _half_message(row: Mapping[str, Any]) -> Message:
-    """Build the message that a checker would get, without the fields that the store assigns."""
-    body, key = row["body"], row["unique_key"]
-    named = {"TAGS": row.get("tags"), "KEYS": row.get("keys"), "UNIQ_KEY": key, "__transactionId__": key}
-    named |= {"TRAN_MSG": "true", "PGROUP": row["producer_group"]}
-    return Message(
-        topic=row["topic"],
-        body=body.encode() if isinstance(body, str) else body,
-        tags=row.get("tags") or None,
-        keys=row.get("keys"),
-        properties=row.get("properties", {}) | {name: value for name, value in named.items() if value},
-        unique_key=key,
-        queue_id=row.get("queue_id"),
-        born_timestamp=row["born_timestamp"],
-    )
-
-
-def _state_of(answer: object, unique_key: str) -> TransactionState:
-    if inspect.iscoroutine(answer):
-        import asyncio
-
-        answer = asyncio.run(answer)
-    if isinstance(answer, TransactionState):
-        return answer
-    log.warning(
-        "The local transaction of message %s returned a value of type %s; expected a TransactionState. The checker decides.",
-        unique_key,
-        type(answer).__name__,
-    )
-    return TransactionState.UNKNOWN
 
 
 def _now_ms(fixed_ms: int | None) -> int:
