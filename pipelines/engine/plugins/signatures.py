@@ -39,7 +39,7 @@ class OptionalArgument:
         position: The number of required arguments.
         name: A parameter name that always gets the argument.
         is_declared: Returns whether a parameter is explicitly meant for the argument, wherever it stands.
-        is_meant: Judges any other parameter with a default at `position`, given the attributes that the function's code uses,
+        is_meant: Judges any other parameter with a default at `position`, given the attributes that the function uses,
             as `variable.attribute` or, if it assigns to that, `variable.attribute=`. Returns None if it cannot tell.
     """
 
