@@ -37,6 +37,7 @@ from commitlake.pipelines.maintenance.erase.purge import (
     delete_staged,
     expect_intact_log,
     in_use_warning,
+    unreadable_warning,
 )
 from commitlake.pipelines.maintenance.erase.records import is_bookkeeping
 from commitlake.pipelines.maintenance.erase.rewrite import Rewritten, apply_scrub
@@ -222,7 +223,10 @@ def _purge(
     scrubs = [scrub for scrub in erased.old_file_scrubs() if store.has_table(scrub.table)]
     for scrub in scrubs:
         table = scrub.table
-        if delete_old_files(store.spark, store.uri, store.path(table), scrub.hits, in_use_from_ms).in_use or (
+        purged = delete_old_files(store.spark, store.uri, store.path(table), scrub.hits, in_use_from_ms)
+        if purged.unreadable:
+            yield unreadable_warning(table.name, purged.unreadable)
+        if purged.in_use or (
             table in WITH_REVEALING_STATISTICS and not delete_old_commits(store, table, in_use_from_ms)
         ):
             yield in_use_warning(table.name)

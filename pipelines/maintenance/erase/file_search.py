@@ -30,7 +30,7 @@ def current_files_holding(spark: SparkSession, version: DeltaSnapshot, find: Fin
     files, rows = version.listed_files, None
     if files and len(files) <= MAX_DIRECT_FILES:
         with suppress(AnalysisException):  # a file is missing, which Delta reports if it has to read it
-            rows = _scan(spark, version, {file.name: file.size for file in files}, STRICT_READ)
+            rows = scan_files(spark, version, {file.name: file.size for file in files}, STRICT_READ)
     if rows is None:
         note_large_read(spark)
         rows = _with_file_names(version.read(spark))
@@ -45,11 +45,11 @@ def files_holding(
         return []
     options = {"ignoreMissingFiles": "true", "ignoreCorruptFiles": str(skips_damaged).lower()}
     sizes = {file.name: file.size_bytes for file in files}
-    found = set(_file_names(find(_scan(spark, TableLog(spark, path).newest(), sizes, options))))
+    found = set(_file_names(find(scan_files(spark, TableLog(spark, path).newest(), sizes, options))))
     return [file for file in files if file.base_name in found]
 
 
-def _scan(
+def scan_files(
     spark: SparkSession, version: DeltaSnapshot, sizes: Mapping[str, int], options: Mapping[str, str]
 ) -> DataFrame:
     """Read files as plain Parquet, which saves replaying the Delta log. Small ones get one task, and so no shuffle."""

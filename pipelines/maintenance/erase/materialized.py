@@ -27,6 +27,7 @@ from commitlake.pipelines.maintenance.erase.purge import (
     IN_USE_MS,
     delete_old_files,
     in_use_warning,
+    unreadable_warning,
 )
 from commitlake.pipelines.maintenance.erase.row_set import RowSet
 from commitlake.pipelines.maintenance.erase.target_history import (
@@ -128,11 +129,13 @@ def _purge(
     # The predicate saw no row that had already been replaced, and offsets do not identify those of another log.
     unsearched_ms = max(erased.system_ms, target.unsearched_ms)
     find = partial(rows_of_messages, erased.unreadable, erased.expired_below)
-    in_use = delete_old_files(spark, target.uri, target.uri, find, in_use_from_ms, unsearched_ms).in_use
-    if in_use_from_ms is not None and in_use:
+    purged = delete_old_files(spark, target.uri, target.uri, find, in_use_from_ms, unsearched_ms)
+    if purged.unreadable:
+        yield unreadable_warning(named, purged.unreadable)
+    if in_use_from_ms is not None and purged.in_use:
         # Their rows of expired messages were current when the predicate ran, so only the listed ones count.
         find = partial(rows_of_messages, erased.in_target(target).whole, 0)
-        if unsearched_ms > in_use_from_ms or files_holding(spark, target.uri, in_use, find):
+        if unsearched_ms > in_use_from_ms or files_holding(spark, target.uri, purged.in_use, find):
             yield in_use_warning(named)
             return
     delete_empty_folders(target)

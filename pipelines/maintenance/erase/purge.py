@@ -19,8 +19,10 @@ from commitlake.pipelines.engine.spark_internals.delta_files import TableFiles
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.formatting import listed as listed_names
 from commitlake.pipelines.maintenance.erase.file_search import FindRows, files_holding
 from commitlake.pipelines.maintenance.erase.journal import GRACE_MS
+from commitlake.pipelines.maintenance.erase.optimize_output import possible_output
 from commitlake.pipelines.maintenance.recovery.damaged import QUARANTINE_DIRECTORY
 from commitlake.pipelines.storage.log.ingestions import read_journal
 from commitlake.pipelines.storage.store.old_files import (
@@ -56,11 +58,13 @@ class UnusedFiles:
     Attributes:
         replaced: Intact files that a commit removed recently enough for time travel.
         other: Files that were never committed, were removed long ago, or are damaged.
+        uncommitted: Those of the `other` files whose removal the Delta log does not record.
         removed_ms: When each of the replaced files was removed, in epoch milliseconds.
     """
 
     replaced: Sequence[StoredFile]
     other: Sequence[StoredFile]
+    uncommitted: Sequence[StoredFile]
     removed_ms: Mapping[StoredFile, int]
 
     @classmethod
@@ -77,7 +81,8 @@ class UnusedFiles:
             file for file in unused if removals.get(file.base_name, {}).get("size") == file.size_bytes
         ]
         removed_ms = {file: removals[file.base_name].get("deletionTimestamp", 0) for file in replaced}
-        return cls(replaced, sorted({*unused} - {*replaced}, key=lambda file: file.name), removed_ms)
+        other = sorted({*unused} - {*replaced}, key=lambda file: file.name)
+        return cls(replaced, other, [file for file in other if file.base_name not in removals], removed_ms)
 
     def replaced_after(self, time_ms: int | None) -> set[StoredFile]:
         """Return the files that were removed after a system time. None of them if there is no such time."""
@@ -104,15 +109,30 @@ def _removals(state: DeltaSnapshot, files: Sequence[StoredFile]) -> list[AddActi
 
 @dataclass(frozen=True)
 class Purged:
-    """The files that were deleted, and those that hold erased data but may still be in use."""
+    """The outcome of deleting a table's old files.
+
+    Attributes:
+        in_use: Replaced files that hold erased data, but that a running job may still read.
+        unreadable: Uncommitted files that may hold erased data, but that a running OPTIMIZE may still commit.
+    """
 
     deleted: Sequence[StoredFile] = ()
     in_use: Sequence[StoredFile] = ()
+    unreadable: Sequence[StoredFile] = ()
 
 
 def in_use_warning(table: str) -> str:
     """Explain that a table's old files have to stay for now."""
     return f"{table} has files that were replaced within the last hour and may be in use. A later `maintain` deletes them"
+
+
+def unreadable_warning(table: str, files: Sequence[StoredFile]) -> str:
+    """Explain that files which could not be searched have to stay for now."""
+    return (
+        f"{table} has half-written or unreadable files that may hold erased data, and that a running OPTIMIZE may still "
+        f"commit: {listed_names([file.name for file in files], 3)}. A later `maintain` deletes a half-written one once "
+        "it has not changed for an hour, and any other after seven days"
+    )
 
 
 def expect_intact_log(spark: SparkSession, path: str) -> None:
@@ -139,7 +159,7 @@ def delete_old_files(
     Those that were replaced up to `unsearched_ms` count as holding erased data.
 
     An abandoned file, from a writer that crashed or lost a race, has messages at offsets that were never assigned, so
-    nothing can show that it is clean.
+    no search for offsets can show that it is clean. Only the possible output of a running OPTIMIZE stays.
     """
     expect_intact_log(spark, path)
     listed = data_files(spark, path)
@@ -147,15 +167,17 @@ def delete_old_files(
         return Purged()
     unused = UnusedFiles.among(spark, path, listed)
     if unused.other:
-        # Each listed file's writer began before the fence. It has either committed by now, or never will.
+        # Each listed file's writer began before the fence. It has either committed by now, never will, or is an OPTIMIZE.
         set_properties(spark, lock_uri, path, {FENCE_PROPERTY: uuid.uuid4().hex})
         unused = UnusedFiles.among(spark, path, listed)
     searched, recent = unused.replaced_after(unsearched_ms), unused.replaced_after(in_use_from_ms)
     holding = [file for file in unused.replaced if unsearched_ms is not None and file not in searched]
     holding += files_holding(spark, path, list({*unused.replaced} - {*holding}), find)
-    doomed = [*(file for file in holding if file not in recent), *unused.other]
+    spared = possible_output(spark, path, unused.uncommitted, listed)
+    kept = recent | spared.files
+    doomed = [file for file in (*holding, *unused.other) if file not in kept]
     delete_files(spark, path, (file.name for file in doomed))
-    return Purged(doomed, [file for file in holding if file in recent])
+    return Purged(doomed, [file for file in holding if file in recent], spared.unreadable)
 
 
 def delete_old_commits(store: StoreTables, table: Table, in_use_from_ms: int | None) -> bool:

@@ -2,6 +2,7 @@
 
 VACUUM without a retention could delete a file that a concurrent writer goes on to commit. A purge lists a table's files,
 fences the table so that the writes in progress are planned again, and only then deletes the listed files that are unused.
+No fence stops an OPTIMIZE, so the files that may be its output stay.
 """
 
 import shutil
@@ -11,10 +12,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from commitlake.pipelines.engine.spark_internals.delta_files import TableFiles
-from commitlake.pipelines.engine.spark_internals.delta_log import is_delta_table
+from commitlake.pipelines.engine.spark_internals.delta_log import TableLog, is_delta_table
+from commitlake.pipelines.formatting import plural, size
 from commitlake.pipelines.lake.targets.cleanup import delete_replaced_files, reported, users_hours
 from commitlake.pipelines.lake.targets.feed_directory import open_registered
 from commitlake.pipelines.lake.targets.registry import own_registrations
+from commitlake.pipelines.maintenance.erase.optimize_output import possible_output, with_sources
 from commitlake.pipelines.maintenance.erase.purge import UnusedFiles
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.old_files import FENCE_PROPERTY, StoredFile, data_files, delete_files
@@ -74,7 +77,8 @@ class Purge:
 
     def _of_table(self, store: StoreTables, table: Table) -> None:
         path = store.path(table)
-        unused = _unused(store, table, data_files(store.spark, path))
+        listed = data_files(store.spark, path)
+        unused = _unused(store, table, listed)
         if not unused or not self._is_intact(path):
             return
         if not self.dry_run:
@@ -87,7 +91,28 @@ class Purge:
                 # The disk may be too full for a commit. Files that a commit has removed need no fence.
                 unused = self._delete_replaced(path, unused)
                 _fence(store, table)
-        self._delete(path, _unused(store, table, unused))
+        self._delete_unless_output(path, _unused(store, table, unused), listed)
+
+    def _delete_unless_output(
+        self, path: str, unused: Sequence[StoredFile], listed: Sequence[StoredFile]
+    ) -> None:
+        """Delete the unused files of a fenced table, except the possible output of a running OPTIMIZE."""
+        spark = self.context.spark
+        # These go first, because judging the others may take a Spark job, which needs disk space.
+        candidates = with_sources(TableLog(spark, path).update(), unused, listed)
+        self._delete(path, list({*unused} - {*candidates}))
+        if not candidates:
+            return
+        judged = UnusedFiles.among(spark, path, candidates)
+        self._delete(path, list({*judged.replaced, *judged.other} - {*judged.uncommitted}))
+        spared = possible_output(spark, path, judged.uncommitted, listed).files
+        self._delete(path, list({*judged.uncommitted} - spared))
+        if spared:
+            self.context.warn_once(
+                f"{path} keeps {plural(len(spared), 'uncommitted file')} ({size(sum(file.size_bytes for file in spared))}) "
+                "that a running OPTIMIZE may still commit. A purge deletes them once `maintain` has compacted the table, "
+                "or after seven days"
+            )
 
     def _is_intact(self, path: str) -> bool:
         """Warn and return False if a table is damaged, because its repair may need the files that look unused."""

@@ -6,7 +6,14 @@ from types import SimpleNamespace
 import pytest
 
 from commitlake import BadInput, Store
-from commitlake.pipelines.maintenance.erase import apply, file_search, journal, rewrite, row_set
+from commitlake.pipelines.maintenance.erase import (
+    apply,
+    file_search,
+    journal,
+    optimize_output,
+    rewrite,
+    row_set,
+)
 from commitlake.pipelines.maintenance.erase.journal import GRACE_MS
 from commitlake.pipelines.maintenance.erase.purge import delete_old_files
 from commitlake.pipelines.maintenance.maintain import compact_log
@@ -66,6 +73,9 @@ def test_purge_never_lets_deleted_files_be_committed(harness, monkeypatch) -> No
     one.put(START_MS, ALICE)
     one.put(START_MS, BOB)
     freed = []
+    monkeypatch.setattr(
+        optimize_output, "MAX_RUN_MS", 0
+    )  # until then, a compaction's files may be an OPTIMIZE's
 
     def purge_first(module, name: str) -> None:
         original = getattr(module, name)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from commitlake.pipelines.maintenance.erase import optimize_output
 from commitlake.pipelines.maintenance.maintain import compact_log, purge
 from commitlake.pipelines.storage.store import table_commit
 from tests.harness import START_MS
@@ -65,6 +66,7 @@ def test_writer_whose_files_are_purged_loses_nothing(harness, monkeypatch):
     def after_a_purge(*arguments):
         monkeypatch.undo()
         assert len(log_files(one)) == 3
+        monkeypatch.setattr(optimize_output, "MAX_RUN_MS", 0)  # until then, it may be an OPTIMIZE's
         maintain(one, START_MS, "--purge")
         assert len(log_files(one)) == 2
         return lock(*arguments)
