@@ -15,6 +15,9 @@ from pathlib import Path
 
 import pyspark
 
+from commitlake.pipelines.engine.runtime.maven import user_cache
+from commitlake.pipelines.errors import StoreError
+
 SWITCH = "COMMITLAKE_CLASS_ARCHIVE"
 CLASS_PATH = "spark.driver.extraClassPath"
 SPARK_HOME = Path(pyspark.__file__).parent
@@ -86,9 +89,8 @@ def class_archive(settings: Mapping[str, str]) -> ClassArchive | None:
         entries = [
             Path(entry).absolute() for entry in settings.get(CLASS_PATH, "").split(os.pathsep) if entry
         ]
-        cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "commitlake", "classes")
-        directory = cache.absolute() / _fingerprint(Path(java).resolve(), entries)
-    except (OSError, RuntimeError):  # RuntimeError: the user has no home directory
+        directory = user_cache().absolute() / "classes" / _fingerprint(Path(java).resolve(), entries)
+    except (OSError, RuntimeError, StoreError):
         return None
     if os.pathsep in str(directory):  # the JVM would read it as a list of two archives
         return None

@@ -60,7 +60,19 @@ def jar_cache() -> Path:
     """Return the directory in COMMITLAKE_JARS, by default ~/.cache/commitlake/jars."""
     if configured := os.environ.get(CACHE_VARIABLE):
         return Path(configured).absolute()
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "commitlake", "jars")
+    return user_cache() / "jars"
+
+
+def user_cache() -> Path:
+    """Return commitlake's directory in the user's cache. Raises StoreError if the user has no home directory."""
+    try:
+        return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "commitlake")
+    except RuntimeError:
+        raise StoreError(
+            f"The user id {os.getuid()} has no name, and so no home directory for the jar cache. Add the user to "
+            "/etc/passwd, or set HOME.",
+            code="JAR_CACHE_NOT_WRITABLE",
+        ) from None
 
 
 def fetch_jars(artifacts: Iterable[Artifact]) -> list[Path]:

@@ -9,6 +9,7 @@ from pyspark.errors import PySparkRuntimeError
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.runtime.class_archive import class_archive
+from commitlake.pipelines.engine.runtime.containers import nameless_user_advice
 from commitlake.pipelines.engine.runtime.launcher import launcher_settings, launcher_variables
 from commitlake.pipelines.engine.runtime.profiles import (
     LOCAL_PROFILE,
@@ -74,7 +75,7 @@ def start_session(app_name: str, settings: Mapping[str, str]) -> SparkSession:
         # Another installation's scripts and jars do not work with this PySpark.
         variables["SPARK_HOME"] = None
         archive = class_archive(settings)
-        variables |= launcher_variables(archive)
+        variables |= launcher_variables(archive, settings)
         launch_settings |= launcher_settings(archive)
         builder = builder.config(map={**launch_settings})
     try:
@@ -82,16 +83,16 @@ def start_session(app_name: str, settings: Mapping[str, str]) -> SparkSession:
             builder = builder.config(map={**settings_for_listeners(launch_settings)})
             spark = builder.appName(settings.get("spark.app.name", app_name)).getOrCreate()
     except PySparkRuntimeError as failure:
-        raise StoreError(
-            f"Spark did not start: {failure} It needs Java 17 or 21; check JAVA_HOME and `java -version`.",
-            code="SPARK_START_FAILED",
-        ) from failure
+        advice = nameless_user_advice() or "It needs Java 17 or 21; check JAVA_HOME and `java -version`."
+        raise StoreError(f"Spark did not start: {failure} {advice}", code="SPARK_START_FAILED") from failure
     except Exception as failure:
         if "BindException" in str(failure) or "Address already in use" in str(failure):
             raise StoreError(
                 "Spark did not start: its port is in use. Unset spark.driver.port and spark.ui.port, or choose free ports.",
                 code="SPARK_PORT_IN_USE",
             ) from failure
+        if "LoginException" in str(failure) and (cause := nameless_user_advice()):
+            raise StoreError(f"Spark did not start. {cause}", code="SPARK_START_FAILED") from failure
         raise
     # PySpark gives executors the driver's interpreter path, which a cluster's nodes may not have.
     context = spark.sparkContext
