@@ -120,7 +120,7 @@ def consume(
     rebalance: Annotated[
         bool,
         typer.Option(
-            "--rebalance", help="Share the queues with the group's other running copies. Needs --every."
+            "--rebalance", help="Share the queues with the group's other running instances. Needs --every."
         ),
     ] = False,
     model: Annotated[

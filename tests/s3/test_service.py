@@ -16,7 +16,7 @@ from tests.workflows.cycle.queue import Project, running
 @pytest.mark.slow
 def test_cycles_repeat_few_requests(on_s3, s3, tmp_path, monkeypatch):
     monkeypatch.setattr(recent_versions, "MAX_AGE_SECONDS", math.inf)
-    monkeypatch.setattr(long_running, "IDLE_TURN_SECONDS", math.inf)
+    monkeypatch.setattr(long_running, "IDLE_POLL_SECONDS", math.inf)
     monkeypatch.setattr(pacing, "COMMIT_SECONDS", 1e-9)
     monkeypatch.setattr(Undispatched, "is_due", False)
     store, project = Store(on_s3.store.spark, on_s3.store.uri), Project(tmp_path).with_groups(a={}, b={})

@@ -1,4 +1,4 @@
-"""The queue service as users run it: slow groups, a kill with a second copy standing by, and SIGTERM."""
+"""The queue service as users run it: slow groups, a kill with a second instance standing by, and SIGTERM."""
 
 import json
 import os

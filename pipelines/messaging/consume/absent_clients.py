@@ -12,7 +12,7 @@ from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.assignment import assign_queues
 from commitlake.pipelines.messaging.consume.subscriptions import Selection
 from commitlake.pipelines.reading.query.queues import read_queues
-from commitlake.pipelines.storage.store.consumer_leases import copies_in
+from commitlake.pipelines.storage.store.consumer_leases import instances_in
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.leases import Locks
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -43,7 +43,7 @@ class AbsentClients:
             others: The valid leases of the group's other runs.
         """
         self._checked_at, before, self._lagging = time.monotonic(), self._lagging, {}
-        running = {(copy.topic, copy.client) for copy in copies_in(others)}
+        running = {(instance.topic, instance.client) for instance in instances_in(others)}
         self._reported -= running
         for selection in selections:
             group, topic = selection.subscription.group, selection.subscription.topic

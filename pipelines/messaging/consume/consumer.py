@@ -1,17 +1,15 @@
-"""A consumer of one group, which reads its queues in turns. `consume` is a single turn."""
+"""A consumer of one group, which polls its queues. `consume` is a single poll."""
 
-import math
 import os
 import shlex
-import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 
-from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.absent_clients import AbsentClients
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
+from commitlake.pipelines.messaging.consume.delivery import Delivery
 from commitlake.pipelines.messaging.consume.filter_checks import filter_warnings, other_filter_warning
 from commitlake.pipelines.messaging.consume.joining import (
     JOINING,
@@ -19,25 +17,22 @@ from commitlake.pipelines.messaging.consume.joining import (
     join,
     requested_subscription,
 )
-from commitlake.pipelines.messaging.consume.listeners.delivery import ListenerDelivery, LoadedListener
 from commitlake.pipelines.messaging.consume.offsets.awaited import start_at_first_message
 from commitlake.pipelines.messaging.consume.offsets.committed import read_retry_positions
 from commitlake.pipelines.messaging.consume.offsets.position import ClientQueues
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import From, RunLimits, StartOptions, SubscriptionOptions
-from commitlake.pipelines.messaging.consume.push.delivery import STOP_SECONDS, WATCH_SECONDS, PushDelivery
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.assignment import assign_queues, retry_topics_of
-from commitlake.pipelines.messaging.consume.queues.copies import GroupCopies
 from commitlake.pipelines.messaging.consume.queues.held import HeldQueues
+from commitlake.pipelines.messaging.consume.queues.instances import GroupInstances
 from commitlake.pipelines.messaging.consume.queues.rebalancing import Rebalancer
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.messaging.consume.retries.survey import RetryRouting, needs_survey, survey_retries
-from commitlake.pipelines.messaging.consume.run import ConsumerRun, Tally
+from commitlake.pipelines.messaging.consume.run import ConsumerRun, PollLimits, Tally
 from commitlake.pipelines.messaging.consume.source import ConsumerStores, consumer_stores
 from commitlake.pipelines.messaging.consume.subscriptions import Selection
 from commitlake.pipelines.messaging.consume.tail import LogTail
-from commitlake.pipelines.messaging.consume.task_reader import TaskReader
 from commitlake.pipelines.messaging.produce.put_traces import expect_trace_topic
 from commitlake.pipelines.messaging.retry.send_back import group_config
 from commitlake.pipelines.reading.query.queues import awaiting_dispatch, can_read_ahead
@@ -50,21 +45,22 @@ from commitlake.pipelines.storage.store.store import StoreTables
 
 # How long a consumer that has failed waits for its running calls, so that it can release its queues.
 _PAUSE_WAIT_SECONDS = 5.0
+# The polls of a consumer that hands its queues over as it stops.
+_HANDOVER_POLL = PollLimits(interval_seconds=2.0, has_next=lambda: True)
 
 
 class Consumer:
-    """Delivers a group's messages to a listener. Its locks last from a turn until `close`.
+    """Delivers a group's messages to a listener. Its locks last from a poll until `close`.
 
     Args:
-        is_long_running: The consumer takes many turns. It then locks all its queues once, and commits their offsets at
+        choose_delivery: Called once, when `delivery` is first needed.
+        is_long_running: The consumer polls many times. It then locks all its queues once, and commits their offsets at
             most every `pacing.COMMIT_SECONDS`. Only such a consumer rebalances.
         tail: The end of the log. With it, the consumer also reads the messages that await dispatch.
 
     Attributes:
-        has_joined: Whether a turn has stored the group and its subscription, which it cannot do on a slave.
+        has_joined: Whether a poll has stored the group and its subscription, which it cannot do on a slave.
         warns_of_stored_filter: Warn if a stored filter applies that the arguments do not name.
-        reached: For each queue of the last turn, the next offset to read. A retry queue has one per topic.
-        push: The group's own processes. Without them, Spark tasks or the driver call the listener.
 
     Raises:
         BadInput: If the arguments contradict each other.
@@ -74,10 +70,14 @@ class Consumer:
         self,
         context: JobContext,
         arguments: ConsumerArguments,
+        choose_delivery: Callable[[Tally], Delivery],
         is_long_running: bool = False,
         tail: LogTail | None = None,
     ) -> None:
-        self._context, self.arguments, self._is_long_running = context, arguments, is_long_running
+        self._context = context
+        self.arguments = arguments
+        self._choose_delivery = choose_delivery
+        self._is_long_running = is_long_running
         self._tail = tail
         self.client = arguments.client_options()
         self.subscription = SubscriptionOptions(arguments.topic, arguments.filter_type, arguments.filter)
@@ -88,29 +88,27 @@ class Consumer:
         client, group = self.client, arguments.group
         self._locks = HeldQueues(context, group, reports_left=not client.rebalances)
         wanted = None if arguments.filter is None else requested_subscription(group, self.subscription)
-        self._copies = GroupCopies(context, self._locks, client, wanted)
-        self._rebalancer = Rebalancer(context, group, self._copies) if client.rebalances else None
+        self._instances = GroupInstances(context, self._locks, client, wanted)
+        self._rebalancer = Rebalancer(context, group, self._instances) if client.rebalances else None
         has_fixed_share = bool(client.clients and client.client_id) and not client.is_broadcasting
         self._absent = AbsentClients(context, client) if is_long_running and has_fixed_share else None
         self._is_stopping = False
         self._trackers: list[OffsetTracker] = []
         self._assigned: Sequence[ClientQueues] = ()
-        # The store that the job was given, and those that the last turn chose from its replicas.
+        # The store that the job was given, and those that the last poll chose from its replicas.
         self._opened: StoreTables
         self._stores: ConsumerStores | None = None
         self.has_joined = self.warns_of_stored_filter = False
-        self.reached: Sequence[tuple[Queue, int]] = ()
         self.tally = Tally(context, arguments.group)
-        self.push: PushDelivery | None = None
         self._waiting = 0, 0
 
     @cached_property
-    def listener(self) -> LoadedListener:
-        return LoadedListener.of(self.arguments.listener, self.arguments.hook)
+    def delivery(self) -> Delivery:
+        return self._choose_delivery(self.tally)
 
     @property
     def has_due_commit(self) -> bool:
-        """Whether the next turn commits offsets that an earlier one has deferred."""
+        """Whether the next poll commits offsets that an earlier one has deferred."""
         return any(tracker.has_due_commit for tracker in self._trackers)
 
     def start_options(self, group: SubscriptionGroupConfig) -> StartOptions:
@@ -130,31 +128,18 @@ class Consumer:
                 context, arguments.group, arguments.topic, self.client.offsets_id, self._offsets_file
             )
 
-    def needs_turn_for_others(self, snapshot: Snapshot) -> bool:
-        """Return whether the group's other copies or clients call for a turn, even if no queue has grown."""
-        if self._copies.is_waiting:
-            return self._copies.have_changed(snapshot)
+    def needs_poll_for_others(self, snapshot: Snapshot) -> bool:
+        """Return whether the group's other instances or clients call for a poll, even if no queue has grown."""
+        if self._instances.is_waiting:
+            return self._instances.have_changed(snapshot)
         if self._rebalancer is not None:
-            return self._rebalancer.needs_turn(snapshot)
+            return self._rebalancer.needs_poll(snapshot)
         return self._absent is not None and self.has_joined and self._absent.is_due
 
-    def take_turn(
-        self,
-        max_tasks: int | None = None,
-        must_end: Callable[[], bool] = lambda: False,
-        linger_seconds: Callable[[], float] = lambda: math.inf,
-    ) -> ConsumeResult:
-        """Deliver the messages that are readable now. If that fails, the consumer releases its queues.
-
-        Args:
-            max_tasks: The most Spark tasks that call the listener at once. Default: one per core.
-            must_end: Called before each batch. The turn ends once it returns True.
-            linger_seconds: Returns how long the turn waits for the group's own processes after its last pull.
-        """
-        if self._rebalancer is not None:
-            must_end = self._rebalancer.ending_for_handovers(must_end)
+    def poll(self, limits: PollLimits) -> ConsumeResult:
+        """Deliver the messages that are readable now. If that fails, the consumer releases its queues."""
         try:
-            self._read(max_tasks, must_end, linger_seconds)
+            self._read(limits)
             return self.tally.take_result(*self._waiting)
         except BaseException as failure:
             if self._context.is_interruption(failure):
@@ -166,9 +151,8 @@ class Consumer:
     def close(self) -> ConsumeResult:
         """Finish the calls, commit the offsets, release the locks and end the processes. Return the unreported counts."""
         try:
-            if self.push is not None:
-                self._hand_over(self.push)
-                self.push.finish()
+            self._is_stopping = True
+            self.delivery.finish(self._hand_over)
         except BaseException as failure:
             if not self._context.is_interruption(failure):
                 self.pause(is_last=True)
@@ -183,16 +167,15 @@ class Consumer:
 
     def abandon(self) -> None:
         """End the processes and let the locks expire, without writing anything."""
-        if self.push is not None:
-            self.push.close()
+        self.delivery.close()
         self._locks.stop_renewing()
 
     def pause(self, is_last: bool = False) -> None:
         """After a failure, commit what has succeeded and release the queues. A call that still runs keeps them locked."""
         try:
-            if self.push is None or self.push.halt(_PAUSE_WAIT_SECONDS):
+            if self.delivery.halt(_PAUSE_WAIT_SECONDS):
                 self._release(is_pause=self._is_long_running and not is_last)
-        except Exception:  # the turn's failure is the one to report
+        except Exception:  # the poll's failure is the one to report
             self._context.warn(
                 f"Group {self.arguments.group} could not commit its latest offsets, so some messages are delivered again."
             )
@@ -200,27 +183,21 @@ class Consumer:
         if self._is_long_running and self._stores is not None:
             self._context.store = self._opened  # its master may be gone
 
-    def _hand_over(self, push: PushDelivery) -> None:
-        """Stop rebalancing, and release each queue as soon as it is drained."""
-        self._is_stopping, deadline = True, time.monotonic() + STOP_SECONDS
-        while self._rebalancer is not None and self._locks.held:
-            try:
-                self._read(None, self._rebalancer.ending_for_handovers(lambda: False), lambda: WATCH_SECONDS)
-            except StoreError:  # the group may have been disabled, which must not end its running calls
-                push.finish()
-                raise
-            if not push.is_busy and time.monotonic() >= deadline:
-                return
+    def _hand_over(self) -> bool:
+        """Poll without a share, which releases each queue as soon as it is drained. Return False if none is left."""
+        if self._rebalancer is None or not self._locks.held:
+            return False
+        self._read(_HANDOVER_POLL)
+        return True
 
     def _release(self, is_pause: bool = False) -> None:
-        """Commit the offsets, and release the locks. A later turn takes them again."""
-        trackers, self._trackers, self.reached = self._trackers, [], ()
+        """Commit the offsets, and release the locks. A later poll takes them again."""
+        trackers, self._trackers = self._trackers, []
         with ExitStack() as afterwards:
-            afterwards.callback(self._copies.pause if is_pause else self._locks.unlock)
+            afterwards.callback(self._instances.pause if is_pause else self._locks.unlock)
             for tracker in trackers:
                 afterwards.callback(tracker.commit_deferred)
-            if self.push is not None:
-                self.push.settle_or_forget()
+            self.delivery.release()
 
     @cached_property
     def _timestamp_ms(self) -> int | None:
@@ -231,22 +208,21 @@ class Consumer:
         file = self.arguments.offsets_file
         return None if file is None else os.fspath(file)
 
-    def _read(
-        self, max_tasks: int | None, must_end: Callable[[], bool], linger_seconds: Callable[[], float]
-    ) -> None:
+    def _read(self, limits: PollLimits) -> None:
         context, arguments, client = self._context, self.arguments, self.client
-        source, push = self._choose_replica(), self.push
-        if push is not None:
-            push.settle(2 * linger_seconds())  # a turn lingers for half an interval
+        source, delivery = self._choose_replica(), self.delivery
+        if self._rebalancer is not None:
+            limits = replace(limits, must_end=self._rebalancer.ending_for_handovers(limits.must_end))
+        delivery.settle(limits.next_in_seconds)
         snapshot = context.store.snapshot()
         if arguments.trace:
             expect_trace_topic(snapshot)
-        # A later turn follows the stored filter, which `subscribe` may have changed.
+        # A later poll follows the stored filter, which `subscribe` may have changed.
         subscription = SubscriptionOptions(arguments.topic) if self.has_joined else self.subscription
         membership = join(snapshot, arguments.group, subscription, client.is_broadcasting, context.now_ms)
         start, calls = self.start_options(membership.group), arguments.call_options(membership.group)
-        delivery = ListenerDelivery(context, self.listener, calls, max_tasks) if push is None else push
-        # Locks also keep a second copy of a long-running consumer waiting.
+        delivery.expect_suitable(calls)
+        # Locks also keep a second instance of a long-running consumer waiting.
         locks = self._locks if self._is_long_running or client.needs_locks(calls.orderly) else None
         sends_back = not client.is_broadcasting
         run = ConsumerRun(
@@ -259,7 +235,7 @@ class Consumer:
             sends_back,
             arguments.trace,
             locks,
-            must_end,
+            limits,
             self._tail,
         )
         selections = list(self._selections(snapshot, membership, start))
@@ -269,8 +245,8 @@ class Consumer:
             )
             for selection, queues in self._assign(snapshot, membership, selections)
         ]
-        if push is not None and assigned != self._assigned:
-            push.settle()  # no failure may wait, because a new filter or queue replaces the trackers
+        if assigned != self._assigned:
+            delivery.settle()  # no failure may wait, because a new filter or queue replaces the trackers
         self._assigned, trackers = assigned, [*map(self._tracker_of, assigned)]
         # Locating raises if a start position is invalid, so it precedes the first write.
         snapshot = context.store.snapshot()
@@ -281,58 +257,41 @@ class Consumer:
         trackers, unread, undispatched = self._prepare(snapshot, membership, trackers, unread)
         left = 0 if locks is None else self._lock(trackers, unread)
         if self._absent is not None and self._absent.is_due:
-            self._absent.check(context.store.snapshot(), selections, self._copies.others)
-        reached: list[tuple[Queue, int]] = []
-        if isinstance(delivery, PushDelivery):
-            delivery.read(run, trackers, membership.class_filters, self.has_joined, linger_seconds)
-        else:
-            for tracker in trackers:
-                class_filter = membership.class_filters.get(tracker.client.selection.subscription)
-                reader = TaskReader(run, tracker, class_filter, delivery, must_sort=client.rebalances)
-                reader.read()
-                reached += reader.reached.items()
-        # A turn that ends early must not always serve the same topic.
-        self._trackers, self.reached = [*trackers[1:], *trackers[:1]], reached
+            self._absent.check(context.store.snapshot(), selections, self._instances.others)
+        run.follows_filter = self.has_joined
+        delivery.read(run, trackers, membership.class_filters)
+        # A poll that ends early must not always serve the same topic.
+        self._trackers = [*trackers[1:], *trackers[:1]]
         self._waiting = left, undispatched
 
     def _assign(
         self, snapshot: Snapshot, membership: GroupMembership, selections: Sequence[Selection]
     ) -> list[tuple[Selection, list[Queue]]]:
-        """Look for the group's other copies, and choose the queues of this turn."""
+        """Look for the group's other instances, and choose the queues of this poll."""
         needs_entries = (self._is_long_running or membership.changes_filter) and not self._is_stopping
-        self._copies.look(snapshot, [each.topic for each in membership.subscriptions], needs_entries)
+        self._instances.look(snapshot, [each.topic for each in membership.subscriptions], needs_entries)
         if self._rebalancer is not None:
-            return self._rebalancer.assign(snapshot, selections, self._drain_others)
+            drain_others = partial(self.delivery.drain_others, held=self._locks.held)
+            return self._rebalancer.assign(snapshot, selections, drain_others)
         return [
             (each, queues) for each in selections for queues in assign_queues(snapshot, self.client, each)
         ]
 
-    def _drain_others(self, kept: Collection[Queue]) -> Collection[Queue]:
-        """Spark tasks have no calls between turns, so only the group's own processes need time to drain a queue."""
-        if self.push is None or not self.push.drain_others(kept, self._locks.held):
-            return ()
-        self.push.settle()
-        return self.push.drain_others(kept, self._locks.held)
-
     def _join(
         self, snapshot: Snapshot, membership: GroupMembership, trackers: Sequence[OffsetTracker]
     ) -> bool:
-        """Store the group and its filter if necessary. Return False if copies with another filter must stop first."""
+        """Store the group and its filter if necessary. Return False if instances with another filter must stop first."""
         context, is_new = self._context, not self.has_joined
         with JOINING if is_new else nullcontext():
             # One commit leases both the entries and the queues.
-            if not self._copies.enter(_lock_names(trackers) if self._is_long_running else (), is_new):
-                self.has_joined = False  # it applies its filter again, which those copies have replaced
+            if not self._instances.enter(_lock_names(trackers) if self._is_long_running else (), is_new):
+                self.has_joined = False  # it applies its filter again, which those instances have replaced
                 self._release()
-                if self.push is not None:
-                    self.push.forget()
+                self.delivery.forget()
                 return False
             if is_new:
                 membership.commit(context)
                 self.has_joined = not is_slave(snapshot)
-        speculation = str(context.spark.conf.get("spark.speculation", "false")) if is_new else ""
-        if self.push is None and (warning := speculation_warning(speculation)):
-            context.warn_once(warning)
         if self.warns_of_stored_filter and self.arguments.topic is not None:
             (used,), wanted = (
                 membership.subscriptions,
@@ -380,9 +339,9 @@ class Consumer:
         return self._trackers, unread, undispatched
 
     def _lock(self, trackers: Sequence[OffsetTracker], unread: set[Queue]) -> int:
-        """Take the locks that a turn needs, and return the number of unread queues that other runs hold."""
+        """Take the locks that a poll needs, and return the number of unread queues that other runs hold."""
         locks = self._locks
-        wanted = self._copies.entries | (_lock_names(trackers) if self._is_long_running else unread)
+        wanted = self._instances.entries | (_lock_names(trackers) if self._is_long_running else unread)
         if not wanted:
             locks.unlock()
         elif unread or wanted != locks.held:
@@ -399,7 +358,7 @@ class Consumer:
         return len(unread & locks.left.keys())
 
     def _tracker_of(self, queues: ClientQueues) -> OffsetTracker:
-        """Return the last turn's tracker of the same queues, which has their deferred offsets, or else a new one."""
+        """Return the last poll's tracker of the same queues, which has their deferred offsets, or else a new one."""
         return next(
             (tracker for tracker in self._trackers if tracker.client == queues), None
         ) or OffsetTracker(self._context, queues, self._offsets_file, defers=self._is_long_running)
@@ -419,8 +378,7 @@ class Consumer:
         else:
             if before is not None and stores.home.uri != before.home.uri:
                 self._trackers = []  # after a failover, their deferred offsets may belong to other messages
-                if self.push is not None:
-                    self.push.forget()
+                self.delivery.forget()
             if stores.source is not stores.home:
                 context.info(f"Reading messages from the replica at {stores.source.uri}")
         self._stores, context.store = stores, stores.home
@@ -468,13 +426,3 @@ def _adopted_retries(
                     selection = replace(client.selection, origin=origin)
                     yield replace(client, selection=selection, queues=[queue], start=StartOptions(From.first))
                     break
-
-
-def speculation_warning(setting: str) -> str | None:
-    """Return a warning if this value of spark.speculation enables speculative execution."""
-    if setting.strip().lower() != "true":
-        return None
-    return (
-        "spark.speculation is enabled, so Spark may run a slow task twice and call the listener twice, concurrently and "
-        "out of order. Set spark.speculation=false for consumers."
-    )

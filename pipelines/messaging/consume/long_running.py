@@ -1,4 +1,4 @@
-"""A consumer that keeps running. It takes a turn only if the store's metadata shows that it may have work."""
+"""A consumer that keeps running. It polls only if the store's metadata shows that it may have work."""
 
 import math
 import time
@@ -10,20 +10,22 @@ from commitlake.pipelines.errors import BadInput, Command, StoreError, TableMiss
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.class_filtering import find_class_filter
 from commitlake.pipelines.messaging.consume.consumer import Consumer
+from commitlake.pipelines.messaging.consume.delivery import Delivery
 from commitlake.pipelines.messaging.consume.joining import new_subscription
 from commitlake.pipelines.messaging.consume.options import conflict
 from commitlake.pipelines.messaging.consume.outcomes import ConsumeCounts
 from commitlake.pipelines.messaging.consume.push.delivery import PushDelivery
 from commitlake.pipelines.messaging.consume.queues.assignment import assign_queues
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
+from commitlake.pipelines.messaging.consume.run import PollLimits, Tally
 from commitlake.pipelines.messaging.consume.statistics import CallStatistics
 from commitlake.pipelines.messaging.consume.subscriptions import CLASS, Selection, read_subscriptions
 from commitlake.pipelines.messaging.consume.tail import LogTail
+from commitlake.pipelines.messaging.consume.task_delivery import TaskDelivery
 from commitlake.pipelines.messaging.retry.send_back import group_config
 from commitlake.pipelines.reading.query.queues import expect_topic
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import ALL_GROUPS, Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import (
@@ -40,19 +42,19 @@ from commitlake.schemas import (
     TOPICS,
 )
 
-# An idle consumer still takes a turn this often, which notices any other change and needs no Spark job.
-IDLE_TURN_SECONDS = 60.0
+# An idle consumer still polls this often, which notices any other change and needs no Spark job.
+IDLE_POLL_SECONDS = 60.0
 _CONFIGURATION = (TOPICS, SUBSCRIPTION_GROUPS, SUBSCRIPTIONS, STORE_SETTINGS, FLOORS, CUTS)
 
 
-def snapshot_for_turns(store: StoreTables) -> Snapshot:
-    """Pin the tables that every turn reads, to decide which of a job's consumers need one.
+def snapshot_for_polls(store: StoreTables) -> Snapshot:
+    """Pin the tables that every poll reads, to decide which of a job's consumers need one.
 
     Offsets come first, so that they cannot be ahead of the log or lack an older subscription. The log comes last.
     """
     snapshot = store.snapshot()
     for table in (CONSUMER_OFFSETS, *_CONFIGURATION, PROGRESS, CONSUME_QUEUE, QUEUE_BOUNDS, COMMITLOG):
-        with suppress(TableMissingError):  # a turn reports it, unless dispatch has created the table by then
+        with suppress(TableMissingError):  # a poll reports it, unless dispatch has created the table by then
             snapshot.version(table)
     return snapshot
 
@@ -61,33 +63,45 @@ class LongRunningConsumer:
     """Validates the arguments and loads the listener, without writing anything. One thread at a time may use it.
 
     Args:
-        takes_one_turn: The job ends after the first turn, so the consumer only locks the queues that it reads.
+        polls_once: The job ends after the first poll, so the consumer only locks the queues that it reads.
         tail: See `Consumer`. The consumers of a job share one.
+        wake: Called, on any thread, when a poll is due before the next interval.
+
+    Attributes:
+        delivery: The group's own processes if the listener can run there, and otherwise Spark tasks.
 
     Raises:
-        BadInput: If an argument is invalid. A state that an operator can change, such as a permission, fails a turn instead.
+        BadInput: If an argument is invalid. A state that an operator can change, such as a permission, fails a poll instead.
     """
 
     def __init__(
         self,
         context: JobContext,
         arguments: ConsumerArguments,
-        takes_one_turn: bool = False,
+        polls_once: bool = False,
         tail: LogTail | None = None,
+        wake: Callable[[], None] = lambda: None,
     ) -> None:
-        self._context, self.arguments = context, arguments
+        self._context = context
+        self.arguments = arguments
+
+        def choose_delivery(tally: Tally) -> Delivery:
+            return PushDelivery.start(context, arguments, calls, tally, wake) or TaskDelivery(
+                context, arguments
+            )
+
         consumer = self._consumer = Consumer(
-            context, arguments, is_long_running=not takes_one_turn, tail=tail
+            context, arguments, choose_delivery, is_long_running=not polls_once, tail=tail
         )
         self._versions: object = None
-        self._turn_at = -math.inf
+        self._poll_at = -math.inf
         self._precedes_topic = False
         consumer.warns_of_stored_filter = True
         snapshot = context.store.snapshot()
         group = group_config(snapshot, arguments.group)
         if consumer.start_options(group).ignores_offsets:
             raise conflict(
-                "--read-from memory would deliver every message again in each turn. To replay them once, run "
+                "--read-from memory would deliver every message again in each poll. To replay them once, run "
                 "`commitlake reset_offsets`."
             )
         calls = arguments.call_options(group)
@@ -97,16 +111,10 @@ class LongRunningConsumer:
             if subscription.expression_type == CLASS and ":" in subscription.expression:
                 find_class_filter(snapshot, arguments.group, arguments.topic, subscription.expression)
             assign_queues(snapshot, consumer.client, Selection(subscription))
-            # Only a turn warns, because the job's first cycle may create the topic.
+            # Only a poll warns, because the job's first cycle may create the topic.
             self._precedes_topic = self._awaits_topic(snapshot, warns=False)
-        consumer.push = PushDelivery.start(context, arguments, calls, consumer.tally)
-        if consumer.push is None:
-            consumer.listener.expect_suitable(calls)
-
-    @property
-    def push(self) -> PushDelivery | None:
-        """The group's own processes. None if the listener runs in Spark tasks or on the driver."""
-        return self._consumer.push
+        self.delivery = consumer.delivery
+        self.delivery.expect_suitable(calls)
 
     @property
     def statistics(self) -> CallStatistics:
@@ -114,42 +122,33 @@ class LongRunningConsumer:
 
     def drop_outdated(self, snapshot: Snapshot) -> None:
         """Drop the buffered messages that a change in the store affects. Any thread may call this."""
-        if self.push is not None and self.push.is_busy:
+        if self.delivery.is_busy:
             store = self._context.store
-            self.push.drop_outdated(snapshot if snapshot.store.uri == store.uri else store.snapshot())
+            self.delivery.drop_outdated(snapshot if snapshot.store.uri == store.uri else store.snapshot())
 
     def may_have_work(self, snapshot: Snapshot) -> bool:
-        """Return False if a turn would find nothing to do. The consumers of a job can share the snapshot."""
-        if (
+        """Return False if a poll would find nothing to do. The consumers of a job can share the snapshot."""
+        return (
             snapshot.store.uri != self._context.store.uri
             or self._consumer.has_due_commit
-            or time.monotonic() - self._turn_at >= IDLE_TURN_SECONDS
+            or time.monotonic() - self._poll_at >= IDLE_POLL_SECONDS
             or self._versions_in(snapshot) != self._versions
-            or self._consumer.needs_turn_for_others(snapshot)
-        ):
-            return True
-        if self.push is not None:
-            return self.push.needs_turn(snapshot)
-        ends = read_unverified_log_offsets(snapshot)
-        return any(offset < ends.next_of(*queue) for queue, offset in self._consumer.reached)
+            or self._consumer.needs_poll_for_others(snapshot)
+            or self.delivery.needs_poll(snapshot)
+        )
 
     def has_due_handover(self) -> bool:
-        """Return whether the consumer rebalances, and a turn would take or release queues."""
-        return self.arguments.rebalance and self._consumer.needs_turn_for_others(
+        """Return whether the consumer rebalances, and a poll would take or release queues."""
+        return self.arguments.rebalance and self._consumer.needs_poll_for_others(
             self._context.store.snapshot()
         )
 
-    def take_turn(
-        self,
-        max_tasks: int | None,
-        must_end: Callable[[], bool],
-        linger_seconds: Callable[[], float] = lambda: math.inf,
-    ) -> ConsumeResult:
-        """Deliver the messages that are readable now. See `Consumer.take_turn`."""
+    def poll(self, limits: PollLimits) -> ConsumeResult:
+        """Deliver the messages that are readable now. See `Consumer.poll`."""
         store = self._context.store
         store.read_settings_again()
-        self._versions, self._turn_at, snapshot = None, time.monotonic(), store.snapshot()
-        # Read before the turn, so that a concurrent reset is not missed. The turn's own commit costs an idle turn.
+        self._versions, self._poll_at, snapshot = None, time.monotonic(), store.snapshot()
+        # Read before the poll, so that a concurrent reset is not missed. The poll's own commit costs an idle poll.
         versions = self._versions_in(snapshot)
         if self._consumer.has_joined:
             self._expect_member(snapshot)
@@ -159,7 +158,7 @@ class LongRunningConsumer:
         if not self._consumer.has_joined and self._awaits_topic(snapshot):
             result = ConsumeResult.of(self.arguments.group, ConsumeCounts())
         else:
-            result = self._consumer.take_turn(max_tasks, must_end, linger_seconds)
+            result = self._consumer.poll(limits)
         self._versions = versions
         return result
 

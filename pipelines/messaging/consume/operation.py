@@ -11,6 +11,8 @@ from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.consumer import Consumer
 from commitlake.pipelines.messaging.consume.options import QueueConfig, Rooms, conflict
 from commitlake.pipelines.messaging.consume.result import ConsumeResult as ConsumeResult
+from commitlake.pipelines.messaging.consume.run import PollLimits
+from commitlake.pipelines.messaging.consume.task_delivery import TaskDelivery
 from commitlake.pipelines.reading.query.queues import deliver_hint, dispatch_hint
 from commitlake.pipelines.storage.store.context import JobContext
 
@@ -77,9 +79,9 @@ def consume(
             and `consume_message_sent_back`.
         trace: Put a trace of each delivery into RMQ_SYS_TRACE_TOPIC.
         model: "clustering" shares the messages between clients. "broadcasting" gives each client all, without retries.
-        client_id: The client to consume as. Required for broadcasting. With `rebalance`, it only names the copy.
+        client_id: The client to consume as. Required for broadcasting. With `rebalance`, it only names the instance.
         clients: All clients that share the queues.
-        rebalance: Share the queues with the group's other running copies, instead of `clients`. Needs a `Runner`.
+        rebalance: Share the queues with the group's other running instances, instead of `clients`. Needs a `Runner`.
         strategy: How queues are allocated to the clients. See `allocate`.
         rooms: The rooms for the MACHINE_ROOM strategies.
         config: Each client's queues for the CONFIG strategy, as a mapping or a JSON file.
@@ -101,8 +103,8 @@ def consume_once(context: JobContext, arguments: ConsumerArguments) -> ConsumeRe
         raise conflict(
             "--rebalance needs a consumer that keeps running. Add --every, or use a Runner in Python."
         )
-    consumer = Consumer(context, arguments)
-    result = consumer.take_turn()
+    consumer = Consumer(context, arguments, lambda _: TaskDelivery(context, arguments))
+    result = consumer.poll(PollLimits())
     consumer.close()
     if result.sent_back:
         context.info(deliver_hint(result.sent_back, context.store.uri))

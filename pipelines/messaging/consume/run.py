@@ -55,6 +55,31 @@ class Tally:
         return ConsumeResult.of(self._group, counts, queues_left, awaiting_dispatch)
 
 
+@dataclass(frozen=True)
+class PollLimits:
+    """How long a poll may last, and what follows it.
+
+    Attributes:
+        max_tasks: The most Spark tasks that call the listener at once. Default: one per core.
+        must_end: Called before each batch. The poll ends once it returns True.
+        interval_seconds: The time from one poll to the next.
+        has_next: Returns whether another poll will follow.
+    """
+
+    max_tasks: int | None = None
+    must_end: Callable[[], bool] = lambda: False
+    interval_seconds: float = math.inf
+    has_next: Callable[[], bool] = lambda: False
+
+    @property
+    def is_last_poll(self) -> bool:
+        return not self.has_next()
+
+    @property
+    def next_in_seconds(self) -> float:
+        return math.inf if self.is_last_poll else self.interval_seconds
+
+
 @dataclass
 class ConsumerRun:
     """The state shared by all subscriptions and clients of one run.
@@ -62,8 +87,8 @@ class ConsumerRun:
     Attributes:
         sends_back: False in broadcasting mode, which has no retries.
         locks: The run's queue locks, or None if it needs none.
-        must_end: Called before each batch. The run ends once it returns True.
         tail: The end of the log, if the run reads ahead of dispatch.
+        follows_filter: Whether the stored subscriptions apply, which they do not on a slave.
         taken_messages: The messages that count towards the limits.
     """
 
@@ -76,8 +101,9 @@ class ConsumerRun:
     sends_back: bool
     trace: bool
     locks: HeldQueues | None
-    must_end: Callable[[], bool] = lambda: False
+    poll: PollLimits = PollLimits()
     tail: LogTail | None = None
+    follows_filter: bool = False
     taken_messages: int = 0
     taken_bytes: int = 0
 

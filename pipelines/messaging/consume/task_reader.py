@@ -27,7 +27,7 @@ class TaskReader(ClientReader):
     """Consumes the messages that one client's queues hold when the reader is created.
 
     Args:
-        must_sort: Sort every batch by queue, so that a turn that ends early leaves no message to be delivered again.
+        must_sort: Sort every batch by queue, so that a poll that ends early leaves no message to be delivered again.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class TaskReader(ClientReader):
             run.batch_seconds(),
             pacing.MIN_DATAFRAME_ENTRIES if is_dataframe else max(pacing.MIN_ENTRIES, one_round),
         )
-        if not next_ranges(self._starts, self._ends, {}, 1) or run.must_end():
+        if not next_ranges(self._starts, self._ends, {}, 1) or run.poll.must_end():
             return None
         max_bytes = math.inf if is_dataframe else self._pace.max_bytes
         return self._fetch(self._starts, self._ends, entries, max_bytes, self._ahead)

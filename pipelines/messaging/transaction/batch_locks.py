@@ -14,7 +14,6 @@ even with `--now`, because it shows whether a process is alive.
 """
 
 import logging
-import threading
 import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
@@ -33,16 +32,15 @@ from commitlake.pipelines.storage.provisioning.create import make_table
 from commitlake.pipelines.storage.rocketmq.names import TRANSACTION_GROUP
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.lease_renewal import LeaseRenewal
 from commitlake.pipelines.storage.store.leases import (
     LOCK_MS,
     MAX_CLOCK_SKEW_MS,
-    RENEWED_AFTER_SECONDS,
     QueueLock,
     forget_renewals,
     is_held,
     plan_locks,
     read_locks,
-    renew,
 )
 from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -122,28 +120,24 @@ class BatchLocks:
     def __init__(self, context: JobContext) -> None:
         self.clock = wall_clock_ms
         self._context = context
-        # The expiry time of each lease. Once a lease has lapsed, renewals no longer raise its time.
-        self._ends_ms: dict[str, int] = {}
+        self.renewal = LeaseRenewal(context, "the lock of a batch", self.clock, renews_lapsed=True)
         self._abandoned: set[str] = set()
         self._fenced: set[str] = set()
         # The batches whose messages were once without this put's lease, so that a check of them may have begun.
         self._taken_over: set[str] = set()
-        self._mutex, self._is_over = threading.Lock(), threading.Event()
-        self._renewing = threading.Thread(target=self._keep_renewing, name="batch locks", daemon=True)
 
     def __enter__(self) -> "BatchLocks":
-        self._renewing.start()
+        self.renewal.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._is_over.set()
-        self._renewing.join()
+        self.renewal.stop()
         self.release(self.batch_ids - self._abandoned)
 
     @property
     def batch_ids(self) -> set[str]:
         """The batches that this put has leased and not released."""
-        return set(self._ends_ms)
+        return self.renewal.names
 
     def reserve(self, batch_id: str) -> bool:
         """Lease a batch, unless another put holds it. Return whether this put now does."""
@@ -171,8 +165,7 @@ class BatchLocks:
             return False
         if result["had_lease"]:
             self._taken_over.add(batch_id)
-        with self._mutex:
-            self._ends_ms[batch_id] = mine.expires_ms
+        self.renewal.add(batch_id, mine.expires_ms)
         return True
 
     def acquire(self, batch_id: str, is_new: bool) -> int | None:
@@ -181,7 +174,7 @@ class BatchLocks:
         Args:
             is_new: Whether this put has appended all of the batch's messages.
         """
-        has_lapsed = self._ends_ms.get(batch_id, 0) <= self.clock()
+        has_lapsed = self.held_until_ms(batch_id) <= self.clock()
         if has_lapsed and not self.reserve(batch_id):
             return None
         if has_lapsed or not (is_new or batch_id in self._fenced):
@@ -192,7 +185,7 @@ class BatchLocks:
 
     def held_until_ms(self, batch_id: str) -> int:
         """Return the end of the lease that this put has held without a gap since it last acquired the batch."""
-        return self._ends_ms[batch_id]
+        return self.renewal.end_ms(batch_id)
 
     @contextmanager
     def kept_on_failure(self, batch_id: str) -> Iterator[None]:
@@ -216,32 +209,12 @@ class BatchLocks:
             others = {batch: lock for batch, lock in leases.items() if batch not in own}
             return _plan_leases(snapshot, {**others, **dict.fromkeys(own & self._taken_over, ended)})
 
-        with self._mutex:
-            self._ends_ms = {batch: end for batch, end in self._ends_ms.items() if batch not in batch_ids}
+        self.renewal.remove(batch_ids)
         try:
             commit(store, plan)
-            if not self._ends_ms:
+            if not self.batch_ids:
                 forget_renewals(store, run_id)
         except Exception as failure:
             log.warning(
                 "Could not release the lock of a batch; it will expire: %s", describe_failure(failure)
             )
-
-    def renew(self) -> None:
-        """Extend the leases. Others honour a lapsed lease again afterwards, but this put must acquire it anew."""
-        with self._mutex:
-            if not self._ends_ms:
-                return
-            now_ms = self.clock()
-            renew(self._context.store, self._context.run_id, now_ms + LOCK_MS)
-            self._ends_ms = {
-                batch: now_ms + LOCK_MS if now_ms < end_ms else end_ms
-                for batch, end_ms in self._ends_ms.items()
-            }
-
-    def _keep_renewing(self) -> None:
-        while not self._is_over.wait(RENEWED_AFTER_SECONDS):
-            try:
-                self.renew()
-            except Exception as failure:
-                log.warning("Could not renew the lock of a batch: %s", describe_failure(failure))

@@ -1,6 +1,6 @@
-"""The rows of `queue_locks` by which the running copies of a consumer group find each other.
+"""The rows of `queue_locks` by which the running instances of a consumer group find each other.
 
-Besides its queues, a copy leases one entry per topic. The entry has the queue id -1, and a name such as
+Besides its queues, an instance leases one entry per topic. The entry has the queue id -1, and a name such as
 `orders?run=5f1c&client=web-1@4711&strategy=AVG`. It is renewed and released like any other lease.
 """
 
@@ -14,18 +14,18 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import QUEUE_LOCKS
 
 _ENTRY_QUEUE_ID = -1
-# Replaces the strategy of a rebalancing copy while it is paused.
+# Replaces the strategy of a rebalancing instance while it is paused.
 PAUSED = "PAUSED"
 
 
 @dataclass(frozen=True)
-class GroupCopy:
+class GroupInstance:
     """A running consumer of one topic.
 
-    >>> copy = GroupCopy("orders", "5f1c", "web-1@4711", strategy="AVG")
-    >>> copy.lock_name
+    >>> instance = GroupInstance("orders", "5f1c", "web-1@4711", strategy="AVG")
+    >>> instance.lock_name
     ('orders?run=5f1c&client=web-1@4711&strategy=AVG', -1)
-    >>> GroupCopy.of(copy.lock_name) == copy
+    >>> GroupInstance.of(instance.lock_name) == instance
     True
 
     Attributes:
@@ -42,7 +42,7 @@ class GroupCopy:
     strategy: str = ""
 
     @classmethod
-    def of(cls, lock_name: tuple[str, int]) -> "GroupCopy | None":
+    def of(cls, lock_name: tuple[str, int]) -> "GroupInstance | None":
         """Parse the name of an entry. Return None for the name of a queue."""
         if lock_name[1] != _ENTRY_QUEUE_ID:
             return None
@@ -52,7 +52,7 @@ class GroupCopy:
 
     @property
     def takes_share(self) -> bool:
-        """Whether the rebalancing copies leave a share of the queues to this one."""
+        """Whether the rebalancing instances leave a share of the queues to this one."""
         return self.strategy not in ("", PAUSED)
 
     @property
@@ -67,9 +67,9 @@ class GroupCopy:
         return f"{self.topic}?{query}", _ENTRY_QUEUE_ID
 
 
-def copies_in(locks: Locks) -> list[GroupCopy]:
-    """Return the copies whose entries are among some leases."""
-    return [copy for name in locks if (copy := GroupCopy.of(name)) is not None]
+def instances_in(locks: Locks) -> list[GroupInstance]:
+    """Return the instances whose entries are among some leases."""
+    return [instance for name in locks if (instance := GroupInstance.of(name)) is not None]
 
 
 def leased_topic(lock_name: tuple[str, int]) -> str:
@@ -78,14 +78,14 @@ def leased_topic(lock_name: tuple[str, int]) -> str:
     >>> [leased_topic((name, 0)) for name in ("orders", "orders@a/b", "%RETRY%g/orders")]
     ['orders', 'orders', 'orders']
     """
-    copy = GroupCopy.of(lock_name)
-    return lock_name[0].partition("@")[0].rpartition("/")[2] if copy is None else copy.topic
+    instance = GroupInstance.of(lock_name)
+    return lock_name[0].partition("@")[0].rpartition("/")[2] if instance is None else instance.topic
 
 
 def holder_names(locks: Locks) -> dict[str, str]:
     """Name each holder of some leases by its client, or by its run id if it has no entry."""
     return {lock.holder: lock.holder for lock in locks.values()} | {
-        copy.run: copy.client for copy in copies_in(locks)
+        instance.run: instance.client for instance in instances_in(locks)
     }
 
 

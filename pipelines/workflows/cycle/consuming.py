@@ -42,7 +42,7 @@ class ConsumerRounds(RepeatingJob[ConsumeResult]):
             yield
 
     def run_round(self) -> Round[ConsumeResult]:
-        self._groups.start_turns()
+        self._groups.start_polls()
         return self._report()
 
     def is_idle(self) -> bool:

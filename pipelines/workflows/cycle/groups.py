@@ -1,4 +1,4 @@
-"""Run the turns of a job's consumer groups concurrently, so that none waits for another."""
+"""Run the polls of a job's consumer groups concurrently, so that none waits for another."""
 
 import math
 import time
@@ -10,9 +10,10 @@ from functools import partial
 from commitlake.pipelines.engine.runtime.task_slots import listener_slots
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
-from commitlake.pipelines.messaging.consume.long_running import LongRunningConsumer, snapshot_for_turns
+from commitlake.pipelines.messaging.consume.long_running import LongRunningConsumer, snapshot_for_polls
 from commitlake.pipelines.messaging.consume.outcomes import ConsumeCounts
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
+from commitlake.pipelines.messaging.consume.run import PollLimits
 from commitlake.pipelines.messaging.consume.statistics import CallStatistics
 from commitlake.pipelines.messaging.consume.tail import LogTail
 from commitlake.pipelines.monitoring.execution.step_context import StepContext
@@ -20,9 +21,9 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
 from commitlake.pipelines.workflows.steps import Steps
 
-# A turn starts no batch after this long. The next one also reads newer retries and queues, and gives other groups a slot.
-TURN_SECONDS = 30.0
-# A turn of Spark tasks that lasts this long is reported. A group's own processes report each slow call.
+# A poll starts no batch after this long. The next one also reads newer retries and queues, and gives other groups a slot.
+POLL_SECONDS = 30.0
+# A poll of Spark tasks that lasts this long is reported. A group's own processes report each slow call.
 SLOW_SECONDS = 120.0
 
 
@@ -41,11 +42,11 @@ class _Member:
 
     @property
     def needs_slot(self) -> bool:
-        return self.consumer.push is None
+        return self.consumer.delivery.needs_task_slots
 
 
 class Groups:
-    """Starts each consumer's turns as steps. Only the thread of the rounds uses it.
+    """Starts each consumer's polls as steps. Only the thread of the rounds uses it.
 
     Args:
         checking: Surrounds the validation of a group's arguments.
@@ -84,13 +85,11 @@ class Groups:
             try:
                 with checking(arguments.group):
                     consumer = LongRunningConsumer(
-                        own, arguments, takes_one_turn=schedule.every is None, tail=tail
+                        own, arguments, polls_once=schedule.every is None, tail=tail, wake=schedule.wake
                     )
             except BaseException:
                 self._abandon()
                 raise
-            if consumer.push is not None:
-                consumer.push.on_room = schedule.wake
             self._members.append(
                 _Member(name, own, consumer, ConsumeResult.of(arguments.group, ConsumeCounts()))
             )
@@ -107,21 +106,19 @@ class Groups:
                 finally:
                     # First, because the steps may be waiting for calls.
                     for member in self._members:
-                        if member.consumer.push is not None:
-                            member.consumer.push.kill()
+                        member.consumer.delivery.kill()
         finally:
             self._abandon()
 
     @property
     def is_idle(self) -> bool:
         """Whether no step and no call is running."""
-        pushes = (member.consumer.push for member in self._members)
-        return self._steps.is_idle and not any(push is not None and push.is_busy for push in pushes)
+        return self._steps.is_idle and not any(member.consumer.delivery.is_busy for member in self._members)
 
-    def start_turns(self) -> None:
-        """Start a turn of each consumer that may have work, and is neither running nor paused."""
+    def start_polls(self) -> None:
+        """Start a poll of each consumer that may have work, and is neither running nor paused."""
         self._steps.collect_ended()
-        snapshot = snapshot_for_turns(self._context.store)
+        snapshot = snapshot_for_polls(self._context.store)
         running, self._waiting = self._steps.uncollected, []
         for member in sorted(self._members, key=lambda each: each.started_at):
             member.consumer.drop_outdated(snapshot)
@@ -136,7 +133,7 @@ class Groups:
         self._start_waiting()
 
     def finish(self) -> None:
-        """Complete the turns and calls, commit all offsets and release the locks."""
+        """Complete the polls and calls, commit all offsets and release the locks."""
         steps = self._steps
         while any(not member.is_closed or member.name in steps.uncollected for member in self._members):
             self._start_waiting()
@@ -148,7 +145,7 @@ class Groups:
             steps.collect_first()
 
     def take_results(self) -> dict[str, ConsumeResult]:
-        """Return the counts of the turns that have ended since the last call, by group."""
+        """Return the counts of the polls that have ended since the last call, by group."""
         results: dict[str, ConsumeResult] = {}
         for member in self._members:
             result, group = member.unreported, member.unreported.group
@@ -165,7 +162,7 @@ class Groups:
         return results
 
     def successes(self) -> dict[str, int]:
-        """Return when each group was last idle or finished a turn, in epoch milliseconds; 0 if it never has."""
+        """Return when each group was last idle or finished a poll, in epoch milliseconds; 0 if it never has."""
         latest_first = sorted(self._members, key=lambda member: -member.succeeded_ms)
         return {member.consumer.arguments.group: member.succeeded_ms for member in latest_first}
 
@@ -191,14 +188,14 @@ class Groups:
         )
 
     def _has_used_its_limit(self, member: _Member) -> bool:
-        """A consumer with a limit gets one turn per interval, so that the limit is a rate."""
+        """A consumer with a limit gets one poll per interval, so that the limit is a rate."""
         return member.consumer.arguments.has_limit and member.started_at >= self._schedule.interval_start()
 
     def _start_waiting(self) -> None:
         if self._schedule.is_stopped:
             self._waiting = []
         for member in (each for each in self._waiting if not each.needs_slot):
-            self._start_turn(member, None)
+            self._start_poll(member, None)
         self._waiting = [member for member in self._waiting if member.needs_slot]
         if not self._waiting:
             return
@@ -216,13 +213,13 @@ class Groups:
         free = int(max(min(slots, count) - len(names.intersection(self._steps.uncollected)), 0))
         starting, self._waiting = self._waiting[:free], self._waiting[free:]
         for member in starting:
-            self._start_turn(member, None if slots == math.inf else max(int(slots) // count, 1))
+            self._start_poll(member, None if slots == math.inf else max(int(slots) // count, 1))
 
-    def _start_turn(self, member: _Member, max_tasks: int | None) -> None:
+    def _start_poll(self, member: _Member, max_tasks: int | None) -> None:
         member.started_at, member.is_reported_slow = time.monotonic(), False
-        ends_at = math.inf if self._schedule.every is None else member.started_at + TURN_SECONDS
-        turn = partial(_take_turn, member.context, member.consumer, max_tasks, self._schedule, ends_at)
-        self._steps.start(member.name, turn, partial(self._apply, member))
+        ends_at = math.inf if self._schedule.every is None else member.started_at + POLL_SECONDS
+        poll = partial(_poll, member.context, member.consumer, max_tasks, self._schedule, ends_at)
+        self._steps.start(member.name, poll, partial(self._apply, member))
         self._steps.when_ended(member.name, partial(self._wake_if_behind, ends_at))
 
     def _wake_if_behind(self, ends_at: float) -> None:
@@ -241,10 +238,7 @@ class Groups:
 
     def _note_success(self, member: _Member) -> None:
         """A group's last success is no later than the start of its oldest running call."""
-        push = member.consumer.push
-        member.succeeded_ms = self._context.now_ms - int(
-            0 if push is None else push.oldest_call_seconds * 1_000
-        )
+        member.succeeded_ms = self._context.now_ms - int(member.consumer.delivery.oldest_call_seconds * 1_000)
 
     def _warn_if_slow(self, member: _Member) -> None:
         is_slow = time.monotonic() - member.started_at >= SLOW_SECONDS
@@ -256,7 +250,7 @@ class Groups:
             )
 
 
-def _take_turn(
+def _poll(
     context: StepContext,
     consumer: LongRunningConsumer,
     max_tasks: int | None,
@@ -269,15 +263,12 @@ def _take_turn(
     def must_end() -> bool:
         nonlocal batches
         batches += 1
-        # Even a turn that was slow to begin delivers a batch.
+        # Even a poll that was slow to begin delivers a batch.
         return schedule.is_stopped or (batches > 1 and time.monotonic() >= ends_at)
 
-    def linger_seconds() -> float:
-        # Calls continue after the turn, which ends in time for the next cycle's messages.
-        return schedule.every / 2 if schedule.every is not None and schedule.has_next_round else math.inf
-
+    limits = PollLimits(max_tasks, must_end, schedule.every or math.inf, lambda: schedule.has_next_round)
     with context.store.reusing_versions():
-        return consumer.take_turn(max_tasks, must_end, linger_seconds)
+        return consumer.poll(limits)
 
 
 def _close(member: _Member) -> ConsumeResult:

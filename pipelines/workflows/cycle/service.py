@@ -40,7 +40,7 @@ from commitlake.schemas import Table
 
 _MAINTENANCE, _COMPACTION = "the maintenance", "the compaction"
 # Up to this interval, the groups start before a cycle's deliveries, which then may have to wait for the next cycle.
-EARLY_TURNS_SECONDS = 2.0
+EARLY_POLLS_SECONDS = 2.0
 
 
 class QueueService(RepeatingJob[CycleResult]):
@@ -79,8 +79,8 @@ class QueueService(RepeatingJob[CycleResult]):
         self._groups = Groups(
             self._own, self._steps, schedule, listed, checking, checker_slots=self._checks.task_slots
         )
-        self._starts_turns_early = (schedule.every or 0) <= EARLY_TURNS_SECONDS
-        on_append = self._groups.start_turns if self._starts_turns_early else lambda: None
+        self._starts_polls_early = (schedule.every or 0) <= EARLY_POLLS_SECONDS
+        on_append = self._groups.start_polls if self._starts_polls_early else lambda: None
         self._deferral = Deferral(on_append) if self._is_repeating and listed else None
         self._traffic = TrafficLog(context)
         self._maintained: MaintainResult | None = None
@@ -108,7 +108,7 @@ class QueueService(RepeatingJob[CycleResult]):
         forget_versions()
         # Not for the refresh, which must read the log after its targets.
         with context.store.reusing_versions():
-            result = self._run_cycle_and_turns()
+            result = self._run_cycle_and_polls()
             self._start_upkeep()
             self._checks.start_if_due(result)
             warn_of_unread_topics(context, result.inbox, self._listed)
@@ -146,13 +146,13 @@ class QueueService(RepeatingJob[CycleResult]):
     def readings(self) -> JobReadings:
         return JobReadings(self._groups.successes(), self._groups.statistics(), self._cycle.inbox)
 
-    def _run_cycle_and_turns(self) -> CycleResult:
+    def _run_cycle_and_polls(self) -> CycleResult:
         if self._deferral is not None and self._deferral.applies_to(self._own.store.snapshot()):
             return self._run_deferring_cycle(self._deferral)
         if self._last is not None:
-            self._groups.start_turns()  # those that were still running when the last cycle ended
+            self._groups.start_polls()  # those that were still running when the last cycle ended
         result = self._run_cycle(self._cycle)
-        self._groups.start_turns()
+        self._groups.start_polls()
         if self._deferral is not None:
             self._deferral.note_dispatch(result.dispatch.dispatched_to)
         return result
@@ -173,11 +173,11 @@ class QueueService(RepeatingJob[CycleResult]):
         return outcome.result
 
     def _run_deferring_cycle(self, deferral: Deferral) -> CycleResult:
-        """Run a cycle that starts the groups' turns after its appends, and dispatch only if that is due."""
+        """Run a cycle that starts the groups' polls after its appends, and dispatch only if that is due."""
         interval = self._schedule.interval_number()
         result = self._run_cycle(replace(self._cycle, deferral=deferral))
-        if not self._starts_turns_early:
-            self._groups.start_turns()
+        if not self._starts_polls_early:
+            self._groups.start_polls()
         if deferral.after_cycle(self._own.store.snapshot()).is_due:
             result = replace(result, dispatch=self._catch_up(deferral))
         if self._schedule.interval_number() > interval:

@@ -28,6 +28,7 @@ from commitlake.pipelines.messaging.consume.operation import consume
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues import held as held_queues
 from commitlake.pipelines.messaging.consume.queues.locks import plan_lock, plan_unlock
+from commitlake.pipelines.storage.store import lease_renewal
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.leases import (
     LOCK_MS,
@@ -294,7 +295,7 @@ def test_commit_is_rejected_after_a_lock_takeover(two: Two) -> None:
 
 @pytest.mark.slow
 def test_locks_are_renewed_while_a_run_reads(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(held_queues, "RENEWED_AFTER_SECONDS", 0.2)
+    monkeypatch.setattr(lease_renewal, "RENEWED_AFTER_SECONDS", 0.2)
     two.fill(0, 0)
     thread = two.begin(orderly=True)
     [lock] = table_rows(two.store.store, "queue_locks")
@@ -320,9 +321,9 @@ def test_delivery_stops_when_unrenewed_locks_expire(two: Two, monkeypatch: pytes
 
     two.fill(0, 0, 0)
     with monkeypatch.context() as slow:
-        slow.setattr(held_queues, "RENEWED_AFTER_SECONDS", 0.1)
+        slow.setattr(lease_renewal, "RENEWED_AFTER_SECONDS", 0.1)
         slow.setattr(held_queues, "time", clock)
-        slow.setattr(held_queues, "renew", fails)
+        slow.setattr(lease_renewal, "renew", fails)
         slow.setattr(pacing, "FIRST_ENTRIES", 1)
         thread = two.begin(orderly=True)
         clock.monotonic = lambda: LOCK_MS / 2_000

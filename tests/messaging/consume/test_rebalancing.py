@@ -1,4 +1,4 @@
-"""Running copies of a group: how they divide its queues, and whose filter applies."""
+"""Running instances of a group: how they divide its queues, and whose filter applies."""
 
 import threading
 import time
@@ -13,14 +13,14 @@ from commitlake.pipelines.messaging.consume import absent_clients, allocate
 from commitlake.pipelines.messaging.consume.offsets.committed import read_offsets
 from commitlake.pipelines.messaging.consume.options import ClientOptions
 from commitlake.pipelines.messaging.consume.queues import rebalancing
-from commitlake.pipelines.messaging.consume.queues.copies import blocking_holders, filter_hash
+from commitlake.pipelines.messaging.consume.queues.instances import blocking_holders, filter_hash
 from commitlake.pipelines.messaging.consume.queues.rebalancing import allocation_options
 from commitlake.pipelines.messaging.consume.subscriptions import Subscription
 from commitlake.pipelines.storage.store import leases
-from commitlake.pipelines.storage.store.consumer_leases import GroupCopy
+from commitlake.pipelines.storage.store.consumer_leases import GroupInstance
 from commitlake.pipelines.storage.store.leases import QueueLock, read_locks
 from commitlake.pipelines.workflows.repeating import schedule
-from tests.messaging.consume.copies import RunningCopies, settle
+from tests.messaging.consume.instances import RunningInstances, settle
 
 LISTENERS = """
 import time
@@ -48,8 +48,8 @@ RETRIES = ("%RETRY%g/T", 0)
 PAID, BOTH = Subscription("g", "T", expression="paid"), Subscription("g", "T", expression="paid || refunded")
 
 
-class Group(RunningCopies):
-    """The copies `a` and `b`. A call lasts for as long as its body is held."""
+class Group(RunningInstances):
+    """The instances `a` and `b`. A call lasts for as long as its body is held."""
 
     def __init__(self, store, directory, monkeypatch):
         super().__init__(store, monkeypatch)
@@ -59,7 +59,7 @@ class Group(RunningCopies):
         monkeypatch.syspath_prepend(directory)
         store.create_topic("T", queues=4)
 
-    def copy(self, name, rebalance=True, **options):
+    def instance(self, name, rebalance=True, **options):
         return self.start(f"{self.module}:{name}", client_id=name, rebalance=rebalance, **options)
 
     def put(self, *messages, dispatch=True):
@@ -115,39 +115,39 @@ def test_rebalancing_conflicts_with_fixed_shares(options):
     assert error.value.code == "CONFLICTING_OPTIONS"
 
 
-def test_copies_with_different_strategies_and_equal_names_cover_every_queue():
-    copies = [
-        GroupCopy("T", "1", "web", strategy="AVG_BY_CIRCLE"),
-        GroupCopy("T", "2", "web", strategy="AVG"),
-        GroupCopy("T", "3", "standby"),
-        GroupCopy("U", "4", "other topic", strategy="AVG"),
+def test_instances_with_different_strategies_and_equal_names_cover_every_queue():
+    instances = [
+        GroupInstance("T", "1", "web", strategy="AVG_BY_CIRCLE"),
+        GroupInstance("T", "2", "web", strategy="AVG"),
+        GroupInstance("T", "3", "standby"),
+        GroupInstance("U", "4", "other topic", strategy="AVG"),
     ]
     shares = []
-    for own in copies[:2]:
-        client = allocation_options(own, [each for each in copies if each != own])
+    for own in instances[:2]:
+        client = allocation_options(own, [each for each in instances if each != own])
         shares += [allocate(client.strategy, ["b:0", "b:1", "b:2"], client.clients)[client.client_id]]
     assert shares == [["b:0", "b:2"], ["b:1"]]
 
 
 def test_any_client_name_survives_its_entry():
-    copy = GroupCopy("%DLQ%g|a", "run", "a?b&c=d/é@1 +", "f", "AVG")
-    assert GroupCopy.of(copy.lock_name) == copy
+    instance = GroupInstance("%DLQ%g|a", "run", "a?b&c=d/é@1 +", "f", "AVG")
+    assert GroupInstance.of(instance.lock_name) == instance
 
 
 @pytest.mark.parametrize(
     ("wanted", "stored", "name", "is_blocked"),
     [
-        (None, PAID, GroupCopy("T", "r", "c", filter_hash(PAID)).lock_name, False),
-        (PAID, PAID, GroupCopy("T", "r", "c", filter_hash(PAID)).lock_name, False),
-        (PAID, replace(PAID, sub_version=5), GroupCopy("T", "r", "c").lock_name, False),
+        (None, PAID, GroupInstance("T", "r", "c", filter_hash(PAID)).lock_name, False),
+        (PAID, PAID, GroupInstance("T", "r", "c", filter_hash(PAID)).lock_name, False),
+        (PAID, replace(PAID, sub_version=5), GroupInstance("T", "r", "c").lock_name, False),
         (PAID, PAID, ("T", 0), False),
-        (BOTH, PAID, GroupCopy("T", "r", "c").lock_name, True),
-        (BOTH, PAID, ("T", 0), True),  # a single run, or a copy of an earlier release
+        (BOTH, PAID, GroupInstance("T", "r", "c").lock_name, True),
+        (BOTH, PAID, ("T", 0), True),  # a single run, or an instance of an earlier release
         (BOTH, PAID, ("T@client", 0), True),
         (BOTH, PAID, RETRIES, True),
-        (BOTH, PAID, GroupCopy("U", "r", "c", filter_hash(PAID)).lock_name, False),
-        (PAID, PAID, GroupCopy("T", "r", "c", filter_hash(BOTH)).lock_name, True),
-        (PAID, None, GroupCopy("T", "r", "c", filter_hash(BOTH)).lock_name, True),
+        (BOTH, PAID, GroupInstance("U", "r", "c", filter_hash(PAID)).lock_name, False),
+        (PAID, PAID, GroupInstance("T", "r", "c", filter_hash(BOTH)).lock_name, True),
+        (PAID, None, GroupInstance("T", "r", "c", filter_hash(BOTH)).lock_name, True),
     ],
 )
 def test_filter_waits_for_the_runs_that_it_would_affect(wanted, stored, name, is_blocked):
@@ -158,11 +158,11 @@ def test_filter_waits_for_the_runs_that_it_would_affect(wanted, stored, name, is
 
 @pytest.mark.slow
 @pytest.mark.parametrize("in_tasks", [False, True])
-def test_queues_move_as_copies_join_stop_and_die(group, in_tasks):
+def test_queues_move_as_instances_join_stop_and_die(group, in_tasks):
     if in_tasks:
         import_module(group.module)
-    a, b = group.copy("a"), group.copy("b")
-    assert (b.consumer.push is None) == in_tasks
+    a, b = group.instance("a"), group.instance("b")
+    assert b.consumer.delivery.needs_task_slots == in_tasks
     group.put((0, "first"))
     settle(b)
     group.put((0, "deferred"), (1, "deferred"), dispatch=False)
@@ -187,7 +187,7 @@ def test_queues_move_as_copies_join_stop_and_die(group, in_tasks):
     settle(b)
     assert (group.new_calls(), len(b.held)) == (["a deferred"], 5)
 
-    a = group.copy("a")
+    a = group.instance("a")
     settle(a, b)
     b.kill()
     assert group.holders(topic="T") == ["a", "a", None, None]
@@ -199,8 +199,8 @@ def test_queues_move_as_copies_join_stop_and_die(group, in_tasks):
 
 
 @pytest.mark.slow
-def test_queues_of_a_copy_on_another_machine_move_when_its_lease_ends(group, monkeypatch):
-    a, b = group.copy("a"), group.copy("b")
+def test_queues_of_an_instance_on_another_machine_move_when_its_lease_ends(group, monkeypatch):
+    a, b = group.instance("a"), group.instance("b")
     settle(a, b)
     group.running.remove(b)
     b.consumer.abandon()
@@ -219,22 +219,22 @@ def test_queues_of_a_copy_on_another_machine_move_when_its_lease_ends(group, mon
 @pytest.mark.parametrize("options", [{"orderly": True}, {"consume_threads": 2}])
 @pytest.mark.parametrize("change", ["join", "stop"])
 def test_running_call_delays_only_its_own_queue(group, options, change):
-    a, b = group.copy("a", **options), group.copy("b", **options)
+    a, b = group.instance("a", **options), group.instance("b", **options)
     later = [f"later{number}" for number in range(30)]
     group.hold("slow")
     group.put((2, "slow"), *((2, body) for body in later))
-    wait_until(lambda: a.take_turn(0) and "a slow" in group.calls())
-    b.take_turn()
+    wait_until(lambda: a.poll(0) and "a slow" in group.calls())
+    b.poll()
     stopping = threading.Thread(target=a.stop)
     if change == "stop":
         stopping.start()
-    wait_until(lambda: (change == "stop" or a.take_turn(0)) and b.take_turn() and ("T", 3) in b.held)
+    wait_until(lambda: (change == "stop" or a.poll(0)) and b.poll() and ("T", 3) in b.held)
     group.put((3, "free"), (2, "last"))
-    b.take_turn()
+    b.poll()
     assert ("b free" in group.calls(), ("T", 2) in a.held) == (True, True)
 
     group.release()
-    wait_until(lambda: (change == "stop" or a.take_turn(0)) and b.take_turn() and "b last" in group.calls())
+    wait_until(lambda: (change == "stop" or a.poll(0)) and b.poll() and "b last" in group.calls())
     if change == "stop":
         stopping.join()
     bodies = [call.split()[1] for call in group.calls() if call != "b free"]
@@ -245,22 +245,22 @@ def test_running_call_delays_only_its_own_queue(group, options, change):
 @pytest.mark.slow
 def test_backlog_does_not_delay_a_handover(group, monkeypatch):
     monkeypatch.setattr(rebalancing, "WATCH_SECONDS", 0)
-    a, b = group.copy("a"), group.copy("b")
+    a, b = group.instance("a"), group.instance("b")
     group.hold("slow")
     group.put((0, "slow"))
-    turn = threading.Thread(target=a.take_turn)
-    turn.start()
+    poll = threading.Thread(target=a.poll)
+    poll.start()
     wait_until(group.calls)
-    b.take_turn()
-    turn.join()  # although it would wait for the call
-    a.take_turn(0)
+    b.poll()
+    poll.join()  # although it would wait for the call
+    a.poll(0)
     assert a.held == queues(0, 1)
 
 
 @pytest.mark.slow
 def test_handover_does_not_wait_for_the_interval(group, monkeypatch):
     monkeypatch.setattr(schedule, "WATCH_SECONDS", 0.1)
-    runner, b = Runner(3600), group.copy("b")
+    runner, b = Runner(3600), group.instance("b")
     options = {
         "group": "g",
         "topic": "T",
@@ -272,7 +272,7 @@ def test_handover_does_not_wait_for_the_interval(group, monkeypatch):
     running.start()
     try:
         wait_until(lambda: read_locks(group.store.snapshot(), "g"))
-        wait_until(lambda: b.take_turn() and b.held == queues(2, 3))
+        wait_until(lambda: b.poll() and b.held == queues(2, 3))
         b.stop()
         wait_until(lambda: set(queues(2, 3)) <= read_locks(group.store.snapshot(), "g").keys())
     finally:
@@ -282,14 +282,14 @@ def test_handover_does_not_wait_for_the_interval(group, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rebalance", [False, True])
-def test_copy_with_another_filter_waits_until_the_others_have_stopped(group, rebalance):
-    old, standby = (group.copy("a", rebalance, filter=PAID.expression) for _ in range(2))
-    new = group.copy("b", rebalance, filter=BOTH.expression)
+def test_instance_with_another_filter_waits_until_the_others_have_stopped(group, rebalance):
+    old, standby = (group.instance("a", rebalance, filter=PAID.expression) for _ in range(2))
+    new = group.instance("b", rebalance, filter=BOTH.expression)
     settle(old, standby, new)
     once = group.store.consume(group="g", topic="T", listener=f"{group.module}:b", filter="refunded")
     group.put((0, "refunded"), (0, "paid"))
-    for copy in (new, old, standby):
-        copy.take_turn()
+    for instance in (new, old, standby):
+        instance.poll()
     old.stop()
     settle(new, standby)
     assert (group.new_calls(), once.consumed, new.held) == (["a paid"], 0, [])
@@ -297,7 +297,7 @@ def test_copy_with_another_filter_waits_until_the_others_have_stopped(group, reb
 
     standby.stop()
     group.put((0, "refunded"))
-    restarted = group.copy("a", rebalance, filter=PAID.expression)
+    restarted = group.instance("a", rebalance, filter=PAID.expression)
     settle(new, restarted)
     assert (group.new_calls(), restarted.held) == (["b refunded"], [])
 
@@ -307,17 +307,17 @@ def test_copy_with_another_filter_waits_until_the_others_have_stopped(group, reb
 
 
 @pytest.mark.slow
-def test_paused_copy_keeps_its_filter_in_effect(group):
-    old, new = group.copy("a", filter=PAID.expression), group.copy("b", filter=BOTH.expression)
+def test_paused_instance_keeps_its_filter_in_effect(group):
+    old, new = group.instance("a", filter=PAID.expression), group.instance("b", filter=BOTH.expression)
     settle(old, new)
     group.store.update_group("g", consume_enable=False)
     with pytest.raises(BadInput):
-        old.take_turn()
+        old.poll()
     group.store.update_group("g", consume_enable=True)
     group.put((0, "refunded"), (0, "paid"))
     settle(new)
     assert (new.held, old.held) == ([], [])
-    same = group.copy("b", filter=PAID.expression)
+    same = group.instance("b", filter=PAID.expression)
     settle(same)
     assert (len(same.held), same.warnings) == (4, [])
     same.stop()
@@ -329,18 +329,18 @@ def test_paused_copy_keeps_its_filter_in_effect(group):
 @pytest.mark.slow
 def test_fixed_client_warns_once_of_an_absent_one(group, monkeypatch):
     monkeypatch.setattr(absent_clients, "CHECK_SECONDS", 0)
-    a, b = (group.copy(name, rebalance=False, clients="a,b") for name in "ab")
+    a, b = (group.instance(name, rebalance=False, clients="a,b") for name in "ab")
 
     def warnings_after_two_checks():
-        a.take_turn()
-        a.take_turn()
+        a.poll()
+        a.poll()
         return len(a.warnings)
 
     assert warnings_after_two_checks() == 0
     group.put((2, "x"), (2, "y"))
     assert warnings_after_two_checks() == warnings_after_two_checks() == 1
     assert "2 unread messages in queue 2 of T" in a.warnings[0]
-    b.take_turn()
+    b.poll()
     group.put((3, "z"))
     assert warnings_after_two_checks() == 1
     b.stop()

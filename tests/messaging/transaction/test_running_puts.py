@@ -14,6 +14,7 @@ from commitlake.pipelines.messaging.produce.operation import put_messages
 from commitlake.pipelines.messaging.transaction import TransactionState, batch_locks, local, operation
 from commitlake.pipelines.messaging.transaction.batch_locks import BatchLocks
 from commitlake.pipelines.messaging.transaction.operation import check_transactions, end_transactions
+from commitlake.pipelines.storage.store import lease_renewal
 from commitlake.pipelines.storage.store.leases import LOCK_MS, MAX_CLOCK_SKEW_MS
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.produce.puts import context_of
@@ -42,7 +43,7 @@ class Billing:
         monkeypatch.setattr(
             batch_locks, "wall_clock_ms", lambda: START_MS + sum(map(int, elapsed.read_text().split()))
         )
-        monkeypatch.setattr(batch_locks, "RENEWED_AFTER_SECONDS", 3_600)
+        monkeypatch.setattr(lease_renewal, "RENEWED_AFTER_SECONDS", 3_600)
 
     @property
     def booked(self):
@@ -157,7 +158,7 @@ def test_put_runs_although_reading_its_messages_outlasts_a_lease(billing, monkey
     def read_slowly():
         for _ in range(3):
             billing.advance(LOCK_MS // 2)
-            locks[0].renew()
+            locks[0].renewal.renew()
 
     def checkpointed(rows):
         read_slowly()
@@ -198,7 +199,7 @@ def test_messages_of_a_put_killed_on_another_machine_are_checked(billing, monkey
     killed.reserve("pay")
     put_messages(billing.context(), source, batch_id="pay")
     billing.advance(20_000)
-    killed.renew()
+    killed.renewal.renew()
     billing.advance(HONOURED_MS)
     assert billing.check(3_600_000) == (0, 0, 0)
     billing.advance(1)

@@ -42,8 +42,8 @@ def queue(spark, new_store, monkeypatch):
     """A store whose service dispatches only in its first cycle and when it stops, and commits offsets at once."""
     monkeypatch.setattr(Undispatched, "is_due", False)
     monkeypatch.setattr(pacing, "COMMIT_SECONDS", 1e-9)
-    monkeypatch.setattr(long_running, "IDLE_TURN_SECONDS", 3600)
-    monkeypatch.setattr(groups, "TURN_SECONDS", 3600)
+    monkeypatch.setattr(long_running, "IDLE_POLL_SECONDS", 3600)
+    monkeypatch.setattr(groups, "POLL_SECONDS", 3600)
     store = Store(spark, new_store(retryDelayLevel="1h", enablePropertyFilter="true").uri)
     store.create_topic("T", queues=1)
     return store
@@ -206,7 +206,7 @@ def test_unconfirmed_messages_stay_hidden(queue, project, inbox):
         )
         slave.replicate(master=queue.uri)
         Producer(inbox).send("T", "waits")
-        for _ in range(3):  # the group keeps taking turns, so the service does not settle
+        for _ in range(3):  # the group keeps polling, so the service does not settle
             service.round()
             service.job._steps.collect_first()
         assert project.calls("g") == ["confirmed"]

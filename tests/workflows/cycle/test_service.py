@@ -30,8 +30,8 @@ def project(tmp_path):
 def queue(spark, new_store, monkeypatch):
     """A store whose consumers act only when the test changes something, however slow the machine is."""
     monkeypatch.setattr(pacing, "COMMIT_SECONDS", 3600)
-    monkeypatch.setattr(long_running, "IDLE_TURN_SECONDS", 3600)
-    monkeypatch.setattr(groups, "TURN_SECONDS", 3600)
+    monkeypatch.setattr(long_running, "IDLE_POLL_SECONDS", 3600)
+    monkeypatch.setattr(groups, "POLL_SECONDS", 3600)
     monkeypatch.setattr(backoff, "FIRST_PAUSE_SECONDS", 3600)
     return Store(spark, new_store(retryDelayLevel="1h").uri)
 
@@ -91,7 +91,7 @@ def test_service_delivers_once_and_then_costs_nothing(spark, queue, project, mon
 
         before = spark_jobs(spark), commits(queue)
         service.settle()
-        monkeypatch.setattr(long_running, "IDLE_TURN_SECONDS", 0)
+        monkeypatch.setattr(long_running, "IDLE_POLL_SECONDS", 0)
         service.job.run_round()
         service.job._steps.collect_first()
         assert (spark_jobs(spark), commits(queue)) == before
@@ -133,7 +133,7 @@ def test_operators_changes_take_effect_while_offsets_are_deferred(queue, project
 
 
 @pytest.mark.slow
-def test_unsubscribing_as_a_turn_starts_replays_nothing(queue, project, monkeypatch):
+def test_unsubscribing_as_a_poll_starts_replays_nothing(queue, project, monkeypatch):
     put(queue, "a")
     with running(queue, project.with_groups(g={})) as service:
         service.settle()
@@ -150,7 +150,7 @@ def test_unsubscribing_as_a_turn_starts_replays_nothing(queue, project, monkeypa
 
 
 @pytest.mark.slow
-def test_second_copy_waits_and_then_takes_over(queue, project):
+def test_second_instance_waits_and_then_takes_over(queue, project):
     project.with_groups(shared={}, each={"model": "broadcasting", "client_id": "a"})
     put(queue, "a")
     with running(queue, project) as first, running(queue, project) as second:
@@ -163,7 +163,7 @@ def test_second_copy_waits_and_then_takes_over(queue, project):
             while second.job._steps.uncollected:
                 second.job._steps.collect_first()
             counts.append(commits(queue))
-        assert len(set(counts)) == 1  # only its first turn commits, to announce the copy
+        assert len(set(counts)) == 1  # only its first poll commits, to announce the instance
         first.finish()
         put(queue, "c")
         second.settle()
@@ -201,18 +201,18 @@ def test_failing_group_is_paused_and_releases_its_queues(queue, project, capsys)
 
 
 @pytest.mark.slow
-def test_copied_listeners_consume_a_backlog_in_turns(queue, project, monkeypatch):
+def test_copied_listeners_consume_a_backlog_in_polls(queue, project, monkeypatch):
     monkeypatch.syspath_prepend(project.directory)
     import_module(project.listener.partition(":")[0])
-    monkeypatch.setattr(groups, "TURN_SECONDS", 0)
+    monkeypatch.setattr(groups, "POLL_SECONDS", 0)
     monkeypatch.setattr(pacing, "FIRST_ENTRIES", 2)
     put(queue, *"abcde")
     with running(queue, project.with_groups(one={}, other={})) as service:
         service.settle()
         service.finish()
     # The tests' session has a slot for one listener.
-    turns = [line.split('"')[1] for line in (project.directory / "calls").read_text().splitlines()]
-    assert turns == ["one", "one", "other", "other"] * 2 + ["one", "other"]
+    polls = [line.split('"')[1] for line in (project.directory / "calls").read_text().splitlines()]
+    assert polls == ["one", "one", "other", "other"] * 2 + ["one", "other"]
     assert project.calls("one") == project.calls("other") == list("abcde")
 
 

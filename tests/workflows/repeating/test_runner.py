@@ -11,6 +11,7 @@ from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.long_running import LongRunningConsumer
+from commitlake.pipelines.messaging.consume.run import PollLimits
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, SUMMED, OperationResult
 from commitlake.pipelines.storage.store.running_slaves import has_running_slave
 from commitlake.pipelines.workflows.repeating import runner
@@ -127,9 +128,9 @@ def test_consumer_on_a_slave_keeps_its_filter_through_a_failover(spark, store, t
         arguments = ConsumerArguments(group="g", topic="T", filter="paid", listener=project.listener)
         consumer = LongRunningConsumer(run, arguments)
         for _ in range(2):
-            consumer.take_turn(None, lambda: False)
+            consumer.poll(PollLimits())
         slave.promote()
         slave.put_messages(rows, dispatch=True)
-        consumer.take_turn(None, lambda: False)
+        consumer.poll(PollLimits())
         consumer.close()
     assert project.calls("g") == ["paid", "paid"]

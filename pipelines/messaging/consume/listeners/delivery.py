@@ -91,10 +91,9 @@ class ListenerDelivery:
         options: CallOptions,
         max_tasks: int | None = None,
     ) -> None:
-        listener.expect_suitable(options)
         self._context, self.options, self._max_tasks = context, options, max_tasks
         self._function, self._context_slot = listener.function, listener.context_slot
-        self.is_dataframe, self.hook = listener.is_dataframe, listener.hook
+        self.is_dataframe, self._hook = listener.is_dataframe, listener.hook
 
     def deliver(
         self,
@@ -128,7 +127,7 @@ class ListenerDelivery:
             rows = rows.sortWithinPartitions(call_number, "queue", "queue_offset")
         elif self._max_tasks is not None:
             rows = rows.coalesce(self._max_tasks)
-        listener = Listener(self._function, self._context_slot, self.hook, context.fixed_now_ms)
+        listener = Listener(self._function, self._context_slot, self._hook, context.fixed_now_ms)
         source = MessageSource(
             selection.subscription.group,
             queues,

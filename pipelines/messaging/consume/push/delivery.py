@@ -1,4 +1,4 @@
-"""Deliver a consumer's messages through its own processes. The calls continue between its turns."""
+"""Deliver a consumer's messages through its own processes. The calls continue between its polls."""
 
 import math
 import os
@@ -16,8 +16,10 @@ from commitlake.pipelines.engine.plugins.own_process import Interpreter
 from commitlake.pipelines.engine.plugins.policy import imports_named_code
 from commitlake.pipelines.engine.spark_internals.outside_tasks import WorkerState
 from commitlake.pipelines.engine.spark_internals.sessions import is_local
+from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume import pacing
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
+from commitlake.pipelines.messaging.consume.delivery import Delivery
 from commitlake.pipelines.messaging.consume.listeners.results import MAX_ERROR_CHARS
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import CallOptions, RunLimits
@@ -35,30 +37,34 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 # A consumer that stops goes on with its buffered messages for this long.
 STOP_SECONDS = 10.0
-# While a turn waits for calls, it looks for changes in the store and settles failures this often.
+# While a poll waits for calls, it looks for changes in the store and settles failures this often.
 WATCH_SECONDS = 1.0
 
 
-class PushDelivery:
-    """One thread at a time may take turns and close it. Any thread may call the methods that say so.
+class PushDelivery(Delivery):
+    """Buffers the pulled messages, and has the group's processes call them.
 
-    Attributes:
-        hook: The user's hook, for the messages that are sent back.
-        on_room: Called when a pull is due between two turns.
+    Args:
+        wake: Called when a pull is due between two polls.
     """
 
-    def __init__(self, context: JobContext, processes: GroupProcesses) -> None:
+    needs_task_slots = False
+
+    def __init__(self, context: JobContext, processes: GroupProcesses, wake: Callable[[], None]) -> None:
         self._context = context
         self._processes = processes
         self._pool = processes.pool
+        self._wake = wake
         self._readers: list[BufferedReader] = []
-        self._follows_filter = False
-        self.hook = RunningHook(processes.facts.hook_methods, self._call_hook_later)
-        self.on_room: Callable[[], None] = lambda: None
 
     @classmethod
     def start(
-        cls, context: JobContext, arguments: ConsumerArguments, options: CallOptions, tally: Tally
+        cls,
+        context: JobContext,
+        arguments: ConsumerArguments,
+        options: CallOptions,
+        tally: Tally,
+        wake: Callable[[], None],
     ) -> "PushDelivery | None":
         """Start a group's first process. Return None if its listener needs Spark tasks or the driver instead.
 
@@ -82,22 +88,23 @@ class PushDelivery:
             warn_once(warning)
         cores = min(spark.sparkContext.defaultParallelism, os.cpu_count() or 1)
         pool = MessagePool(arguments.group, settings, tally)
-        return cls(context, GroupProcesses(pool, launcher, process, facts, cores, context.warn))
+        return cls(context, GroupProcesses(pool, launcher, process, facts, cores, context.warn), wake)
+
+    @property
+    def hook(self) -> RunningHook:
+        return RunningHook(self._processes.facts.hook_methods, self._call_hook_later)
 
     @property
     def is_busy(self) -> bool:
-        """Whether a call is running, or will start without another turn. Any thread may ask."""
         with self._pool.changed:
             return self._processes.is_busy
 
     @property
     def oldest_call_seconds(self) -> float:
-        """How long the oldest running call has lasted, or 0. Any thread may ask."""
         with self._pool.changed:
             return self._processes.oldest_call_seconds()
 
-    def needs_turn(self, snapshot: Snapshot) -> bool:
-        """Return whether there are results to settle, a failure to report, or messages to pull."""
+    def needs_poll(self, snapshot: Snapshot) -> bool:
         pool, ends = self._pool, read_unverified_log_offsets(snapshot)
         with pool.changed:
             limits = pool.limits()
@@ -117,39 +124,38 @@ class PushDelivery:
             )
 
     def drop_outdated(self, snapshot: Snapshot) -> None:
-        """Drop the buffered messages that a change in the store affects. Any thread may call this."""
         try:
             for reader in self._readers:
-                reader.drop_outdated(snapshot, self._follows_filter)
-        except Exception as failure:  # a replica that cannot be read must fail only this group's next turn
+                reader.drop_outdated(snapshot)
+        except Exception as failure:  # a replica that cannot be read must fail only this group's next poll
             if self._context.is_interruption(failure):
                 raise
             with self._pool.changed:
                 self._pool.halt(failure)
 
     def forget(self) -> None:
-        """Drop all buffers, with their results."""
         with self._pool.changed:
             self._readers = []
             for queue in list(self._pool.queues.values()):
                 self._pool.discard(queue)
 
     def drain_others(self, kept: Collection[Queue], held: Collection[Queue]) -> set[Queue]:
-        """See `MessagePool.drain_others`."""
+        with self._pool.changed:
+            if not self._pool.drain_others(kept, held):
+                return set()
+        self.settle()
         with self._pool.changed:
             return self._pool.drain_others(kept, held)
 
     def settle(self, next_in_seconds: float = math.inf) -> None:
-        """See `BufferedReader.settle`."""
         for reader in self._readers:
             reader.settle(next_in_seconds)
 
-    def settle_or_forget(self) -> None:
-        """Settle for the last time under this lease. Keeping what fails would fail every later turn too."""
+    def release(self) -> None:
         try:
             self.settle()
         except Exception:
-            self.forget()
+            self.forget()  # keeping what fails would fail every later poll too
             raise
 
     def read(
@@ -157,15 +163,8 @@ class PushDelivery:
         run: ConsumerRun,
         trackers: Sequence[OffsetTracker],
         class_filters: Mapping[Subscription, ClassFilter],
-        follows_filter: bool,
-        linger_seconds: Callable[[], float],
     ) -> None:
-        """Take a turn: pull the messages that are readable now as the buffers make room, and settle their results.
-
-        Args:
-            follows_filter: Whether the stored subscriptions apply.
-            linger_seconds: Returns how long after its last pull the turn still waits for calls.
-        """
+        """Pull the messages that are readable now as the buffers make room, and settle their results."""
         pool = self._pool
         try:
             readers = [
@@ -178,32 +177,40 @@ class PushDelivery:
             self.forget()  # some buffers would have no reader
             raise
         with pool.changed:
-            self._readers, self._follows_filter, pool.on_room = readers, follows_filter, None
+            self._readers, pool.on_room = readers, None
             read = {queue for reader in readers for queue in reader.queues.values()}
             for queue in set(pool.queues.values()) - read:
                 pool.discard(queue)
             pool.settings = _settings(self._context, run.options)
             run.taken_messages = sum(each.buffer.messages for each in read)
             run.taken_bytes = sum(each.buffer.size_bytes for each in read)
-        self._pull_and_wait(run, linger_seconds)
-        self.settle(2 * linger_seconds())  # a turn lingers for half an interval
+        self._pull_and_wait(run)
+        self.settle(run.poll.next_in_seconds)
         for reader in readers:
             reader.flush()
         with pool.changed:
             failure, pool.failure = pool.failure, None
             if run.limits == RunLimits():  # a limit is a rate per interval
-                pool.on_room = self.on_room
+                pool.on_room = self._wake
         if failure is not None:
             raise failure
 
     def halt(self, seconds: float) -> bool:
-        """Start no further call, and wait up to some time for the running ones. Return whether they have ended."""
         with self._pool.changed:
             self._pool.halt()
             return self._pool.changed.wait_for(lambda: not self._pool.chunks, seconds)
 
-    def finish(self) -> None:
-        """Go on with the buffered messages for a while, wait for the running calls, and settle them."""
+    def finish(self, hand_over: Callable[[], bool]) -> None:
+        deadline = time.monotonic() + STOP_SECONDS
+        try:
+            while hand_over() and (self.is_busy or time.monotonic() < deadline):
+                pass
+        except StoreError:  # the group may have been disabled, which must not end its running calls
+            self._finish_calls()
+            raise
+        self._finish_calls()
+
+    def _finish_calls(self) -> None:
         pool = self._pool
         with pool.changed:
             pool.calls_until, pool.on_room = min(pool.calls_until, time.monotonic() + STOP_SECONDS), None
@@ -219,20 +226,18 @@ class PushDelivery:
             raise failure
 
     def kill(self) -> None:
-        """End the running calls now, and ignore their results. Any thread may call this."""
         with self._pool.changed:
             self._processes.kill()
 
     def close(self) -> None:
-        """End the processes. A call that is still running is killed."""
         self.kill()
         self._processes.close()
 
-    def _pull_and_wait(self, run: ConsumerRun, linger_seconds: Callable[[], float]) -> None:
+    def _pull_and_wait(self, run: ConsumerRun) -> None:
         pool, pulling = self._pool, list(self._readers)
         pulled_at = watched_at = settled_at = time.monotonic()
         has_opened = False
-        while pool.failure is None and not run.must_end():
+        while pool.failure is None and not run.poll.must_end():
             with pool.changed:
                 hungry = [each for each in pulling if each.wants_more()]
             for reader in hungry:
@@ -243,12 +248,13 @@ class PushDelivery:
             has_opened = has_opened or self._open(run)
             with pool.changed:
                 if not any(each.wants_more() for each in pulling):
-                    left = pulled_at + linger_seconds() - time.monotonic()
+                    # Calls continue after the poll, which ends in time for the next cycle's messages.
+                    left = pulled_at + run.poll.next_in_seconds / 2 - time.monotonic()
                     if left <= 0 or not (self._processes.is_busy or self._is_clogged()):
                         break
                     if not self._is_clogged():
                         pool.changed.wait(min(left, WATCH_SECONDS))
-            if (now := time.monotonic()) - watched_at >= WATCH_SECONDS and linger_seconds() == math.inf:
+            if (now := time.monotonic()) - watched_at >= WATCH_SECONDS and run.poll.is_last_poll:
                 self.drop_outdated(self._context.store.snapshot())  # no cycle follows that would do it
                 watched_at = now
             if now - settled_at >= max(pacing.COMMIT_SECONDS, WATCH_SECONDS) or self._is_clogged():

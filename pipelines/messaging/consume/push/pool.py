@@ -1,7 +1,7 @@
 """Share a consumer's buffered messages among its processes.
 
-One lock guards all of this state. The thread of a turn fills the buffers and settles their results, and each process has a
-thread (`feeder.py`) that takes messages for it.
+One lock guards all of this state. The thread of a poll fills the buffers and settles their results, and each process has a
+thread (`processes.py`) that takes messages for it.
 """
 
 import math
@@ -32,7 +32,7 @@ class BufferedQueue:
     Attributes:
         name: The queue's lock name, which differs for each topic that shares a retry queue.
         held_until: Returns the `time.monotonic` from which no call may start.
-        end: The end offset that the last turn has found.
+        end: The end offset that the last poll has found.
         tries: Earlier failed attempts of orderly messages, by offset.
         served_at: When a call last ended.
     """
@@ -75,7 +75,7 @@ class Chunk:
 
 @dataclass(frozen=True)
 class CallSettings:
-    """The call settings that each turn may update."""
+    """The call settings that each poll may update."""
 
     options: CallOptions
     fixed_now_ms: int | None
@@ -90,7 +90,7 @@ class MessagePool:
         chunks: The messages that are in a process.
         hook_calls: Calls of the hook that wait for a process, each as a Bind and call numbers.
         calls_until: No message is taken from this `time.monotonic` on.
-        failure: Why the calls have stopped, until a turn raises it.
+        failure: Why the calls have stopped, until a poll raises it.
         sent_back_at: The `time.monotonic` of the last settlement of failures.
         on_room: Called once, when a buffer with a backlog has room for a pull.
     """
@@ -112,7 +112,7 @@ class MessagePool:
 
     @property
     def has_calls_left(self) -> bool:
-        """Whether a call is running, or will start without another turn."""
+        """Whether a call is running, or will start without another poll."""
         return bool(self.chunks) or any(self.takeable())
 
     @property
@@ -188,7 +188,7 @@ class MessagePool:
         self.changed.notify_all()
 
     def drain_others(self, kept: Collection[Queue], held: Collection[Queue]) -> set[Queue]:
-        """Drain all queues except `kept` for a handover. Return those that are not drained yet, if their lock is `held`."""
+        """See `Delivery.drain_others`."""
         for each in self.queues.values():
             was_draining, each.buffer.is_draining = each.buffer.is_draining, each.queue not in kept
             if each.buffer.is_draining and not was_draining:
@@ -205,7 +205,7 @@ class MessagePool:
             del self.queues[queue.name]
 
     def halt(self, failure: BaseException | None = None) -> None:
-        """Start no further call, until a turn sets `calls_until` again."""
+        """Start no further call, until a poll sets `calls_until` again."""
         self.calls_until, self.failure = -math.inf, self.failure or failure
         for queue in self.queues.values():
             self.rewind(queue)

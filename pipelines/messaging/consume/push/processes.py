@@ -81,7 +81,7 @@ class GroupProcesses:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a call of the listener or the hook is running, or will start without another turn."""
+        """Whether a call of the listener or the hook is running, or will start without another poll."""
         has_hook_calls = bool(self.pool.hook_calls) and self.feeders[0].thread.is_alive()
         return self.pool.has_calls_left or has_hook_calls or any(each.hook_run for each in self.feeders)
 

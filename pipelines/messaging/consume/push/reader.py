@@ -56,7 +56,7 @@ class _Basis:
     """The state that a buffer's contents depend on.
 
     Attributes:
-        stored: The queue's committed offset when the turn began.
+        stored: The queue's committed offset when the poll began.
         redaction: The latest erasure that the buffered messages reflect.
     """
 
@@ -68,7 +68,7 @@ class _Basis:
 
 
 class BufferedReader(ClientReader):
-    """Continues with the buffers of the last turn's readers, unless the store has changed under them.
+    """Continues with the buffers of the last poll's readers, unless the store has changed under them.
 
     Attributes:
         queues: The buffers of the queues that the client holds.
@@ -136,11 +136,7 @@ class BufferedReader(ClientReader):
         return True
 
     def settle(self, next_in_seconds: float = math.inf) -> None:
-        """Send back the failures so far, and commit the offsets that follow from the finished calls.
-
-        Args:
-            next_in_seconds: When the next settlement will come. Failures may wait for it, and their queues' offsets too.
-        """
+        """See `Delivery.settle`."""
         pool = self._pool
         with pool.changed:
             queues = [each for each in self._live().values() if each.buffer.has_progress]
@@ -179,12 +175,9 @@ class BufferedReader(ClientReader):
     def flush(self) -> None:
         self._offsets.flush()
 
-    def drop_outdated(self, snapshot: Snapshot, follows_filter: bool) -> None:
-        """Drop the buffered messages that a change in the store affects. Any thread may call this.
-
-        Args:
-            follows_filter: Whether the stored subscription applies, which it does not on a slave.
-        """
+    def drop_outdated(self, snapshot: Snapshot) -> None:
+        """Drop the buffered messages that a change in the store affects. Any thread may call this."""
+        follows_filter = self._run.follows_filter
         pool, client = self._pool, self._offsets.client
         with pool.changed:
             live = {queue: each for queue, each in self._live().items() if each.buffer.messages}
@@ -207,7 +200,7 @@ class BufferedReader(ClientReader):
         )
         with pool.changed:
             if is_refiltered:
-                self._ends = dict.fromkeys(self._ends, 0)  # the next turn has the new filter
+                self._ends = dict.fromkeys(self._ends, 0)  # the next poll has the new filter
             for queue, each in live.items():
                 basis = self._bases[each]
                 now = stored.get(queue, basis.stored) if self._offsets.is_in_store else basis.stored

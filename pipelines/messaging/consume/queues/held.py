@@ -2,7 +2,6 @@
 
 import logging
 import math
-import threading
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
@@ -16,15 +15,14 @@ from commitlake.pipelines.storage.provisioning.create import make_table
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.consumer_leases import holder_names
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.lease_renewal import LeaseRenewal
 from commitlake.pipelines.storage.store.leases import (
     LOCK_MS,
-    RENEWED_AFTER_SECONDS,
     Locks,
     QueueLock,
     forget_renewals,
     is_held,
     read_locks,
-    renew,
 )
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.times import format_time
@@ -56,9 +54,7 @@ class HeldQueues:
         self._mine: QueueLock | None = None
         # Renewals need an advancing clock even if --now fixes the run's, so elapsed time is added to it.
         self._began = context.now_ms, time.monotonic()
-        self._ends_ms = 0
-        self._is_over = threading.Event()
-        self._renewing: threading.Thread | None = None
+        self._renewal = LeaseRenewal(context, f"the queue locks of group {group}", lambda: self.now_ms)
 
     def lock(
         self, queues: Collection[Queue], may_lock: Callable[[Snapshot, Locks], bool] | None = None
@@ -75,7 +71,7 @@ class HeldQueues:
             self.stop_renewing()
             make_table(store, QUEUE_LOCKS)
             self._mine = QueueLock(context.run_id, process_of(context.spark), self.now_ms + LOCK_MS)
-            self._ends_ms = self._mine.expires_ms
+            self._renewal.add(self.group, self._mine.expires_ms)
         mine = self._mine
         result = context.commit(
             lambda snapshot: plan_lock(
@@ -87,10 +83,8 @@ class HeldQueues:
         self.held, self.left = frozenset(result["held"]), result["left"]
         for holder in result["expired"]:
             forget_renewals(store, holder)
-        if self.held and self._renewing is None:
-            self._is_over.clear()
-            self._renewing = threading.Thread(target=self._renew, name="queue locks", daemon=True)
-            self._renewing.start()
+        if self.held:
+            self._renewal.start()
 
     def keep_only(self, names: Collection[Queue]) -> None:
         """Release all other locks, and begin a new `lease`. If that fails, release them all."""
@@ -133,10 +127,7 @@ class HeldQueues:
 
     def stop_renewing(self) -> None:
         """Let the locks expire. Use this instead of `unlock` if Spark tasks may still be calling the listener."""
-        self._is_over.set()
-        if self._renewing is not None:
-            self._renewing.join()
-        self._renewing = None
+        self._renewal.stop()
 
     def _report(self, left: Mapping[Queue, QueueLock]) -> None:
         names = holder_names(read_locks(self.context.store.snapshot(), self.group)) if left else {}
@@ -156,17 +147,6 @@ class HeldQueues:
         began_ms, began = self._began
         return began_ms + int((time.monotonic() - began) * 1_000)
 
-    def _renew(self) -> None:
-        while not self._is_over.wait(RENEWED_AFTER_SECONDS):
-            until_ms = self.now_ms + LOCK_MS
-            if self.now_ms >= self._ends_ms:
-                return  # the locks have expired, so another run may hold the queues
-            try:
-                renew(self.context.store, self.context.run_id, until_ms)
-                self._ends_ms = until_ms
-            except Exception as failure:
-                log.warning(
-                    "Could not renew the queue locks of group %s: %s",
-                    self.group,
-                    describe_failure(failure),
-                )
+    @property
+    def _ends_ms(self) -> int:
+        return self._renewal.end_ms(self.group)

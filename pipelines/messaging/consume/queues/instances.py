@@ -1,4 +1,4 @@
-"""Announce a consumer to the other copies of its group, and keep it waiting while they use another filter."""
+"""Announce a consumer to the other instances of its group, and keep it waiting while they use another filter."""
 
 import hashlib
 import os
@@ -13,9 +13,9 @@ from commitlake.pipelines.messaging.consume.queues.held import HeldQueues
 from commitlake.pipelines.messaging.consume.subscriptions import Subscription, stored_subscription
 from commitlake.pipelines.storage.store.consumer_leases import (
     PAUSED,
-    GroupCopy,
-    copies_in,
+    GroupInstance,
     holder_names,
+    instances_in,
     leased_topic,
 )
 from commitlake.pipelines.storage.store.context import JobContext
@@ -37,8 +37,8 @@ def filter_hash(subscription: Subscription | None) -> str:
 def blocking_holders(wanted: Subscription | None, stored: Subscription | None, others: Locks) -> set[str]:
     """Return the runs that must stop before a consumer may apply the filter `wanted`.
 
-    Every running copy follows the stored filter, so any of them blocks a change. So does a copy that was started with
-    another filter, because it may not have stored that one yet.
+    Every running instance follows the stored filter, so any of them blocks a change. So does an instance that was
+    started with another filter, because it may not have stored that one yet.
 
     Args:
         others: The valid leases of the group's other runs.
@@ -48,17 +48,21 @@ def blocking_holders(wanted: Subscription | None, stored: Subscription | None, o
     of_topic = {name: lock for name, lock in others.items() if leased_topic(name) == wanted.topic}
     if stored is not None and not stored.has_filter_of(wanted):
         return {lock.holder for lock in of_topic.values()}
-    return {copy.run for copy in copies_in(of_topic) if copy.filter_hash not in ("", filter_hash(wanted))}
+    return {
+        instance.run
+        for instance in instances_in(of_topic)
+        if instance.filter_hash not in ("", filter_hash(wanted))
+    }
 
 
-class GroupCopies:
-    """A consumer's entries in `queue_locks`, and its view of the other copies. One thread at a time may use it.
+class GroupInstances:
+    """A consumer's entries in `queue_locks`, and its view of the other instances. One thread at a time may use it.
 
     Args:
         wanted: The filter that the consumer was started with, if any.
 
     Attributes:
-        own: The consumer as a copy of each topic that it reads. Empty if it needs no entry, or is stopping.
+        own: The consumer as an instance of each topic that it reads. Empty if it needs no entry, or is stopping.
         others: The valid leases of other runs on those topics, as of the last `look` or refusal.
         is_waiting: Whether the last `enter` was refused.
     """
@@ -71,27 +75,27 @@ class GroupCopies:
         self._wanted = wanted
         name = client.client_id or f"{socket.gethostname()}@{os.getpid()}"
         strategy = client.strategy if client.rebalances else ""
-        self._copy = GroupCopy("", context.run_id, name, filter_hash(wanted), strategy)
+        self._instance = GroupInstance("", context.run_id, name, filter_hash(wanted), strategy)
         self._topics: Collection[str] = ()
         # The latest renewal seen of each lease, so that its files are listed only when that one has run out.
         self._renewed: dict[QueueLock, QueueLock] = {}
-        self.own: list[GroupCopy] = []
+        self.own: list[GroupInstance] = []
         self.others: Locks = {}
         self.is_waiting = False
 
     @property
     def entries(self) -> set[Queue]:
         """The lock names of the consumer's entries."""
-        return {copy.lock_name for copy in self.own}
+        return {instance.lock_name for instance in self.own}
 
     def look(self, snapshot: Snapshot, topics: Collection[str], needs_entries: bool) -> None:
-        """Begin a turn that reads these topics."""
+        """Begin a poll that reads these topics."""
         self._topics = topics
-        self.own = [replace(self._copy, topic=topic) for topic in topics] if needs_entries else []
+        self.own = [replace(self._instance, topic=topic) for topic in topics] if needs_entries else []
         self.others = self._read_others(snapshot) if needs_entries else {}
 
     def have_changed(self, snapshot: Snapshot) -> bool:
-        """Return whether another copy has started, stopped, died, or taken or released a queue."""
+        """Return whether another instance has started, stopped, died, or taken or released a queue."""
         return self._read_others(snapshot) != self.others
 
     def enter(self, queues: Collection[Queue], stores_filter: bool) -> bool:
@@ -120,24 +124,24 @@ class GroupCopies:
             names = ", ".join(sorted({holder_names(self.others)[holder] for holder in blocking}))
             self._context.warn(
                 f"Group {locks.group} takes no queue of {wanted.topic} yet, because its filter {wanted.expression!r} "
-                f"differs from that of other running copies ({names}). It is applied once they have stopped."
+                f"differs from that of other running instances ({names}). It is applied once they have stopped."
             )
         self.is_waiting = bool(blocking)
         return not blocking
 
     def pause(self) -> None:
-        """Release the queues. A copy with a filter keeps its entries, so that no other copy replaces that filter."""
+        """Release the queues. An instance with a filter keeps its entries, so that no other replaces that filter."""
         if self._wanted is None or not self._locks.held:
             self._locks.unlock()
         else:
-            paused = (replace(copy, strategy=copy.strategy and PAUSED) for copy in self.own)
-            self._locks.keep_only([copy.lock_name for copy in paused])
+            paused = (replace(instance, strategy=instance.strategy and PAUSED) for instance in self.own)
+            self._locks.keep_only([instance.lock_name for instance in paused])
 
     def _read_others(self, snapshot: Snapshot) -> Locks:
         if not (self._locks.held or snapshot.store.has_table(QUEUE_LOCKS)):
             return {}
         locks = self._of_own_topics(read_locks(snapshot, self._locks.group))
-        others = {lock for lock in locks.values() if lock.holder != self._copy.run}
+        others = {lock for lock in locks.values() if lock.holder != self._instance.run}
         self._renewed = {lock: self._renewed.get(lock, lock) for lock in others}
         valid = {lock for lock in others if self._is_held(snapshot, lock)}
         return {name: lock for name, lock in locks.items() if lock in valid}

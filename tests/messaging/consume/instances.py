@@ -1,4 +1,4 @@
-"""Running copies of group `g` in one process, whose turns a test starts."""
+"""Running instances of group `g` in one process, whose polls a test starts."""
 
 import math
 
@@ -6,12 +6,13 @@ from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.messaging.consume import long_running, pacing
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.long_running import LongRunningConsumer
-from commitlake.pipelines.messaging.consume.queues import copies, held
+from commitlake.pipelines.messaging.consume.queues import held, instances
+from commitlake.pipelines.messaging.consume.run import PollLimits
 from commitlake.pipelines.messaging.consume.tail import LogTail
 from commitlake.pipelines.storage.store import leases
 
 
-class Copy:
+class Instance:
     def __init__(self, group, arguments, now_ms):
         self._group, self.warnings = group, []
         self.run = Run("consume", group.store.uri, now_ms, quiet=True)
@@ -21,7 +22,7 @@ class Copy:
 
     @property
     def held(self):
-        """The names of the queues that the store shows as leased to this copy."""
+        """The names of the queues that the store shows as leased to this instance."""
         locks = leases.read_locks(self._group.store.snapshot(), "g")
         return sorted(name for name, lock in locks.items() if lock.holder == self.run.run_id and name[1] >= 0)
 
@@ -29,10 +30,12 @@ class Copy:
     def has_work(self):
         return self.consumer.may_have_work(self._group.store.snapshot())
 
-    def take_turn(self, linger_seconds=math.inf):
+    def poll(self, interval=math.inf):
         self._group.process = self.run.run_id
         with self.run.at_end:
-            return self.consumer.take_turn(None, lambda: False, lambda: linger_seconds)
+            return self.consumer.poll(
+                PollLimits(interval_seconds=interval, has_next=lambda: interval < math.inf)
+            )
 
     def stop(self):
         self._group.running.remove(self)
@@ -45,31 +48,31 @@ class Copy:
         self._group.killed.add(self.run.run_id)
 
 
-class RunningCopies:
-    """Each copy counts as a process on this machine. No lease expires, and offsets are deferred for as long as possible."""
+class RunningInstances:
+    """Each instance counts as a process on this machine. No lease expires, and offsets are deferred until the end."""
 
     def __init__(self, store, monkeypatch):
         self.store, self.running, self.killed, self.process = store, [], set(), None
         monkeypatch.setattr(pacing, "COMMIT_SECONDS", 3600)
-        monkeypatch.setattr(long_running, "IDLE_TURN_SECONDS", 3600)
+        monkeypatch.setattr(long_running, "IDLE_POLL_SECONDS", 3600)
         monkeypatch.setattr(leases, "MAX_CLOCK_SKEW_MS", 10**9)
         monkeypatch.setattr(held, "process_of", lambda _: self.process)
-        for module in (leases, copies):
+        for module in (leases, instances):
             monkeypatch.setattr(module, "is_gone", self.killed.__contains__)
 
     def start(self, listener, topic="T", now_ms=None, **options):
         arguments = ConsumerArguments(group="g", topic=topic, listener=listener, **options)
-        self.running.append(Copy(self, arguments, now_ms))
+        self.running.append(Instance(self, arguments, now_ms))
         return self.running[-1]
 
     def stop_all(self):
-        for copy in list(self.running):
-            copy.stop()
+        for instance in list(self.running):
+            instance.stop()
 
 
 def settle(*running):
-    """Give the copies turns until none has work."""
+    """Let the instances poll until none has work."""
     for _ in range(20):
-        if not [copy.take_turn() for copy in running if copy.has_work]:
+        if not [instance.poll() for instance in running if instance.has_work]:
             return
-    raise AssertionError("the copies do not become idle")
+    raise AssertionError("the instances do not become idle")

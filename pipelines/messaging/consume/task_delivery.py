@@ -1,0 +1,75 @@
+"""Deliver a consumer's messages in Spark tasks, or to a DataFrame listener on the driver. Calls end with their poll."""
+
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+from typing import Any
+
+from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
+from commitlake.pipelines.messaging.consume.delivery import Delivery
+from commitlake.pipelines.messaging.consume.listeners.delivery import ListenerDelivery, LoadedListener
+from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
+from commitlake.pipelines.messaging.consume.options import CallOptions
+from commitlake.pipelines.messaging.consume.queues import Queue
+from commitlake.pipelines.messaging.consume.run import ConsumerRun
+from commitlake.pipelines.messaging.consume.subscriptions import Subscription
+from commitlake.pipelines.messaging.consume.task_reader import TaskReader
+from commitlake.pipelines.reading.filter.class_filters import ClassFilter
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+
+
+class TaskDelivery(Delivery):
+    needs_task_slots = True
+
+    def __init__(self, context: JobContext, arguments: ConsumerArguments) -> None:
+        self._context = context
+        self._arguments = arguments
+        # For each queue of the last poll, the next offset to read. A retry queue has one per topic.
+        self._reached: Sequence[tuple[Queue, int]] = ()
+
+    @cached_property
+    def _listener(self) -> LoadedListener:
+        listener = LoadedListener.of(self._arguments.listener, self._arguments.hook)
+        if warning := speculation_warning(str(self._context.spark.conf.get("spark.speculation", "false"))):
+            self._context.warn_once(warning)
+        return listener
+
+    @property
+    def hook(self) -> Any:
+        return self._listener.hook
+
+    def expect_suitable(self, options: CallOptions) -> None:
+        self._listener.expect_suitable(options)
+
+    def read(
+        self,
+        run: ConsumerRun,
+        trackers: Sequence[OffsetTracker],
+        class_filters: Mapping[Subscription, ClassFilter],
+    ) -> None:
+        batches = ListenerDelivery(self._context, self._listener, run.options, run.poll.max_tasks)
+        reached: list[tuple[Queue, int]] = []
+        for tracker in trackers:
+            class_filter = class_filters.get(tracker.client.selection.subscription)
+            reader = TaskReader(run, tracker, class_filter, batches, must_sort=self._arguments.rebalance)
+            reader.read()
+            reached += reader.reached.items()
+        self._reached = reached
+
+    def needs_poll(self, snapshot: Snapshot) -> bool:
+        ends = read_unverified_log_offsets(snapshot)
+        return any(offset < ends.next_of(*queue) for queue, offset in self._reached)
+
+    def release(self) -> None:
+        self._reached = ()
+
+
+def speculation_warning(setting: str) -> str | None:
+    """Return a warning if this value of spark.speculation enables speculative execution."""
+    if setting.strip().lower() != "true":
+        return None
+    return (
+        "spark.speculation is enabled, so Spark may run a slow task twice and call the listener twice, concurrently and "
+        "out of order. Set spark.speculation=false for consumers."
+    )
