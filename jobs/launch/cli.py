@@ -23,7 +23,7 @@ from commitlake.jobs.launch.command_line import (
 COMMAND_GROUPS = {
     "Start here": ("demo", "create_store", "send", "run_cycle", "sql", "sync"),
     "Set up": ("settings", "topics", "doctor"),
-    "Produce": ("put_messages", "cancel", "end_transactions"),
+    "Produce": ("put_messages", "gateway", "cancel", "end_transactions"),
     "Scheduled jobs": ("dispatch", "deliver", "check_transactions", "maintain"),
     "Consume": ("consume", "subscribe", "unsubscribe", "reset_offsets", "send_back", "redrive"),
     "Query": ("tail", "query", "register", "shell"),

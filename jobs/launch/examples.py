@@ -36,6 +36,7 @@ EXAMPLES = {
     "backup": "backup --store demo/store --to demo/backup",
     "validate": "validate --store demo/store --suite log --suite lineage",
     "report": "report --store demo/store --out report.html",
+    "gateway": "gateway --inbox demo/inbox --port 9876",
     "ui": "ui --store demo/store",
     "doctor": "doctor --store demo/store",
     "demo": "demo --dir demo",

@@ -37,7 +37,7 @@ def user_session(spark):
 
 
 def test_every_store_command_has_a_method():
-    without_store = {"demo", "shell", "ui", *COMMAND_GROUPS["Deploy"]}
+    without_store = {"demo", "shell", "ui", "gateway", *COMMAND_GROUPS["Deploy"]}
     assert set(JOBS) - set(METHODS) - without_store == {"create_store", "settings", "topics"}
     assert not set(METHODS) & set(RELATIONS)
 

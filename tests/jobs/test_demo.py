@@ -34,6 +34,7 @@ NOT_RUN = {
     "register",
     "shell",
     "ui",
+    "gateway",
     *COMMAND_GROUPS["Deploy"],
 }
 # MySQL's table at the end of the recording.

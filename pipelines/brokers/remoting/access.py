@@ -49,11 +49,18 @@ class Keys:
         signed = {**fields, "AccessKey": self.access_key}
         if self.security_token:
             signed["SecurityToken"] = self.security_token
-        content = "".join([signed[name] for name in sorted(signed)]).encode() + body
-        signed["Signature"] = base64.b64encode(
-            hmac.digest(self.secret_key.encode(), content, "sha1")
-        ).decode()
+        signed["Signature"] = self._signature(signed, body).decode()
         return signed
+
+    def has_signed(self, fields: Mapping[str, str], body: bytes) -> bool:
+        """Return whether a request has this access key, and a signature by its secret key."""
+        expected = self._signature(fields, body)
+        is_valid = hmac.compare_digest(fields.get("Signature", "").encode(), expected)
+        return is_valid and fields.get("AccessKey") == self.access_key
+
+    def _signature(self, fields: Mapping[str, str], body: bytes) -> bytes:
+        content = "".join([fields[name] for name in sorted(fields) if name != "Signature"]).encode() + body
+        return base64.b64encode(hmac.digest(self.secret_key.encode(), content, "sha1"))
 
     def redacted(self, text: str) -> str:
         """Mask the keys in a server's message, which may quote them."""

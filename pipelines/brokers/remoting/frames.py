@@ -17,7 +17,7 @@ MAX_FRAME_BYTES = 64 * 1024**2
 VERSION = 479
 
 _JSON, _BINARY = 0, 1
-_REPLY_FLAG = 1
+_REPLY_FLAG, _ONE_WAY_FLAG = 1, 2
 _TWO_INTS = struct.Struct(">II")
 # Code, language, version, opaque, flag and remark length.
 _BINARY_START = struct.Struct(">hBhiiI")
@@ -27,7 +27,7 @@ _HTTP2_SETTINGS = b"\x04\0\0\0\0"
 
 
 class Frame(NamedTuple):
-    """A request or reply. A reply repeats the `opaque` number of its request."""
+    """A request or reply. A reply repeats the `opaque` number of its request, and a one-way request gets none."""
 
     code: int
     opaque: int
@@ -35,11 +35,15 @@ class Frame(NamedTuple):
     remark: str
     fields: Mapping[str, str]
     body: bytes
+    is_one_way: bool = False
 
 
-def encode_request(code: int, opaque: int, fields: Mapping[str, str], body: bytes = b"") -> bytes:
+def encode_request(
+    code: int, opaque: int, fields: Mapping[str, str], body: bytes = b"", *, is_one_way: bool = False
+) -> bytes:
     """Serialize a request with a JSON header."""
-    header = {"code": code, "language": "PYTHON", "version": VERSION, "opaque": opaque, "flag": 0}
+    flag = _ONE_WAY_FLAG if is_one_way else 0
+    header = {"code": code, "language": "PYTHON", "version": VERSION, "opaque": opaque, "flag": flag}
     return _encode(header | {"extFields": fields}, body)
 
 
@@ -91,7 +95,8 @@ def _json_frame(header: bytes, body: bytes) -> Frame:
     fields = parsed.get("extFields") or {}
     if not (type(code) is type(opaque) is int and type(remark) is str and type(fields) is dict):
         raise TypeError
-    return Frame(code, opaque, bool(parsed["flag"] & _REPLY_FLAG), remark, fields, body)
+    flag = parsed["flag"]
+    return Frame(code, opaque, bool(flag & _REPLY_FLAG), remark, fields, body, bool(flag & _ONE_WAY_FLAG))
 
 
 def _binary_frame(header: bytes, body: bytes) -> Frame:
@@ -111,4 +116,4 @@ def _binary_frame(header: bytes, body: bytes) -> Frame:
     while cursor < end:
         name = take(int.from_bytes(take(2))).decode()
         fields[name] = take(int.from_bytes(take(4))).decode()
-    return Frame(code, opaque, bool(flag & _REPLY_FLAG), remark, fields, body)
+    return Frame(code, opaque, bool(flag & _REPLY_FLAG), remark, fields, body, bool(flag & _ONE_WAY_FLAG))

@@ -1,4 +1,7 @@
-"""The server side of the remoting protocol, on loopback, for the demo's recording and the tests' fake brokers."""
+"""The server side of the remoting protocol: routes, records, and a loopback server for the demo and the tests.
+
+The gateway uses it too, so it must not import Spark.
+"""
 
 import socketserver
 import struct
@@ -7,9 +10,9 @@ import zlib
 from contextlib import suppress
 from typing import Any
 
-from commitlake.pipelines.brokers.broker_files.records import CRC_BITS, MESSAGE_V1
 from commitlake.pipelines.brokers.remoting.errors import RemotingError
 from commitlake.pipelines.brokers.remoting.frames import PREFIX_BYTES, Frame, decode_frame, frame_lengths
+from commitlake.pipelines.storage.rocketmq.flags import CRC_BITS, MESSAGE_V1
 
 LOOPBACK = "127.0.0.1"
 
@@ -65,7 +68,7 @@ def encode_record(
     flag: int = 0,
     sys_flag: int = 0,
 ) -> bytes:
-    """Encode one message for a pull reply. `born` and `stored` are a time in milliseconds and a packed address and port."""
+    """Encode one stored message. `born` and `stored` are a time in milliseconds and a packed address and port."""
     crc, encoded = zlib.crc32(body) & CRC_BITS, properties.encode()
     rest = b"".join(
         (

@@ -15,12 +15,18 @@ BATCH, DONE, QUARANTINE = "_batch", "_done", "_quarantine"
 # The batches that are in the log, but not yet on enough replicas.
 KEPT = "_kept"
 LOCK_FILE, OWNER_FILE = ".drain.lock", ".drain.owner"
+# The store's topics and limits, which a drain publishes for the gateway, and the file that a running gateway locks.
+RULES_FILE, GATEWAY_LOCK_FILE = ".drain.rules", ".gateway.lock"
 # A drain holds a file in memory, and puts it in one append.
 MAX_FILE_BYTES = 32 * 1024**2
 
 # The names that `Producer` writes. The last part keeps the clones of a virtual machine from replacing each other's files.
 OWN_NAME = re.compile(r"(?P<producer>commitlake-[0-9a-f]{16}-)(?P<sequence>[0-9]{12})-[0-9a-f]{16}\.jsonl")
 OWN_TEMPORARY_NAME = re.compile(r"\.commitlake-[0-9a-f]{16}\.tmp")
+# An open transaction of the gateway. A drain leaves it alone.
+GATEWAY_HALF_NAME = re.compile(
+    r"_gateway-(?P<id>[0-9a-f]{32})-(?P<received_ms>[0-9]+)-(?P<checks>[0-9]+)\.half"
+)
 
 
 def inbox_path(inbox: str | os.PathLike[str]) -> Path:

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from commitlake.pipelines.flushing import flush_descriptor, flush_path
-from commitlake.pipelines.messaging.inbox.directory import reporting_file_errors
+from commitlake.pipelines.messaging.inbox.directory import GATEWAY_HALF_NAME, reporting_file_errors
 from commitlake.pipelines.messaging.inbox.listing import Warn
 from commitlake.pipelines.messaging.inbox.writing import content_of, publish, rename, temporary_file
 from commitlake.pipelines.messaging.transaction.state import TransactionState
@@ -91,9 +91,12 @@ def start_times_ms(inbox: Path) -> list[int]:
     """Return when each transaction began whose half message is held in the inbox."""
     times = []
     with suppress(FileNotFoundError):
-        for name in filter(HALF_NAME.fullmatch, os.listdir(inbox)):
-            with suppress(FileNotFoundError):
-                times.append(os.lstat(inbox / name).st_mtime_ns // 1_000_000)
+        for name in os.listdir(inbox):
+            if found := GATEWAY_HALF_NAME.fullmatch(name):
+                times.append(int(found["received_ms"]))
+            elif HALF_NAME.fullmatch(name):
+                with suppress(FileNotFoundError):
+                    times.append(os.lstat(inbox / name).st_mtime_ns // 1_000_000)
     return times
 
 

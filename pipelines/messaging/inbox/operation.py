@@ -13,6 +13,7 @@ from commitlake.pipelines.messaging.inbox.batch import ClaimedBatch, Manifest, n
 from commitlake.pipelines.messaging.inbox.directory import (
     BATCH,
     DONE,
+    GATEWAY_LOCK_FILE,
     KEPT,
     LOCK_FILE,
     create_directory,
@@ -28,6 +29,7 @@ from commitlake.pipelines.messaging.inbox.listing import (
     tidy_other_files,
 )
 from commitlake.pipelines.messaging.inbox.ownership import is_known_owner, take_ownership
+from commitlake.pipelines.messaging.inbox.publishing import are_published, publish_rules
 from commitlake.pipelines.messaging.inbox.replicating import (
     delete_or_keep,
     is_rewound,
@@ -55,7 +57,7 @@ def drain_inbox(context: JobContext, inbox: str) -> InboxResult:
     """Put the files that wait in an inbox, up to a limit, and delete them. A missing inbox is created.
 
     Each message is appended exactly once, even after a kill or a failover. If another job is draining the inbox, this one
-    does nothing. Once the store owns an inbox, an empty one costs no access to the store.
+    does nothing. Once the store owns an inbox, an empty one without a gateway costs no access to the store.
 
     Raises:
         BadInput: If the inbox is not a local path, the store is a slave, or files wait and the store does not accept puts.
@@ -70,10 +72,19 @@ def drain_inbox(context: JobContext, inbox: str) -> InboxResult:
         if release_abandoned(path, names, context.warn_once):
             names = os.listdir(path)
         has_work = any(name in (BATCH, DONE, KEPT) or is_message_file(name) for name in names)
-        if not has_work and is_known_owner(context.store, path):
+        if (
+            not has_work
+            and is_known_owner(context.store, path)
+            and not _has_stale_rules(context, path, names)
+        ):
             return InboxResult()
         with _lock(path) as is_locked:
             return _drain(context, ClaimedBatch(path), names) if is_locked else InboxResult()
+
+
+def _has_stale_rules(context: JobContext, inbox: Path, names: Sequence[str]) -> bool:
+    """A gateway that refuses a missing topic writes nothing, so it must learn of a new one while its inbox is empty."""
+    return GATEWAY_LOCK_FILE in names and not are_published(context.store.snapshot(), inbox)
 
 
 def _warn_of_literal_tilde(context: JobContext, given: str, path: Path) -> None:
@@ -127,6 +138,7 @@ def _drain(context: JobContext, batch: ClaimedBatch, names: Sequence[str]) -> In
     if is_rewound(snapshot, kept):
         kept = KeptBatches(batch.inbox, take_ownership(snapshot, batch.inbox, starts_term=True))
     batch.finish_deletion()
+    publish_rules(snapshot, batch.inbox)
     result = release_replicated(context, snapshot, kept)
     if kept.of_earlier_terms or batch.directory.exists() or any(map(is_message_file, names)):
         warn_of_kept(context, snapshot, kept)  # the next call fails if too few replicas are in sync

@@ -20,6 +20,8 @@ from commitlake.pipelines.messaging.inbox.directory import (
     reporting_file_errors,
 )
 
+_ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
+
 
 class _FileSequence:
     """Numbers the files of one process. All its producers and threads share the numbers, and therefore one order."""
@@ -68,7 +70,7 @@ def content_of(rows: Sequence[Mapping[str, Any]]) -> bytes:
 
 
 @contextmanager
-def temporary_file(inbox: Path, content: bytes) -> Iterator[tuple[Path, int]]:
+def temporary_file(inbox: Path, content: bytes | bytearray) -> Iterator[tuple[Path, int]]:
     """Write and flush a hidden file, and yield its path and descriptor. It is deleted if the block fails."""
     path = inbox / f".commitlake-{_token()}.tmp"
     try:
@@ -111,7 +113,7 @@ def _line(row: Mapping[str, Any]) -> bytes:
     fields = dict(row)
     if isinstance(fields.get("body"), bytes):
         fields["body_base64"] = base64.b64encode(fields.pop("body")).decode()
-    return json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode() + b"\n"
+    return _ENCODER.encode(fields).encode() + b"\n"
 
 
 def _token() -> str:

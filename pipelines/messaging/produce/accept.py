@@ -20,7 +20,8 @@ from commitlake.pipelines.storage.body_schemas.decoding import with_body_error
 from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR
 from commitlake.pipelines.storage.rocketmq.compression import SYS_FLAG_BITS, compressed
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED, MULTI_TAGS
-from commitlake.pipelines.storage.rocketmq.names import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from commitlake.pipelines.storage.rocketmq.limits import DISCARDED_BY
+from commitlake.pipelines.storage.rocketmq.names import DEAD_LETTER_PREFIX, DISCARD_TOPIC, RETRY_PREFIX
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.record import (
     UNIQUE_KEY_HEX_DIGITS,
@@ -51,7 +52,7 @@ def accepted(rows: DataFrame, source: MessageInput, rules: AcceptRules) -> DataF
         messages = messages.transform(
             with_diversion, source, rules.settings, rules.now_ms, rules.has_begun, rules.delays_from_birth
         )
-        messages = messages.withColumn("transaction_key", _transaction_key(source))
+        messages = messages.withColumns(_after_diversion(source))
     messages = messages.withColumns(sizes).withColumn("reason", _reason(source, rules))
     return _with_schema_violations(with_notices(messages, source), source.columns, rules)
 
@@ -176,6 +177,16 @@ def _makes_key(source: MessageInput) -> Column:
 
 
 @per_application_by(lambda source: source.columns)
+def _after_diversion(source: MessageInput) -> dict[str, Column]:
+    """Build `transaction_key`, and redirect a half message that the gateway has discarded, so that no checker gets it."""
+    columns = {"transaction_key": _transaction_key(source)}
+    if {"properties_raw", "transaction"} <= set(source.columns):
+        is_discarded = F.col("is_half") & property_value(F.col("properties_raw"), DISCARDED_BY).isNotNull()
+        columns["parked_topic"] = F.when(is_discarded, DISCARD_TOPIC).otherwise(F.col("parked_topic"))
+        columns["due_at_ms"] = F.when(~is_discarded, F.col("due_at_ms"))
+    return columns
+
+
 def _transaction_key(source: MessageInput) -> Column:
     """Return the producer's own unique key, which is also a transactional message's transaction id; null if none."""
     keys = []

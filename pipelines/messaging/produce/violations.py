@@ -27,6 +27,7 @@ from commitlake.pipelines.messaging.produce.schedule_violations import (
 from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory
 from commitlake.pipelines.storage.rocketmq.compression import Codec
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSION_BITS, INNER_BATCH, TRANSACTION_BITS, ZLIB
+from commitlake.pipelines.storage.rocketmq.limits import DELIVERY_HEADROOM_BYTES
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
     NAME_CHARS,
@@ -42,9 +43,6 @@ from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.times import EPOCH_SECONDS
 
 MAX_PROPERTIES_BYTES = 32_767
-# Headroom for a delayed message, which must still fit a segment when it is delivered. Delivery restores its real topic (up
-# to 255 bytes) and adds a few short properties.
-DELIVERY_HEADROOM_BYTES = 512
 
 TOPIC_PATTERN = rf"[{NAME_CHARS}]+"
 

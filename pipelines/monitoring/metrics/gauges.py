@@ -1,10 +1,8 @@
 """Define the Prometheus gauges and fill them with the values measured in a store."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 
 from prometheus_client.core import GaugeMetricFamily
-from prometheus_client.metrics_core import Metric
-from prometheus_client.registry import Collector, CollectorRegistry
 
 from commitlake.pipelines.monitoring.metrics.readings import Backlog, StoreReadings
 
@@ -90,18 +88,6 @@ def gauges(readings: Mapping[str, StoreReadings]) -> list[GaugeMetricFamily]:
         for name, *labels, value in sorted(_samples(store)):
             families[name].add_metric((broker, *labels), value)
     return list(families.values())
-
-
-def registry_of(collect: Callable[[], Iterable[Metric]]) -> CollectorRegistry:
-    """Create a private registry that calls `collect` on each scrape."""
-
-    class StoreCollector(Collector):
-        def collect(self) -> Iterable[Metric]:
-            return collect()
-
-    registry = CollectorRegistry()
-    registry.register(StoreCollector())
-    return registry
 
 
 def _samples(store: StoreReadings) -> Iterator[tuple]:

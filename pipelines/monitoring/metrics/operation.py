@@ -6,7 +6,8 @@ from pathlib import Path
 
 from prometheus_client.openmetrics.exposition import generate_latest
 
-from commitlake.pipelines.monitoring.metrics.gauges import gauges, registry_of
+from commitlake.pipelines.monitoring.metrics.endpoint import registry_of
+from commitlake.pipelines.monitoring.metrics.gauges import gauges
 from commitlake.pipelines.monitoring.metrics.readings import take_readings
 from commitlake.pipelines.reading.query.cluster import ClusterSpec, open_stores
 from commitlake.pipelines.reading.query.out_file import expect_out_file, write_text

@@ -2,20 +2,18 @@
 
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, Future
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any
-from wsgiref.types import StartResponse
 
-from prometheus_client import start_http_server
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 
-from commitlake.pipelines.errors import BadInput, describe_failure
-from commitlake.pipelines.monitoring.metrics.gauges import gauges, registry_of
+from commitlake.pipelines.errors import describe_failure
+from commitlake.pipelines.monitoring.metrics.endpoint import http_endpoint
+from commitlake.pipelines.monitoring.metrics.gauges import gauges
 from commitlake.pipelines.monitoring.metrics.job_metrics import JobReadings, call_metrics, with_inbox
 from commitlake.pipelines.monitoring.metrics.readings import StoreReadings, take_readings
 from commitlake.pipelines.storage.store.context import JobContext
@@ -53,31 +51,10 @@ def serve_metrics(
         yield lambda *_: None
         return
     live = _LiveMetrics(context, job)
-    try:
-        server, _ = start_http_server(port, host, registry_of(live.collect))
-    except (OSError, OverflowError) as failure:
-        raise BadInput(
-            f"Cannot serve metrics on {host}:{port} ({failure}); choose another --metrics-port or --metrics-host.",
-            code="PORT_UNAVAILABLE",
-        ) from failure
-    try:
-        server.set_app(partial(_answer, server.get_app(), partial(live.stalled_seconds, every)))
-        context.info(f"serving metrics at http://{host}:{server.server_port}/metrics")
+    with http_endpoint(host, port, live.collect, partial(live.health_problem, every)) as url:
+        context.info(f"serving metrics at {url}")
         with spark_thread_pool(context.spark, 1) as pool:
             yield partial(live.round_ended, pool)
-    finally:
-        server.shutdown()
-        server.server_close()
-
-
-def _answer(
-    metrics: Any, stalled_seconds: Callable[[], float | None], request: dict[str, Any], respond: StartResponse
-) -> Iterable[bytes]:
-    if request["PATH_INFO"] != "/healthz":
-        return metrics(request, respond)
-    seconds = stalled_seconds()
-    respond("200 OK" if seconds is None else "503 Service Unavailable", [("Content-Type", "text/plain")])
-    return [b"ok\n" if seconds is None else f"No round has ended for {seconds:.0f} s.\n".encode()]
 
 
 class _LiveMetrics:
@@ -102,10 +79,9 @@ class _LiveMetrics:
         if is_idle and time.monotonic() >= self._due:
             self._refresh = pool.submit(self._read)
 
-    def stalled_seconds(self, every: float) -> float | None:
-        """Return the time since the last round ended, if that is too long."""
+    def health_problem(self, every: float) -> str | None:
         seconds = time.monotonic() - self._ended_at
-        return seconds if seconds > every + STALLED_SECONDS else None
+        return f"No round has ended for {seconds:.0f} s." if seconds > every + STALLED_SECONDS else None
 
     def collect(self) -> list[Metric]:
         return [*self._gauges(), *call_metrics(self._broker, self._own.group_calls if self._broker else {})]

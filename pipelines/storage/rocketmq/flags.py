@@ -1,4 +1,7 @@
-"""The bits of a record's sys_flag (docs/rocketmq/store.md 1.6)."""
+"""The constant fields of a record, and the bits of its sys_flag (docs/rocketmq/store.md 1.6)."""
+
+# The magic number of a record whose topic has at most 127 bytes, and the bits that it keeps of its body's CRC.
+MESSAGE_V1, CRC_BITS = 0xDAA320A7, 0x7FFF_FFFF
 
 COMPRESSED = 0x1
 # Set on messages of a topic whose filter type is MULTI_TAG.

@@ -15,6 +15,13 @@ RESERVED_PROPERTIES = (
     "DLQ_ORIGIN_MESSAGE_ID", "__CRC32#", "TIMING-LIST",
 )  # fmt: skip
 
+# Marks a half message that the gateway has given up asking about. A put stores it as discarded.
+DISCARDED_BY = "COMMITLAKE_DISCARDED_BY"
+
+# Headroom for a delayed message, which must still fit a segment when it is delivered. Delivery restores its real topic (up
+# to 255 bytes) and adds a few short properties.
+DELIVERY_HEADROOM_BYTES = 512
+
 # A put accepts times in the years 1970 to 9999, in epoch milliseconds.
 FIRST_MS, LAST_MS = 0, 253_402_300_799_999
 

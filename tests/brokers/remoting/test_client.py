@@ -165,7 +165,15 @@ def test_bad_reply(client, cluster, monkeypatch, reply, code):
 def test_binary_header():
     fields = b"\0\x06offset\0\0\0\x0242"
     header = struct.pack(">hBhiiI", 19, 0, 479, 7, 1, 2) + b"ok" + len(fields).to_bytes(4) + fields
-    assert decode_frame(b"\0\0\0\0\x01\0\0\0", header, b"") == (19, 7, True, "ok", {"offset": "42"}, b"")
+    assert decode_frame(b"\0\0\0\0\x01\0\0\0", header, b"") == (
+        19,
+        7,
+        True,
+        "ok",
+        {"offset": "42"},
+        b"",
+        False,
+    )
 
 
 def test_route_falls_back_to_a_slave():

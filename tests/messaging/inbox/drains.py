@@ -32,8 +32,9 @@ def waiting_rows(inbox: Path) -> list[dict]:
 
 
 def left_in(inbox: Path) -> list[str]:
-    """List everything in an inbox but the drain's own two files."""
-    return sorted(path.name for path in inbox.iterdir() if path.name not in (".drain.lock", ".drain.owner"))
+    """List everything in an inbox but the drain's and the gateway's own files."""
+    own = (".drain.lock", ".drain.owner", ".drain.rules", ".gateway.lock")
+    return sorted(path.name for path in inbox.iterdir() if path.name not in own)
 
 
 def drop(inbox: Path, name: str, content: str | bytes | dict, modified_ms: int | None = None) -> Path:

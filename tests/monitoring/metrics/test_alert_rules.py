@@ -11,7 +11,8 @@ import pytest
 from prometheus_client.openmetrics.exposition import generate_latest
 
 from commitlake.pipelines.messaging.consume.statistics import CallDurations, CallStatistics
-from commitlake.pipelines.monitoring.metrics.gauges import GAUGES, gauges, registry_of
+from commitlake.pipelines.monitoring.metrics.endpoint import registry_of
+from commitlake.pipelines.monitoring.metrics.gauges import GAUGES, gauges
 from commitlake.pipelines.monitoring.metrics.job_metrics import call_metrics
 from commitlake.pipelines.monitoring.metrics.readings import Backlog, StoreReadings
 from tests.conftest import PROJECT, run_job

@@ -1,0 +1,110 @@
+"""Ask connected producers about the transactions that they have left open, and discard those that stay open."""
+
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable
+from itertools import islice
+
+from commitlake.pipelines.brokers.gateway.connection import Connection
+from commitlake.pipelines.brokers.gateway.limits import (
+    CONNECTION_BYTES,
+    FLUSH_BYTES,
+    MAX_GROUPS_PER_CONNECTION,
+)
+from commitlake.pipelines.brokers.gateway.readings import GatewayReadings, Warnings
+from commitlake.pipelines.brokers.gateway.transactions import FILE_ERRORS, OpenTransaction, Transactions
+from commitlake.pipelines.errors import StoreError, describe_failure
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC, GROUP_CHARS
+from commitlake.pipelines.storage.rocketmq.settings import Settings
+
+# Sends wait while a pass runs, so it leaves the remaining transactions to the next one after this time.
+PASS_SECONDS = 0.1
+_NAMED = 5
+
+
+class CheckBack:
+    """Knows which connections belong to each producer group."""
+
+    def __init__(self, transactions: Transactions, readings: GatewayReadings, warn: Warnings) -> None:
+        self._transactions, self._readings, self._warn = transactions, readings, warn
+        # Each group's connections, with the one that was asked longest ago first.
+        self._producers: defaultdict[str, dict[Connection, None]] = defaultdict(dict)
+
+    def set_groups(self, connection: Connection, groups: Iterable[str]) -> None:
+        """Replace the producer groups of a connection."""
+        wanted = set(
+            islice((group for group in groups if len(group) <= GROUP_CHARS), MAX_GROUPS_PER_CONNECTION)
+        )
+        for group in connection.groups - wanted:
+            del self._producers[group][connection]
+            if not self._producers[group]:
+                del self._producers[group]
+        for group in wanted - connection.groups:
+            self._producers[group][connection] = None
+        connection.groups = wanted
+
+    def run(self, settings: Settings, now_ms: int, on_unsent: Callable[[Connection], None]) -> bool:
+        """Check or discard the transactions that are due, and return whether the inbox must be flushed."""
+        deadline, sent_bytes = time.monotonic() + PASS_SECONDS, 0
+        unreachable, discarded = Counter[str](), list[str]()
+        for transaction in [
+            each for each in self._transactions.open.values() if each.is_due(settings, now_ms)
+        ]:
+            is_expired = transaction.is_expired(settings, now_ms)
+            if not is_expired and transaction.group not in self._producers:
+                unreachable[transaction.group] += 1
+            elif time.monotonic() < deadline and sent_bytes < FLUSH_BYTES:
+                try:
+                    if is_expired:
+                        discarded.append(self._transactions.discard(transaction))
+                    else:
+                        sent_bytes += self._check(transaction, now_ms, on_unsent)
+                except (*FILE_ERRORS, StoreError) as failure:
+                    self._warn(
+                        "check",
+                        f"Cannot check the transaction {transaction.id}: {describe_failure(failure)}.",
+                    )
+                    self._transactions.forget_if_deleted(transaction)
+        self._report(unreachable, discarded)
+        return bool(sent_bytes or discarded)
+
+    def _check(
+        self, transaction: OpenTransaction, now_ms: int, on_unsent: Callable[[Connection], None]
+    ) -> int:
+        """Ask the group's producers in turn. A check counts only once a connection has taken it. Return its size."""
+        connections = self._producers[transaction.group]
+        connection = next((each for each in connections if len(each.unsent) < CONNECTION_BYTES), None)
+        if connection is None:
+            return 0
+        connections[connection] = connections.pop(connection)
+        request = self._transactions.check_request(transaction)
+        connection.unsent += request
+        on_unsent(connection)
+        try:
+            connection.send()
+        except OSError:
+            self.set_groups(connection, ())
+            return 0
+        self._transactions.count_check(transaction, now_ms)
+        self._readings.checks += 1
+        return len(request)
+
+    def _report(self, unreachable: Counter[str], discarded: list[str]) -> None:
+        self._readings.unreachable_transactions = unreachable.total()
+        self._readings.discarded += len(discarded)
+        if unreachable:
+            self._warn(
+                "unreachable",
+                f"Nobody can be asked about {plural(unreachable.total(), 'open transaction')}, because no producer of "
+                f"{_some(list(unreachable))} is connected. A restarted producer may connect only with its first send.",
+            )
+        if discarded:
+            self._warn.report(
+                f"Discarded {plural(len(discarded), 'unresolved transaction')} to {DISCARD_TOPIC} after "
+                f"transactionCheckMax or fileReservedTime: {_some(discarded)}. `commitlake redrive` can still deliver them."
+            )
+
+
+def _some(names: list[str]) -> str:
+    return ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if len(names) > _NAMED else "")

@@ -1,0 +1,36 @@
+"""The limits of a gateway. Together they keep its memory under 300 MB, whatever its clients do."""
+
+from dataclasses import dataclass
+
+KIB, MIB = 1024, 1024**2
+
+# A frame's header, and the body of any request but a send. Properties of 32,767 bytes fit even if JSON escapes them all.
+MAX_HEADER_BYTES = 256 * KIB
+# The body of a send, whatever maxMessageSize says. In Base64 it stays below the longest string that Spark parses.
+MAX_BODY_BYTES = 14 * MIB
+# A batch as JSON. With the sends that share its file, it stays below the limit of an inbox file.
+MAX_LINES_BYTES = 24 * MIB
+# Sends are flushed once they reach this size, even if more have arrived.
+FLUSH_BYTES = 2 * MIB
+# Each connection may buffer this much. A larger frame must first get its size from RECEIVING_BYTES.
+CONNECTION_BYTES, RECEIVING_BYTES = 32 * KIB, 48 * MIB
+# The replies and checks that all clients together may leave unread.
+UNSENT_BYTES = 32 * MIB
+MAX_GROUPS_PER_CONNECTION = 128
+
+
+@dataclass(frozen=True)
+class GatewayLimits:
+    """The limits that an operator or a test can change.
+
+    Attributes:
+        idle_seconds: How long a connection may go without a complete frame. Clients send a heartbeat every 30 seconds.
+        frame_seconds: How long a frame may hold its share of RECEIVING_BYTES.
+    """
+
+    inbox_bytes: int = 4096 * MIB
+    free_bytes: int = 256 * MIB
+    connections: int = 1_000
+    open_transactions: int = 10_000
+    idle_seconds: float = 120
+    frame_seconds: float = 30

@@ -1,0 +1,34 @@
+import pytest
+
+from commitlake.pipelines.brokers.gateway import broker, server
+from tests.brokers.gateway.serving import serving
+from tests.messaging.inbox.conftest import inbox, opened  # noqa: F401
+
+
+@pytest.fixture(autouse=True)
+def _quick_ticks(monkeypatch):
+    monkeypatch.setattr(server, "TICK_SECONDS", 0.005)
+
+
+@pytest.fixture
+def served(inbox):  # noqa: F811
+    with serving(inbox) as running:
+        yield running
+
+
+@pytest.fixture
+def client(served):
+    return served.connect()
+
+
+class Clock:
+    def __init__(self):
+        self.now_ms = broker._now_ms()
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """The gateway's time, which stands still until the test changes `now_ms`."""
+    stopped = Clock()
+    monkeypatch.setattr(broker, "_now_ms", lambda: stopped.now_ms)
+    return stopped
