@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput, Command
+from commitlake.pipelines.messaging.consume.stored_tags import StoredTags
 from commitlake.pipelines.messaging.consume.subscriptions import TAG, Subscription
 from commitlake.pipelines.reading.filter.tags import TagFilter
 from commitlake.pipelines.storage.rocketmq.properties import property_value
@@ -28,8 +29,13 @@ def filter_warnings(snapshot: Snapshot, subscription: Subscription) -> Iterator[
     """Describe each tag of a subscription that is probably a mistake and that no message of the topic has."""
     if subscription.expression_type != TAG:
         return
-    for tag, advice in TagFilter.parse(subscription.expression).likely_mistakes.items():
-        if not _has_tag(snapshot, subscription.topic, tag):
+    if not (tags := TagFilter.parse(subscription.expression)).tags:
+        return
+    stored = StoredTags(snapshot, subscription.topic)
+    if all(map(stored.is_recent, tags.tags)):
+        return
+    for tag, advice in (tags.likely_mistakes | tags.near_misses(stored.recent())).items():
+        if not stored.has(tag):
             yield (
                 f"Group {subscription.group} subscribes to the tag {tag!r}, which no message of {subscription.topic} has. "
                 f"{advice}. `commitlake reset_offsets` rewinds the group to messages that it has skipped."

@@ -4,12 +4,14 @@ As in RocketMQ, filtering has two steps: compare the tag hashes in the consume q
 """
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.reading.filter.errors import FilterSyntaxError
+from commitlake.pipelines.reading.filter.lookalikes import first_lookalike, folded
 from commitlake.pipelines.storage.rocketmq.hashing import java_hash_of
 
 ALL = "*"
@@ -63,15 +65,30 @@ class TagFilter:
 
     @property
     def likely_mistakes(self) -> dict[str, str]:
-        """Advice for each tag that was probably meant as SQL92, as a list of tags or as a pattern."""
+        """Advice for each tag that was probably meant as SQL92, a list or a pattern, or has a look-alike character."""
         lists = {tag: f"Separate tags with {SEPARATOR}" for tag in self.tags if re.search("[,;|]", tag)}
         patterns = {
             tag: f"{ALL} is a wildcard only if it is the whole filter" for tag in self.tags if ALL in tag
         }
+        mistyped = {
+            tag: f"Its character {character} counts as part of the tag, so retype the filter in ASCII"
+            for tag in self.tags
+            if (character := first_lookalike(tag))
+        }
         conditions = dict.fromkeys(
             self.resembling_sql92, "For a condition on properties, use the filter type SQL92"
         )
-        return dict(sorted((lists | patterns | conditions).items()))
+        return dict(sorted((lists | patterns | mistyped | conditions).items()))
+
+    def near_misses(self, stored: Iterable[str]) -> dict[str, str]:
+        """Advice for each tag that differs from a stored one only in case or in look-alike characters."""
+        by_form = {folded(tag): tag for tag in stored if tag not in self.tags}
+        return {
+            tag: f"Its messages have the tag {similar!r}, which differs only in case or in look-alike characters"
+            + (f" ({character})" if (character := first_lookalike(tag + similar)) else "")
+            for tag in sorted(self.tags)
+            if (similar := by_form.get(folded(tag))) is not None
+        }
 
     @property
     def codes(self) -> frozenset[int]:

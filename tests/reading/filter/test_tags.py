@@ -101,7 +101,16 @@ def test_sql92_is_recognized(expression):
 
 
 @pytest.mark.parametrize(
-    "expression", ["*", "paid || order shipped", "env=prod", "a->b", "List<String>", "sign in"]
+    "expression",
+    [
+        "*",
+        "d\u00e9j\u00e0 || \u5df2\u4ed8 || \u0909\u0927\u093e\u0930",
+        "paid || order shipped",
+        "env=prod",
+        "a->b",
+        "List<String>",
+        "sign in",
+    ],
 )
 def test_ordinary_tags_are_not_suspected(expression):
     assert TagFilter.parse(expression).likely_mistakes == {}
@@ -111,3 +120,49 @@ def test_ordinary_tags_are_not_suspected(expression):
 def test_lists_and_patterns_are_suspected(tag):
     parsed = TagFilter.parse(tag)
     assert (list(parsed.likely_mistakes), parsed.resembling_sql92) == ([tag], [])
+
+
+@pytest.mark.parametrize(
+    ("expression", "character"),
+    [
+        ("paid\u00a0||\u00a0refunded", "U+00A0"),
+        ("paid\uff5c\uff5crefunded", "U+FF5C"),
+        ("paid\uff0crefunded", "U+FF0C"),
+        ("paid\u3001refunded", "U+3001"),
+        ("paid \u2016 refunded", "U+2016"),
+        ("paid\u4e28\u4e28refunded", "U+4E28"),
+        ("paid\u3000", "U+3000"),
+        ("\ufeffpaid", "U+FEFF"),
+        ("pa\u200bid", "U+200B"),
+        ("paid\u3164", "U+3164"),
+        ("order\tpaid", "U+0009"),
+        ("order\u2011paid", "U+2011"),
+        ("\u201cpaid\u201d", "U+201C"),
+        ("\uff50aid", "U+FF50"),
+        ("\uff0a", "U+FF0A"),
+    ],
+)
+def test_lookalike_character_is_named(expression, character):
+    parsed = TagFilter.parse(expression)
+    assert parsed.likely_mistakes.keys() == parsed.tags
+    assert all(character in advice for advice in parsed.likely_mistakes.values())
+
+
+@pytest.mark.parametrize(
+    ("tag", "stored", "is_near"),
+    [
+        ("Paid", "paid", True),
+        ("paid\u00a0", "paid", True),
+        ("paid", "paid\u200b", True),
+        ("paid", "paid ", True),
+        ("order paid", "order\u00a0paid", True),
+        ("order\u2013paid", "ORDER-PAID", True),
+        ("\u8ba2\u5355(1)", "\u8ba2\u5355\uff081\uff09", True),
+        ("paye\u0301", "pay\u00e9", True),
+        ("paye", "pay\u00e9", False),
+        ("order-paid", "order_paid", False),
+        ("paid", "paid", False),
+    ],
+)
+def test_near_miss_differs_only_in_case_or_lookalikes(tag, stored, is_near):
+    assert (tag in TagFilter.parse(tag).near_misses([stored, "other"])) is is_near
