@@ -91,6 +91,45 @@ class StoreModel:
         return any(each.source_offset == row.physical_offset and each.claim == claim for each in self.rows)
 
     def put(self, given: list[dict[str, Any]], now: int) -> None:
+        """Carry out the requests to cancel by key, and then append the rows.
+
+        A request hits the pending timers, and the earlier ones of its put. Those are withdrawn, as the request itself is.
+        """
+        given, records = [dict(row) for row in given], dict[tuple[str, str, int, bool], None]()
+        pending, end = self.pending_timers(), self.log.next_offset
+        for place, request in enumerate(given):
+            if "cancel_unique_key" not in request or "deliver_at_ms" in request:
+                continue
+            name, request["is_withdrawn"] = (request["topic"], request["cancel_unique_key"]), True
+            slots = [
+                (row.due_ms or 0, True)
+                for row in pending
+                if (row.properties["REAL_TOPIC"], row.properties["UNIQ_KEY"]) == name
+            ]
+            for row in given[:place]:
+                at = requested_time(row, now)
+                if (row["topic"], row["unique_key"]) == name and at is not None and at > now:
+                    row["is_withdrawn"] = True
+                    slots.append((slot_start(at) + PRECISION_MS, False))
+            records |= dict.fromkeys((*name, *slot) for slot in sorted(slots))
+        self._put_all(
+            [
+                {
+                    "topic": topic, "cancel_unique_key": key, "deliver_at_ms": due, "body": "", "is_resolved": True,
+                    "unique_key": f"CANCEL-BEFORE-{end}-{'x' * 16}{number}" if is_stored else "x" * 32,
+                    "is_withdrawn": not is_stored,
+                }
+                for number, (topic, key, due, is_stored) in enumerate(records)
+            ],
+            now,
+        )  # fmt: skip
+        self._put_all(given, now)
+
+    def pending_timers(self) -> list[Row]:
+        timers = [row for row in self.rows if row.message.topic == TIMER_TOPIC and not self.is_claimed(row)]
+        return [row for row in timers if not is_cancelled(row, timers)]
+
+    def _put_all(self, given: list[dict[str, Any]], now: int) -> None:
         turns = {
             topic: sum(taken for (other, _), taken in self.log.next_queue_offsets.items() if other == topic)
             for topic in {row["topic"] for row in given}
@@ -128,7 +167,7 @@ class StoreModel:
             row.get("born_timestamp", now),
             STORE_HOST,
         )
-        at = row.get("deliver_at_ms") or (now + row["delay_ms"] if "delay_ms" in row else None)
+        at = requested_time(row, now)
         if "delay_ms" in row:
             properties["TIMER_DELAY_MS"] = str(row["delay_ms"])
         if "deliver_at_ms" in row:
@@ -150,8 +189,8 @@ class StoreModel:
                 properties=properties_string(properties),
             )
             self.append(parked, now, due_after=LEVELS[levels[0] - 1])
-        elif at is not None and at > now:
-            out = (at - 1) // PRECISION_MS * PRECISION_MS
+        elif at is not None and (at > now or row.get("is_resolved") or row.get("is_withdrawn")):
+            out = slot_start(at) + row.get("is_withdrawn", 0)
             properties |= {"TIMER_OUT_MS": str(out), **real}
             parked = replace(message, topic=TIMER_TOPIC, queue_id=0, properties=properties_string(properties))
             self.append(parked, now, due_at=out + PRECISION_MS)
@@ -176,13 +215,8 @@ class StoreModel:
             )
             due = [one for one in due if border < one[:2]]
             waiting = [row for row in self.rows if is_parked(row) and not self.is_claimed(row)]
-            cancels = {
-                (row.due_ms, row.properties["TIMER_DEL_UNIQKEY"])
-                for row in waiting
-                if "TIMER_DEL_UNIQKEY" in row.properties
-            }
             for *_, row in due[:limit]:
-                if row in waiting and not is_cancelled(row, cancels):
+                if row in waiting and not is_cancelled(row, waiting):
                     delivered += self._bring_back(row, row.properties, now)
             if len(due) <= limit:
                 if due or number > 1:
@@ -329,12 +363,27 @@ def is_parked(row: Row) -> bool:
     return row.message.topic in (SCHEDULE_TOPIC, TIMER_TOPIC)
 
 
-def is_cancelled(row: Row, cancels: set[tuple[int | None, str]]) -> bool:
-    """Whether a row is a cancel, or a timer that a cancel in its slot cancels."""
+def requested_time(row: dict[str, Any], now: int) -> int | None:
+    if "cancel_unique_key" in row and "deliver_at_ms" not in row:
+        return now - PRECISION_MS
+    return row.get("deliver_at_ms") or (now + row["delay_ms"] if "delay_ms" in row else None)
+
+
+def slot_start(time: int) -> int:
+    return (time - 1) // PRECISION_MS * PRECISION_MS
+
+
+def is_cancelled(row: Row, waiting: list[Row]) -> bool:
+    """Whether a row is a cancel, or a timer that a cancel in its slot cancels. One by key spares later timers."""
     properties = row.properties
     name = f"{properties['REAL_TOPIC']}+{properties['UNIQ_KEY']}"
     is_timer = row.message.topic == TIMER_TOPIC
-    return is_timer and ("TIMER_DEL_UNIQKEY" in properties or (row.due_ms, name) in cancels)
+    is_hit = any(
+        (other.due_ms, other.properties.get("TIMER_DEL_UNIQKEY")) == (row.due_ms, name)
+        and (row.origin < other.origin or not other.properties["UNIQ_KEY"].startswith("CANCEL-BEFORE-"))
+        for other in waiting
+    )
+    return is_timer and ("TIMER_DEL_UNIQKEY" in properties or is_hit)
 
 
 def rest(levels: list[int]) -> dict[str, str]:

@@ -102,12 +102,12 @@ def _cancels_needed(snapshot: Snapshot, rows: DataFrame, log_start: int) -> Data
     staying = (
         parked_rows(snapshot, (F.col("kind") == "timer") & (F.col("segment") >= log_start))
         .select(*delivery_columns())
-        .where(F.col("named").isNotNull())
-        .select("due_ms", F.col("named").alias("cancels"), F.lit(True).alias("is_named"))
-        .distinct()
+        .where(F.col("named").isNotNull() & F.col("cancels").isNull())
+        .groupBy("due_ms", F.col("named").alias("cancels"))
+        .agg(F.min("sent").alias("first_sent"))
     )
     marked = cancels.join(staying, ["due_ms", "cancels"], "left")
-    is_needed = is_to_come | F.coalesce("is_named", F.lit(False))
+    is_needed = is_to_come | F.coalesce(F.col("first_sent") < F.col("sent"), F.lit(False))
     return marked.where(is_needed).select("source_offset", F.col("due_ms").alias("order"))
 
 

@@ -14,7 +14,8 @@ from commitlake.pipelines.messaging.delay.deliver import (
     delivery_columns,
     with_settled_flag,
 )
-from commitlake.pipelines.storage.log.park import HAS_DUE_TIME, parked_rows
+from commitlake.pipelines.storage.log.park import HAS_DUE_TIME, is_withdrawn, parked_rows
+from commitlake.pipelines.storage.rocketmq.cancel_bounds import NO_BOUND, bound_sql
 from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.row_filter import between, equal_to
@@ -54,30 +55,35 @@ def delivered_since(store: StoreTables, earlier: Snapshot, offsets: pa.ChunkedAr
     return delivered.select("source_offset").toArrow()["source_offset"]
 
 
-def has_cancellations(snapshot: Snapshot, end_offset: int, clean_to: int) -> bool:
-    """Return False if the log has no cancellation before an offset.
+def has_unbounded_cancellations(snapshot: Snapshot, end_offset: int, clean_to: int) -> bool:
+    """Return False if the log has no cancellation before an offset that can hit a later message.
 
     The process remembers how far it has searched, so a job that keeps putting timed messages needs no further query.
 
     Args:
-        clean_to: The caller knows that the log has no cancellation from `end_offset` up to here.
+        clean_to: The caller knows that the log has none from `end_offset` up to here.
     """
     cache, history = snapshot.store.cache, (snapshot.table_id(COMMITLOG), snapshot.identity(CUTS))
     searched_to, is_found = cache.get(_SEARCH, history) or (0, False)
     new = between("physical_offset", searched_to, end_offset - 1)
     if not is_found and snapshot.may_have(COMMITLOG, new & equal_to(topic=TIMER_TOPIC) & HAS_DUE_TIME):
-        is_cancellation = (F.col("kind") == "timer") & F.col("cancels").isNotNull()
-        is_found = not parked_rows(snapshot, is_cancellation & new.condition()).isEmpty()
+        is_found = not parked_rows(snapshot, _is_unbounded() & new.condition()).isEmpty()
     cache.put(_SEARCH, history, (max(searched_to, clean_to), is_found))
     return bool(is_found)
 
 
 def count_cancelled_on_arrival(snapshot: Snapshot, first_offset: int, end_offset: int) -> int:
-    """Count the timed messages in an offset range for whose name and slot an earlier record is a cancellation."""
+    """Count the timed messages in an offset range for whose name and slot an earlier cancellation has no bound."""
     offset, is_timer = F.col("physical_offset"), F.col("kind") == "timer"
-    earlier = parked_rows(snapshot, is_timer & F.col("cancels").isNotNull() & (offset < first_offset))
+    earlier = parked_rows(snapshot, _is_unbounded() & (offset < first_offset))
     arrived = parked_rows(
         snapshot, is_timer & F.col("cancels").isNull() & offset.between(first_offset, end_offset - 1)
     )
     named = arrived.select("due_ms", message_name("real_topic", "unique_key").alias("cancels"))
     return named.join(earlier, ["due_ms", "cancels"], "left_semi").count()
+
+
+def _is_unbounded() -> Column:
+    """Match the cancellations that can hit a later message: those that name a time, or come from a broker."""
+    is_cancellation = (F.col("kind") == "timer") & F.col("cancels").isNotNull()
+    return is_cancellation & (F.expr(bound_sql("unique_key")) == NO_BOUND) & ~is_withdrawn(F.col("due_ms"))

@@ -36,6 +36,7 @@ from commitlake.pipelines.storage.log.park import (
     parked_rows,
     target_queue,
 )
+from commitlake.pipelines.storage.rocketmq.cancel_bounds import bound_sql
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, REVIVE_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import LONGEST, NAME_END, property_value, without
 from commitlake.pipelines.storage.rocketmq.record import property_pair
@@ -269,11 +270,9 @@ def with_settled_flag(snapshot: Snapshot, chunk: pa.Table, is_whole: bool) -> Da
     elif chunk.column("cancels").null_count < chunk.num_rows:
         cancels = rows.where(is_cancel)
     if cancels is not None:
-        cancelled = cancels.select(
-            "due_ms", F.col("cancels").alias("named"), F.lit(True).alias("is_cancelled")
-        )
-        rows = rows.join(cancelled.distinct(), ["due_ms", "named"], "left")
-        settled = settled | is_cancel | F.coalesce("is_cancelled", F.lit(False))
+        bounds = cancels.groupBy("due_ms", F.col("cancels").alias("named")).agg(F.max("sent").alias("bound"))
+        rows = rows.join(bounds, ["due_ms", "named"], "left")
+        settled = settled | is_cancel | F.coalesce(F.col("sent") < F.col("bound"), F.lit(False))
     floors = read_floors(snapshot)
     if not floors:
         return rows.withColumn("is_settled", settled)
@@ -434,7 +433,8 @@ def delivery_columns() -> list[Column]:
     """Return the few columns needed to decide whether a scheduled message still has to be delivered.
 
     The columns are `source_offset`, `claim`, `due_ms`, `kind` and `has_no_target` (no valid target topic). Timers also have
-    `named` (the hash of their cancellation key) and `cancels` (the hash of the key that they cancel).
+    `named` (the hash of their cancellation key) and `cancels` (the hash of the key that they cancel). `sent` is the offset
+    at which a message was first appended, or a cancellation's bound.
     """
     is_timer = F.col("kind") == "timer"
     name = F.concat(F.col("real_topic"), F.lit("+"), F.col("unique_key"))
@@ -446,4 +446,7 @@ def delivery_columns() -> list[Column]:
         (F.col("real_topic").isNull() | (F.col("real_topic") == HALF_TOPIC)).alias("has_no_target"),
         F.when(is_timer & name.isNotNull(), F.xxhash64(name)).alias("named"),
         F.when(is_timer & F.col("cancels").isNotNull(), F.xxhash64("cancels")).alias("cancels"),
+        F.when(F.col("cancels").isNull(), F.col("origin_offset"))
+        .otherwise(F.expr(bound_sql("unique_key")))
+        .alias("sent"),
     ]

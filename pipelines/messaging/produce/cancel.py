@@ -30,9 +30,9 @@ class CancelResult(OperationResult):
 def cancel(context: JobContext, topic: str, unique_keys: str | Sequence[str]) -> CancelResult:
     """Cancel the pending timed messages that have these unique keys, even if they are overdue.
 
-    Safe to repeat, and to run concurrently with `deliver`: a message that is counted as cancelled is never delivered. As
-    in RocketMQ, a message that waits by delay level cannot be cancelled. To cancel from a file or DataFrame, put rows with
-    `topic` and `cancel_unique_key`.
+    Safe to repeat, and to run concurrently with `deliver`: a message that is counted as cancelled is never delivered. A
+    message that is sent afterwards is delivered, even with the same key and time. As in RocketMQ, a message that waits by
+    delay level cannot be cancelled. To cancel from a file or DataFrame, put rows with `topic` and `cancel_unique_key`.
 
     Args:
         topic: The topic to which the messages would be delivered.

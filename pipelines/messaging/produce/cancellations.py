@@ -4,9 +4,15 @@ A request that gives only a topic and unique key is carried out by one RocketMQ 
 each matching message. Delivery, retention, views and exports therefore deal only with the records that a broker knows.
 The records are appended before the put's own rows, so a put that has stored a request has also carried it out.
 
+A request spares later messages. The record for a stored message therefore has the log end offset as its bound. A message
+in the same put has no offset yet, so it is withdrawn instead: the message and its record are stored one millisecond off
+their slot, where no live message can be. The request's own row is withdrawn too.
+
 The driver holds about 100 bytes per request and per matching message.
 """
 
+import uuid
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import pyarrow as pa
@@ -19,8 +25,10 @@ from commitlake.pipelines.messaging.delay.cancellable import delivered_since, me
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
 from commitlake.pipelines.messaging.produce.divert import cancelled_name, cancels_by_key
 from commitlake.pipelines.storage.log.place import input_row
+from commitlake.pipelines.storage.rocketmq.cancel_bounds import BOUND_PREFIX
 from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 # `slot` is the due time that a request names unless it is `by_key`. `request` is its row number in the input.
@@ -39,6 +47,14 @@ _NAMED = 5
 
 
 @dataclass(frozen=True)
+class CancellationRecords:
+    """The input rows of a put that carries out requests by key, and the numbers of those for withdrawn messages."""
+
+    rows: DataFrame
+    withdrawn: Sequence[int]
+
+
+@dataclass(frozen=True)
 class Cancellations:
     """Requests to cancel, and the messages with their names that were pending in `snapshot` or are in the same put."""
 
@@ -46,26 +62,43 @@ class Cancellations:
     requests: pa.Table
     targets: pa.Table
 
-    def records(self, spark: SparkSession) -> DataFrame | None:
-        """Return the input rows that carry out the requests without a time; None if none is needed."""
-        slots = self._by_key().group_by(["name", "due_ms"], use_threads=False).aggregate([])
+    def records(self, spark: SparkSession) -> CancellationRecords | None:
+        """Return the records that carry out the requests without a time; None if none is needed."""
+        matches = self._by_key()
+        matches = matches.append_column("is_stored", pc.less(matches["row"], 0))
+        slots = matches.group_by(["name", "due_ms", "is_stored"], use_threads=False).aggregate(
+            [("request", "min")]
+        )
         if not slots.num_rows:
             return None
+        slots = slots.sort_by([(name, "ascending") for name in ("request_min", "due_ms", "is_stored")])
+        bound, put_id = read_log_offsets(self.snapshot).next_offset, uuid.uuid4().hex[:16]
+        # Erasure treats records that share a unique key as one message.
+        keys = [
+            f"{BOUND_PREFIX}{bound}-{put_id}{number}" if is_stored else None
+            for number, is_stored in enumerate(slots["is_stored"].to_pylist())
+        ]
         topic = F.substring_index("name", "+", 1)
-        return (
-            spark.createDataFrame(slots.combine_chunks())
+        rows = (
+            spark.createDataFrame(
+                slots.append_column("unique_key", pa.array(keys, pa.string())).combine_chunks()
+            )
             .coalesce(1)
             .select(
                 topic.alias("topic"),
                 F.substr("name", F.length(topic) + 2).alias("cancel_unique_key"),
                 F.col("due_ms").alias("deliver_at_ms"),
+                "unique_key",
             )
         )
+        return CancellationRecords(rows, [number for number, key in enumerate(keys) if key is None])
 
-    @property
-    def cancelled_in_input(self) -> int:
-        """The number of messages in the same put that `records` cancels."""
-        return len(self._by_key().filter(pc.field("row") >= 0)["row"].unique())
+    def withdrawn_rows(self) -> list[int]:
+        """Return the input rows that are requests by key, or messages that such a request cancels, in ascending order."""
+        messages = self._by_key().filter(pc.field("row") >= 0)["row"]
+        return sorted(
+            {*messages.to_pylist(), *self.requests.filter(pc.field("by_key"))["request"].to_pylist()}
+        )
 
     def report(self, context: JobContext) -> tuple[int, int]:
         """Warn about requests without effect. Call it once the cancellations are in the log.
@@ -100,7 +133,7 @@ class Cancellations:
         return matches.group_by(["source_offset", "row"]).aggregate([]).num_rows, missed.num_rows
 
     def _by_key(self) -> pa.Table:
-        return match(self.requests, self.targets).filter(pc.field("by_key")).sort_by("request")
+        return match(self.requests, self.targets).filter(pc.field("by_key"))
 
 
 def match(requests: pa.Table, targets: pa.Table) -> pa.Table:

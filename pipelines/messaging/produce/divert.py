@@ -29,6 +29,7 @@ from commitlake.pipelines.storage.log.park import (
     level_delay_ms,
     level_pairs,
     timer_out_ms,
+    withdrawal_ms,
 )
 from commitlake.pipelines.storage.rocketmq.ascii_case import ascii_lower
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
@@ -122,6 +123,21 @@ def with_diversion(
     )
 
 
+def with_withdrawals(rows: DataFrame, is_chosen: Column, precision_ms: int) -> DataFrame:
+    """Move the chosen timer records among the rows of `with_diversion` out of their slots. Their sizes do not change."""
+    due_ms, pairs = F.col("due_at_ms"), F.col("diverting_pairs")
+    out_ms = due_ms - precision_ms
+    shift_ms = withdrawal_ms(out_ms)
+    old, new = (property_pair("TIMER_OUT_MS", each.cast("string")) for each in (out_ms, out_ms + shift_ms))
+    is_moved = is_chosen & (F.col("parked_topic") == TIMER_TOPIC)
+    return rows.withColumns(
+        {
+            "due_at_ms": F.when(is_moved, due_ms + shift_ms).otherwise(due_ms),
+            "diverting_pairs": F.when(is_moved, F.replace(pairs, old, new)).otherwise(pairs),
+        }
+    )
+
+
 @per_application_by(lambda source, settings, *flags: (source.columns, repr(settings), flags))
 def _diversion_steps(
     source: MessageInput, settings: Settings, has_begun: bool, from_birth: bool
@@ -146,7 +162,7 @@ def _diversion_steps(
         steps += _window_steps(settings, now_ms, sent_ms)
     by_key = cancels_by_key(source)
     if "cancel_unique_key" in source.columns:
-        # Other records carry out a request by key. Its own goes to a past slot, where it cannot hit a later message.
+        # Other records carry out a request by key. Its own goes to a past slot, and is then withdrawn from that.
         past_ms = now_ms - settings["timerPrecisionMs"]
         steps.append({"requested_time": F.when(by_key, past_ms).otherwise(F.col("requested_time"))})
     is_delayed = ~F.col("is_half") & (F.coalesce("requested_level", F.lit(0)) > 0)

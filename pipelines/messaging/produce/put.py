@@ -8,14 +8,15 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NotRequired, TypedDict
 
+import numpy as np
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.spark_internals.catalyst import runtime_literal
+from commitlake.pipelines.engine.spark_internals.catalyst import runtime_literal, search
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.produce.accept import final_properties
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
-from commitlake.pipelines.messaging.produce.divert import PARKING_PROPERTIES, may_divert
+from commitlake.pipelines.messaging.produce.divert import PARKING_PROPERTIES, may_divert, with_withdrawals
 from commitlake.pipelines.messaging.produce.put_topics import PutTopics
 from commitlake.pipelines.storage.log.append import append_writes, log_rows
 from commitlake.pipelines.storage.log.append_ids import is_put_by, near_batches
@@ -117,6 +118,7 @@ class Put:
         listed: The counts of the original files. Differs from `counted` if the input was sorted or has a selector.
         is_user_id: Whether the user chose the id, in which case existing appends must be compared with the input.
         journaled: Appends of the batch according to the ingestion journal.
+        withdrawn: The input rows, in ascending order, that are stored outside their timer slots. See `Cancellations`.
     """
 
     counted: CountedInput
@@ -124,6 +126,7 @@ class Put:
     batch_id: str
     is_user_id: bool
     journaled: Mapping[InputRows, int] | None = None
+    withdrawn: Sequence[int] = ()
 
     def plan(
         self,
@@ -239,6 +242,9 @@ class Put:
         placed = self.counted.placed(placement)
         if self.counted.bad_rows:
             placed = placed.where(F.col("physical_offset").isNotNull())
+        if self.withdrawn:
+            is_listed = search(np.array(self.withdrawn, np.int64), F.col("input_row")) >= 0
+            placed = with_withdrawals(placed, is_listed, rules.settings["timerPrecisionMs"])
         append_id = f"{self.batch_id}:{placement.from_row}-{placement.to_row}"
         return log_rows(placed, columns, placement.log_offsets, append_id, rules.settings.segment_bytes)
 

@@ -1,7 +1,7 @@
 """Put one batch: validate and count its input, sort it if necessary, and append the rows that the log lacks."""
 
 import uuid
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -11,7 +11,10 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.messaging.delay.cancellable import count_cancelled_on_arrival, has_cancellations
+from commitlake.pipelines.messaging.delay.cancellable import (
+    count_cancelled_on_arrival,
+    has_unbounded_cancellations,
+)
 from commitlake.pipelines.messaging.inputs.files import InputListing
 from commitlake.pipelines.messaging.inputs.messages import open_input
 from commitlake.pipelines.messaging.inputs.options import InputOptions
@@ -66,6 +69,7 @@ class PutOptions:
 
     Attributes:
         is_resolved: Whether the rows are cancellations of messages that are known to be pending, even if overdue.
+        withdrawn: Those of these rows that cancel a withdrawn message. See `Cancellations`.
         reserve_batch: Called with the id of each batch before its first append.
         delays_from_birth: Whether delays count from each row's `born_timestamp` instead of from the put.
     """
@@ -79,6 +83,7 @@ class PutOptions:
     hook: Any = None
     body_schemas: Mapping[str, SchemaHistory] | None = None
     is_resolved: bool = False
+    withdrawn: Sequence[int] = ()
     reserve_batch: Callable[[str], object] | None = None
     delays_from_birth: bool = False
 
@@ -193,7 +198,7 @@ def put_input(
                 counted = count_input(arranged, topics, options.split_batches)
         counted = _revalidate_started_batch(counted, progress, topics, options)
         _reject_invalid_rows(counted, options, progress)
-        put = Put(counted, listed, batch_id, is_user_id, journaled)
+        put = Put(counted, listed, batch_id, is_user_id, journaled, options.withdrawn)
         with _detecting_changed_input():
             progress = put.known(store.snapshot(), progress)
             if counted.bad_rows:
@@ -210,8 +215,8 @@ def append_cancellations(context: JobContext, cancellations: Cancellations) -> i
     """Append the records that carry out requests to cancel by key. Returns their end offset, or None if there are none."""
     if (records := cancellations.records(context.spark)) is None:
         return None
-    options = PutOptions(InputOptions("parquet"), is_resolved=True)
-    with temporarily_staged(context, records, options.input) as listing:
+    options = PutOptions(InputOptions("parquet"), is_resolved=True, withdrawn=records.withdrawn)
+    with temporarily_staged(context, records.rows, options.input) as listing:
         return put_input(context, listing, options, f"cancel-{uuid.uuid4().hex}").next_offset
 
 
@@ -228,6 +233,7 @@ def _put_with_cancellations(
         with _detecting_changed_input():
             cancellations = cancellations_of_input(snapshot, counted, is_resumed=is_resumed)
         append_cancellations(context, cancellations)
+        put = replace(put, withdrawn=cancellations.withdrawn_rows())
     counts = _put_counted(context, put, topics, progress, options)
     if cancellations is not None and not is_resumed:
         counts.cancelled, _ = cancellations.report(context)
@@ -235,13 +241,13 @@ def _put_with_cancellations(
         snapshot, first, end = context.store.snapshot(), counts.first_offset, counts.next_offset or 0
         # Other writers can come between two appends.
         is_clean = not rows_with(Notice.CANCELS, counted.splits) and len(list(counted.appends())) == 1
-        if not has_cancellations(snapshot, first, end if is_clean else first):
+        if not has_unbounded_cancellations(snapshot, first, end if is_clean else first):
             return counts
-        hit = count_cancelled_on_arrival(snapshot, first, end)
-        if (unintended := hit - (cancellations.cancelled_in_input if cancellations else 0)) > 0:
+        if hit := count_cancelled_on_arrival(snapshot, first, end):
             context.warn(
-                f"{plural(unintended, 'timed message')} will not be delivered, because the same topic, unique key and due "
-                "time were cancelled earlier. Put such a message again with another key or time."
+                f"{plural(hit, 'timed message')} will not be delivered, because an earlier cancellation names the same "
+                "topic, unique key and due time. Put such a message again with another key or time. A new cancellation "
+                "without deliver_at_ms spares later messages."
             )
     return counts
 

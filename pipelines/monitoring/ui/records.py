@@ -7,6 +7,7 @@ from typing import Self
 
 from pyspark.sql import Row
 
+from commitlake.pipelines.storage.rocketmq.cancel_bounds import bound_of
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
     DISCARD_TOPIC,
@@ -163,7 +164,8 @@ class LogRecord:
         named = self.properties[CANCELS]
         # Brokers before RocketMQ 5.3.2 omit the topic.
         is_bare = self.is_imported and record.is_imported and named == record.unique_key
-        return is_bare or named == f"{record.target}+{record.unique_key}"
+        is_named = named == f"{record.target}+{record.unique_key}"
+        return is_bare or (is_named and record.origin < bound_of(self.unique_key))
 
 
 def _target(topic: str, properties: Mapping[str, str]) -> str:

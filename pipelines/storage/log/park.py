@@ -81,6 +81,19 @@ def timer_out_ms(deliver_at_ms: Column, precision_ms: int) -> Column:
     return last - F.pmod(last, F.lit(precision_ms))
 
 
+def withdrawal_ms(out_ms: Column) -> Column:
+    """Return by how much a record that must never be delivered is moved out of its timer slot.
+
+    Slots are multiples of 100 ms, so no live message shares the new one. The record keeps its size.
+    """
+    return F.when(out_ms < 0, -1).otherwise(1)
+
+
+def is_withdrawn(due_ms: Column) -> Column:
+    """Test whether a timer's record has been moved by `withdrawal_ms`."""
+    return F.pmod(due_ms, F.lit(2)) == 1
+
+
 def half_due_ms(born_timestamp: Column, immunity_seconds: Column, time_out_ms: int) -> Column:
     """Return when an unresolved transaction may first be checked with its producer.
 

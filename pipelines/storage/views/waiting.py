@@ -1,5 +1,6 @@
 """Views of pending messages: `scheduled_messages` and `half_messages`."""
 
+from commitlake.pipelines.storage.rocketmq.cancel_bounds import bound_sql
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, OP_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.setting_parsers import UNIT_MS
@@ -63,8 +64,8 @@ _FINAL_DUE_MS = (
 )
 
 # An imported message is no longer pending if the broker had processed its offset, it reappeared in its topic once due, or
-# the timer appended it again. A cancellation applies within its time slot (by bare key before RocketMQ 5.3.2) and is never
-# delivered itself. A delayed message addressed to the half topic is dropped when due.
+# the timer appended it again. A cancellation applies within its time slot (by bare key before RocketMQ 5.3.2) and below
+# its bound, and is never delivered itself. A delayed message addressed to the half topic is dropped when due.
 SCHEDULED_MESSAGES = View(
     "scheduled_messages",
     "Delayed and timed messages that have not been delivered or cancelled. due_time is when a message is due in its topic; "
@@ -79,11 +80,14 @@ FROM (SELECT message.*, split(trim({_DELAY_LEVELS}), ' ') AS delay_levels FROM {
 LEFT ANTI JOIN (SELECT source_offset FROM {{commitlog}} AS log WHERE claim = 'settle') AS settled
     ON settled.source_offset = parked.physical_offset
 LEFT ANTI JOIN (
-    SELECT {_CANCELS} AS cancels, due_ms AS slot, startswith(append_id, 'import:') AS may_be_bare FROM {{commitlog}} AS log
+    SELECT {_CANCELS} AS cancels, due_ms AS slot, startswith(append_id, 'import:') AS may_be_bare,
+           {bound_sql(_UNIQUE_KEY)} AS bound
+    FROM {{commitlog}} AS log
     WHERE topic = '{TIMER_TOPIC}' AND {_CANCELS} IS NOT NULL
 ) AS cancel
     ON parked.topic = '{TIMER_TOPIC}' AND cancel.slot = parked.due_ms
    AND (cancel.cancels = concat(properties['REAL_TOPIC'], '+', properties['UNIQ_KEY'])
+           AND coalesce(parked.origin_offset, parked.physical_offset) < cancel.bound
         OR cancel.may_be_bare AND startswith(parked.append_id, 'import:')
            AND cancel.cancels = properties['UNIQ_KEY']
         OR properties['TIMER_DEL_UNIQKEY'] IS NOT NULL AND cancel.cancels = properties['TIMER_DEL_UNIQKEY'])

@@ -6,6 +6,7 @@ their appends, another job puts messages by a clock of its own. A put with local
 
 import importlib
 import random
+import re
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -32,11 +33,18 @@ def by_key(message):
 """
 
 
+def without_random_key(row: Any) -> dict[str, str]:
+    properties = read_properties(row.properties)
+    if row.append_id.startswith("cancel-"):
+        properties["UNIQ_KEY"] = re.sub("[0-9a-fA-F]{16}", "x" * 16, properties["UNIQ_KEY"])
+    return properties
+
+
 def story(row: Any) -> tuple:
     return (
         row.topic, row.queue_id, row.physical_offset, row.queue_offset, row.size_bytes, row.flag, row.sys_flag,
         row.born_timestamp, row.store_timestamp, row.reconsume_times, row.prepared_transaction_offset, bytes(row.body),
-        read_properties(row.properties), row.due_ms, row.source_offset, row.origin_offset, row.purpose, row.claim,
+        without_random_key(row), row.due_ms, row.source_offset, row.origin_offset, row.purpose, row.claim,
     )  # fmt: skip
 
 
@@ -161,7 +169,21 @@ class History:
         return {key: word for n in range(self.number) for key, word in answer(f"k{n}")}
 
     def rows(self, now: int) -> list[dict[str, Any]]:
-        return [self.row(now) for _ in range(self.chance.randint(3, 12))]
+        rows = []
+        for _ in range(self.chance.randint(3, 12)):
+            rows.append(self.row(now))
+            if self.timers and self.chance.random() < 0.25:
+                rows += self.replacement()
+        return rows
+
+    def replacement(self) -> list[dict[str, Any]]:
+        """Cancel a recent timer by its key, send it again for the same time, or do both."""
+        key = self.chance.choice(list(self.timers)[-4:])
+        topic, time = self.timers[key]
+        self.number += 1
+        request = {"topic": topic, "cancel_unique_key": key, "unique_key": f"k{self.number - 1}", "body": ""}
+        again = {"topic": topic, "unique_key": key, "deliver_at_ms": time, "body": f"again {self.number}"}
+        return self.chance.choice([[request], [again], [request, again], [again, request, again]])
 
     def row(self, now: int, kind: str | None = None) -> dict[str, Any]:
         chance = self.chance
@@ -238,6 +260,10 @@ def test_random_histories_match_the_model(
                 history.check_during_a_put()
             if number % STEPS_BETWEEN_LOOKS == 0:
                 assert [story(row) for row in history.store.rows()] == told(history.model)
+                timers = history.store.store.scheduled_messages.where("kind = 'timer'")
+                assert {row.physical_offset for row in timers.collect()} == {
+                    row.physical_offset for row in history.model.pending_timers()
+                }
         history.store.assert_log_invariants()
     except BaseException:
         print("\n".join(history.told))

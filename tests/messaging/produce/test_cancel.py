@@ -100,8 +100,8 @@ def test_request_applies_only_to_earlier_messages(harness, crash_after, tmp_path
     assert put(scenario, [first, second]) == (1, 3)
 
     again = scenario.job("put_messages", START_MS, "--input", scenario.input(timed("k", body="same slot")))
-    assert "1 timed message will not be delivered" in again.stderr
-    assert delivered(scenario) == ["after", "plain"]
+    assert "will not be delivered" not in again.stderr
+    assert delivered(scenario) == ["after", "plain", "same slot"]
 
 
 @pytest.mark.slow
