@@ -14,6 +14,7 @@ from commitlake.pipelines.lake.feeds.model.traits import TRAITS
 from commitlake.pipelines.lake.feeds.model.units import NEVER, Stamp
 from commitlake.pipelines.lake.status import UnreadMessages
 from commitlake.pipelines.lake.targets.definition import Definition
+from commitlake.pipelines.storage.log.inbox_marks import InboxProgress
 from commitlake.pipelines.storage.log.time_marks import TimeMark, TimeMarks
 
 _LEAVE_OUT = "leave the table out with --tables, or remove its whole feed with `materialize --unregister`"
@@ -42,6 +43,8 @@ class TimeEvidence:
         used_queues: For each archived topic, how many of its upstream queues have had messages.
         is_copy: Whether the store is a slave or a mirror, which does not know how far it is behind.
         due_ms: By topic that is not archived, the earliest due time of its undelivered delayed messages.
+        inboxes: The store's inboxes. Any of them may hold messages of any topic that is not archived.
+        local_queues: For each topic that is not archived, how many of its queues in the store have had messages.
     """
 
     now_ms: int
@@ -51,6 +54,8 @@ class TimeEvidence:
     used_queues: Mapping[str, int] = field(default_factory=dict)
     is_copy: bool = False
     due_ms: Mapping[str, int] = field(default_factory=dict)
+    inboxes: Sequence[InboxProgress] = ()
+    local_queues: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -107,6 +112,8 @@ def time_limits(
             limits.append(TimeLimit(evidence.due_ms[topic], advice))
         advice = f"The store has messages of {topic} that it lacks. Check that `sync` or `materialize` refreshes it."
         limits.append(TimeLimit(mark and mark.time_ms, advice))
+        if mark is not None and topic not in evidence.used_queues:
+            limits += _inbox_limits(evidence, mark.offset, advice)
     if source is not None:
         limits += _database_limits(evidence, source, passed)
     if source is not None and source.read_ms is not None:
@@ -116,6 +123,13 @@ def time_limits(
         )
         limits.append(TimeLimit(source.read_ms, advice, can_rest=True))
     return limits
+
+
+def _inbox_limits(evidence: TimeEvidence, reached: int, unread_advice: str) -> Iterator[TimeLimit]:
+    """A message is sent when it enters an inbox, which can be long before its store time."""
+    for inbox in evidence.inboxes:
+        yield TimeLimit(inbox.time_at(evidence.log_end), inbox.advice)
+        yield TimeLimit(inbox.time_at(reached), unread_advice)
 
 
 def _last_passed(evidence: TimeEvidence, topic: str, unread: UnreadMessages) -> TimeMark | None:
@@ -210,9 +224,13 @@ def _senders(
 
 
 def _has_one_queue(evidence: TimeEvidence, definition: Definition, own: Collection[str]) -> bool:
-    """Return whether a source's changes and a table's messages have all come through the same upstream queue."""
+    """Return whether a source's changes and a table's messages have all come through the same queue.
+
+    A put keeps the order of its input in any queues. An inbox may get a connector's batch in parallel, as a broker does.
+    """
     topics = {*definition.topics} if TRAITS[definition.changes].names_its_server else {*own}
-    return sum(evidence.used_queues.get(topic, 0) for topic in topics - {LOADS_TOPIC}) <= 1
+    queues = {**(evidence.local_queues if evidence.inboxes else {}), **evidence.used_queues}
+    return sum(queues.get(topic, 0) for topic in topics - {LOADS_TOPIC}) <= 1
 
 
 def _in_one_queue(changes: Sequence[TimeMark], reached: int) -> TimeMark | None:

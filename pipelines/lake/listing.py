@@ -31,6 +31,7 @@ from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.patterns import matches
 from commitlake.pipelines.reading.query.scheduled import summarize_scheduled
 from commitlake.pipelines.storage.log.archive_positions import read_archive_positions
+from commitlake.pipelines.storage.log.inbox_marks import InboxSurvey
 from commitlake.pipelines.storage.log.time_marks import ARCHIVED, CHANGED, read_marks, valid_marks
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.result import PYTHON_ONLY, OperationResult
@@ -123,20 +124,26 @@ def describe_tables(registry: Snapshot, now_ms: int, patterns: Sequence[str] = (
     if not (named := [each for each in named_tables(registry).items() if matches(each[0], patterns)]):
         return []
     archived, changed = read_marks(store, ARCHIVED), read_marks(store, CHANGED)
+    inboxes = InboxSurvey.take(store, now_ms)
     inspected = list(filter(None, map_files(store.spark, partial(_inspect, store.uri, store.spark), named)))
     snapshot, used_queues = Snapshot(store), Counter[str]()
     for position in read_archive_positions(snapshot).values():
         used_queues[position.topic] += position.end_offset > 0
     is_local = any(topic not in used_queues for each in inspected for topic in each.table.topics)
     scheduled = summarize_scheduled(snapshot) if is_local else {}
+    log = read_unverified_log_offsets(snapshot)
     evidence = TimeEvidence(
         now_ms,
-        read_unverified_log_offsets(snapshot).next_offset,
+        log.next_offset,
         valid_marks(snapshot, archived, now_ms),
         valid_marks(snapshot, changed, now_ms),
         dict(used_queues),
         is_slave(snapshot) or is_mirror(snapshot),
         {topic: each.due_ms for topic, each in scheduled.items() if topic and each.due_ms is not None},
+        inboxes.progress(snapshot, now_ms),
+        Counter(
+            topic for (topic, _), end in log.next_queue_offsets.items() if end and topic not in used_queues
+        ),
     )
     return _compare_with_log(snapshot, inspected, evidence)
 

@@ -20,6 +20,7 @@ from commitlake.pipelines.lake.feeds.model.stamps import DIGITS
 from commitlake.pipelines.lake.status import UnreadMessages
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.storage.log.archive_positions import ArchivePosition
+from commitlake.pipelines.storage.log.inbox_marks import InboxProgress, current_keys
 from commitlake.pipelines.storage.log.time_marks import TimeMark, thinned
 
 NOW_MS, LOG_END = 1_000, 900
@@ -245,3 +246,34 @@ def test_run_completes_only_the_topics_that_it_has_read_to_their_first_ends():
         }
         completion.note(Survey(states, partly_visible=hidden))
     assert completion.topics(ArchiveRequest(None, ["!LeftOut"]), positions, {"Failed"}) == {"Done", "Deleted"}
+
+
+@pytest.mark.parametrize(("first_unread", "expected"), [(None, 30), (400, 30), (399, 10), (199, None)])
+def test_table_waits_for_the_messages_in_an_inbox(first_unread, expected):
+    inbox = InboxProgress("/inbox", [TimeMark(10, 200, 0), TimeMark(30, 400, 0)])
+    evidence = replace(EVIDENCE, inboxes=[InboxProgress("/idle", [TimeMark(NOW_MS, 0, 0)]), inbox])
+    assert through(evidence, first_unread, topics=["Put"]) == expected
+    assert through(evidence) == 800, "an archived topic has the time of its brokers"
+
+
+@pytest.mark.parametrize(
+    ("has_inbox", "queues", "batches", "expected"),
+    [(True, 1, (1, 2), 20), (True, 2, (1, 2), 10), (True, 2, (1, 1), None), (False, 2, (1, 1), 20)],
+)
+def test_change_from_an_inbox_may_have_overtaken_another_queue(has_inbox, queues, batches, expected):
+    evidence = TimeEvidence(
+        NOW_MS,
+        LOG_END,
+        changed={("T", "shop"): changes((10, 100), (20, 300), batches=batches)},
+        inboxes=[InboxProgress("/inbox", [TimeMark(NOW_MS, LOG_END, 0)])] * has_inbox,
+        local_queues={"T": queues},
+    )
+    assert through(evidence, source=FeedSource(CANAL, "T", "shop")) == expected
+
+
+@pytest.mark.parametrize(
+    ("path", "began_ms", "terms"), [("/a", 31, "y"), ("/a", 29, "xy"), ("/b", 31, "xy")], ids=str
+)
+def test_inbox_is_forgotten_once_another_has_taken_its_place(path, began_ms, terms):
+    marks = {("x", "/a", "5"): [TimeMark(30, 0, 0)], ("y", path, str(began_ms)): [TimeMark(0, 0, 0)]}
+    assert [key[0] for key in current_keys(marks)] == list(terms)

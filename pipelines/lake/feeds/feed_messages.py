@@ -12,6 +12,7 @@ from commitlake.pipelines.lake.targets.originals import VERSION_SQL, with_origin
 from commitlake.pipelines.lake.targets.remainders import valid_remainders
 from commitlake.pipelines.storage.body_schemas.names import MESSAGE
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
+from commitlake.pipelines.storage.log.append_ids import INBOX_PREFIX
 from commitlake.pipelines.storage.log.redactions import IDENTITY
 from commitlake.pipelines.storage.rocketmq.properties import stored_property
 from commitlake.pipelines.storage.rocketmq.published import PUBLISHED_BY
@@ -61,9 +62,13 @@ def _text_columns() -> list[Column]:
 
 
 def source_queue() -> Column:
-    """Name the broker's queue. Messages that were put have the order of their input, whichever queue they got."""
-    imported = F.expr(f"IF(startswith(append_id, '{IMPORT_PREFIX}'), string(queue_id), '')")
-    return F.coalesce(upstream_queue(), imported)
+    """Name the queue that the sender chose. Messages that were put have the order of their input, whichever queue they got.
+
+    A message from the gateway has its sender's address. Canal sends to its queues in parallel, as to a broker's.
+    """
+    is_received = f"startswith(append_id, '{INBOX_PREFIX}') AND born_host != store_host"
+    chosen = F.expr(f"IF(startswith(append_id, '{IMPORT_PREFIX}') OR {is_received}, string(queue_id), '')")
+    return F.coalesce(upstream_queue(), chosen)
 
 
 def without_copies(snapshot: Snapshot, messages: DataFrame, topics: Sequence[str]) -> DataFrame:

@@ -28,6 +28,8 @@ ARCHIVED = "_time_marks/archived"
 SYNCED = "sync"
 # By a change feed's source and database: the log below `offset` has a change that the database made at `time_ms`.
 CHANGED = "_time_marks/changed"
+# By an inbox's term, its path and the term's start: the log below `offset` has every message sent to it before `time_ms`.
+DRAINED = "_time_marks/drained"
 _READ_ATTEMPTS = 3
 # Marks up to this age are thinned less. A feed's time passes through three of them, and each can add to its age.
 _RECENT_MS = 6 * 3_600_000
@@ -36,7 +38,7 @@ _ABANDONED_MS = 3_600_000
 
 
 class TimeMark(NamedTuple):
-    """A time and a physical offset, as ARCHIVED and CHANGED describe.
+    """A time and a physical offset, as ARCHIVED, CHANGED and DRAINED describe.
 
     Attributes:
         append_seq: The log's transaction version. A later truncation below `offset` voids the mark.

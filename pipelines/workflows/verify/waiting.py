@@ -2,7 +2,7 @@
 
 Binlog times are those at which statements began, so a message from after that time follows all of those changes, if it
 is from the table's own connector. A queue without such a message may be idle, or on a broker that is down. The outages
-that `archive` records tell which.
+that `archive` records tell which. A queue of a topic that is not archived may also have its message in an inbox.
 """
 
 import time
@@ -28,7 +28,8 @@ from commitlake.pipelines.lake.feeds.writing.tables import stored_plan
 from commitlake.pipelines.lake.targets.feed_directory import TableName, state_uri, table_uri
 from commitlake.pipelines.lake.targets.sessions import size_of_range
 from commitlake.pipelines.lake.targets.target import Target
-from commitlake.pipelines.storage.log.archive_positions import Outages
+from commitlake.pipelines.storage.log.archive_positions import Outages, read_archive_positions
+from commitlake.pipelines.storage.log.inbox_marks import InboxProgress, InboxSurvey
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -229,6 +230,7 @@ class FeedWatch:
             connector = _Connector.of(feed := Target(spark, state_uri(self._uri)), name, reading.changed_ms)
             progress, topics = self._progress.setdefault(connector, _Progress(connector)), {*connector.topics}
             outages = Outages.read(self._context.store.snapshot(), topics)
+            inbox = self._inbox_behind(topics, moved_at + _GRACE * self._patience)
             if any(
                 time_ms <= reading.time_ms for time_ms in progress.look(self._context.store.snapshot(), spark)
             ):
@@ -241,20 +243,33 @@ class FeedWatch:
                 )
                 self._pause_or_fail(spark, began, moved_at, f"{cause} Compare again once it has caught up.")
                 continue
-            is_silent = time.monotonic() - moved_at >= _GRACE * self._patience
+            is_quiet = time.monotonic() - moved_at >= _GRACE * self._patience
+            is_silent = is_quiet and inbox is None
             if has_arrived(progress.times_ms, reading.time_ms, 0, is_silent) or (
                 has_arrived(progress.times_ms, reading.time_ms, reading.changed_ms.get(name, 0), is_silent)
                 and not may_have_missed_a_rename(reading.changed_ms, self._applied_ms(feed, name[0]))
             ):
                 return progress.offset
-            self._pause_or_fail(
-                spark,
-                began,
-                moved_at,
+            cause = (
                 f"No message shows that the connector of {name[0]} has passed the table's last change. Check that `sync` "
-                f"and that connector are running. If they are, change any row of {name[0]} while `verify` waits.",
-                is_silent,
+                f"and that connector are running. If they are, change any row of {name[0]} while `verify` waits."
             )
+            self._pause_or_fail(spark, began, moved_at, cause if inbox is None else inbox.advice, is_quiet)
+
+    def _inbox_behind(self, topics: Collection[str], since: float) -> InboxProgress | None:
+        """Return an inbox that may hold messages of the topics from before a time on the monotonic clock."""
+        store, now_ms = self._context.store, self._context.now_ms
+        since_ms = now_ms - (time.monotonic() - since) * 1000
+        survey, snapshot = InboxSurvey.take(store, now_ms), store.snapshot()
+        if not survey.paths or {*topics} <= {
+            each.topic for each in read_archive_positions(snapshot).values()
+        }:
+            return None
+        log_end = read_log_offsets(snapshot).next_offset
+        return next(
+            (each for each in survey.progress(snapshot, now_ms) if (each.time_at(log_end) or 0) < since_ms),
+            None,
+        )
 
     def _applied_ms(self, feed: Target, database: str) -> dict[TableName, int]:
         """Return the time of the last change in each of a database's tables, unless it is known to have lost its name."""
