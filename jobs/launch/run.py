@@ -63,6 +63,7 @@ class Run(BaseRun):
             is_small=self.workload.is_small,
             is_short=self.workload.is_short,
             has_many_queries=self.workload.has_many_queries,
+            keeps_running=self.workload.keeps_running,
             **self.session_settings,
         )
         if is_main:

@@ -2,6 +2,7 @@
 
 import atexit
 import logging
+import os
 
 from pyspark.logger import PySparkLogger
 from pyspark.sql import SparkSession
@@ -11,6 +12,7 @@ from commitlake.pipelines.brokers.broker_files.data_source import FILTER_PUSHDOW
 from commitlake.pipelines.engine.runtime.class_archive import class_archive
 from commitlake.pipelines.engine.runtime.delta_session import expect_delta
 from commitlake.pipelines.engine.runtime.hadoop_tuning import tune_hadoop
+from commitlake.pipelines.engine.runtime.heap import young_generation_options
 from commitlake.pipelines.engine.runtime.profiles import (
     JAVA_OPTIONS,
     active_profile,
@@ -21,7 +23,7 @@ from commitlake.pipelines.engine.runtime.profiles import (
 )
 from commitlake.pipelines.engine.runtime.query_logs import QUERY_LOGGERS
 from commitlake.pipelines.engine.runtime.resources import PROFILES
-from commitlake.pipelines.engine.runtime.session import start_session, starts_jvm
+from commitlake.pipelines.engine.runtime.session import environment, start_session, starts_jvm
 from commitlake.pipelines.engine.spark_internals.jvm import is_running
 from commitlake.pipelines.engine.spark_internals.process import forward_sigterm
 
@@ -44,6 +46,7 @@ def session(
     runs_users_code: object = True,
     *,
     has_many_queries: bool = False,
+    keeps_running: bool = False,
     **more: str,
 ) -> SparkSession:
     """Return the running session, or start one from the spark-submit configuration or the active profile.
@@ -54,16 +57,22 @@ def session(
         is_short: The session will end before the optimizing JIT compiler pays off.
         runs_users_code: Accepted for compatibility; it has no effect.
         has_many_queries: The optimizing compiler is needed, but would spend most of its time on the planner.
+        keeps_running: The command repeats its work, so its memory should stay small.
         more: Spark settings to apply in every case.
 
     Raises:
         StoreError: If the session cannot start, or lacks Delta Lake.
     """
     settings = merge_settings(_startup_settings(is_small, is_short, has_many_queries), more)
+    if keeps_running and starts_jvm():
+        add_java_options(settings, young_generation_options(settings, os.cpu_count() or 1))
     archive = class_archive(settings) if starts_jvm() else None
     is_new = not is_running()
     is_submitted = is_new and not starts_jvm()
-    spark = start_session(app_name, settings)
+    # With its default of eight per core, glibc's allocator holds on to hundreds of megabytes that the JVM has freed.
+    arenas = {"MALLOC_ARENA_MAX": os.environ.get("MALLOC_ARENA_MAX", str(os.cpu_count() or 2))}
+    with environment(arenas if keeps_running else {}):
+        spark = start_session(app_name, settings)
     expect_delta(spark)
     if is_new:
         tune_hadoop(spark)

@@ -56,18 +56,20 @@ class Workload:
         is_small: Planning and task overhead outweigh the per-row work.
         is_short: The process ends before the C2 compiler pays off.
         has_many_queries: It runs many different queries, some of them large.
+        keeps_running: It is a service, whose rounds are small unless it has a backlog.
     """
 
     is_small: bool = False
     is_short: bool = False
     has_many_queries: bool = False
+    keeps_running: bool = False
 
     @classmethod
     def of(cls, job: str, store_uri: str, options: Mapping[str, Any]) -> "Workload":
         """Estimate the workload of a command from its options."""
         # Each step of these jobs chooses its own settings, so the session must keep those for large data.
         if job in ("consume", "run_cycle") and options.get("every"):
-            return cls(has_many_queries=True)
+            return cls(has_many_queries=True, keeps_running=True)
         small = is_small(job, store_uri, options)
         # The shell, --watch, --every and --follow keep the session running.
         # In a command with --watch or --follow, --every is only their interval and may have a default.
@@ -75,7 +77,10 @@ class Workload:
             options.get("watch", options.get("follow", options.get("every")))
         )
         return cls(
-            small, not is_long_running and (small or is_moderate(job, store_uri, options)), job == "sync"
+            is_small=small,
+            is_short=not is_long_running and (small or is_moderate(job, store_uri, options)),
+            has_many_queries=job == "sync",
+            keeps_running=job == "replicate" and is_long_running,
         )
 
 
