@@ -1,33 +1,33 @@
 """Decide which maintenance is due and run it, so that a job that keeps running needs no scheduled one."""
 
 import json
+import threading
 import time
 import uuid
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import count
 
-from commitlake.pipelines.maintenance.maintain.checkpoint_interval import fit_checkpoint_interval
-from commitlake.pipelines.maintenance.maintain.compact_log import compact_log, plan_ranges
 from commitlake.pipelines.maintenance.maintain.operation import MaintainResult, maintain_as_scheduled
-from commitlake.pipelines.maintenance.maintain.targets import maintain_targets
-from commitlake.pipelines.maintenance.maintain.upkeep import thin_history
 from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, is_delete_hour
-from commitlake.pipelines.storage.dispatch.operation import dispatch_without_merging, merge_runs
+from commitlake.pipelines.storage.dispatch.operation import dispatch_without_merging
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.row_filter import between, equal_to
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.times import time_zone
-from commitlake.schemas import COMMITLOG, JOB_RUNS, TABLES, Table
+from commitlake.schemas import COMMITLOG, JOB_RUNS, Table
 
-# Each round with messages adds a file to the log and to its tables. This many are compacted at any hour.
-MAX_NEW_FILES = 500
 _JOB = "maintain"
 # The key that marks the results which another job has recorded.
 _BY = "run_by"
+
+# By the URI of a store.
+_maintaining: defaultdict[str, threading.Lock] = defaultdict(threading.Lock)
 
 
 @dataclass(frozen=True)
@@ -67,21 +67,8 @@ def is_maintenance_due(snapshot: Snapshot, now_ms: int) -> bool:
     )
 
 
-def is_compaction_due(snapshot: Snapshot) -> bool:
-    """Return whether the log has MAX_NEW_FILES files that compaction would merge."""
-
-    def new_files() -> int:
-        ranges = plan_ranges(snapshot.all_files(COMMITLOG), snapshot.store.settings.segment_bytes)
-        return len({file for each in ranges for file in each.sources})
-
-    return (
-        snapshot.file_count(COMMITLOG) >= MAX_NEW_FILES
-        and snapshot.cached("files to compact", (COMMITLOG,), new_files) >= MAX_NEW_FILES
-    )
-
-
 def dispatch(context: JobContext) -> Dispatched:
-    """Dispatch, and leave the merges to `compact`, because they can take minutes."""
+    """Dispatch, and leave the merges to a step of their own, because they can take minutes."""
     _, unmerged = dispatch_without_merging(context)
     return Dispatched(time.monotonic(), unmerged)
 
@@ -89,7 +76,8 @@ def dispatch(context: JobContext) -> Dispatched:
 def maintain_and_record(context: JobContext, job: str) -> MaintainResult:
     """Maintain the store, and record that in `job_runs` as the command does. Later runs and the metrics find it there."""
     started_ms, started = context.now_ms, time.monotonic()
-    result = maintain_as_scheduled(context)
+    with _maintaining[context.store.uri]:
+        result = maintain_as_scheduled(context)
     seconds = round(time.monotonic() - started, 3)
     line = {"job": _JOB, "status": "ok", "store": context.store.uri, "seconds": seconds, _BY: job}
     row = (
@@ -104,15 +92,12 @@ def maintain_and_record(context: JobContext, job: str) -> MaintainResult:
     return result
 
 
-def compact(context: JobContext, unmerged: Sequence[Table]) -> None:
-    """The step that merges the runs of the `unmerged` tables and, if due, the small files of the log and the targets.
-
-    Unlike `maintain`, this runs no VACUUM. It also thins out the Delta logs, which would otherwise grow for a whole day.
-    """
-    merge_runs(context, unmerged)
-    if is_compaction_due(context.store.snapshot()):
-        compact_log(context)
-        for table in filter(context.store.has_table, TABLES):
-            thin_history(context.store, table)
-            fit_checkpoint_interval(context.store, table)
-        maintain_targets(context, dry_run=False, only_compact=True)
+@contextmanager
+def unless_maintaining(uri: str) -> Iterator[bool]:
+    """Yield False while this process maintains a store. Otherwise a maintenance waits for the block and its merges."""
+    is_free = _maintaining[uri].acquire(blocking=False)
+    try:
+        yield is_free
+    finally:
+        if is_free:
+            _maintaining[uri].release()

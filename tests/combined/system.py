@@ -9,22 +9,26 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from logging.handlers import BufferingHandler
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from pyspark.sql import SparkSession
 
 from commitlake import Producer, Store, StoreError
 from commitlake.pipelines.maintenance.erase import rewrite
-from commitlake.pipelines.maintenance.maintain import compact_log
+from commitlake.pipelines.maintenance.maintain import compact_log, history, tiers
 from commitlake.pipelines.maintenance.recovery import backup
 from commitlake.pipelines.messaging.inbox.ownership import read_owner
 from commitlake.pipelines.messaging.transaction import TransactionState
 from commitlake.pipelines.storage.store.epochs import read_epochs
+from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.schemas import COMMITLOG
 from tests.brokers.remoting.fake_cluster import FakeCluster
 from tests.combined import files
 from tests.combined.messages import SEGMENT_BYTES, SELECT, body_of, ddl_of, listener
 from tests.combined.rows import buyer
 from tests.combined.upstream import Upstream
+from tests.histories import SHORT, cut_everything
 from tests.messaging.inbox.drains import DrainingStore, left_in
 from tests.model import operations as steps
 from tests.model.deployment import (
@@ -62,10 +66,16 @@ COMMITS = {
     "expire_topic": 3,
     "retention": 3,
     "purge": 3,
+    "cut": 4,
     "promote": 8,
 }
-# Redactions, compactions and the switch to a new backup are not plans.
-OTHER_COMMITS = ((rewrite, "commit_change"), (compact_log, "commit_change"), (backup, "switch_backup"))
+# Redactions, compactions, cuts and the switch to a new backup are not plans.
+OTHER_COMMITS = (
+    (rewrite, "commit_change"),
+    (compact_log, "commit_change"),
+    (backup, "switch_backup"),
+    (history, "delete_in_bulk"),
+)
 
 
 @dataclass
@@ -294,6 +304,14 @@ class System:
 
     def maintain(self, step: steps.Maintain) -> None:
         self.master.maintain(now_ms=self.now_ms)
+
+    def cut(self, step: steps.Cut) -> None:
+        with self._preparing():
+            self.master.change_settings(SHORT, now_ms=self.now_ms)
+        tables = StoreTables(self.spark, self.master.uri)
+        with patch.object(tiers, "NEW_FILES", 2):
+            tiers.merge_small_files(tables, COMMITLOG)
+        cut_everything(tables)
 
     def expire_topic(self, step: steps.ExpireTopic) -> None:
         settings = {"topicReservedTime": f"{step.topic}:{_hours(step.days)}", "topicExpiryEnable": True}

@@ -14,7 +14,7 @@ from tests.model.operations import OPERATIONS
 SHORT_RUNS = {
     "take_over_after_failover_and_restore": (
         7893,
-        "archive consume redrive! append upsert! replicate promote backup change_schema erase take_over! put restore "
+        "archive cut consume redrive! append upsert! replicate promote backup change_schema erase take_over! put restore "
         "take_over append upsert",
     ),
     "expiry_then_recovery": (
@@ -58,8 +58,8 @@ SHORT_RUNS = {
     ),
     "sync": (
         262,
-        "drain sync purge put binlog upsert erase retention append change_schema consume redrive publish archive feed "
-        "backup replicate sync! erase expire_topic promote take_over sync! maintain restore purge! sync resize drain!",
+        "drain sync purge put binlog upsert erase cut! retention append change_schema consume redrive publish archive feed "
+        "backup replicate sync! erase expire_topic promote take_over sync! maintain restore cut purge! sync resize drain!",
     ),
 }
 

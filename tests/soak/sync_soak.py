@@ -29,7 +29,7 @@ import psutil
 from deltalake import DeltaTable
 
 from commitlake.pipelines.engine.runtime.profiles import LOCAL_PROFILE
-from commitlake.pipelines.workflows.upkeep import MAX_NEW_FILES
+from commitlake.pipelines.workflows.housekeeping import APPENDS_PER_TARGET_COMPACTION
 from tests.brokers.remoting.fake_cluster import FakeCluster, fake_cluster
 from tests.paths import PROJECT
 from tests.soak.journal import Journal
@@ -205,7 +205,9 @@ def _simulated_days(
     shop, found = Shop(cluster, rows=5_000, note_bytes=16, seed=options.seed), []
     first_ms, kills = (time.time_ns() // 1_000_000 // DAY_MS + 1) * DAY_MS, _plan_kills(options)
     held = total = most = 0.0
-    with SyncProcess(directory, cluster, SCALE, MAX_NEW_FILES, "--every=300").running() as sync:
+    with SyncProcess(
+        directory, cluster, SCALE, APPENDS_PER_TARGET_COMPACTION, "--every=300"
+    ).running() as sync:
         hours = 24 * options.retention_days
         sync.create_store(mappedFileSizeCommitLog=32_768, timeZone="UTC", fileReservedTime=hours)
         for day in range(options.days):

@@ -21,7 +21,7 @@ from py4j.finalizer import ThreadSafeFinalizer
 from commitlake.jobs.launch import cli
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.lake.targets import cleanup, replaced, spacing, upkeep
-from commitlake.pipelines.workflows import upkeep as sync_upkeep
+from commitlake.pipelines.workflows import housekeeping
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
 from tests.soak.crashes import around_commits, kill_worker
 from tests.soak.worker import live_heap_mb
@@ -98,7 +98,7 @@ def main(scale: int, files: int, arguments: list[str]) -> None:
         ),
         (replaced, "_RESERVE_BYTES", replaced._RESERVE_BYTES // scale),
         (upkeep, "CHEAP_BYTES", upkeep.CHEAP_BYTES // scale),
-        (sync_upkeep, "MAX_NEW_FILES", files),
+        (housekeeping, "APPENDS_PER_TARGET_COMPACTION", files),
     ]
     with ExitStack() as patches, around_commits(rounds.at_commit):
         for replacement in replacements:

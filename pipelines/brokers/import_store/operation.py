@@ -71,7 +71,7 @@ def import_store(
     source: str,
     *,
     broker_conf: str | None = None,
-    settings: Mapping[str, str | int | bool] | None = None,
+    settings: Mapping[str, str | int | float | bool] | None = None,
     follow: bool = False,
 ) -> ImportStoreResult:
     """Import a RocketMQ store directory, creating the store if necessary.
@@ -105,7 +105,7 @@ class BrokerImport:
         source: str,
         *,
         broker_conf: str | None = None,
-        settings: Mapping[str, str | int | bool] | None = None,
+        settings: Mapping[str, str | int | float | bool] | None = None,
         follow: bool = False,
     ) -> None:
         self._overrides = {name: setting_text(name, value) for name, value in (settings or {}).items()}

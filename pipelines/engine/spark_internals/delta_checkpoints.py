@@ -62,9 +62,14 @@ def checkpoints_among(sizes: Mapping[str, int]) -> list[DeltaCheckpoint]:
 
 
 class LogFiles:
-    """The files in the `_delta_log` of one table. The directory is listed at most once, and only if necessary."""
+    """The files in the `_delta_log` of one table. The directory is listed at most once, and only if necessary.
 
-    def __init__(self, spark: SparkSession, path: str) -> None:
+    Args:
+        sizes: The value of `log`, if the caller has listed the directory.
+    """
+
+    def __init__(self, spark: SparkSession, path: str, sizes: dict[str, int] | None = None) -> None:
+        self._sizes = sizes
         self._spark = spark
         self.path = path
         self._table = TableLog(spark, path)
@@ -72,6 +77,8 @@ class LogFiles:
     @cached_property
     def log(self) -> dict[str, int]:
         """Size in bytes of each file in `_delta_log`. Empty if the directory does not exist."""
+        if self._sizes is not None:
+            return self._sizes
         local = self._table.local_log  # Python reads it, because each file takes several JVM calls
         return dict(self._lengths("_delta_log") if local is None else _local_lengths(local))
 

@@ -4,6 +4,7 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
+from urllib.parse import unquote
 
 
 def commit_file(version: int) -> str:
@@ -66,6 +67,11 @@ class DeltaCommit:
         """Whether the commit changes the table's data. OPTIMIZE, VACUUM and property changes do not."""
         files = (action.get("add") or action.get("remove") or {} for action in self.actions)
         return any(file.get("dataChange", False) for file in files)
+
+    @property
+    def removed_names(self) -> set[str]:
+        """The paths of the files that the commit removes."""
+        return {unquote(action["remove"]["path"]) for action in self.actions if "remove" in action}
 
     def transaction_version(self, app_id: str) -> int | None:
         """Return the transaction version that the commit sets for `app_id`, if any."""

@@ -6,10 +6,12 @@ Delta's Python package cannot pin a version together with its transaction versio
 import os
 import re
 import time
+from bisect import bisect_left
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property
-from typing import Any
+from pathlib import Path
+from typing import Any, NamedTuple
 
 from py4j.protocol import Py4JJavaError
 from pyspark.sql import SparkSession
@@ -26,7 +28,9 @@ from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnap
 from commitlake.pipelines.engine.spark_internals.files import (
     hadoop_path,
     is_not_found,
+    length_of,
     path_on_disk,
+    read_bytes,
 )
 from commitlake.pipelines.engine.spark_internals.jvm import java_causes, java_session, jvm, per_application
 from commitlake.pipelines.errors import BadInput
@@ -34,6 +38,14 @@ from commitlake.pipelines.uris import S3_SCHEMES, scheme_of
 
 # Most tables whose latest snapshot is kept, which is enough for about ten stores.
 SNAPSHOTS_KEPT = 300
+
+# The table property with the seconds of history that the table keeps, if the store's setting has replaced the default.
+HISTORY_PROPERTY = "commitlake.historySeconds"
+
+# Hadoop's description of a file in a Delta log.
+_LISTED_FILE = re.compile(
+    r"/_delta_log/(0[^/;]+); isDirectory=false; length=(\d+);.*? modification_time=(\d+)"
+)
 
 # LogStore class by URI scheme. It is an application setting, so it is the same for all tables.
 _log_stores: dict[str, str] = {}
@@ -43,6 +55,11 @@ _log_stores: dict[str, str] = {}
 def _latest_snapshots() -> dict[str, DeltaSnapshot]:
     """The snapshot last seen of each table path, least recently replaced first."""
     return {}
+
+
+class LogFile(NamedTuple):
+    size_bytes: int
+    modified_ms: int
 
 
 class TableLog:
@@ -80,7 +97,7 @@ class TableLog:
 
         Delta adopts a checkpoint only from a listing. Without one, it replays every commit that this process has made.
         """
-        return self._has_file(checkpoint_file(known.version)) and known.checkpoint()[0] < known.version
+        return self._has_file(checkpoint_file(known.version)) and known.checkpoint_version < known.version
 
     def _kept_if_newest(self) -> DeltaSnapshot | None:
         kept = _latest_snapshots().get(self.path)
@@ -100,13 +117,17 @@ class TableLog:
         return snapshot
 
     def _is_newest(self, known: DeltaSnapshot) -> bool:
-        """Return whether a cached snapshot is current: no later commit exists, and the table was not recreated."""
+        """Return whether a cached snapshot is current: no later commit exists, and the table was not recreated.
+
+        Another process may also have written later checkpoints, and deleted the one from which it is read.
+        """
         if not known.exists:
             return self.local_log is not None and not os.path.exists(self.local_log)
         return (
             self.commits_are_files
             and self.modified_ms(commit_file(known.version + 1)) is None
             and self.modified_ms(commit_file(known.version)) == known.last_commit_written_ms
+            and self._has_file(commit_file(max(known.checkpoint_version, 0)))
         )
 
     def has_commit_of(self, snapshot: DeltaSnapshot) -> bool:
@@ -158,6 +179,17 @@ class TableLog:
         if not newest.exists:
             return newest
         commit = self._commit_at(timestamp_ms)
+        if (seconds := newest.table_property(HISTORY_PROPERTY)) is not None:
+            # The data files of a version are deleted before its commit, once it has been replaced for this long.
+            oldest_ms = time.time_ns() // 1_000_000 - int(seconds) * 1_000
+            is_replaced = commit.version() < newest.version
+            is_deleted = commit.version() > 0 and commit.timestamp() > timestamp_ms
+            if is_deleted or (
+                is_replaced and (self.modified_ms(commit_file(commit.version() + 1)) or 0) <= oldest_ms
+            ):
+                raise history_expired(
+                    self.path, timestamp_ms, max(oldest_ms, commit.timestamp()), is_short=True
+                )
         if commit.version() > 0 and commit.timestamp() > timestamp_ms:
             raise history_expired(self.path, timestamp_ms, commit.timestamp())
         return self._load(commit.version())
@@ -250,13 +282,37 @@ class TableLog:
         """List the `_delta_log` files of all versions, in no order. A busy table has too many for a JVM call each."""
         if self.local_log is not None:
             return [name for name in os.listdir(self.local_log) if name.startswith("0")]
+        return list(self.list_files())
+
+    def list_files(self) -> dict[str, LogFile]:
+        """List the `_delta_log` files of all versions, and on a local disk also Hadoop's checksums and temporary files."""
+        files = {}
+        if self.local_log is not None:
+            with os.scandir(self.local_log) as entries:
+                for entry in (each for each in entries if each.name.lstrip(".").startswith("0")):
+                    with suppress(FileNotFoundError):
+                        status = entry.stat()
+                        files[entry.name] = LogFile(status.st_size, status.st_mtime_ns // 1_000_000)
+            return files
         listed = self.delta_log.store().listFrom(
             self._file(f"{0:020d}."), self.delta_log.newDeltaHadoopConf()
         )
-        batches, names = listed.grouped(1_000), []
+        batches = listed.grouped(1_000)
         while batches.hasNext():
-            names += re.findall(r"/_delta_log/(0[^/;]+); isDirectory=", batches.next().mkString("\n"))
-        return names
+            for name, size, modified in _LISTED_FILE.findall(batches.next().mkString("\n")):
+                files[name] = LogFile(int(size), int(modified))
+        return files
+
+    def listed_commit(self, version: int, size_bytes: int) -> DeltaCommit | None:
+        """Like `commit`, for a file whose size is known. That saves the JVM's calls, or a request on S3."""
+        name = commit_file(version)
+        try:
+            if self.local_log is not None:
+                return DeltaCommit.parse(version, Path(self.local_log, name).read_text(encoding="utf-8"))
+            content = read_bytes(self.spark, f"{self.path}/_delta_log/{name}", size_bytes)
+        except OSError:
+            return self.commit(version)  # which tells a missing file from a failure
+        return DeltaCommit.parse(version, content.decode())
 
     def log_files(self, snapshot: DeltaSnapshot, since: int) -> list[tuple[str, int]]:
         """List the `_delta_log` files of a snapshot as (name, size in bytes): checkpoint, later commits and `.crc` file.
@@ -267,21 +323,32 @@ class TableLog:
         # A cached snapshot does not know a later checkpoint of its version, which may have replaced its commit files.
         listed = self.update()
         checkpoint, found = (listed if listed.identity == snapshot.identity else snapshot).checkpoint()
-        first = min(since, max(checkpoint, 0))
-        names = [commit_file(version) for version in range(first, snapshot.version + 1)]
-        needed = names[checkpoint + 1 - first :] if checkpoint >= first else names
-        for name in (*names, f"{snapshot.version:020d}.crc"):
-            path = self.java.org.apache.hadoop.fs.Path(directory, name)
-            if name in needed or files.exists(path):
-                found.append((name, int(files.getFileStatus(path).getLen())))
+        for version in range(self._oldest_commit(since, checkpoint), snapshot.version + 1):
+            path = self.java.org.apache.hadoop.fs.Path(directory, commit_file(version))
+            if version > checkpoint or files.exists(path):
+                found.append((commit_file(version), int(files.getFileStatus(path).getLen())))
+        if (
+            size_bytes := length_of(self.spark, f"{self.path}/_delta_log/{snapshot.version:020d}.crc")
+        ) is not None:
+            found.append((f"{snapshot.version:020d}.crc", size_bytes))
         return found
 
+    def _oldest_commit(self, since: int, checkpoint: int) -> int:
+        """Return the first version from `since` on whose commit still exists, and at most that of the checkpoint."""
+        versions = range(min(since, max(checkpoint, 0)), max(checkpoint, 0))
+        if not versions or self._has_file(commit_file(versions.start)):
+            return versions.start
+        return versions.start + bisect_left(
+            versions, True, key=lambda each: self._has_file(commit_file(each))
+        )
 
-def history_expired(path: str, timestamp_ms: int, oldest_ms: int) -> BadInput:
-    """Build the error for a time-travel read before the oldest retained version."""
+
+def history_expired(path: str, timestamp_ms: int, oldest_ms: int, is_short: bool = False) -> BadInput:
+    """Build the error for a time-travel read before the oldest retained version. `is_short` blames the store's setting."""
+    remedy = " To keep more history from now on, raise the setting historyReservedTime." if is_short else ""
     return BadInput(
         f"{path} cannot be read as of {timestamp_ms}: its oldest retained version is from {oldest_ms} (epoch "
-        "milliseconds). Choose a later time.",
+        f"milliseconds). Choose a later time.{remedy}",
         code="AS_OF_TOO_EARLY",
     )
 

@@ -104,10 +104,19 @@ class DeltaSnapshot:
         """Whether data files, partition values and statistics use physical column names."""
         return self.table_property("delta.columnMapping.mode") not in (None, "none")
 
+    @property
+    def properties(self) -> Mapping[str, str]:
+        found: Mapping[str, str] = self.metadata["configuration"]
+        return found
+
+    @cached_property
+    def protocol(self) -> Mapping[str, Any]:
+        """The `protocol` action."""
+        return dict(json.loads(self.java.protocol().json())["protocol"])
+
     def table_property(self, name: str) -> str | None:
         """Return a table property, or None if it is not set."""
-        found: str | None = self.metadata["configuration"].get(name)
-        return found
+        return self.properties.get(name)
 
     @property
     def removed_file_retention_ms(self) -> int:
@@ -119,6 +128,15 @@ class DeltaSnapshot:
     def identity(self) -> tuple[str, int, int]:
         """A key for this table version that stays unique even if the table is deleted and recreated at the same path."""
         return (self.table_id, self.version, self.last_commit_written_ms) if self.exists else ("", -1, 0)
+
+    @cached_property
+    def checkpoint_version(self) -> int:
+        """The version of the checkpoint from which this snapshot is read, or -1."""
+        return int(self.java.logSegment().checkpointProvider().version())
+
+    @property
+    def commits_since_checkpoint(self) -> int:
+        return self.version - max(self.checkpoint_version, 0)
 
     def checkpoint(self) -> tuple[int, list[tuple[str, int]]]:
         """Return the version of the snapshot's checkpoint (-1 if none), and its files' names and sizes in bytes."""
@@ -275,10 +293,12 @@ class DeltaSnapshot:
                         return read(self._table.spark, path, version, size_bytes, file.getModificationTime())
         return self._table.commit(version)
 
-    def write_checkpoint(self) -> None:
-        """Checkpoint this version without Delta's cleanup of old commits, which other sessions may still need.
+    def write_checkpoint(self, cleans_up: bool = False) -> None:
+        """Checkpoint this version. Delta raises an error if the log does not match the version's checksum file.
 
-        Delta raises an error if the log does not match the version's checksum file.
+        Args:
+            cleans_up: Do all that Delta does after a commit that is due for a checkpoint. It then also deletes the commits
+                that are past the log's retention, which other sessions may still need, and only logs a failure.
         """
         if self._table.local_log is not None:
             # Delta would keep an empty one, which a power cut can leave.
@@ -286,7 +306,11 @@ class DeltaSnapshot:
             if earlier.exists() and not earlier.stat().st_size:
                 hadoop_checksum(earlier).unlink(missing_ok=True)
                 earlier.unlink()
-        self.java.deltaLog().writeCheckpointFiles(self.java, jvm(self._table.spark).scala.Option.empty())
+        log, no_catalog = self.java.deltaLog(), jvm(self._table.spark).scala.Option.empty()
+        if cleans_up:
+            log.checkpoint(self.java, no_catalog)
+        else:
+            log.writeCheckpointFiles(self.java, no_catalog)
 
     @cached_property
     def _checksum(self) -> Mapping[str, Any]:

@@ -51,6 +51,7 @@ class TableChange:
         change_data: The `cdc` actions, whose files the change data feed reads instead of the data files.
         vector_files: The paths, within the table, of the new files with deletion vectors.
         begun_ms: A system time before any of its files was written, if one is known.
+        skips_checkpoint: Another thread writes the table's checkpoints, so the commit does not wait for one.
     """
 
     base: DeltaSnapshot
@@ -64,6 +65,7 @@ class TableChange:
     change_data: Sequence[AddAction] = ()
     vector_files: Sequence[str] = ()
     begun_ms: int | None = None
+    skips_checkpoint: bool = False
 
     @property
     def new_files(self) -> list[str]:
@@ -179,10 +181,18 @@ def commit_after(spark: SparkSession, newest: DeltaSnapshot, change: TableChange
             transaction.updateMetadata(
                 _action(spark, "metaData", change.metadata), ignores_default_properties
             )
+        if change.skips_checkpoint:
+            _remove_hook(spark, transaction, "CheckpointHook")
         transaction.registerSQLMetrics(session, _metrics(spark, session, change))
         transaction.commit(java.PythonUtils.toSeq(actions), _operation(spark, transaction, change))
     finally:
         make_active(spark)
+
+
+def _remove_hook(spark: SparkSession, transaction: Any, name: str) -> None:
+    """Keep Delta from running one of its standard steps after a commit. It has no setting for that."""
+    hook = getattr(getattr(jvm(spark).org.apache.spark.sql.delta.hooks, f"{name}$"), "MODULE$")
+    transaction.postCommitHooks().subtractOne(hook)
 
 
 @per_application

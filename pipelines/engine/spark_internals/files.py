@@ -171,6 +171,28 @@ def delete_if_empty(spark: SparkSession, path: str) -> None:
         raise OSError(innermost_text(failure)) from failure
 
 
+def bulk_delete(spark: SparkSession, directory: str, names: Sequence[str]) -> bool:
+    """Delete files in order, with as few requests as the file system allows. Returns False if it has no such call.
+
+    Raises:
+        OSError: If a file could not be deleted. Those of later requests remain.
+    """
+    base, files = hadoop_path(spark, directory)
+    if not files.hasPathCapability(base, "fs.capability.bulk.delete"):
+        return False
+    deletion, path = files.createBulkDelete(files.makeQualified(base)), jvm(spark).org.apache.hadoop.fs.Path
+    try:
+        size, prefix = int(deletion.pageSize()), str(deletion.basePath().toString())
+        for start in range(0, len(names), size):
+            if failures := deletion.bulkDelete(
+                [path(f"{prefix}/{name}") for name in names[start : start + size]]
+            ):
+                raise OSError(f"{failures[0].getKey()}: {failures[0].getValue()}")
+    finally:
+        deletion.close()
+    return True
+
+
 def names_in(spark: SparkSession, directory: str) -> list[str]:
     """List the names in a directory, or raise OSError. A missing directory has none, and costs one request on S3."""
     if (local := path_on_disk(spark, directory)) is not None:

@@ -13,7 +13,7 @@ from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.engine.spark_internals.delta_schemas import physical_name, physical_schema
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import STRICT_READ, DeltaSnapshot
 from commitlake.pipelines.storage.store.direct_reads import MAX_DIRECT_FILES, SMALL_BYTES
-from commitlake.pipelines.storage.store.old_files import StoredFile
+from commitlake.pipelines.storage.store.old_files import StoredFile, list_files
 from commitlake.pipelines.storage.store.sql_text import quoted_name
 from commitlake.pipelines.uris import literal_path
 
@@ -45,7 +45,16 @@ def files_holding(
         return []
     options = {"ignoreMissingFiles": "true", "ignoreCorruptFiles": str(skips_damaged).lower()}
     sizes = {file.name: file.size_bytes for file in files}
-    found = set(_file_names(find(scan_files(spark, TableLog(spark, path).newest(), sizes, options))))
+    try:
+        rows = scan_files(spark, TableLog(spark, path).newest(), sizes, options)
+    except AnalysisException:  # a cut of the history may have deleted some since they were listed
+        listed = {file.name for file in list_files(spark, path)}
+        if listed >= sizes.keys():
+            raise
+        return files_holding(
+            spark, path, [file for file in files if file.name in listed], find, skips_damaged
+        )
+    found = set(_file_names(find(rows)))
     return [file for file in files if file.base_name in found]
 
 

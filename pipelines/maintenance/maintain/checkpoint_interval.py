@@ -1,11 +1,11 @@
 """Checkpoint a very busy table less often.
 
-A Delta checkpoint lists every file that was removed in the last week, and its commit holds the store's lock. With a commit
-every few seconds, writing one after every 50 commits would soon take most of a job's time.
+A Delta checkpoint lists every file that was removed in the last week, so with a commit every few seconds, writing one
+after every 50 commits would soon take most of a job's time.
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from commitlake.pipelines.engine.spark_internals.delta_commits import commit_file
 from commitlake.pipelines.maintenance.maintain.old_checkpoints import COMMITS_PER_OLD_CHECKPOINT
@@ -18,6 +18,19 @@ from commitlake.schemas import Table
 WIDE = str(COMMITS_PER_OLD_CHECKPOINT)
 # A table becomes busy with this many commits in a day, and stays busy until it has only half as many.
 BUSY_COMMITS, _DAY_MS = 10_000, 86_400_000
+# With a short history, a checkpoint is small, and a table can be cut only at one.
+SHORT_HISTORY_COMMITS = 100
+_DELTA_DEFAULT = "10"
+
+
+def commits_per_checkpoint(properties: Mapping[str, str], has_short_history: bool) -> int:
+    """Return after how many commits a running job checkpoints a table.
+
+    >>> [commits_per_checkpoint({INTERVAL: each}, True) for each in (USUAL, WIDE, "7")]
+    [100, 100, 7]
+    """
+    interval = properties.get(INTERVAL, _DELTA_DEFAULT)
+    return SHORT_HISTORY_COMMITS if has_short_history and interval in (USUAL, WIDE) else int(interval)
 
 
 def suitable_interval(current: str | None, had_commits: Callable[[int], bool]) -> str | None:

@@ -27,7 +27,7 @@ from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.table_commit import commit_change
 from commitlake.pipelines.storage.store.threads import spark_thread_pool
-from commitlake.schemas import COMMITLOG
+from commitlake.schemas import COMMITLOG, Table
 
 # Log bytes per file. One task sorts this much, and a broker export holds it in memory to restore the log's order.
 FILE_BYTES = 256 * 1024**2
@@ -121,12 +121,7 @@ def _rewrite(
         for written in pool.map(partial(_write_sorted, session, files), ranges):
             new += written
             advance(1)
-    _expect_same_rows(old, new)
-    tagged = [file.updated(tags={SORTED_TAG: ",".join(SORT_COLUMNS)}) for file in new]
-    change = TableChange(files.base, "compact", tagged, old, begun_ms=files.begun_ms)
-    try:
-        under_lock(store.spark, store.uri, lambda: commit_change(store.delta(COMMITLOG), change))
-    except CommitConflictError:
+    if not commit_compaction(store, COMMITLOG, files, old, new, SORT_COLUMNS):
         context.info(
             f"compaction of segments {ranges[0].segment} to {ranges[-1].segment} conflicted with another job; "
             "the next run tries again"
@@ -135,14 +130,29 @@ def _rewrite(
     return len(old)
 
 
-def _expect_same_rows(old: Sequence[AddAction], new: Sequence[AddAction]) -> None:
+def commit_compaction(
+    store: StoreTables,
+    table: Table,
+    files: DataFiles,
+    old: Sequence[AddAction],
+    new: Sequence[AddAction],
+    sort_columns: Sequence[str],
+) -> bool:
+    """Replace files by sorted ones with the same rows. Returns False if another job has replaced one of them first."""
     before, after = row_count(old), row_count(new)
     if None not in (before, after) and before != after:
         raise StoreError(
-            f"Compaction of commitlog wrote {after} rows, but the files to replace should have {before}. "
+            f"Compaction of {table.name} wrote {after} rows, but the files to replace should have {before}. "
             "The original files were kept; run `commitlake validate --full` to check them.",
             code="COMMIT_MISMATCH",
         )
+    tagged = [file.updated(tags={SORTED_TAG: ",".join(sort_columns)}) for file in new]
+    change = TableChange(files.base, "compact", tagged, old, begun_ms=files.begun_ms)
+    try:
+        under_lock(store.spark, store.uri, lambda: commit_change(store.delta(table), change))
+    except CommitConflictError:
+        return False
+    return True
 
 
 def _write_sorted(session: SparkSession, files: DataFiles, target: FileRange) -> list[AddAction]:

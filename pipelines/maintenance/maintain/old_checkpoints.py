@@ -9,7 +9,6 @@ import os
 from bisect import bisect_left
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
 from itertools import dropwhile, pairwise
 from pathlib import Path
 
@@ -19,9 +18,9 @@ from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.engine.spark_internals.files import length_of
 from commitlake.pipelines.lake.targets.deletion_vectors import vector_files
-from commitlake.pipelines.storage.store.old_files import delete_files
+from commitlake.pipelines.storage.store.history import CHECKPOINT_PROTECTION, has_users_log_retention
+from commitlake.pipelines.storage.store.old_files import delete_in_bulk, is_before
 from commitlake.pipelines.storage.store.table_commit import VACUUM_RETENTION_HOURS
-from commitlake.pipelines.storage.store.threads import map_files
 
 # One checkpoint is kept per this many commits, and all within this many of the newest version.
 COMMITS_PER_OLD_CHECKPOINT = 1_000
@@ -29,11 +28,8 @@ COMMITS_PER_OLD_CHECKPOINT = 1_000
 IN_USE_MS = 24 * 3_600_000
 # A data file that is not yet committed keeps Hadoop's checksum for this long.
 _UNCOMMITTED_MS = 3_600_000
-_FILES_PER_BATCH = 200
 # How many checkpoints, and how many files of each, are examined for a sign that a version is unreadable.
 _EXAMINED_CHECKPOINTS, _EXAMINED_FILES = 3, 20
-# Set by Delta's DROP FEATURE. Readers without that feature depend on particular checkpoints.
-_PROTECTION = "delta.requireCheckpointProtectionBeforeVersion"
 
 
 def _checkpoint_versions(names: Collection[str]) -> list[int]:
@@ -67,6 +63,20 @@ def old_checksums(names: Collection[str], newest: int) -> list[str]:
     )
 
 
+def is_thinning_due(table: TableLog, newest: DeltaSnapshot) -> bool:
+    """Return whether `thin_log` would delete enough to be worth its listing."""
+    version = newest.version - 2 * COMMITS_PER_OLD_CHECKPOINT
+    return version >= 0 and table.modified_ms(f"{version:020d}.crc") is not None
+
+
+def delete_checksums(table: TableLog, names: Collection[str], before: int) -> None:
+    """On a local disk, delete Delta's and Hadoop's checksums of the commits before a version. Each fills a block."""
+    if table.local_log is not None:
+        for name in names:
+            if name.endswith(".crc") and ".checkpoint." not in name and is_before(name, before):
+                Path(table.local_log, name).unlink(missing_ok=True)
+
+
 def thin_log(table: TableLog, newest: DeltaSnapshot, now_ms: int) -> None:
     """Delete the redundant checkpoints and old checksum files that no job needs at the system time `now_ms`."""
     if not _is_busy(newest):
@@ -86,9 +96,7 @@ def thin_log(table: TableLog, newest: DeltaSnapshot, now_ms: int) -> None:
 
 def expire_commits(table: TableLog, newest: DeltaSnapshot, now_ms: int) -> None:
     """Delete the commits before an old checkpoint whose data files are gone, unless the user has set a log retention."""
-    is_users = newest.table_property("delta.logRetentionDuration") is not None
-    is_off = str(newest.table_property("delta.enableExpiredLogCleanup")).lower() == "false"
-    if not _is_busy(newest) or is_users or is_off:
+    if not _is_busy(newest) or has_users_log_retention(newest.properties):
         return
     names = sorted(name for name in table.file_names() if name[:20].isdigit())
     kept_from_ms = now_ms - max(VACUUM_RETENTION_HOURS * 3_600_000, newest.removed_file_retention_ms)
@@ -106,7 +114,9 @@ def expire_commits(table: TableLog, newest: DeltaSnapshot, now_ms: int) -> None:
 
 
 def _is_busy(newest: DeltaSnapshot) -> bool:
-    return newest.version > COMMITS_PER_OLD_CHECKPOINT and newest.table_property(_PROTECTION) is None
+    return (
+        newest.version > COMMITS_PER_OLD_CHECKPOINT and newest.table_property(CHECKPOINT_PROTECTION) is None
+    )
 
 
 def _can_start_at(table: TableLog, version: int) -> bool:
@@ -125,15 +135,7 @@ def _can_start_at(table: TableLog, version: int) -> bool:
 
 
 def _delete(table: TableLog, names: Sequence[str]) -> None:
-    """Delete files of the log, a batch at a time, so that an interruption leaves the later ones."""
-    if table.local_log is not None:
-        for name in names:
-            Path(table.local_log, f".{name}.crc").unlink(missing_ok=True)
-            Path(table.local_log, name).unlink(missing_ok=True)
-        return
-    for start in range(0, len(names), _FILES_PER_BATCH):
-        batch = [[name] for name in names[start : start + _FILES_PER_BATCH]]
-        map_files(table.spark, partial(delete_files, table.spark, f"{table.path}/_delta_log"), batch)
+    delete_in_bulk(table.spark, f"{table.path}/_delta_log", names)
 
 
 def _hadoop_checksums(log: Path, newest: DeltaSnapshot, now_ms: int) -> Iterator[Path]:

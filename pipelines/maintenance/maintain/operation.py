@@ -11,6 +11,7 @@ from commitlake.pipelines.maintenance.erase.journal import plan_label_truncated
 from commitlake.pipelines.maintenance.erase.operation import resume_erasures
 from commitlake.pipelines.maintenance.maintain.checkpoint_interval import fit_checkpoint_interval
 from commitlake.pipelines.maintenance.maintain.compact_log import compact_log
+from commitlake.pipelines.maintenance.maintain.history import cut_history
 from commitlake.pipelines.maintenance.maintain.purge import Purge, segment_bytes_below
 from commitlake.pipelines.maintenance.maintain.targets import maintain_targets
 from commitlake.pipelines.maintenance.maintain.upkeep import (
@@ -81,7 +82,7 @@ def maintain(
     Retention re-appends pending messages, then deletes whole segments, oldest first. It does not wait for lagging
     consumer groups, but warns about their losses. Safe to run concurrently with other jobs; an interrupted run resumes.
     It also expires single topics if `topicExpiryEnable` is set, finishes interrupted erasures, and completes those that
-    are seven days old.
+    are seven days old. With `historyReservedTime`, it deletes the older versions of the store's tables.
 
     Args:
         retention_hours: Delete segments older than this now. Default: apply `fileReservedTime`, if it is set, during
@@ -182,11 +183,7 @@ def _maintain(context: JobContext, hours: int | None, is_time: bool, dry_run: bo
                 compacted += _compact_derived(context, table, dry_run)
             elif table not in (COMMITLOG, JOB_RUNS):
                 compacted += compact_table(store, table, dry_run)
-            freed += vacuum(store, table, dry_run, context.now_ms)
-            if not dry_run:
-                checkpoint(store, table)
-                expire_history(store, table)
-                fit_checkpoint_interval(store, table)
+            freed += _clean_up(context, table, dry_run)
             advance(1)
     target_files, target_bytes = maintain_targets(context, dry_run)
     compacted, freed = compacted + target_files, freed + target_bytes
@@ -199,6 +196,23 @@ def _maintain(context: JobContext, hours: int | None, is_time: bool, dry_run: bo
         context.info("dry run: nothing was changed")
     context.wrote = context.wrote or (compacted + freed > 0 and not dry_run)
     return replace(result, files_compacted=compacted, bytes_freed=freed)
+
+
+def _clean_up(context: JobContext, table: Table, dry_run: bool) -> int:
+    """Checkpoint a table and delete its old files. Returns the bytes of the data files among them."""
+    store = context.store
+    if not dry_run:
+        checkpoint(store, table)
+    # The history follows the files' times, so --now does not apply.
+    cut = cut_history(store, table, time.time_ns() // 1_000_000, dry_run=dry_run)
+    if cut.warning is not None:
+        context.warn_once(cut.warning)
+    vacuumed = vacuum(store, table, dry_run, context.now_ms)
+    if dry_run:
+        return max(cut.freed_bytes, vacuumed)  # both count the files that were replaced over a week ago
+    expire_history(store, table)
+    fit_checkpoint_interval(store, table)
+    return cut.freed_bytes + vacuumed
 
 
 def _forget_replica(context: JobContext, replica_id: str, dry_run: bool) -> None:

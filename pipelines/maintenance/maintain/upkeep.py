@@ -10,9 +10,10 @@ from pyspark.sql import Row, SparkSession
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.conflicts import is_conflict
-from commitlake.pipelines.engine.spark_internals.delta_checkpoints import LogFiles, checkpoints_among
+from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
+from commitlake.pipelines.maintenance.maintain.checkpoints import write_checkpoint
 from commitlake.pipelines.maintenance.maintain.old_checkpoints import expire_commits, thin_log
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.sql_text import delta_table
@@ -75,7 +76,7 @@ def _optimize(store: StoreTables, table: Table, session: SparkSession) -> Row | 
 
 def checkpoint(store: StoreTables, table: Table, min_commits: int = MIN_COMMITS_PER_CHECKPOINT) -> bool:
     """Write a Delta checkpoint if enough commits have accumulated, and thin out the log. Return whether it wrote one."""
-    is_written = under_lock(store.spark, store.uri, lambda: _checkpoint(store, table, min_commits))
+    is_written = write_checkpoint(store, table, min_commits)
     thin_history(store, table)
     return is_written
 
@@ -92,21 +93,6 @@ def expire_history(store: StoreTables, table: Table) -> None:
     expire_commits(log, log.newest(), time.time_ns() // 1_000_000)
 
 
-def _checkpoint(store: StoreTables, table: Table, min_commits: int) -> bool:
-    """Write a checkpoint if one is due. In any case, `_last_checkpoint` then names the latest one."""
-    newest = store.delta(table).update()
-    is_due = newest.version - max(newest.checkpoint()[0], 0) >= min_commits
-    if is_due:
-        store.expect_writable()
-        newest.write_checkpoint()
-        newest = store.delta(table).update()
-    log, (version, files) = LogFiles(store.spark, store.path(table)), newest.checkpoint()
-    if log.hinted_version() < version:
-        store.expect_writable()
-        log.advance_hint(next(filter(log.is_intact, checkpoints_among(dict(files))), None))
-    return is_due
-
-
 def vacuum(store: StoreTables, table: Table, dry_run: bool, now_ms: int) -> int:
     """Delete files that no version of the last week, or of the table's longer retention, references. Return their bytes.
 
@@ -115,7 +101,7 @@ def vacuum(store: StoreTables, table: Table, dry_run: bool, now_ms: int) -> int:
     """
     log = store.delta(table)
     hours = max(VACUUM_RETENTION_HOURS, math.ceil(log.newest().removed_file_retention_ms / 3_600_000))
-    if now_ms - log.first_commit_ms() < hours * 3_600_000:
+    if not _is_older(log, now_ms - hours * 3_600_000):
         return 0
     before = _data_length(store, table)
     if before == log.newest().size_bytes:
@@ -132,6 +118,12 @@ def vacuum(store: StoreTables, table: Table, dry_run: bool, now_ms: int) -> int:
         session.conf.set(_LOGS_VACUUM, "false")
     session.sql(statement)
     return max(0, before - _data_length(store, table))
+
+
+def _is_older(log: TableLog, time_ms: int) -> bool:
+    """Return whether a table existed at a time. Its first commit may have been deleted since."""
+    created_ms = log.newest().metadata.get("createdTime")
+    return (created_ms is not None and created_ms <= time_ms) or log.first_commit_ms() <= time_ms
 
 
 def _data_length(store: StoreTables, table: Table) -> int:

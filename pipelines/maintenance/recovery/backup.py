@@ -26,7 +26,9 @@ from commitlake.pipelines.engine.spark_internals.files import (
     read_text,
     write_bytes,
 )
+from commitlake.pipelines.engine.spark_internals.jvm import Py4JJavaError
 from commitlake.pipelines.errors import BadInput, StoreError, with_period
+from commitlake.pipelines.storage.log.one_row import diverging_record
 from commitlake.pipelines.storage.store.backup_switch import (
     BACKUP_FILE,
     SETTINGS_LOG,
@@ -35,7 +37,9 @@ from commitlake.pipelines.storage.store.backup_switch import (
     switch_backup,
 )
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.history import HISTORY_SETTING
 from commitlake.pipelines.storage.store.lock import under_lock
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.old_files import (
     REDACTION_APP_ID,
     data_files,
@@ -49,6 +53,7 @@ from commitlake.pipelines.storage.store.stray_spaces import warn_of_stray_space
 from commitlake.schemas import (
     COMMITLOG,
     CONSUMER_OFFSETS,
+    CUTS,
     DERIVED,
     ERASURES,
     IN_FLIGHT,
@@ -247,16 +252,22 @@ class Backup:
             copy_file(spark, source, target)
             found = length_of(spark, target)
         except Exception as failure:
-            raise StoreError(
-                f"{file.name} could not be copied to {self.to}: {with_period(failure)}",
-                code="BACKUP_COPY_FAILED",
-            ) from failure
+            raise self._copy_error(file.name, failure) from failure
         if found != file.size:
             raise StoreError(
                 f"{file.name} has {found} bytes in {self.to}, expected {file.size}. The backup is incomplete; run it again.",
                 code="BACKUP_COPY_FAILED",
             )
         return True
+
+    def _copy_error(self, name: str, failure: Exception) -> StoreError:
+        cause = with_period(failure)
+        if HISTORY_SETTING in self.store.settings.given and "FileNotFound" in cause:
+            cause = (
+                f"it has been deleted, probably because the backup took longer than {HISTORY_SETTING}. Run the backup "
+                "again; it keeps the files that it has copied."
+            )
+        return StoreError(f"{name} could not be copied to {self.to}: {cause}", code="BACKUP_COPY_FAILED")
 
     def _log_files(self, table: Table) -> Iterator[BackupFile]:
         """Yield the `_delta_log` files to copy for a table.
@@ -271,7 +282,11 @@ class Backup:
             versions += [
                 row.log_version for row in self._snapshot.rows(PROGRESS) if row.log_version is not None
             ]
-        for name, size in self._snapshot.log_files(table, min(versions)):
+        try:
+            listed = self._snapshot.log_files(table, min(versions))
+        except Py4JJavaError as failure:
+            raise self._copy_error(f"The Delta log of {table.name}", failure) from failure
+        for name, size in listed:
             yield BackupFile(f"{table.name}/_delta_log/{name}", size, is_staged=True)
 
     def _expect_no_overlap(self) -> None:
@@ -344,11 +359,24 @@ class Backup:
         if before is None:
             # Opening an older backup as a store may have created the table there, under a different id.
             return has_commit(self.store.spark, target, 0)
-        return (
-            self.tables[table.name].version < before.version
-            or self._snapshot.commit_id(table, before.version) not in (before.commit, None)
-            or has_commit(self.store.spark, target, before.version + 1)
-        )
+        if self.tables[table.name].version < before.version or has_commit(
+            self.store.spark, target, before.version + 1
+        ):
+            return True
+        if (commit_id := self._snapshot.commit_id(table, before.version)) is not None:
+            return commit_id != before.commit
+        return table is COMMITLOG and self._has_other_messages()
+
+    def _has_other_messages(self) -> bool:
+        """Compare the backup's last record with the store's, for a store whose history no longer reaches the backup."""
+        earlier = StoreTables(self.store.spark, self.to)
+        if not earlier.exists():
+            return False  # the first backup was interrupted
+        theirs = earlier.snapshot()
+        append_seq = theirs.transaction_version(COMMITLOG)
+        truncated = [row.physical_offset for row in self._snapshot.rows(CUTS) if row.append_seq > append_seq]
+        end = min([read_unverified_log_offsets(theirs).next_offset, *truncated])
+        return diverging_record(theirs, end, self._snapshot) is not None
 
 
 def _pinned(store: StoreTables) -> Snapshot:

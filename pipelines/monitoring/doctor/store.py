@@ -15,14 +15,17 @@ from commitlake.pipelines.engine.spark_internals.delta_log import is_delta_table
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import moment, plural
+from commitlake.pipelines.maintenance.maintain.history_cost import history_warning
 from commitlake.pipelines.maintenance.recovery.damaged import damaged_tables
 from commitlake.pipelines.monitoring.doctor.check import Check, CheckFunction, bad, ok, warn
+from commitlake.pipelines.monitoring.execution.run import system_time_ms
 from commitlake.pipelines.storage.store.commit_safety import (
     REMEDY,
     declares_single_writer,
     unsafe_commit_reason,
 )
 from commitlake.pipelines.storage.store.floors import read_floors
+from commitlake.pipelines.storage.store.history import HISTORY_SETTING
 from commitlake.pipelines.storage.store.lock import LOCK_FILE
 from commitlake.pipelines.storage.store.progress import last_derived_append
 from commitlake.pipelines.storage.store.role import is_mirror
@@ -44,6 +47,7 @@ def store_checks(store: StoreTables, now_ms: int) -> list[tuple[str, CheckFuncti
         ("files", partial(files, store)),
         ("settings", partial(settings, store)),
         ("retention", partial(retention, store)),
+        ("history", partial(history, store)),
         ("writing", partial(writing, store)),
         ("dispatch", partial(dispatch, store)),
         ("job runs", partial(job_runs, store, now_ms)),
@@ -167,6 +171,16 @@ def retention(store: StoreTables) -> Check:
         f"{found}, so `maintain` deletes imported history",
         f"to keep everything, run `commitlake settings --store {shlex.quote(store.uri)} unset fileReservedTime`",
     )
+
+
+def history(store: StoreTables) -> Check:
+    """Report how long the tables keep their earlier versions. Warn if that is expensive, or if nothing deletes them."""
+    if (warning := history_warning(store, system_time_ms())) is not None:
+        return warn("history", warning.finding, warning.remedy)
+    if HISTORY_SETTING not in store.settings.given:
+        return ok("history", "the tables keep their earlier versions for a week")
+    hours = store.settings[HISTORY_SETTING]
+    return ok("history", f"the tables keep their earlier versions for {hours:g} h ({HISTORY_SETTING})")
 
 
 def writing(store: StoreTables) -> Check:

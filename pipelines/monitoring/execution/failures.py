@@ -2,11 +2,13 @@
 
 import re
 import traceback
+from contextlib import suppress
 
 from commitlake.pipelines.engine.spark_internals.jvm import is_java_failure
 from commitlake.pipelines.errors import StoreError, describe_failure, with_period
 from commitlake.pipelines.maintenance.recovery.damaged import damaged_tables, describe_damage
 from commitlake.pipelines.monitoring.execution.run import BaseRun
+from commitlake.pipelines.storage.store.history import HISTORY_SETTING
 from commitlake.pipelines.storage.store.store import StoreTables
 
 # Exceptions that indicate a programming error. Their text is often only a key or a name.
@@ -74,7 +76,21 @@ def as_store_error(run: BaseRun, failure: BaseException) -> StoreError:
         return failure
     if damage := _find_damage(run):
         return StoreError(f"{run.job} failed: {damage}.", code="STORE_DAMAGED")
-    return classify(run.job, failure)
+    error = classify(run.job, failure)
+    if error.code == "PATH_NOT_FOUND" and _is_beyond_history(run, failure):
+        return StoreError(
+            f"{error} This store deletes replaced files after {HISTORY_SETTING}. Run the job again, and raise that setting "
+            "if the job takes longer.",
+            code=error.code,
+        )
+    return error
+
+
+def _is_beyond_history(run: BaseRun, failure: BaseException) -> bool:
+    """Return whether a missing file is in a store with a short history."""
+    with suppress(Exception):
+        return run.store.uri in _text(failure) and HISTORY_SETTING in run.store.settings.given
+    return False
 
 
 def classify(job: str, failure: BaseException) -> StoreError:

@@ -23,7 +23,7 @@ OWN_SETTINGS = (
     "mappedFileSizeCommitLog", "storeHost",
 )  # fmt: skip
 # Setting these has an effect even if the value is the default.
-_EXPLICIT_MATTERS = ("fileReservedTime", "replacedFileReservedTime")
+_EXPLICIT_MATTERS = ("fileReservedTime", "historyReservedTime", "replacedFileReservedTime")
 
 
 def record_master_settings(slave: StoreTables, master: Master) -> None:
@@ -91,6 +91,9 @@ def _longest_retention(own: Settings, masters: Settings) -> Mapping[str, str | N
         }
     return {
         "fileReservedTime": max(both, key=_segment_hours).given.get("fileReservedTime"),
+        "historyReservedTime": max(both, key=lambda each: each["historyReservedTime"]).given.get(
+            "historyReservedTime"
+        ),
         "replacedFileReservedTime": replaced.given.get("replacedFileReservedTime"),
         "topicExpiryEnable": expiry.given.get("topicExpiryEnable"),
         "topicReservedTime": ";".join(f"{topic}:{hours}" for topic, hours in topics.items()) or None,

@@ -9,6 +9,7 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.storage.rocketmq.setting_names import OLD_SPELLINGS
 from commitlake.pipelines.storage.rocketmq.settings import KNOWN_NAMES, SETTINGS, Settings
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.history import HISTORY_SETTING, update_recorded_histories
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.result import PYTHON_ONLY, OperationResult
 from commitlake.pipelines.storage.store.role import SLAVE, settings_now
@@ -48,7 +49,7 @@ def show_settings(context: JobContext) -> SettingsResult:
 
 
 def change_settings(
-    context: JobContext, changes: Mapping[str, str | int | bool | None], *, dry_run: bool = False
+    context: JobContext, changes: Mapping[str, str | int | float | bool | None], *, dry_run: bool = False
 ) -> SettingsResult:
     """Change some settings of the store in one atomic commit.
 
@@ -78,6 +79,10 @@ def change_settings(
         context.info(f"{name}: {before or 'not set'} -> {after or 'not set'}")
     if "fileReservedTime" in differences and "fileReservedTime" not in new_values:
         context.info("while fileReservedTime is unset, scheduled maintenance keeps all messages")
+    if (
+        HISTORY_SETTING in changes and not dry_run
+    ):  # even if unchanged, because an earlier run may have been interrupted
+        update_recorded_histories(context.store, context.store.settings)
     for line in Settings.of(new_values).ignored_setting_notices:
         context.info(line)
     for warning in plan.result["warnings"]:
@@ -92,6 +97,8 @@ def setting_text(name: str, value: object) -> str:
     >>> setting_text("autoCreateTopicEnable", False), setting_text("fileReservedTime", 48)
     ('false', '48')
     """
+    if name == HISTORY_SETTING and isinstance(value, float):
+        return str(value)
     if not isinstance(value, str | int):
         raise BadInput(
             f"The setting {name} is {value!r}; expected a string, an integer or a boolean.",
@@ -136,7 +143,8 @@ def plan_change(snapshot: Snapshot, changes: Mapping[str, str | None]) -> Plan[S
         if before.given.get(name) != after.given.get(name)
     }
     writes = (snapshot.replace(STORE_SETTINGS, sorted(after.given.items())),) if differences else ()
-    return Plan(writes, {"changes": differences, "warnings": after.replication_warnings})
+    warnings = after.replication_warnings + (after.history_warnings if HISTORY_SETTING in differences else [])
+    return Plan(writes, {"changes": differences, "warnings": warnings})
 
 
 def with_current_names(given: Mapping[str, Text]) -> dict[str, Text]:

@@ -53,7 +53,7 @@ class CreateStoreResult(OperationResult):
 def create_store(
     context: JobContext,
     *,
-    settings: Mapping[str, str | int | bool] | None = None,
+    settings: Mapping[str, str | int | float | bool] | None = None,
     broker_conf: str | Path | None = None,
 ) -> CreateStoreResult:
     """Create an empty store with RocketMQ's system topics and groups.
@@ -72,7 +72,7 @@ def create_store(
     requested = Settings.of(from_file | explicit)
     for line in requested.ignored_setting_notices:
         context.info(line)
-    for warning in requested.replication_warnings:
+    for warning in (*requested.replication_warnings, *requested.history_warnings):
         context.warn(warning)
     warn_of_stray_space(context, context.store_uri)
     store = make_store(StoreTables(context.spark, context.store_uri), requested.given)

@@ -28,6 +28,20 @@ def whole_number(at_least: int, at_most: int = INT_MAX) -> Callable[[str], int]:
     return parse
 
 
+def decimal_number(at_least: float, at_most: float) -> Callable[[str], float]:
+    """Return a parser for numbers from `at_least` to `at_most`, inclusive, with an optional decimal point."""
+
+    def parse(text: str) -> float:
+        if (
+            not re.fullmatch(r"[0-9]+(\.[0-9]+)?|\.[0-9]+", text.strip())
+            or not at_least <= float(text) <= at_most
+        ):
+            raise ValueError(f"a number from {at_least:g} to {at_most:g}, with a point for a fraction")
+        return float(text)
+
+    return parse
+
+
 def one_of(*words: str) -> Callable[[str], str]:
     def parse(text: str) -> str:
         if text.strip() not in words:

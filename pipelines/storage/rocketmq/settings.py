@@ -13,6 +13,7 @@ from commitlake.pipelines.errors import BadInput, with_period
 from commitlake.pipelines.storage.rocketmq.setting_names import OLD_SPELLINGS, ROCKETMQ_NAMES, SECRET_NAMES
 from commitlake.pipelines.storage.rocketmq.setting_parsers import (
     INT_MAX,
+    decimal_number,
     delay_level_list,
     delay_levels_ms,
     host,
@@ -118,6 +119,13 @@ SETTINGS: Mapping[str, Setting] = {
         "Hours for which change feeds and upsert targets keep replaced files. Unless this is set explicitly, files that "
         "take much space are deleted sooner, after at least one hour.",
         whole_number(1, 720),
+    ),
+    # Not a RocketMQ setting either.
+    "historyReservedTime": Setting(
+        168,
+        "Hours, such as 1 or 0.25, for which the store's tables keep their earlier Delta versions. If this is set "
+        "explicitly, running jobs and `maintain` delete older versions. Messages are not affected.",
+        decimal_number(0.05, 720),
     ),
     "deleteWhen": Setting(
         "04",
@@ -315,6 +323,16 @@ class Settings:
                 ("used only by import_store", self.import_only),
             )
             if names
+        ]
+
+    @property
+    def history_warnings(self) -> list[str]:
+        """Warnings about a history that ordinary pauses can exceed."""
+        if self["historyReservedTime"] >= 1:
+            return []
+        return [
+            f"historyReservedTime keeps only {self['historyReservedTime'] * 60:g} minutes of history. A query or backup "
+            "that runs longer, or a stream that is stopped for longer, fails. An hour or more is recommended"
         ]
 
     @property

@@ -27,6 +27,7 @@ from commitlake.pipelines.storage.store.tickets import scope_of
 from commitlake.pipelines.storage.store.transaction_versions import expect_no_retention
 from commitlake.pipelines.storage.store.turns import Turn, retry_in_turn
 from commitlake.pipelines.storage.store.write_files import write_files
+from commitlake.pipelines.storage.store.written_tables import note_write
 from commitlake.schemas import COMMITLOG
 
 log = logging.getLogger(__name__)
@@ -153,6 +154,7 @@ def save(store: StoreTables, write: Write, base: DeltaSnapshot) -> CommitInfo:
         version = under_lock(store.spark, store.uri, numbered)
     else:
         version = commit_change(table, change, token, partial(_expect_next, store, write))
+    note_write(store.uri, write.table)
     return CommitInfo(version, token, rows, "WRITE")
 
 

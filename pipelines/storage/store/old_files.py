@@ -2,7 +2,7 @@
 
 import os
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,7 +15,7 @@ from commitlake.pipelines.engine.spark_internals.delta_checkpoints import (
     checkpoints_among,
 )
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
-from commitlake.pipelines.engine.spark_internals.files import hadoop_path, starts_with
+from commitlake.pipelines.engine.spark_internals.files import bulk_delete, hadoop_path, starts_with
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.uris import local_path
 
@@ -114,6 +114,25 @@ def delete_files(spark: SparkSession, directory: str, names: Iterable[str]) -> N
             )
 
 
+def delete_in_bulk(spark: SparkSession, directory: str, names: Sequence[str]) -> Sequence[str]:
+    """Like `delete_files`, for many files and no directories. On a local disk, returns only those that existed."""
+    if (local := local_path(directory)) is not None:
+        found = [name for name in names if os.path.lexists(f"{local}/{name}")]
+        for name in found:
+            if not _unlinked(Path(local, name)) and os.path.lexists(f"{local}/{name}"):
+                delete_files(spark, directory, [name])
+        return found
+    try:
+        if names and not bulk_delete(spark, directory, names):
+            delete_files(spark, directory, names)
+    except OSError as failure:
+        raise StoreError(
+            f"A file could not be deleted ({failure}). Check its permissions, then retry.",
+            code="DELETE_FAILED",
+        ) from failure
+    return names
+
+
 def _unlinked(file: Path) -> bool:
     """Delete a local file and Hadoop's checksum of it. Return False for a directory or any other failure."""
     try:
@@ -127,7 +146,7 @@ def _unlinked(file: Path) -> bool:
 def history_before(spark: SparkSession, table_path: str, version: int) -> list[str]:
     """List the files in `_delta_log` that describe versions before `version`."""
     names = (file.name for file in list_files(spark, f"{table_path}/{_DELTA_LOG}"))
-    return sorted(name for name in names if _is_before(name, version))
+    return sorted(name for name in names if is_before(name, version))
 
 
 def redacted_version(table: TableLog) -> int:
@@ -163,20 +182,21 @@ def truncate_history(spark: SparkSession, table_path: str, version: int) -> None
         if each.version >= version and files.is_intact(each):
             files.flush(each)
     files.advance_hint(files.latest_checkpoint)
-    delete_files(spark, f"{table_path}/{_DELTA_LOG}", [*_sidecars_before(spark, files, version), *earlier])
+    delete_files(spark, f"{table_path}/{_DELTA_LOG}", [*sidecars_before(spark, files, version), *earlier])
     table.update()
 
 
-def _sidecars_before(spark: SparkSession, files: LogFiles, version: int) -> list[str]:
+def sidecars_before(spark: SparkSession, files: LogFiles, version: int) -> list[str]:
     """List the sidecar files, with the statistics of V2 checkpoints, that only versions before `version` need."""
     stored = list(list_files(spark, f"{files.path}/{_DELTA_LOG}/{SIDECARS}", prefix=f"{SIDECARS}/"))
     # Delta's own have their version in their name, also if their checkpoint was never completed.
-    earlier = {file.name for file in stored if _is_before(file.base_name, version)}
+    earlier = {file.name for file in stored if is_before(file.base_name, version)}
     needed: set[str] = set()
     for checkpoint in filter(files.is_intact, checkpoints_among(files.log) if stored else ()):
         (earlier if checkpoint.version < version else needed).update(files.sidecars(checkpoint))
     return sorted(earlier - needed)
 
 
-def _is_before(name: str, version: int) -> bool:
+def is_before(name: str, version: int) -> bool:
+    """Return whether a file of a Delta log belongs to a version before `version`."""
     return (match := _VERSIONED.fullmatch(name)) is not None and int(match[1]) < version

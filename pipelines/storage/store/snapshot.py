@@ -139,7 +139,7 @@ class Snapshot:
 
     def checkpoint_version(self, table: Table) -> int:
         """Return the version of the checkpoint that the pinned version is read from, or -1."""
-        return self._pin(table).checkpoint()[0]
+        return self._pin(table).checkpoint_version
 
     def has_other_changes(self, table: Table, since: int) -> bool:
         """Return whether a tool other than commitlake changed the table's rows after Delta version `since`."""

@@ -4,8 +4,8 @@ A commit lands directly after the version that was checked, or fails. If the win
 offsets or a compaction of other files, the same files are committed after it. An exception may follow a successful commit,
 so each commit carries a unique token by which it can be found.
 
-An erasure deletes old commit files, oldest first. A slow writer can then create a version that was already taken, and that
-no reader replays. A commit therefore counts only if the file of the version before it is still there afterwards.
+An erasure or a short history deletes old commit files. A slow writer can then create a version that was already taken, and
+that no reader replays. A commit therefore counts only if the file of the version before it is still there afterwards.
 
 To VACUUM, the files of a slow writer look abandoned. A change conflicts if it has lost one, or may be about to.
 
@@ -30,7 +30,7 @@ from commitlake.pipelines.engine.spark_internals.delta_commits import (
     commit_file,
 )
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
-from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
+from commitlake.pipelines.engine.spark_internals.delta_log import HISTORY_PROPERTY, TableLog
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.engine.spark_internals.delta_transaction import (
     TableChange,
@@ -39,11 +39,13 @@ from commitlake.pipelines.engine.spark_internals.delta_transaction import (
 )
 from commitlake.pipelines.engine.spark_internals.files import flush_files, length_of
 from commitlake.pipelines.errors import CommitConflictError
+from commitlake.pipelines.storage.store.deleted_history import state_incompatibility, was_committed
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.old_files import delete_files, history_before
 from commitlake.pipelines.storage.store.recent_versions import forget_versions
 from commitlake.pipelines.storage.store.retries import retry_conflicts
 from commitlake.pipelines.storage.store.threads import map_files
+from commitlake.pipelines.storage.store.written_tables import has_checkpointer
 
 # The VACUUM of `maintain` spares younger files. This is Delta's default retention.
 VACUUM_RETENTION_HOURS = 168
@@ -51,6 +53,7 @@ VACUUM_RETENTION_HOURS = 168
 MAX_CHANGE_AGE_MS = (VACUUM_RETENTION_HOURS - 24) * 3_600_000
 # Looking for a remote file takes a request, which a younger change saves unless it sees a VACUUM.
 UNCHECKED_AGE_MS = 60_000
+MAX_COMMITS_WITHOUT_CHECKPOINT = 2_000
 
 
 class VersionTakenError(Exception):
@@ -76,30 +79,45 @@ def commit_change(
             then been deleted.
     """
     token, base = token or str(uuid.uuid4()), change.base
+    # The version after which the last attempt tried to commit, and the system time before the first one.
+    tried: DeltaSnapshot | None = None
+    began_ms = time.time_ns() // 1_000_000
 
     def own_version() -> int | None:
         return next((info.version for info in table.commits_since(base.version) if info.token == token), None)
 
     def attempt() -> int:
+        nonlocal tried
         newest, winners = table.newest(), []
         if newest.identity != base.identity:
             winners = list(newest.commits_after(base.version))
             if ours := [each.version for each in winners if each.info.token == token]:
-                return _confirmed(table, change, base, ours[0])  # an earlier attempt's request was delayed
+                # An earlier attempt's request was delayed.
+                return _confirmed(table, change, base, ours[0], began_ms)
+            is_unseen = tried is not None and len(winners) < newest.version - tried.version
+            if tried is not None and is_unseen and was_committed(table, change, began_ms):
+                return tried.version + 1
             if (reason := _conflict_reason(table, change, newest, winners)) is not None:
                 raise CommitConflictError(f"Another writer {reason} {table.path}.")
             check(newest)
         _expect_new_files(table, change, newest, winners)
         number = {} if numbered_by is None else {numbered_by: newest.transaction_version(numbered_by) + 1}
+        versions, tried = {**change.versions, **number}, newest
+        # If the other thread has fallen far behind, readers must not have to replay ever more commits.
+        skips = (
+            has_checkpointer(table.path) and newest.commits_since_checkpoint < MAX_COMMITS_WITHOUT_CHECKPOINT
+        )
         try:
-            commit_after(table.spark, newest, replace(change, versions={**change.versions, **number}), token)
+            commit_after(
+                table.spark, newest, replace(change, versions=versions, skips_checkpoint=skips), token
+            )
         except Exception as failure:
             if (version := own_version()) is not None:
-                return _confirmed(table, change, base, version)
+                return _confirmed(table, change, base, version, began_ms)
             if not is_conflict(failure):
                 raise
             raise VersionTakenError(f"Version {newest.version + 1} of {table.path} exists") from failure
-        return _confirmed(table, change, newest, newest.version + 1)
+        return _confirmed(table, change, newest, newest.version + 1, began_ms)
 
     flush_files(table.spark, table.path, change.new_files)
     try:
@@ -163,15 +181,13 @@ def _expect_new_files(
         )
 
 
-def _confirmed(table: TableLog, change: TableChange, earlier: DeltaSnapshot, version: int) -> int:
+def _confirmed(
+    table: TableLog, change: TableChange, earlier: DeltaSnapshot, version: int, began_ms: int
+) -> int:
     """Return the version that a change has written, or raise CommitConflictError if a checkpoint has passed over it."""
     if not earlier.exists or table.has_commit_of(earlier):
         return version
-    newest = table.update()
-    if newest.checkpoint()[0] <= version:
-        return version
-    known = {file.name for file in (*newest.all_files(), *newest.removed_files())}
-    if any(file.name in known for file in change.added):
+    if table.update().checkpoint_version <= version or was_committed(table, change, began_ms):
         return version  # the history was deleted after this commit
     written = (
         name for name in history_before(table.spark, table.path, version + 1) if f"{version:020}" in name
@@ -193,7 +209,9 @@ def _conflict_reason(
     if base.exists and (newest.table_id != base.table_id or newest.version <= base.version):
         return "replaced"
     if len(winners) < newest.version - base.version or (base.exists and not table.has_commit_of(base)):
-        return "deleted the recent history of"
+        # With a short history, that is the normal fate of a long write.
+        is_short = HISTORY_PROPERTY in newest.properties
+        return state_incompatibility(change, newest) if is_short else "deleted the recent history of"
     return incompatibility(change.versions, (file.name for file in change.removed), winners)
 
 

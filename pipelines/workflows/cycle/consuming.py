@@ -11,10 +11,10 @@ from commitlake.pipelines.monitoring.metrics.job_metrics import JobReadings
 from commitlake.pipelines.reading.query.queues import coverage_if_behind
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.workflows.cycle.groups import Groups
-from commitlake.pipelines.workflows.cycle.step_reports import reporting_backoff, step_failure
 from commitlake.pipelines.workflows.cycle.traffic import TrafficLog
 from commitlake.pipelines.workflows.repeating.runner import RepeatingJob, Round
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
+from commitlake.pipelines.workflows.step_reports import reporting_backoff, step_failure
 from commitlake.pipelines.workflows.steps import Steps
 from commitlake.schemas import CONSUME_QUEUE
 

@@ -14,6 +14,7 @@ from commitlake.pipelines.workflows.cycle.consumers_file import ConsumersFile
 from commitlake.pipelines.workflows.cycle.rounds import Cycle
 from commitlake.pipelines.workflows.cycle.rounds import CycleResult as CycleResult
 from commitlake.pipelines.workflows.cycle.service import QueueService
+from commitlake.pipelines.workflows.housekeeping import housekeeping_afterwards
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
 
 
@@ -84,7 +85,7 @@ def run_cycle(
         return cycle.run(context)
     file = None if consumers is None else ConsumersFile.read(consumers)
     service = QueueService(context, Schedule(None), cycle, file, maintain)
-    with service.running():
+    with housekeeping_afterwards(context, maintain), service.running():
         first, last = service.run_round().result, service.finish()
     assert first is not None
     result = first if last.result is None else first.followed_by(last.result)

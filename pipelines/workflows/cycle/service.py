@@ -30,11 +30,11 @@ from commitlake.pipelines.workflows.cycle.consumers_file import ConsumersFile
 from commitlake.pipelines.workflows.cycle.deferral import Deferral
 from commitlake.pipelines.workflows.cycle.groups import Groups
 from commitlake.pipelines.workflows.cycle.rounds import Cycle, CycleMode, CycleResult, raise_input_errors
-from commitlake.pipelines.workflows.cycle.step_reports import reporting_backoff, step_failure
 from commitlake.pipelines.workflows.cycle.traffic import TrafficLog
 from commitlake.pipelines.workflows.cycle.unread_topics import warn_of_unread_topics
 from commitlake.pipelines.workflows.repeating.runner import RepeatingJob, Round
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
+from commitlake.pipelines.workflows.step_reports import reporting_backoff, step_failure
 from commitlake.pipelines.workflows.steps import Steps
 from commitlake.schemas import Table
 
@@ -65,7 +65,7 @@ class QueueService(RepeatingJob[CycleResult]):
             )
         note_large_read(context.spark)  # this session maintains the store, and each other step has its own
         self._context, self._own = context, StepContext(context, context.run_id)
-        self._maintains, self._has_groups = maintain, file is not None
+        self.maintains, self._has_groups = maintain, file is not None
         # By name, the derived tables that await a merge. It can take minutes, so the cycle does not wait for it.
         self._unmerged: dict[str, Table] = {}
         spacing = None if schedule.every is None else RewriteSpacing(context, schedule.every)
@@ -228,8 +228,8 @@ class QueueService(RepeatingJob[CycleResult]):
             return
         snapshot, unmerged = self._own.store.snapshot(), list(self._unmerged.values())
         is_due = {
-            _MAINTENANCE: self._maintains and upkeep.is_maintenance_due(snapshot, context.now_ms),
-            _COMPACTION: bool(unmerged) or (self._maintains and upkeep.is_compaction_due(snapshot)),
+            _MAINTENANCE: self.maintains and upkeep.is_maintenance_due(snapshot, context.now_ms),
+            _COMPACTION: bool(unmerged),
         }
         for name in (name for name in is_due if not is_due[name]):
             steps.backoff.record(name, None)  # another job may have done the work of a step that has failed
@@ -237,7 +237,7 @@ class QueueService(RepeatingJob[CycleResult]):
             step = partial(upkeep.maintain_and_record, context, "run_cycle")
             steps.start(_MAINTENANCE, step, self._apply_maintenance)
         elif is_due[_COMPACTION] and steps.can_start(_COMPACTION):
-            compact = partial(upkeep.compact if self._maintains else merge_runs, context, unmerged)
+            compact = partial(merge_runs, context, unmerged)
             steps.start(_COMPACTION, compact, partial(self._apply_compaction, unmerged))
 
     def _apply_compaction(self, merged: Sequence[Table], _: None) -> None:

@@ -59,6 +59,8 @@ def publish_rounds(
 class SyncRounds(RemoteRounds[SyncResult]):
     """Repeats `sync` with these arguments. Its slow steps continue during later rounds."""
 
+    maintains = True
+
     def __init__(
         self,
         context: JobContext,

@@ -14,6 +14,7 @@ from commitlake.pipelines.monitoring.execution.run import BaseRun, system_time_m
 from commitlake.pipelines.monitoring.metrics.job_metrics import JobReadings
 from commitlake.pipelines.monitoring.metrics.server import LOOPBACK, serve_metrics
 from commitlake.pipelines.storage.store.result import OperationResult
+from commitlake.pipelines.workflows.housekeeping import Housekeeping
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
 
 R = TypeVar("R", bound=OperationResult)
@@ -38,7 +39,13 @@ class Round(Generic[R]):
 
 
 class RepeatingJob(ABC, Generic[R]):
-    """The work of a job's rounds."""
+    """The work of a job's rounds.
+
+    Attributes:
+        maintains: Whether the job also runs the daily maintenance.
+    """
+
+    maintains = False
 
     @abstractmethod
     def run_round(self) -> Round[R]: ...
@@ -71,14 +78,33 @@ def run_rounds(
 
     Failures and recoveries are recorded in `job_runs` meanwhile, so that they can alert while the job keeps running.
     """
+    housekeeping = Housekeeping(run, job.maintains, schedule.every is not None, lambda: schedule.is_stopped)
+
+    def run_round() -> Round[R]:
+        outcome = job.run_round()
+        if schedule.has_next_round:
+            housekeeping.start_due_steps()
+        return with_failure(outcome)
+
+    def finish() -> Round[R] | None:
+        outcome = job.finish()
+        housekeeping.finish()
+        return outcome if housekeeping.failure is None else with_failure(outcome or Round(None))
+
+    def with_failure(outcome: Round[R]) -> Round[R]:
+        if outcome.failure is not None or housekeeping.failure is None:
+            return outcome
+        return Round(outcome.result, housekeeping.failure, is_reported=True)
+
     with (
         schedule.stopping_on_sigterm(run),
         serve_metrics(run, metrics_port, metrics_host, job=run.job, every=schedule.every or 0) as round_ended,
+        housekeeping.running(),
         job.running(),
     ):
         tally = _Tally(run, job, schedule, round_ended)
-        schedule.repeat(run, lambda: tally.add(job.run_round), job.is_idle)
-        tally.add(job.finish)
+        schedule.repeat(run, lambda: tally.add(run_round), job.is_idle)
+        tally.add(finish)
     assert tally.total is not None, "the first round has a result"
     return tally.total, tally.last
 

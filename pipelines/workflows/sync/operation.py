@@ -26,6 +26,7 @@ from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
 from commitlake.pipelines.monitoring.execution.run import system_time_ms
 from commitlake.pipelines.patterns import matches
 from commitlake.pipelines.storage.body_schemas.options import BodyFormat, BodyOptions, given_options
+from commitlake.pipelines.storage.dispatch.operation import merge_runs
 from commitlake.pipelines.storage.log.archive_positions import read_archive_positions
 from commitlake.pipelines.storage.provisioning.create import create_if_missing
 from commitlake.pipelines.storage.store.context import JobContext
@@ -33,6 +34,7 @@ from commitlake.pipelines.storage.store.lock import is_inside, is_same_directory
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, PYTHON_ONLY, SUMMED, OperationResult
 from commitlake.pipelines.storage.store.store import StoreTables, absolute
 from commitlake.pipelines.workflows.backoff import Backoff
+from commitlake.pipelines.workflows.housekeeping import housekeeping_afterwards
 from commitlake.pipelines.workflows.snapshots.operation import DEFAULT_CONNECTIONS, Snapshots, parse_sources
 from commitlake.pipelines.workflows.snapshots.step import STEP_NAME, SnapshotResult
 from commitlake.pipelines.workflows.steps import Steps
@@ -42,7 +44,7 @@ from commitlake.pipelines.workflows.sync.lake import Lake
 from commitlake.pipelines.workflows.sync.maintenance import Maintained, maintain
 from commitlake.pipelines.workflows.sync.naming import update_catalog
 from commitlake.pipelines.workflows.sync.refreshes import RefreshOptions
-from commitlake.pipelines.workflows.upkeep import Dispatched, compact, dispatch, is_maintenance_due
+from commitlake.pipelines.workflows.upkeep import Dispatched, dispatch, is_maintenance_due
 from commitlake.pipelines.workflows.verify.schedule import Verified, Verifier, parse_period
 from commitlake.pipelines.workflows.verify.waiting import STALLED
 from commitlake.schemas import Table
@@ -145,7 +147,7 @@ def sync(
         PartialFailureError: If some topics or brokers failed. The others were synced, and its `result` has the counts.
         StoreError: If no name server answers.
     """
-    return SyncJob(
+    job = SyncJob(
         context,
         namesrv,
         to,
@@ -160,7 +162,9 @@ def sync(
         database=database,
         verify_every=verify_every,
         omit_bodies=omit_bodies,
-    ).run_round()
+    )
+    with housekeeping_afterwards(context, maintains=True):
+        return job.run_round()
 
 
 @dataclass
@@ -371,7 +375,7 @@ class SyncJob:
         self._dispatch()
         if is_due:
             self._maintain()
-        elif can_maintain:
+        elif can_maintain and self._unmerged:
             self._compact()
         if self._verifier is None or not is_whole_cluster:
             return
@@ -456,7 +460,7 @@ class SyncJob:
 
     def _compact(self) -> None:
         unmerged, self._unmerged = list(self._unmerged.values()), {}
-        self._steps.start(_MAINTENANCE, partial(compact, self._context, unmerged))
+        self._steps.start(_MAINTENANCE, partial(merge_runs, self._context, unmerged))
         self._steps.collect()
 
 

@@ -99,7 +99,7 @@ class Store(StoreTables):
         spark: SparkSession,
         uri: str | Path,
         *,
-        settings: Mapping[str, str | int | bool] | None = None,
+        settings: Mapping[str, str | int | float | bool] | None = None,
         broker_conf: str | Path | None = None,
     ) -> Self:
         """Create a store and return it. Idempotent if the settings are the same.

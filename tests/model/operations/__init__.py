@@ -4,7 +4,7 @@ To add one, subclass `Operation`, list it in OPERATIONS, and give `tests.combine
 """
 
 from tests.model.operations.database import Binlog
-from tests.model.operations.maintenance import Erase, ExpireTopic, Maintain, Purge, Retention
+from tests.model.operations.maintenance import Cut, Erase, ExpireTopic, Maintain, Purge, Retention
 from tests.model.operations.messaging import Archive, Consume, Drain, Publish, Put, Redrive
 from tests.model.operations.metadata import DeleteGroup, Resize
 from tests.model.operations.recovery import Backup, Promote, Replicate, Restore
@@ -14,5 +14,5 @@ from tests.model.operations.targets import ChangeSchema, RefreshAppend, RefreshF
 OPERATIONS = (
     *(Put, Drain, Archive, Publish, Consume, Redrive, ChangeSchema, RefreshAppend, RefreshUpsert, TakeOver),
     *(Resize, DeleteGroup, Binlog, RefreshFeed, Sync),
-    *(Erase, Maintain, ExpireTopic, Retention, Purge, Replicate, Promote, Backup, Restore),
+    *(Erase, Maintain, Cut, ExpireTopic, Retention, Purge, Replicate, Promote, Backup, Restore),
 )

@@ -43,6 +43,20 @@ class Maintain(Operation):
 
 
 @dataclass(frozen=True)
+class Cut(Operation):
+    """With `historyReservedTime`, a running job merges the log's files and deletes the earlier versions. No row changes."""
+
+    name, writes = "cut", {"log", "positions", "erasures"}
+
+    @classmethod
+    def choose(cls, model, chance):
+        return cls() if model.master.log else None
+
+    def apply(self, model, observed):
+        return None
+
+
+@dataclass(frozen=True)
 class ExpireTopic(Maintain):
     """`maintain` also expires the messages of a topic that are at least `days` old, before their segments."""
 

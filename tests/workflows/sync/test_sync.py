@@ -12,6 +12,7 @@ from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.lake.feeds import rounds
 from commitlake.pipelines.lake.names import directory_names
 from commitlake.pipelines.lake.status import backlogs, target_statuses
+from commitlake.pipelines.maintenance.maintain import tiers
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.workflows import backoff, upkeep
@@ -145,7 +146,7 @@ def test_maintenance_and_types_of_expired_rows(cluster, spark, new_store, tmp_pa
     assert sync_at(-3, topics=()) is None  # a new store has missed nothing
     shutil.rmtree(lake / "Deleted")
     send(cluster, "Filler", *["x" * 2500] * 2)
-    monkeypatch.setattr(upkeep, "MAX_NEW_FILES", 2)
+    monkeypatch.setattr(tiers, "NEW_FILES", 2)
     with caplog.at_level("INFO", "commitlake"):
         assert sync_at(-2) is None
     assert "Deleted, Dropped: not in `topic`" in caplog.text
