@@ -13,7 +13,7 @@ QUEUE_LOCKS = Table(
         ("topic", "string", "topic, a running consumer's entry, or the put's batch id"),
         ("queue_id", "int", "queue of the topic; -1 for a running consumer's entry"),
         ("holder", "string", "id of the job run that holds the lease"),
-        ("process", "string", "identifies the holder's JVM if it runs in local mode; otherwise null"),
+        ("process", "string", "identifies the holder's processes if it runs in local mode; otherwise null"),
         ("expires_ms", "long", "when the lease expires unless renewed, epoch milliseconds"),
     ),
     key=("group", "topic", "queue_id"),

@@ -31,7 +31,7 @@ class ProcessGroup:
 
     def __init__(self, leader: int) -> None:
         self._leader = leader
-        self._is_busy = False
+        self._is_busy = self._is_released = False
         self._watcher = subprocess.Popen(
             ["/bin/sh", "-c", _WATCH, str(leader)],
             bufsize=0,
@@ -49,10 +49,16 @@ class ProcessGroup:
                 self._watcher.stdin.write(b"%d\n" % is_busy)
 
     def kill(self) -> None:
-        """Kill every member. Call it only once, because the group's number may then be reused."""
+        """Kill every member, unless the group was released. Afterwards, its number may be reused."""
+        if not self._is_released:
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(self._leader, signal.SIGKILL)
+        self.release()
+
+    def release(self) -> None:
+        """Let the members continue unwatched."""
         assert self._watcher.stdin is not None
-        with suppress(ProcessLookupError, PermissionError):
-            os.killpg(self._leader, signal.SIGKILL)
+        self._is_released = True
         self._watcher.kill()
         self._watcher.wait()
         self._watcher.stdin.close()

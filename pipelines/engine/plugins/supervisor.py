@@ -179,12 +179,14 @@ class ChildProcess:
                 os.kill(self._process.pid, signal.SIGKILL)
 
     def close(self) -> None:
-        """End the process. If it is idle, it first runs its exit handlers and closes its files."""
+        """End the process. If it is idle, it runs its exit handlers and closes its files, and its programs continue."""
         self._pipe.close()
         if not self._active and not self._is_loading:
             deadline = time.monotonic() + EXIT_SECONDS
             while self._process.poll() is None and time.monotonic() < deadline:
                 time.sleep(0.005)
+            if (code := self._process.poll()) is not None and code >= 0:
+                self._group.release()
         self.kill()
 
     def kill(self, has_timed_out: bool = False) -> None:

@@ -1,7 +1,7 @@
-"""The session's JVM process: its identity, so that another process can check whether it exited, and its SIGTERM.
+"""The driver's processes: their identity, so that another process can check whether they exited, and the JVM's SIGTERM.
 
-An identity needs Linux's /proc. Process ids are reused, so it consists of the boot id, PID namespace, process id and
-start time.
+An identity needs Linux's /proc. Process ids are reused, so it consists of the boot id and PID namespace, and of each
+process's id and start time.
 """
 
 import atexit
@@ -18,19 +18,22 @@ _PROC = Path("/proc")
 
 
 def process_of(spark: SparkSession) -> str | None:
-    """Return a unique id of the driver's JVM process, for `is_gone`. None outside local mode or without /proc."""
+    """Return a unique id of the driver's Python and JVM, for `is_gone`. None outside local mode or without /proc."""
     if not re.fullmatch(r"local(\[.*\])?", spark.sparkContext.master or ""):
         return None
-    process_id = _process_id(spark)
-    started = _start_ticks(process_id)
-    namespace = _pid_namespace()
-    return None if started is None or namespace is None else f"{namespace}/{process_id}/{started}"
+    parts = [_pid_namespace()]
+    for process_id in (str(os.getpid()), _process_id(spark)):
+        parts += [process_id, _start_ticks(process_id)]
+    return None if None in parts else "/".join(map(str, parts))
 
 
 def is_gone(process: str) -> bool:
-    """Return whether a process has exited. Always False for a process on another machine."""
-    namespace, process_id, started = process.rsplit("/", 2)
-    return namespace == _pid_namespace() and _start_ticks(process_id) != started
+    """Return whether all processes of a driver have exited, since each can call user code. False on another machine."""
+    namespace = _pid_namespace()
+    if namespace is None or not process.startswith(f"{namespace}/"):
+        return False
+    parts = process.removeprefix(f"{namespace}/").split("/")  # earlier releases name only the JVM
+    return all(_start_ticks(each) != started for each, started in zip(parts[::2], parts[1::2], strict=True))
 
 
 def has_mapped(spark: SparkSession, file: Path) -> bool | None:

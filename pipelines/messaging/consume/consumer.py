@@ -2,7 +2,7 @@
 
 import os
 import shlex
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
@@ -152,7 +152,7 @@ class Consumer:
         """Finish the calls, commit the offsets, release the locks and end the processes. Return the unreported counts."""
         try:
             self._is_stopping = True
-            self.delivery.finish(self._hand_over)
+            self.delivery.finish(self)
         except BaseException as failure:
             if not self._context.is_interruption(failure):
                 self.pause(is_last=True)
@@ -183,12 +183,20 @@ class Consumer:
         if self._is_long_running and self._stores is not None:
             self._context.store = self._opened  # its master may be gone
 
-    def _hand_over(self) -> bool:
-        """Poll without a share, which releases each queue as soon as it is drained. Return False if none is left."""
+    def poll_for_handover(self) -> bool:
+        """See `Handover`. A stopping consumer has no share, so a poll drains all its queues."""
         if self._rebalancer is None or not self._locks.held:
             return False
         self._read(_HANDOVER_POLL)
         return True
+
+    def release_others(self, busy: Collection[Queue]) -> None:
+        """See `Handover`."""
+        for tracker in self._trackers:
+            tracker.commit_deferred()
+        kept = self._locks.held & {*busy, *self._instances.entries}
+        if kept and kept != self._locks.held and all(map(self._locks.holds, kept)):
+            self._locks.lock(kept)
 
     def _release(self, is_pause: bool = False) -> None:
         """Commit the offsets, and release the locks. A later poll takes them again."""

@@ -2,9 +2,10 @@
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, Protocol
 
+from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import CallOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
@@ -12,6 +13,29 @@ from commitlake.pipelines.messaging.consume.run import ConsumerRun
 from commitlake.pipelines.messaging.consume.subscriptions import Subscription
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+
+
+class JobSchedule(Protocol):
+    """The schedule of the job that polls a consumer. Any thread may use it.
+
+    Attributes:
+        stopped_at: The `time.monotonic` at which the job was told to stop, or infinity.
+    """
+
+    stopped_at: float
+
+    def wake(self) -> None:
+        """Poll before the next interval."""
+
+
+class Handover(Protocol):
+    """How a stopping consumer gives up its queues while some still have calls."""
+
+    def poll_for_handover(self) -> bool:
+        """Release the drained queues if the consumer rebalances. Return False if it does not, or has none left."""
+
+    def release_others(self, busy: Collection[Queue]) -> None:
+        """Commit all offsets, and release the queues whose lock names are not `busy`."""
 
 
 class Delivery(ABC):
@@ -57,6 +81,11 @@ class Delivery(ABC):
         """How long the oldest such call has lasted, or 0. Any thread may ask."""
         return 0.0
 
+    @property
+    def send_back_error(self) -> StoreError | None:
+        """The failure that holds some queues, while the others continue. Any thread may ask."""
+        return None
+
     def expect_suitable(self, options: CallOptions) -> None:
         """Raise BadInput if the listener cannot be loaded, or the options do not apply to it."""
         return
@@ -85,12 +114,8 @@ class Delivery(ABC):
         """Start no further call, and wait up to some time for the running ones. Return whether they have ended."""
         return True
 
-    def finish(self, hand_over: Callable[[], bool]) -> None:
-        """Go on with the buffered messages for a while, wait for the running calls, and settle them.
-
-        Args:
-            hand_over: Polls, to release the queues that are drained. Returns False if there are none to hand over.
-        """
+    def finish(self, handover: Handover) -> None:
+        """Go on with the buffered messages for a few seconds, wait for the running calls, and settle them."""
         return
 
     def kill(self) -> None:

@@ -2,7 +2,6 @@
 
 import math
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
@@ -10,7 +9,7 @@ from commitlake.pipelines.errors import BadInput, Command, StoreError, TableMiss
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.class_filtering import find_class_filter
 from commitlake.pipelines.messaging.consume.consumer import Consumer
-from commitlake.pipelines.messaging.consume.delivery import Delivery
+from commitlake.pipelines.messaging.consume.delivery import Delivery, JobSchedule
 from commitlake.pipelines.messaging.consume.joining import new_subscription
 from commitlake.pipelines.messaging.consume.options import conflict
 from commitlake.pipelines.messaging.consume.outcomes import ConsumeCounts
@@ -65,7 +64,6 @@ class LongRunningConsumer:
     Args:
         polls_once: The job ends after the first poll, so the consumer only locks the queues that it reads.
         tail: See `Consumer`. The consumers of a job share one.
-        wake: Called, on any thread, when a poll is due before the next interval.
 
     Attributes:
         delivery: The group's own processes if the listener can run there, and otherwise Spark tasks.
@@ -78,15 +76,15 @@ class LongRunningConsumer:
         self,
         context: JobContext,
         arguments: ConsumerArguments,
+        schedule: JobSchedule,
         polls_once: bool = False,
         tail: LogTail | None = None,
-        wake: Callable[[], None] = lambda: None,
     ) -> None:
         self._context = context
         self.arguments = arguments
 
         def choose_delivery(tally: Tally) -> Delivery:
-            return PushDelivery.start(context, arguments, calls, tally, wake) or TaskDelivery(
+            return PushDelivery.start(context, arguments, calls, tally, schedule) or TaskDelivery(
                 context, arguments
             )
 

@@ -161,6 +161,11 @@ class CallOptions:
     timeout_seconds: float = 900.0
     max_reconsume_times: int = INT_MAX
 
+    @property
+    def is_serial(self) -> bool:
+        """Whether a queue has one call at a time."""
+        return self.orderly or self.threads == 1
+
     @classmethod
     def for_group(
         cls,

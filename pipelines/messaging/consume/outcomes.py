@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 import pyarrow as pa
@@ -77,6 +77,19 @@ class BatchOutcome:
     def statistics(self) -> CallStatistics:
         return CallStatistics(
             self.delivered.num_rows - self.failed.num_rows, self.failed.num_rows, self.durations
+        )
+
+    @property
+    def unsuspended(self) -> pa.Table:
+        """The failed messages that must be sent back."""
+        return self.failed.filter(~pc.field("is_suspended")) if self.failed.num_rows else self.failed
+
+    def before_send_backs(self) -> "BatchOutcome":
+        """Return what may be committed if the send-back fails: each queue up to its first such message."""
+        unsent = self.unsuspended
+        others = self.failed.filter(~pc.field("queue").isin(unsent.column("queue").combine_chunks()))
+        return replace(
+            self, failed=others, pending=pa.concat_tables([self.pending, self.failed.select(POSITIONS.names)])
         )
 
     def suspended(self, ranges: Sequence[QueueRange]) -> dict[Queue, list[int]]:

@@ -12,6 +12,11 @@ import math
 from dataclasses import dataclass
 
 COMMIT_SECONDS = 10.0
+# A consumer that stops goes on with its buffered messages for the first time, and starts no call after the second.
+# That leaves time to commit within the ten seconds that a container gets.
+WIND_DOWN_SECONDS, STOP_SECONDS = 3.0, 5.0
+# Spark tasks cannot be told to stop, so the batches of a job that keeps running end within STOP_SECONDS.
+STOPPABLE_BATCH_SECONDS = 4.0
 # A direct batch is sized to finish in time. Its tasks stop only if they overrun by this much.
 OVERRUN_SECONDS = 10.0
 # The listener time per message up to which batches are delivered directly.

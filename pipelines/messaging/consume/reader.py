@@ -134,14 +134,9 @@ class ClientReader:
         self._ends |= {each.queue: each.to_offset for each in filtered.stopped}
         return filtered.batch
 
-    def _settle(
-        self, ranges: Sequence[QueueRange], outcome: BatchOutcome, next_offsets: Mapping[Queue, int]
-    ) -> set[Queue]:
-        """Send back the failed messages, and then commit the offsets. Return the queues that the run has lost."""
-        run, tally = self._run, self._run.tally
-        failed = (
-            outcome.failed.filter(~pc.field("is_suspended")) if outcome.failed.num_rows else outcome.failed
-        )
+    def _send_back(self, ranges: Sequence[QueueRange], outcome: BatchOutcome) -> None:
+        """Retry or dead-letter the failed messages. Their offsets may be committed only afterwards."""
+        run, tally, failed = self._run, self._run.tally, outcome.unsuspended
         if failed.num_rows and run.sends_back:
             group = replace(run.group, retry_max_times=run.options.max_reconsume_times)
             topic, log = self._selection.subscription.topic, partial(tally.log.sent_back, failed)
@@ -151,6 +146,12 @@ class ClientReader:
         elif failed.num_rows:
             tally.counts.not_retried += failed.num_rows
             tally.log.kept(failed)
+
+    def _commit(
+        self, ranges: Sequence[QueueRange], outcome: BatchOutcome, next_offsets: Mapping[Queue, int]
+    ) -> set[Queue]:
+        """Commit the offsets, and the messages that block orderly queues. Return the queues that the run has lost."""
+        run, tally = self._run, self._run.tally
         advances = [
             self._offsets.advance(
                 each.queue, next_offsets[each.queue], each.generation, run.locks is not None

@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 import numpy as np
 
+from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume import pacing
 from commitlake.pipelines.messaging.consume.fetch import (
@@ -70,7 +71,7 @@ class TaskReader(ClientReader):
         options, is_dataframe = run.options, self._delivery.is_dataframe
         one_round = options.batch_size * max(options.threads, len(self._starts))
         entries = self._pace.entries(
-            run.batch_seconds(),
+            self._batch_seconds(),
             pacing.MIN_DATAFRAME_ENTRIES if is_dataframe else max(pacing.MIN_ENTRIES, one_round),
         )
         if not next_ranges(self._starts, self._ends, {}, 1) or run.poll.must_end():
@@ -78,12 +79,18 @@ class TaskReader(ClientReader):
         max_bytes = math.inf if is_dataframe else self._pace.max_bytes
         return self._fetch(self._starts, self._ends, entries, max_bytes, self._ahead)
 
+    def _batch_seconds(self) -> float:
+        run = self._run
+        if run.poll.interval_seconds == math.inf or self._delivery.is_dataframe:
+            return run.batch_seconds()
+        return min(run.batch_seconds(), pacing.STOPPABLE_BATCH_SECONDS)
+
     def _consume(self, batch: FetchBatch) -> None:
         run, began = self._run, time.monotonic()
         batch = self._filtered(batch)
         filter_seconds = time.monotonic() - began
         outcome = self._delivery.deliver(
-            batch, self._selection, self._position.in_flight, run.batch_seconds(), self._pace.is_direct
+            batch, self._selection, self._position.in_flight, self._batch_seconds(), self._pace.is_direct
         )
         # A sorted batch stops at its deadline, so Spark's fixed overhead need not count against its size.
         seconds = (
@@ -101,7 +108,13 @@ class TaskReader(ClientReader):
         run.taken_bytes += outcome.size_bytes
         if run.trace:
             trace_deliveries(run.context, run.group.group, batch, outcome)
-        lost = self._settle(batch.ranges, outcome, next_offsets)
+        try:
+            self._send_back(batch.ranges, outcome)
+        except StoreError:
+            safe = outcome.before_send_backs()
+            self._commit(batch.ranges, safe, safe.next_offsets(batch.ranges))
+            raise
+        lost = self._commit(batch.ranges, outcome, next_offsets)
         if not run.options.orderly:
             self._remember_ahead(batch.ranges, outcome, next_offsets)
         self._starts.update(next_offsets)

@@ -4,7 +4,7 @@ A run takes a lease in one commit and releases it in another. It renews its leas
 the new expiry time. A commit would need a Spark task, and user code may occupy every task slot until the lease expires.
 
 A lease is honoured for a minute after it expires, to allow for clock skew. It is released immediately if its holder was a
-local-mode JVM on this machine that has exited.
+local-mode driver on this machine whose Python and JVM have both exited.
 """
 
 from collections.abc import Mapping
@@ -34,7 +34,7 @@ class QueueLock:
 
     Attributes:
         holder: The run id.
-        process: Identifies the holder's JVM in local mode; None on a cluster.
+        process: Identifies the holder's Python and JVM in local mode; None on a cluster.
         expires_ms: The expiry time before any renewal.
     """
 

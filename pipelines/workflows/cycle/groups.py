@@ -1,13 +1,16 @@
 """Run the polls of a job's consumer groups concurrently, so that none waits for another."""
 
 import math
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Executor, Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from commitlake.pipelines.engine.runtime.task_slots import listener_slots
+from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.long_running import LongRunningConsumer, snapshot_for_polls
@@ -18,6 +21,7 @@ from commitlake.pipelines.messaging.consume.statistics import CallStatistics
 from commitlake.pipelines.messaging.consume.tail import LogTail
 from commitlake.pipelines.monitoring.execution.step_context import StepContext
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.threads import spark_thread_pool
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
 from commitlake.pipelines.workflows.steps import Steps
 
@@ -25,11 +29,18 @@ from commitlake.pipelines.workflows.steps import Steps
 POLL_SECONDS = 30.0
 # A poll of Spark tasks that lasts this long is reported. A group's own processes report each slow call.
 SLOW_SECONDS = 120.0
+# A signal handler must not take locks, so the groups look for a stop this often.
+_STOP_POLL_SECONDS = 0.1
 
 
 @dataclass
 class _Member:
-    """A consumer, which is the step `name`. The times are on the monotonic clock, except `succeeded_ms`."""
+    """A consumer, which is the step `name`. The times are on the monotonic clock, except `succeeded_ms`.
+
+    Attributes:
+        in_use: Held while a thread uses the consumer, because a stop closes it without waiting for the round.
+        closed: The outcome of closing it.
+    """
 
     name: str
     context: StepContext
@@ -38,11 +49,25 @@ class _Member:
     started_at: float = -math.inf
     succeeded_ms: int = 0
     is_reported_slow: bool = False
-    is_closed: bool = False
+    has_last_step: bool = False
+    in_use: threading.Lock = field(default_factory=threading.Lock)
+    closed: Future[ConsumeResult] | None = None
 
     @property
     def needs_slot(self) -> bool:
         return self.consumer.delivery.needs_task_slots
+
+    def close(self) -> ConsumeResult:
+        """Close the consumer, or return the outcome of having done so."""
+        with self.in_use:
+            if self.closed is None:
+                self.closed = Future()
+                try:
+                    self.context.begin()
+                    self.closed.set_result(self.consumer.close())
+                except BaseException as failure:
+                    self.closed.set_exception(failure)
+        return self.closed.result()
 
 
 class Groups:
@@ -73,6 +98,7 @@ class Groups:
         self._shares_slots = shares_slots
         self._checker_slots = checker_slots
         self._members: list[_Member] = []
+        self._reported_error = ""
         # The members with work for which there was no slot.
         self._waiting: list[_Member] = []
         groups = [each.group for each in consumers]
@@ -85,7 +111,7 @@ class Groups:
             try:
                 with checking(arguments.group):
                     consumer = LongRunningConsumer(
-                        own, arguments, polls_once=schedule.every is None, tail=tail, wake=schedule.wake
+                        own, arguments, schedule, polls_once=schedule.every is None, tail=tail
                     )
             except BaseException:
                 self._abandon()
@@ -100,10 +126,16 @@ class Groups:
     def running(self) -> Iterator[None]:
         """Provide the steps' threads. After the block, no call runs and no lock is renewed."""
         try:
-            with self._steps.running():
+            with (
+                self._steps.running(),
+                spark_thread_pool(self._context.spark, len(self._members) + 1) as closing,
+            ):
+                has_ended = threading.Event()
                 try:
+                    closing.submit(self._close_when_stopped, closing, has_ended)
                     yield
                 finally:
+                    has_ended.set()
                     # First, because the steps may be waiting for calls.
                     for member in self._members:
                         member.consumer.delivery.kill()
@@ -114,6 +146,15 @@ class Groups:
     def is_idle(self) -> bool:
         """Whether no step and no call is running."""
         return self._steps.is_idle and not any(member.consumer.delivery.is_busy for member in self._members)
+
+    @property
+    def send_back_error(self) -> StoreError | None:
+        """An error that names a group whose failed send-back holds some of its queues."""
+        for member in self._members:
+            if (error := member.consumer.delivery.send_back_error) is not None:
+                text = f"Some queues of {member.name} wait, because their failed messages cannot be sent back. {error}"
+                return StoreError(text, code=error.code, remedy=error.remedy)
+        return None
 
     def start_polls(self) -> None:
         """Start a poll of each consumer that may have work, and is neither running nor paused."""
@@ -126,22 +167,24 @@ class Groups:
                 self._warn_if_slow(member)
             elif not self._steps.can_start(member.name) or self._has_used_its_limit(member):
                 continue
-            elif member.consumer.may_have_work(snapshot):
-                self._waiting.append(member)
-            else:
-                self._note_success(member)
+            elif (
+                has_work := self._ask(member, partial(member.consumer.may_have_work, snapshot))
+            ) is not None:
+                self._waiting.append(member) if has_work else self._note_success(member)
         self._start_waiting()
 
     def finish(self) -> None:
         """Complete the polls and calls, commit all offsets and release the locks."""
         steps = self._steps
-        while any(not member.is_closed or member.name in steps.uncollected for member in self._members):
+        while any(not member.has_last_step or member.name in steps.uncollected for member in self._members):
             self._start_waiting()
             # A slow group must not keep the others' queues locked.
             busy = {*steps.uncollected, *(member.name for member in self._waiting)}
-            for member in (each for each in self._members if not each.is_closed and each.name not in busy):
-                member.is_closed = True
-                steps.start(member.name, partial(_close, member), partial(self._add, member), is_last=True)
+            for member in (
+                each for each in self._members if not each.has_last_step and each.name not in busy
+            ):
+                member.has_last_step = True
+                steps.start(member.name, member.close, partial(self._add, member), is_last=True)
             steps.collect_first()
 
     def take_results(self) -> dict[str, ConsumeResult]:
@@ -174,6 +217,21 @@ class Groups:
             totals[group] = totals.get(group, CallStatistics()) + consumer.statistics
         return totals
 
+    def _close_when_stopped(self, threads: Executor, has_ended: threading.Event) -> None:
+        """Close the consumers as soon as the job is stopped, because the round may outlast a container's last seconds."""
+        while not has_ended.wait(_STOP_POLL_SECONDS):
+            if self._schedule.is_stopped:
+                for member in self._members:
+                    threads.submit(member.close)  # `finish` reports the outcome
+                return
+
+    def _ask(self, member: _Member, question: Callable[[], bool]) -> bool | None:
+        """Ask a consumer that has no running step. Return None if the job is stopping."""
+        if self._schedule.is_stopped:
+            return None
+        with member.in_use:
+            return question() if member.closed is None else None
+
     def _abandon(self) -> None:
         for member in self._members:
             member.consumer.abandon()
@@ -183,7 +241,7 @@ class Groups:
         return any(
             self._steps.can_start(member.name)
             and not self._has_used_its_limit(member)
-            and member.consumer.has_due_handover()
+            and self._ask(member, member.consumer.has_due_handover)
             for member in self._members
         )
 
@@ -218,7 +276,7 @@ class Groups:
     def _start_poll(self, member: _Member, max_tasks: int | None) -> None:
         member.started_at, member.is_reported_slow = time.monotonic(), False
         ends_at = math.inf if self._schedule.every is None else member.started_at + POLL_SECONDS
-        poll = partial(_poll, member.context, member.consumer, max_tasks, self._schedule, ends_at)
+        poll = partial(_poll, member, max_tasks, self._schedule, ends_at)
         self._steps.start(member.name, poll, partial(self._apply, member))
         self._steps.when_ended(member.name, partial(self._wake_if_behind, ends_at))
 
@@ -230,6 +288,9 @@ class Groups:
     def _apply(self, member: _Member, result: ConsumeResult) -> None:
         self._note_success(member)
         self._add(member, result)
+        if (error := self.send_back_error) is not None and str(error) != self._reported_error:
+            self._context.warn(str(error))
+        self._reported_error = str(error)
 
     def _add(self, member: _Member, result: ConsumeResult) -> None:
         member.unreported = member.unreported.followed_by(result)
@@ -238,6 +299,8 @@ class Groups:
 
     def _note_success(self, member: _Member) -> None:
         """A group's last success is no later than the start of its oldest running call."""
+        if member.consumer.delivery.send_back_error is not None:
+            return
         member.succeeded_ms = self._context.now_ms - int(member.consumer.delivery.oldest_call_seconds * 1_000)
 
     def _warn_if_slow(self, member: _Member) -> None:
@@ -250,14 +313,8 @@ class Groups:
             )
 
 
-def _poll(
-    context: StepContext,
-    consumer: LongRunningConsumer,
-    max_tasks: int | None,
-    schedule: Schedule,
-    ends_at: float,
-) -> ConsumeResult:
-    context.begin()
+def _poll(member: _Member, max_tasks: int | None, schedule: Schedule, ends_at: float) -> ConsumeResult:
+    member.context.begin()
     batches = 0
 
     def must_end() -> bool:
@@ -267,10 +324,7 @@ def _poll(
         return schedule.is_stopped or (batches > 1 and time.monotonic() >= ends_at)
 
     limits = PollLimits(max_tasks, must_end, schedule.every or math.inf, lambda: schedule.has_next_round)
-    with context.store.reusing_versions():
-        return consumer.poll(limits)
-
-
-def _close(member: _Member) -> ConsumeResult:
-    member.context.begin()
-    return member.consumer.close()
+    with member.in_use, member.context.store.reusing_versions():
+        if member.closed is not None:
+            return ConsumeResult.of(member.unreported.group, ConsumeCounts())
+        return member.consumer.poll(limits)

@@ -132,7 +132,8 @@ class QueueService(RepeatingJob[CycleResult]):
             dispatched = self._catch_up(self._deferral)
         elif self._checks.task_slots:  # the last pass may have committed messages
             dispatched = self._dispatch()
-        merge_runs(self._own, self._unmerged.values())
+        if not self._schedule.is_stopped:  # a merge can take minutes, and the next one includes these runs
+            merge_runs(self._own, self._unmerged.values())
         if not self._is_repeating:
             raise_input_errors(self._own, self._last, self._input_errors)
         return self._report(
@@ -208,7 +209,7 @@ class QueueService(RepeatingJob[CycleResult]):
         assert self._last is not None
         maintained, self._maintained = self._maintained, None
         consumed = self._groups.take_results() if self._has_groups else None
-        failure = step_failure(self._steps.backoff)
+        failure = step_failure(self._steps.backoff) or self._groups.send_back_error
         if self._last.materialize is not None and self._last.materialize.errors:
             failure = closing_error(self._last.materialize)
         if self._input_errors:

@@ -1,5 +1,6 @@
 """Start rounds at a fixed interval, until a time limit, a signal or another thread stops them."""
 
+import math
 import signal
 import threading
 import time
@@ -20,21 +21,25 @@ class Schedule:
     Attributes:
         every: The interval in seconds. None for a single round.
         duration_seconds: No round starts after this many seconds. None for no limit.
-        is_stopped: Whether `stop` was called.
+        stopped_at: The `time.monotonic` of the first `stop`, or infinity.
         is_urgent: Returns True if the next round should not wait for its interval. The thread of the rounds calls it.
     """
 
     def __init__(self, every: float | None, duration_seconds: float | None = None) -> None:
         self.every = every
         self.duration_seconds = duration_seconds
-        self.is_stopped = False
+        self.stopped_at = math.inf
         self.is_urgent: Callable[[], bool] = lambda: False
         self._woken, self._began = threading.Event(), time.monotonic()
         self._watched_at = self._began
 
     def stop(self) -> None:
         """Start no further round."""
-        self.is_stopped = True
+        self.stopped_at = min(self.stopped_at, time.monotonic())
+
+    @property
+    def is_stopped(self) -> bool:
+        return self.stopped_at < math.inf
 
     def wake(self) -> None:
         """Start the next round as soon as the current one has ended."""

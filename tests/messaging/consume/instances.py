@@ -10,6 +10,7 @@ from commitlake.pipelines.messaging.consume.queues import held, instances
 from commitlake.pipelines.messaging.consume.run import PollLimits
 from commitlake.pipelines.messaging.consume.tail import LogTail
 from commitlake.pipelines.storage.store import leases
+from commitlake.pipelines.workflows.repeating.schedule import Schedule
 
 
 class Instance:
@@ -18,7 +19,7 @@ class Instance:
         self.run = Run("consume", group.store.uri, now_ms, quiet=True)
         self.run.warn = self.warnings.append
         with self.run.at_end:
-            self.consumer = LongRunningConsumer(self.run, arguments, tail=LogTail())
+            self.consumer = LongRunningConsumer(self.run, arguments, Schedule(1), tail=LogTail())
 
     @property
     def held(self):

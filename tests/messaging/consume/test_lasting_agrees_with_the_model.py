@@ -12,6 +12,7 @@ from commitlake.pipelines.messaging.consume.long_running import LongRunningConsu
 from commitlake.pipelines.messaging.consume.offsets.committed import read_offsets
 from commitlake.pipelines.messaging.consume.run import PollLimits
 from commitlake.pipelines.messaging.consume.tail import LogTail
+from commitlake.pipelines.workflows.repeating.schedule import Schedule
 from tests.messaging.consume.instances import RunningInstances, settle
 from tests.messaging.consume.listeners import Listeners
 from tests.messaging.consume.test_group_agrees_with_the_model import QUEUES, TOPICS, History
@@ -54,7 +55,7 @@ class LastingHistory(History):
             run = Run("consume", self.store.store.uri, clock, quiet=True)
             listener = self.listeners.name("by_number")
             arguments = ConsumerArguments(group="g", topic=topic, listener=listener, max_reconsume_times=2)
-            self.consumers[topic] = run, LongRunningConsumer(run, arguments, tail=self.tail)
+            self.consumers[topic] = run, LongRunningConsumer(run, arguments, Schedule(1), tail=self.tail)
         run, consumer = self.consumers[topic]
         run.fixed_now_ms = clock
         with run.at_end:

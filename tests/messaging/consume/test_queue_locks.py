@@ -106,12 +106,14 @@ def test_lock_ends_with_its_process(store: StoreTables) -> None:
     assert not is_gone(living)
     ended = subprocess.Popen(["true"])
     ended.wait()
-    space, _, started = living.rsplit("/", 2)
-    assert is_gone(f"{space}/{ended.pid}/{started}")
-    assert is_gone(f"{space}/{os.getpid()}/1"), "another process has its id by now"
-    assert not is_gone(f"another machine/{ended.pid}/{started}")
-    lock(store, [FIRST], replace(MINE, process=living))
-    lock(store, [SECOND], replace(MINE, holder="dead", process=f"{space}/{ended.pid}/{started}"))
+    space, *parts = living.rsplit("/", 4)
+    python, jvm, dead = "/".join(parts[:2]), "/".join(parts[2:]), f"{ended.pid}/{parts[1]}"
+    assert (is_gone(f"{space}/{python}/{dead}"), is_gone(f"{space}/{dead}/{jvm}")) == (False, False)
+    assert is_gone(f"{space}/{dead}/{os.getpid()}/1"), "another process has its id by now"
+    assert not is_gone(f"another machine/{dead}/{dead}")
+    assert (is_gone(f"{space}/{dead}"), is_gone(f"{space}/{jvm}")) == (True, False), "leases of release 0.8"
+    lock(store, [FIRST], replace(MINE, process=f"{space}/{python}/{dead}"))
+    lock(store, [SECOND], replace(MINE, holder="dead", process=f"{space}/{dead}/{dead}"))
     assert lock(store, [FIRST, SECOND], replace(MINE, holder="third")) == ([SECOND], [FIRST])
 
 

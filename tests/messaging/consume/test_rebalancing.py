@@ -1,5 +1,6 @@
 """Running instances of a group: how they divide its queues, and whose filter applies."""
 
+import shlex
 import threading
 import time
 import uuid
@@ -294,6 +295,7 @@ def test_instance_with_another_filter_waits_until_the_others_have_stopped(group,
     settle(new, standby)
     assert (group.new_calls(), once.consumed, new.held) == (["a paid"], 0, [])
     assert (old.warnings, len(new.warnings)) == ([], 1)
+    assert "skips the messages that 'paid' does not select" in new.warnings[0]
 
     standby.stop()
     group.put((0, "refunded"))
@@ -304,6 +306,16 @@ def test_instance_with_another_filter_waits_until_the_others_have_stopped(group,
     group.store.subscribe(group="g", topic="T", filter="other")
     settle(new)
     assert ["stored TAG filter 'other'" in each for each in new.warnings] == [False, True]
+
+
+@pytest.mark.slow
+def test_command_in_the_warning_applies_the_new_filter_at_once(group, commitlake):
+    old, new = group.instance("a", filter=PAID.expression), group.instance("b", filter=BOTH.expression)
+    settle(old, new)
+    commitlake(*shlex.split(new.warnings[0].split("`")[1])[1:])
+    group.put((0, "refunded"))
+    settle(old, new)
+    assert group.calls() == ["a refunded"]
 
 
 @pytest.mark.slow

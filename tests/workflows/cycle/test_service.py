@@ -201,6 +201,76 @@ def test_failing_group_is_paused_and_releases_its_queues(queue, project, capsys)
 
 
 @pytest.mark.slow
+def test_failed_send_back_holds_only_its_queue(queue, project, monkeypatch):
+    monkeypatch.setattr(reader, "SEND_BACK_SECONDS", 0)
+    put(queue, "fails in g")
+    put(queue, *"abc", queue_id=1)
+    queue.change_settings({"brokerPermission": 4})
+    with running(queue, project.with_groups(g={})) as service:
+
+        def run_until(condition):
+            while not condition():
+                service.round()
+                time.sleep(0.05)
+
+        run_until(lambda: service.failure)
+        assert service.failure.code == "SEND_BACK_NOT_PERMITTED"
+        with monkeypatch.context() as later:
+            later.setattr(reader, "SEND_BACK_SECONDS", 3600)
+            queue.change_settings({"brokerPermission": 6})
+            put(queue, "held")
+            put(queue, "d", queue_id=1)
+            run_until(lambda: "d" in project.calls("g"))
+            assert (offset(queue, "g"), "held" in project.calls("g")) == (0, False)
+        run_until(lambda: "held" in project.calls("g"))
+        result = service.finish().consumers["g"]
+        assert (service.failure, result.sent_back, offset(queue, "g")) == (None, 1, 2)
+    assert sorted(project.calls("g")) == [*"abcd", "fails in g", "held"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("in_tasks", [False, True])
+def test_failed_send_back_repeats_no_call_of_another_queue(queue, project, monkeypatch, in_tasks):
+    if in_tasks:
+        monkeypatch.syspath_prepend(project.directory)
+        import_module(project.listener.partition(":")[0])
+    put(queue, "fails in g")
+    put(queue, *"abc", queue_id=1)
+    queue.change_settings({"brokerPermission": 4})
+    for _ in range(2):
+        with pytest.raises(PartialFailureError) as failure:
+            queue.run_cycle(consumers=project.with_groups(g={}).file)
+        assert failure.value.code == "SEND_BACK_NOT_PERMITTED"
+    assert sorted(project.calls("g")) == [*"abc", "fails in g", "fails in g"]
+
+
+@pytest.mark.slow
+def test_stop_commits_and_releases_despite_a_long_round_and_a_slow_call(queue, project, monkeypatch):
+    monkeypatch.setattr(pacing, "WIND_DOWN_SECONDS", 0)
+    put(queue, "a")
+    with running(queue, project.with_groups(g={"consume_threads": 2}, other={})) as service:
+        service.settle()
+        put(queue, "b")
+        service.settle()
+        (project.directory / "hold-g").touch()
+        put(queue, "slow", queue_id=1)
+        while "slow" not in project.calls("g"):
+            service.round()
+        assert offset(queue, "g") == offset(queue, "other") == 1
+        service.job._schedule.stop()
+        # The thread of the rounds does nothing meanwhile.
+        while held(queue) != [1] or read_locks(queue.snapshot(), "other"):
+            time.sleep(0.1)
+        assert offset(queue, "g") == offset(queue, "other") == 2
+        (project.directory / "hold-g").unlink()
+        assert service.finish().consumers["g"].consumed == 3
+    assert (read_locks(queue.snapshot(), "g"), read_offsets(queue.snapshot(), "g")["T", 1].next_offset) == (
+        {},
+        1,
+    )
+
+
+@pytest.mark.slow
 def test_copied_listeners_consume_a_backlog_in_polls(queue, project, monkeypatch):
     monkeypatch.syspath_prepend(project.directory)
     import_module(project.listener.partition(":")[0])

@@ -126,7 +126,7 @@ def test_consumer_on_a_slave_keeps_its_filter_through_a_failover(spark, store, t
     run = Run("consume", slave.uri)
     with run.at_end:
         arguments = ConsumerArguments(group="g", topic="T", filter="paid", listener=project.listener)
-        consumer = LongRunningConsumer(run, arguments)
+        consumer = LongRunningConsumer(run, arguments, Schedule(1))
         for _ in range(2):
             consumer.poll(PollLimits())
         slave.promote()

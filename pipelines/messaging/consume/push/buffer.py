@@ -59,7 +59,7 @@ class QueueBuffer:
         pulled_to: The offset at which the next pull starts.
         epoch: Increased whenever the waiting messages are dropped. Messages from an earlier epoch must be pulled again.
         progress: The results that await their settlement.
-        is_blocked: An orderly message has failed, and that is not settled yet.
+        is_blocked: An orderly message or a send-back has failed, and that is not settled yet.
         waiting_messages: The messages that no process has.
         is_draining: Another consumer waits for the queue, so only messages that a finished call has overtaken are pulled.
     """
@@ -102,6 +102,11 @@ class QueueBuffer:
         return self._called_to if self.is_draining else sys.maxsize
 
     @property
+    def started_to(self) -> int:
+        """The end of the messages that are finished or in a process. The waiting ones below it were overtaken."""
+        return max([self._called_to, *(int(offsets[-1]) + 1 for offsets, _ in self._taken.values())])
+
+    @property
     def is_drained(self) -> bool:
         """Whether another consumer could continue at `settled_to` without repeating a call."""
         return not (self.is_in_use or self.has_progress or self.next_offset < self._called_to)
@@ -136,16 +141,27 @@ class QueueBuffer:
         if rows is not None:
             self._insert(self._waiting, rows)
 
-    def take(self, holder: object, count: int) -> list[pa.RecordBatch]:
-        """Give a holder up to `count` of the first waiting messages. Suspects come first, and without others."""
+    def held_by(self, holder: object) -> int:
+        """Return the number of unfinished messages that a holder has."""
+        return len(self._taken[holder][0]) if holder in self._taken else 0
+
+    def waiting_below(self, limit: int) -> int:
+        """Return how many messages `take` could return below an offset."""
+        if limit >= self.pulled_to and not self._suspects:
+            return self.waiting_messages
+        return sum(int(np.searchsorted(_offsets(each), limit)) for each in self._suspects or self._waiting)
+
+    def take(self, holder: object, count: int, limit: int = sys.maxsize) -> list[pa.RecordBatch]:
+        """Give a holder up to `count` of the first waiting messages below `limit`. Suspects come first, without others."""
         source, parts = self._suspects or self._waiting, []
-        while source and count > 0:
+        while source and count > 0 and _first_offset(source[0]) < limit:
             rows = source.pop(0)
             self._count(rows, -1)
-            if rows.num_rows > count:
-                self._insert(source, rows.slice(count))
-            parts.append(rows.slice(0, count))
-            count -= parts[-1].num_rows
+            taken = min(count, int(np.searchsorted(_offsets(rows), limit)))
+            if rows.num_rows > taken:
+                self._insert(source, rows.slice(taken))
+            parts.append(rows.slice(0, taken))
+            count -= taken
         offsets = np.sort(np.concatenate([_offsets(each) for each in parts]))
         self._taken[holder] = offsets, sum(map(_size_bytes, parts))
         return parts
@@ -191,8 +207,8 @@ class QueueBuffer:
         finished = np.concatenate([_NONE, *self._finished])
         self._finished = [finished[finished >= offset]]
         passed, self.settled_to = offset - self.settled_to, offset
-        if any(each["is_suspended"] for each in progress.failed):
-            self.is_blocked = False
+        if progress.failed:  # an orderly message may have failed during the settlement
+            self.is_blocked = any(each["is_suspended"] for each in self.progress.failed)
         return passed - (len(finished) - len(self._finished[0]))
 
     def undo_settlement(self, progress: Progress) -> None:

@@ -1,5 +1,6 @@
 """Run one chunk's calls in a process, and pass their results to the buffers as they arrive."""
 
+import math
 import time
 from dataclasses import replace
 
@@ -26,6 +27,7 @@ class ChunkCalls:
 
     Attributes:
         running_since: By call number, when each call was first seen running.
+        finished_at: When a call was last seen to have ended.
     """
 
     def __init__(self, pool: MessagePool, chunk: Chunk, process: ChildProcess) -> None:
@@ -44,8 +46,10 @@ class ChunkCalls:
         self.running_since: dict[int, float] = {}
         self._reported_slow: set[int] = set()
         self.has_called = False
-        stop_at = min(time.monotonic() + SERIES_SECONDS, pool.calls_until)
-        self.run = process.submit(self._plan.series(threads, stop_at, 1), chunk.stop_at)
+        self.began = time.monotonic()
+        self.finished_at = -math.inf
+        stop_at = min(self.began + SERIES_SECONDS, pool.calls_until)
+        self.run = process.submit(self._plan.series(threads, stop_at, int(not chunk.is_early)), chunk.stop_at)
         with pool.changed:
             chunk.journal = self.run.journal
             if chunk.stop_at < time.monotonic():  # it was stopped meanwhile
@@ -93,7 +97,7 @@ class ChunkCalls:
             queue, own = self.chunk.queues[index], offsets[indexes == index]
             failed = [each for each in finished.failed if each["queue"] == index]
             queue.buffer.finish(self.chunk, own, failed, seconds * len(own))
-            queue.served_at = time.monotonic()
+            queue.served_at = self.finished_at = time.monotonic()
 
     def _give_back(self, rows: np.ndarray, are_suspects: bool) -> None:
         batch = self._plan.batch.drop_columns("queue")

@@ -3,7 +3,8 @@
 import math
 import os
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 
 from pyspark import SparkFiles
@@ -19,7 +20,7 @@ from commitlake.pipelines.engine.spark_internals.sessions import is_local
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume import pacing
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
-from commitlake.pipelines.messaging.consume.delivery import Delivery
+from commitlake.pipelines.messaging.consume.delivery import Delivery, Handover, JobSchedule
 from commitlake.pipelines.messaging.consume.listeners.results import MAX_ERROR_CHARS
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import CallOptions, RunLimits
@@ -35,26 +36,22 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
-# A consumer that stops goes on with its buffered messages for this long.
-STOP_SECONDS = 10.0
 # While a poll waits for calls, it looks for changes in the store and settles failures this often.
 WATCH_SECONDS = 1.0
 
 
 class PushDelivery(Delivery):
-    """Buffers the pulled messages, and has the group's processes call them.
-
-    Args:
-        wake: Called when a pull is due between two polls.
-    """
+    """Buffers the pulled messages, and has the group's processes call them."""
 
     needs_task_slots = False
 
-    def __init__(self, context: JobContext, processes: GroupProcesses, wake: Callable[[], None]) -> None:
+    def __init__(self, context: JobContext, processes: GroupProcesses, schedule: JobSchedule) -> None:
         self._context = context
         self._processes = processes
         self._pool = processes.pool
-        self._wake = wake
+        self._schedule = schedule
+        self._finishing_since = math.inf
+        self._pool.stopping_since = lambda: min(schedule.stopped_at, self._finishing_since)
         self._readers: list[BufferedReader] = []
 
     @classmethod
@@ -64,7 +61,7 @@ class PushDelivery(Delivery):
         arguments: ConsumerArguments,
         options: CallOptions,
         tally: Tally,
-        wake: Callable[[], None],
+        schedule: JobSchedule,
     ) -> "PushDelivery | None":
         """Start a group's first process. Return None if its listener needs Spark tasks or the driver instead.
 
@@ -88,7 +85,7 @@ class PushDelivery(Delivery):
             warn_once(warning)
         cores = min(spark.sparkContext.defaultParallelism, os.cpu_count() or 1)
         pool = MessagePool(arguments.group, settings, tally)
-        return cls(context, GroupProcesses(pool, launcher, process, facts, cores, context.warn), wake)
+        return cls(context, GroupProcesses(pool, launcher, process, facts, cores, context.warn), schedule)
 
     @property
     def hook(self) -> RunningHook:
@@ -103,6 +100,11 @@ class PushDelivery(Delivery):
     def oldest_call_seconds(self) -> float:
         with self._pool.changed:
             return self._processes.oldest_call_seconds()
+
+    @property
+    def send_back_error(self) -> StoreError | None:
+        with self._pool.changed:
+            return next(filter(None, (each.send_back_error for each in self._pool.queues.values())), None)
 
     def needs_poll(self, snapshot: Snapshot) -> bool:
         pool, ends = self._pool, read_unverified_log_offsets(snapshot)
@@ -191,7 +193,7 @@ class PushDelivery(Delivery):
         with pool.changed:
             failure, pool.failure = pool.failure, None
             if run.limits == RunLimits():  # a limit is a rate per interval
-                pool.on_room = self._wake
+                pool.on_room = self._schedule.wake
         if failure is not None:
             raise failure
 
@@ -200,24 +202,29 @@ class PushDelivery(Delivery):
             self._pool.halt()
             return self._pool.changed.wait_for(lambda: not self._pool.chunks, seconds)
 
-    def finish(self, hand_over: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + STOP_SECONDS
+    def finish(self, handover: Handover) -> None:
+        self._finishing_since = time.monotonic()
         try:
-            while hand_over() and (self.is_busy or time.monotonic() < deadline):
+            while time.monotonic() < self._pool.last_start and handover.poll_for_handover():
                 pass
         except StoreError:  # the group may have been disabled, which must not end its running calls
-            self._finish_calls()
+            self._finish_calls(handover)
             raise
-        self._finish_calls()
+        self._finish_calls(handover)
 
-    def _finish_calls(self) -> None:
+    def _finish_calls(self, handover: Handover) -> None:
         pool = self._pool
         with pool.changed:
-            pool.calls_until, pool.on_room = min(pool.calls_until, time.monotonic() + STOP_SECONDS), None
+            pool.on_room = None
         for _ in range(2):  # a settlement can call the hook
             while not self._wait_until_idle(WATCH_SECONDS):
                 self.drop_outdated(self._context.store.snapshot())
-                self.settle()
+                with suppress(StoreError):  # the last settlement raises it, once the calls have ended
+                    self.settle()
+                if pool.is_winding_down:  # the job may be killed before a slow call ends
+                    with pool.changed:
+                        busy = pool.busy_names()
+                    handover.release_others(busy)
             self._expect_not_killed()
             self.settle()
         with pool.changed:
@@ -258,7 +265,7 @@ class PushDelivery(Delivery):
                 self.drop_outdated(self._context.store.snapshot())  # no cycle follows that would do it
                 watched_at = now
             if now - settled_at >= max(pacing.COMMIT_SECONDS, WATCH_SECONDS) or self._is_clogged():
-                self.settle()
+                self.settle(run.poll.next_in_seconds)
                 settled_at = time.monotonic()
         self._expect_not_killed()
 

@@ -5,6 +5,7 @@ thread (`processes.py`) that takes messages for it.
 """
 
 import math
+import sys
 import threading
 import time
 from collections import deque
@@ -15,8 +16,11 @@ import pyarrow as pa
 
 from commitlake.pipelines.engine.plugins.call_runner import Bind
 from commitlake.pipelines.engine.plugins.journal import Journal
-from commitlake.pipelines.messaging.consume.listeners.results import MAX_ERROR_CHARS
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.messaging.consume import pacing
+from commitlake.pipelines.messaging.consume.listeners.results import MAX_ERROR_CHARS, error_chars
 from commitlake.pipelines.messaging.consume.options import CallOptions
+from commitlake.pipelines.messaging.consume.push.assignment import Capacity, ProcessLoad, assign
 from commitlake.pipelines.messaging.consume.push.buffer import BufferLimits, QueueBuffer
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.run import Tally
@@ -35,6 +39,7 @@ class BufferedQueue:
         end: The end offset that the last poll has found.
         tries: Earlier failed attempts of orderly messages, by offset.
         served_at: When a call last ended.
+        send_back_error: Why its failed messages could not be sent back. The queue is held until they are.
     """
 
     name: Queue
@@ -46,6 +51,7 @@ class BufferedQueue:
     tries: Mapping[int, int] = field(default_factory=dict)
     entries_per_message: float = 1.0
     served_at: float = -math.inf
+    send_back_error: StoreError | None = None
 
 
 @dataclass(eq=False)
@@ -57,15 +63,27 @@ class Chunk:
         epochs: The epoch of each queue's buffer when they were taken.
         are_suspects: One of the messages has ended a process, so they are called one at a time.
         stop_at: No call may start from this `time.monotonic` on.
+        is_early: No thread was free for it, so it may end without a call.
     """
 
     options: CallOptions
     queues: Sequence[BufferedQueue]
     are_suspects: bool
     stop_at: float
+    is_early: bool = False
     parts: list[list[pa.RecordBatch]] = field(default_factory=list)
     epochs: list[int] = field(default_factory=list)
     journal: Journal | None = None
+
+    @property
+    def demand(self) -> int:
+        """See `ProcessLoad`."""
+        held = [each.buffer.held_by(self) for each in self.queues]
+        if self.are_suspects:
+            return 1
+        if self.options.is_serial:
+            return sum(map(bool, held))
+        return sum(math.ceil(messages / self.options.batch_size) for messages in held)
 
     def stop(self) -> None:
         self.stop_at = -math.inf
@@ -90,6 +108,7 @@ class MessagePool:
         chunks: The messages that are in a process.
         hook_calls: Calls of the hook that wait for a process, each as a Bind and call numbers.
         calls_until: No message is taken from this `time.monotonic` on.
+        stopping_since: Returns the `time.monotonic` at which the consumer began to stop, or infinity.
         failure: Why the calls have stopped, until a poll raises it.
         sent_back_at: The `time.monotonic` of the last settlement of failures.
         on_room: Called once, when a buffer with a backlog has room for a pull.
@@ -102,6 +121,7 @@ class MessagePool:
         self.chunks: set[Chunk] = set()
         self.hook_calls: deque[tuple[Bind, range]] = deque()
         self.calls_until = -math.inf
+        self.stopping_since: Callable[[], float] = lambda: math.inf
         self.failure: BaseException | None = None
         self.on_room: Callable[[], None] | None = None
         self.sent_back_at = -math.inf
@@ -114,6 +134,16 @@ class MessagePool:
     def has_calls_left(self) -> bool:
         """Whether a call is running, or will start without another poll."""
         return bool(self.chunks) or any(self.takeable())
+
+    @property
+    def last_start(self) -> float:
+        """The `time.monotonic` from which no call of a stopping consumer may start."""
+        return self.stopping_since() + pacing.STOP_SECONDS
+
+    @property
+    def is_winding_down(self) -> bool:
+        """Whether a stopping consumer only calls the messages that others have overtaken, so that none is repeated."""
+        return time.monotonic() >= self.stopping_since() + pacing.WIND_DOWN_SECONDS
 
     @property
     def pace(self) -> float:
@@ -138,36 +168,43 @@ class MessagePool:
     def takeable(self) -> Iterator[BufferedQueue]:
         """Yield the queues whose waiting messages a process may take now."""
         now, options = time.monotonic(), self.settings.options
-        if now >= self.calls_until or self.error_chars > MAX_ERROR_CHARS:
+        if now >= min(self.calls_until, self.last_start) or self.error_chars > MAX_ERROR_CHARS:
             return
-        is_serial = options.orderly or options.threads == 1
         # This includes a call from before a reset, whose buffer is gone.
         busy = {each.name for chunk in self.chunks for each in chunk.queues if each.buffer.is_in_use}
         for each in self.queues.values():
             if (
                 each.buffer.waiting_messages
-                and not (is_serial and each.name in busy)
+                and not (options.is_serial and each.name in busy)
                 and now < each.held_until()
+                and each.buffer.waiting_below(self._limit_of(each))
             ):
                 yield each
 
-    def take(self, running: Collection[Chunk]) -> Chunk | None:
-        """Choose the next messages for a process whose earlier chunks are still `running`."""
+    def take(
+        self, process: int, loads: Sequence[ProcessLoad], chunks: Sequence[Sequence[Chunk]]
+    ) -> Chunk | None:
+        """Take one process's part of the assignment, given the load and the chunks of every process."""
         options, ready = self.settings.options, sorted(self.takeable(), key=lambda each: each.served_at)
         if suspects := [each for each in ready if each.buffer.has_suspects]:
             ready = [each for each in ready if not each.buffer.has_suspects]
-            if not running:
-                return self._chunk_of(suspects, MAX_CHUNK_MESSAGES, are_suspects=True)
-        if options.orderly or options.threads == 1:
-            own = sum(each.buffer.is_in_use for chunk in running for each in chunk.queues)
-            share = math.ceil(
-                sum(bool(each.buffer.messages) for each in self.queues.values()) / self.processes
-            )
-            ready = ready[: max(share - own, 0) if options.threads == 1 or own < options.threads else 0]
-        if not ready:
+            if loads[process].accepts_more and not chunks[process]:
+                return self._chunk_of(dict.fromkeys(suspects, MAX_CHUNK_MESSAGES), are_suspects=True)
+        size = options.batch_size
+        waiting = [math.ceil(each.buffer.waiting_below(self._limit_of(each)) / size) for each in ready]
+        series_calls = math.ceil(
+            max(min(self.pace * CHUNK_SECONDS, MAX_CHUNK_MESSAGES) / size, options.threads)
+        )
+        assignment = assign(loads, waiting, Capacity(options.threads, options.is_serial, series_calls))
+        # Recalled messages would stay uncalled if no call may be taken any more.
+        if time.monotonic() < self.calls_until and not self.is_winding_down:
+            for chunk in (chunk for index in assignment.recalled for chunk in chunks[index]):
+                chunk.stop()
+        if (own := assignment.calls.get(process)) is None:
             return None
-        calls = min(self.pace * CHUNK_SECONDS, MAX_CHUNK_MESSAGES) / options.batch_size
-        return self._chunk_of(ready, math.ceil(max(calls, options.threads) / len(ready)) * options.batch_size)
+        chunk = self._chunk_of({ready[index]: calls * size for index, calls in own.items()})
+        chunk.is_early = loads[process].demand >= options.threads
+        return chunk
 
     def note_calls(self, messages: int, seconds: float) -> None:
         """Learn the listener's pace from calls that have ended, and ask for a pull if they have made room."""
@@ -178,6 +215,9 @@ class MessagePool:
             if any(self.wants_more(each, each.end, limits) for each in self.queues.values()):
                 notify, self.on_room = self.on_room, None
                 notify()
+
+    def count_error_chars(self) -> None:
+        self.error_chars = sum(error_chars(each.buffer.progress.failed) for each in self.queues.values())
 
     def rewind(self, queue: BufferedQueue) -> None:
         """Drop a queue's messages whose calls have not started. They are pulled again."""
@@ -198,6 +238,12 @@ class MessagePool:
         busy += [each for each in self.queues.values() if not each.buffer.is_drained]
         return {each.queue for each in busy if each.queue not in kept and each.name in held}
 
+    def busy_names(self) -> set[Queue]:
+        """Return the lock names of the queues that have calls to make, running calls or unsettled results."""
+        running = [each for chunk in self.chunks for each in chunk.queues if each.buffer.is_in_use]
+        unsettled = [each for each in self.queues.values() if each.buffer.has_progress]
+        return {each.name for each in (*self.takeable(), *running, *unsettled)}
+
     def discard(self, queue: BufferedQueue) -> None:
         """Forget a queue. Its running calls continue, but their results move no offset and send nothing back."""
         self.rewind(queue)
@@ -211,10 +257,15 @@ class MessagePool:
             self.rewind(queue)
         self.changed.notify_all()
 
-    def _chunk_of(self, queues: Sequence[BufferedQueue], per_queue: int, are_suspects: bool = False) -> Chunk:
-        chunk = Chunk(self.settings.options, queues, are_suspects, min(each.held_until() for each in queues))
-        for each in queues:
-            chunk.parts.append(each.buffer.take(chunk, per_queue))
+    def _limit_of(self, queue: BufferedQueue) -> int:
+        """Return the offset from which a queue's messages may not be taken now."""
+        return queue.buffer.started_to if self.is_winding_down else sys.maxsize
+
+    def _chunk_of(self, messages: Mapping[BufferedQueue, int], are_suspects: bool = False) -> Chunk:
+        stop_at = min(self.last_start, *(each.held_until() for each in messages))
+        chunk = Chunk(self.settings.options, list(messages), are_suspects, stop_at)
+        for each, count in messages.items():
+            chunk.parts.append(each.buffer.take(chunk, count, self._limit_of(each)))
             chunk.epochs.append(each.buffer.epoch)
         self.chunks.add(chunk)
         return chunk

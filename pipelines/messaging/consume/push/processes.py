@@ -17,12 +17,15 @@ from commitlake.pipelines.engine.plugins.journal import NOT_CALLED
 from commitlake.pipelines.engine.plugins.supervisor import ChildProcess, Process, SeriesRun
 from commitlake.pipelines.errors import describe_failure
 from commitlake.pipelines.messaging.consume.listeners.delivery import MESSAGES_PER_TASK
-from commitlake.pipelines.messaging.consume.push.chunk_calls import ChunkCalls
+from commitlake.pipelines.messaging.consume.push.assignment import ProcessLoad
+from commitlake.pipelines.messaging.consume.push.chunk_calls import SERIES_SECONDS, ChunkCalls
 from commitlake.pipelines.messaging.consume.push.listener import ListenerFacts, NamedListener
 from commitlake.pipelines.messaging.consume.push.pool import CallSettings, Chunk, MessagePool
 
-# A process is added once the others have been behind for this long, and ends once it has been idle for this long.
+# A process is added once the others have been behind for this long, and ends once it was not needed for this long.
 GROW_SECONDS, IDLE_SECONDS = 1.0, 60.0
+# The first process could have made a shorter series too, without a noticeable delay.
+NEEDED_SECONDS = 0.1
 # Each series keeps files open, and a slow call keeps its series.
 _MAX_SERIES = 100
 _POLL_SECONDS, _SERIAL_POLL_SECONDS = 0.05, 0.3
@@ -101,10 +104,9 @@ class GroupProcesses:
     def grow_if_behind(self) -> None:
         pool, options, now = self.pool, self.pool.settings.options, time.monotonic()
         buffers = [each.buffer for each in pool.queues.values() if each.buffer.messages]
-        is_serial = options.orderly or options.threads == 1
         is_behind = (
-            now < pool.calls_until
-            and len(self.feeders) < (min(self._cores, len(buffers)) if is_serial else self._cores)
+            now < min(pool.calls_until, pool.stopping_since())
+            and len(self.feeders) < (min(self._cores, len(buffers)) if options.is_serial else self._cores)
             and sum(each.waiting_messages for each in buffers) >= MESSAGES_PER_TASK
             and all(each.has_loaded for each in self.feeders)
         )
@@ -156,9 +158,12 @@ class _Feeder:
         self.process = process
         self._settings = None if process is None else owner.pool.settings
         self.calls: list[ChunkCalls] = []
+        # Unlike `calls`, this changes only under the pool's lock, and has a chunk from the moment that it is taken.
+        self.chunks: list[Chunk] = []
         self.hook_run: SeriesRun | None = None
-        self.has_failed = False
-        self._used_at = time.monotonic()
+        self.has_failed = self._is_leaving = False
+        self._needed_at = time.monotonic()
+        self._finished_at = -math.inf
         self._deaths = 0
         self.thread = threading.Thread(target=self._run, name=f"listener of {owner.pool.group}", daemon=True)
 
@@ -167,36 +172,43 @@ class _Feeder:
         return self._settings is not None
 
     @property
-    def is_free(self) -> bool:
-        """Whether the process can start another series now."""
-        process, options = self.process, self._pool.settings.options
-        if process is None or process.is_retiring or self.hook_run or self._settings != self._pool.settings:
-            return False
-        if not self.calls:
-            return True
-        # An orderly series stays open while one of its queues is slow, and `take` counts the free threads instead.
-        return len(self.calls) < _MAX_SERIES and all(
-            each.run.series.threads > 1 and (each.run.is_closed or options.orderly) for each in self.calls
+    def is_ready(self) -> bool:
+        """Whether the process runs, with the current settings."""
+        return self.process is not None and self._settings == self._pool.settings
+
+    @property
+    def load(self) -> ProcessLoad:
+        process = self.process
+        accepts_more = (
+            process is not None
+            and self.is_ready
+            and not (process.is_retiring or self.hook_run or self._is_leaving)
+            and len(self.chunks) < _MAX_SERIES
+            # Only series with threads may overlap.
+            and all(each.options.threads > 1 and not each.are_suspects for each in self.chunks)
         )
+        is_advancing = time.monotonic() - self._finished_at < SERIES_SECONDS
+        return ProcessLoad(sum(each.demand for each in self.chunks), accepts_more, is_advancing)
 
     def _run(self) -> None:
-        failure, chunks = None, list[Chunk]()
+        failure = None
         try:
             while self._await_work():
                 self._load()
-                self._submit(chunks)
+                self._submit()
                 self._supervise()
         except Exception as error:
             failure = error
+        self._is_leaving = True
         if self.process is not None:
             self.process.close()
         with self._pool.changed:
             # Their buffers are dropped, because some of their results may be missing.
-            for chunk in self._pool.chunks.intersection(chunks):
+            for chunk in self._pool.chunks.intersection(self.chunks):
                 self._pool.chunks.remove(chunk)
                 for queue in chunk.queues:
                     self._pool.discard(queue)
-            self.calls, self.hook_run = [], None
+            self.calls, self.chunks, self.hook_run = [], [], None
             self._owner.ended(self, failure)
 
     def _await_work(self) -> bool:
@@ -205,60 +217,61 @@ class _Feeder:
         with pool.changed:
             while not owner.is_closing:
                 owner.grow_if_behind()
-                is_new = self.number and not self.has_loaded
-                if self.calls or self.hook_run or is_new or (self._is_next() and self._has_work()):
+                if self.calls or self.hook_run or (self.number and not self.has_loaded):
                     return True
-                if self.number and time.monotonic() - self._used_at >= IDLE_SECONDS:
+                if self.number and time.monotonic() - self._needed_at >= IDLE_SECONDS:
                     break
-                pool.changed.wait(IDLE_SECONDS if not self.number else _POLL_SECONDS)
+                has_messages = any(pool.takeable())
+                if pool.hook_calls or (self._take() if self.is_ready else has_messages):
+                    return True
+                pool.changed.wait(_POLL_SECONDS if self.number or has_messages else IDLE_SECONDS)
         return False
 
-    def _is_next(self) -> bool:
-        """The first free process takes the work, so that the others become idle once they are not needed."""
+    def _take(self) -> bool:
+        """Take the process's part of the waiting messages, if it has one."""
         feeders = self._owner.feeders
-        if not self.calls and any(each.buffer.has_suspects for each in self._pool.takeable()):
-            return True  # only an idle process can take those
-        return not any(each.is_free for each in feeders[: feeders.index(self)])
-
-    def _has_work(self) -> bool:
-        return bool(self._pool.hook_calls) or any(self._pool.takeable())
+        loads, chunks = [each.load for each in feeders], [each.chunks for each in feeders]
+        if (chunk := self._pool.take(feeders.index(self), loads, chunks)) is not None:
+            self.chunks = [*self.chunks, chunk]
+            self._pool.changed.notify_all()  # the other processes' parts may have changed
+        return chunk is not None
 
     def _load(self) -> None:
         pool, settings = self._pool, self._pool.settings
         if self.process is None:
             self.process = ChildProcess(self._owner.launcher.start, lambda _: None)
-        if self._settings != settings and not self.calls and not self.hook_run and not self._owner.is_killed:
+        if self._settings != settings and not self.chunks and not self.hook_run and not self._owner.is_killed:
             self._owner.launcher.load(self.process, settings, self.number)
             with pool.changed:
-                self._settings, self._used_at = settings, time.monotonic()
+                self._settings, self._needed_at = settings, time.monotonic()
                 pool.processes = sum(each.has_loaded for each in self._owner.feeders)
 
-    def _submit(self, chunks: list[Chunk]) -> None:
-        """Start a series if the process is free. `chunks` keeps those that the process has."""
+    def _submit(self) -> None:
+        """Start a series for the hook or for a new chunk, if there is one."""
         pool = self._pool
         assert self.process is not None
         with pool.changed:
-            chunks[:] = [each.chunk for each in self.calls]
-            if not self.is_free:
-                return
-            if pool.hook_calls:
-                bind, numbers = pool.hook_calls.popleft()
-                series = CallSeries(bind, numbers, pool.settings.options.threads)
-                self.hook_run = self.process.submit(series)
-                return
-            is_orderly = pool.settings.options.orderly  # each process then has its share of the queues
-            if not (is_orderly or self._is_next()) or (chunk := pool.take(chunks)) is None:
-                return
-            chunks.append(chunk)
-        self.calls = [*self.calls, ChunkCalls(pool, chunk, self.process)]
-        self._used_at = time.monotonic()
+            if len(self.chunks) == len(self.calls):
+                if pool.hook_calls and self.load.accepts_more:
+                    bind, numbers = pool.hook_calls.popleft()
+                    self.hook_run = self.process.submit(
+                        CallSeries(bind, numbers, pool.settings.options.threads)
+                    )
+                    return
+                if not self._take():
+                    return
+        self.calls = [*self.calls, ChunkCalls(pool, self.chunks[-1], self.process)]
 
     def _supervise(self) -> None:
         process, tells_hook = self.process, "consume_message_after" in self._owner.facts.hook_methods
         assert process is not None
         if process.ending is None:
-            # Only a process with threads can take new messages while it has calls.
-            seconds = _POLL_SECONDS if self._pool.settings.options.threads > 1 else _SERIAL_POLL_SECONDS
+            # Only a process with threads can take new messages while it has calls. A stopped series returns its own.
+            is_closing = any(
+                each.chunk.stop_at == -math.inf and not each.run.is_closed for each in self.calls
+            )
+            has_threads = self._pool.settings.options.threads > 1
+            seconds = _POLL_SECONDS if has_threads or is_closing else _SERIAL_POLL_SECONDS
             process.supervise(seconds if self.calls or self.hook_run else 0)
         if self._owner.is_killed:
             return
@@ -268,7 +281,12 @@ class _Feeder:
             self.hook_run is not None and (self.hook_run.results().states != NOT_CALLED).any()
         )
         with self._pool.changed:
+            now = time.monotonic()
+            self._finished_at = max([self._finished_at, *(each.finished_at for each in self.calls)])
+            if any(now - each.began >= NEEDED_SECONDS for each in self.calls):
+                self._needed_at = now
             self.calls = [each for each in self.calls if not each.run.has_ended]
+            self.chunks = [each.chunk for each in self.calls]
             if self.hook_run is not None and self.hook_run.has_ended:
                 self._end_hook_run(self.hook_run)
             if process.ending is not None:

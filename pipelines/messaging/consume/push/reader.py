@@ -3,6 +3,7 @@
 import math
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -11,6 +12,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume import pacing
 from commitlake.pipelines.messaging.consume.fetch import (
     BLOCK_ENTRIES,
@@ -22,7 +24,7 @@ from commitlake.pipelines.messaging.consume.fetch import (
     next_ranges,
 )
 from commitlake.pipelines.messaging.consume.listeners.delivery import message_rows, tries_of
-from commitlake.pipelines.messaging.consume.listeners.results import MAX_ERROR_CHARS, error_chars
+from commitlake.pipelines.messaging.consume.listeners.results import MAX_ERROR_CHARS
 from commitlake.pipelines.messaging.consume.offsets.committed import Offset, read_offsets
 from commitlake.pipelines.messaging.consume.offsets.position import ClientQueues
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
@@ -32,7 +34,7 @@ from commitlake.pipelines.messaging.consume.push.buffer import Progress, QueueBu
 from commitlake.pipelines.messaging.consume.push.pool import BufferedQueue, MessagePool
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.reader import ClientReader, lost_queue_warning
-from commitlake.pipelines.messaging.consume.retries.failures import may_wait
+from commitlake.pipelines.messaging.consume.retries.failures import SEND_BACK_SECONDS, may_wait
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
 from commitlake.pipelines.messaging.consume.subscriptions import Subscription, read_subscriptions
 from commitlake.pipelines.messaging.consume.tail import PulledRange
@@ -65,6 +67,13 @@ class _Basis:
     truncations: object
     lease: object
     redaction: int
+
+
+class _SendBackError(Exception):
+    """Tells a failed send-back from a settlement's other failures, which concern all queues."""
+
+    def __init__(self, error: StoreError) -> None:
+        self.error = error
 
 
 class BufferedReader(ClientReader):
@@ -136,17 +145,35 @@ class BufferedReader(ClientReader):
         return True
 
     def settle(self, next_in_seconds: float = math.inf) -> None:
-        """See `Delivery.settle`."""
+        """See `Delivery.settle`. If a send-back fails, its queues are held until a later settlement, or else it raises."""
         pool = self._pool
         with pool.changed:
             queues = [each for each in self._live().values() if each.buffer.has_progress]
             if failed := [row for each in queues for row in each.buffer.progress.failed]:
                 if self._may_hold(failed, next_in_seconds):
                     queues = [each for each in queues if not each.buffer.progress.failed]
-                else:
+                elif time.monotonic() + next_in_seconds < pool.sent_back_at + SEND_BACK_SECONDS:
+                    queues = [each for each in queues if each.send_back_error is None]
+                if any(each.buffer.progress.failed for each in queues):
                     pool.sent_back_at = time.monotonic()
+        try:
+            self._settle(queues)
+        except _SendBackError as failure:
+            with pool.changed:
+                held = [each for each in queues if _needs_send_back(each.buffer.progress)]
+                for each in held:
+                    each.buffer.is_blocked, each.send_back_error = True, failure.error
+                    pool.rewind(each)
+            with suppress(_SendBackError):  # a call that has failed meanwhile is left to the next settlement
+                self._settle([each for each in queues if each not in held])
+            if next_in_seconds == math.inf or pool.error_chars > MAX_ERROR_CHARS:
+                raise failure.error from failure.error.__cause__
+
+    def _settle(self, queues: Sequence[BufferedQueue]) -> None:
+        pool = self._pool
+        with pool.changed:
             taken = [each.buffer.begin_settlement() for each in queues]
-            pool.error_chars = sum(error_chars(each.buffer.progress.failed) for each in pool.queues.values())
+            pool.count_error_chars()
         if not queues:
             return
         ranges = [
@@ -156,17 +183,22 @@ class BufferedReader(ClientReader):
         outcome = _outcome_of([progress for progress, _ in taken])
         try:
             self._offsets.truncations.expect_no_other(self._run.context.store.snapshot(), pool.group)
+            try:
+                self._send_back(ranges, outcome)
+            except StoreError as error:
+                raise _SendBackError(error) from error
             if self._run.trace:
                 self._trace(ranges, outcome)
-            lost = self._settle(ranges, outcome, {each.queue: each.to_offset for each in ranges})
+            lost = self._commit(ranges, outcome, {each.queue: each.to_offset for each in ranges})
         except BaseException:
             with pool.changed:
                 for each, (progress, _) in zip(queues, taken, strict=True):
                     each.buffer.undo_settlement(progress)
+                pool.count_error_chars()
             raise
         with pool.changed:
             for each, (progress, offset) in zip(queues, taken, strict=True):
-                skipped = each.buffer.end_settlement(progress, offset)
+                skipped, each.send_back_error = each.buffer.end_settlement(progress, offset), None
                 self._run.tally.counts.filtered += 0 if each.queue in self._shared else skipped
                 if each.queue in lost:
                     self._discard(each)
@@ -358,6 +390,10 @@ def _by_queue(rows: pa.Table) -> dict[int, pa.RecordBatch]:
         index: batch.take(own)
         for index, own in zip(indexes.tolist(), np.split(order, firsts[1:]), strict=True)
     }
+
+
+def _needs_send_back(progress: Progress) -> bool:
+    return any(not row["is_suspended"] for row in progress.failed)
 
 
 def _outcome_of(queues: Sequence[Progress]) -> BatchOutcome:

@@ -7,6 +7,7 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from commitlake.pipelines.engine.spark_internals.process import is_gone
+from commitlake.pipelines.errors import Command
 from commitlake.pipelines.messaging.consume.options import ClientOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.held import HeldQueues
@@ -122,10 +123,7 @@ class GroupInstances:
         locks.lock({*self.entries, *locks.held, *queues}, may_lock)
         if wanted is not None and blocking and not self.is_waiting:
             names = ", ".join(sorted({holder_names(self.others)[holder] for holder in blocking}))
-            self._context.warn(
-                f"Group {locks.group} takes no queue of {wanted.topic} yet, because its filter {wanted.expression!r} "
-                f"differs from that of other running instances ({names}). It is applied once they have stopped."
-            )
+            self._context.warn(self._waiting_warning(wanted, names))
         self.is_waiting = bool(blocking)
         return not blocking
 
@@ -136,6 +134,22 @@ class GroupInstances:
         else:
             paused = (replace(instance, strategy=instance.strategy and PAUSED) for instance in self.own)
             self._locks.keep_only([instance.lock_name for instance in paused])
+
+    def _waiting_warning(self, wanted: Subscription, names: str) -> str:
+        store, group, topic = self._context.store, wanted.group, wanted.topic
+        text = (
+            f"Group {group} takes no queue of {topic} yet, because its filter {wanted.expression!r} differs from that of "
+            f"other running instances ({names}). It is applied once they have stopped."
+        )
+        stored = stored_subscription(store.snapshot(), group, topic)
+        if stored is None or stored.has_filter_of(wanted):
+            return text
+        words = "--filter-type", wanted.expression_type, "--filter", wanted.expression
+        remedy = Command.of("subscribe", store.uri, "--group", group, "--topic", topic, *words)
+        return (
+            f"{text} Until then, the group skips the messages that {stored.expression!r} does not select, and it does "
+            f"not get them later. To apply the new filter to all instances now, run {remedy}."
+        )
 
     def _read_others(self, snapshot: Snapshot) -> Locks:
         if not (self._locks.held or snapshot.store.has_table(QUEUE_LOCKS)):

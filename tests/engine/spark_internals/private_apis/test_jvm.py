@@ -272,7 +272,8 @@ def test_process_process_of(spark):
 def test_process_is_gone(spark):
     """Uses the fields of /proc/PID/stat."""
     own = process.process_of(spark)
-    earlier_with_its_id = f"{own.rpartition('/')[0]}/0"
+    space, python, _, java, _ = own.rsplit("/", 4)
+    earlier_with_its_id = f"{space}/{python}/0/{java}/0"
     assert (process.is_gone(own), process.is_gone(earlier_with_its_id)) == (False, True)
 
 

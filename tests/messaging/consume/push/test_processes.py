@@ -2,16 +2,19 @@
 
 import math
 import os
+import signal
 import sys
 import time
 from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from commitlake.pipelines.engine.plugins import supervisor
 from commitlake.pipelines.engine.plugins.own_process import Interpreter
 from commitlake.pipelines.engine.spark_internals.outside_tasks import WorkerState
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.messaging.consume import pacing
 from commitlake.pipelines.messaging.consume.options import CallOptions
 from commitlake.pipelines.messaging.consume.push import chunk_calls, processes
 from commitlake.pipelines.messaging.consume.push.buffer import QueueBuffer
@@ -100,6 +103,13 @@ class Group:
             self.pool.changed.wait_for(lambda: not self.processes.is_busy)
         if self.pool.failure is not None and not isinstance(self.pool.failure, StoreError):
             raise self.pool.failure
+
+    def grow(self):
+        """Add a second process, as a backlog does."""
+        with self.pool.changed:
+            self.processes.feeders.append(processes._Feeder(self.processes, 1))
+            self.processes.feeders[1].thread.start()
+        until(lambda: self.pool.processes == 2)
 
     def release(self):
         (self.directory / "go").touch()
@@ -269,3 +279,80 @@ def test_module_that_cannot_load_twice_keeps_its_one_process(group, monkeypatch)
     until(lambda: own.warnings)
     own.release()
     assert (own.offsets(), own.pool.failure, len(own.warnings)) == ([42], None, 1)
+
+
+@pytest.mark.parametrize("threads", [2, 4])
+def test_orderly_group_uses_the_threads_of_all_processes(group, threads):
+    own = group(cores=2, orderly=True, threads=threads)
+    own.grow()
+    with own.pool.changed:
+        for queue in range(4):
+            own.add("slow", queue=queue)
+    until(lambda: len(own.calls()) == 4)
+    own.release()
+    assert own.offsets() == [1] * 4
+
+
+def test_blocked_process_leaves_the_messages_to_an_idle_one(group):
+    own = group(cores=2, threads=2)
+    own.add("a", "slow", "slow")
+    until(lambda: own.calls().count("slow") == 2)
+    own.grow()
+    own.add(*["quick"] * 100)
+    until(lambda: own.calls().count("quick") == 100)
+    own.release()
+    assert (len(own.calls()), own.offsets()) == (103, [103])
+
+
+def test_idle_process_takes_over_a_queue_that_waits_behind_a_slow_call(group, monkeypatch):
+    monkeypatch.setattr(chunk_calls, "SERIES_SECONDS", 3600)
+    own = group(cores=2)
+    with own.pool.changed:
+        own.add("slow")
+        own.add("quick", queue=1)
+    until(own.calls)
+    own.grow()
+    until(lambda: own.offsets() == [0, 1])
+
+
+def test_program_of_a_successful_call_outlives_an_added_process(group, monkeypatch):
+    own = group("import subprocess", cores=2)
+    own.add("slow")
+    until(own.calls)
+    own.grow()
+    own.add("=subprocess.Popen(['sleep', '600']).pid", queue=1)
+    until(lambda: own.offsets() == [0, 1])
+    program = psutil.Process(int(own.calls()[-1]))
+    monkeypatch.setattr(processes, "IDLE_SECONDS", 0)
+    until(lambda: len(own.processes.feeders) == 1)
+    program.send_signal(signal.SIGSTOP)
+    until(lambda: program.status() in (psutil.STATUS_STOPPED, psutil.STATUS_ZOMBIE))
+    status = program.status()
+    program.kill()
+    assert status == psutil.STATUS_STOPPED
+
+
+@pytest.mark.parametrize("threads", [1, 2])
+def test_no_call_starts_after_the_last_start(group, threads, monkeypatch):
+    monkeypatch.setattr(pacing, "WIND_DOWN_SECONDS", 3600)
+    own = group(threads=threads)
+    own.add("warm")
+    own.settle()
+    last_start = time.monotonic() + 0.5
+    own.pool.stopping_since = lambda: last_start - pacing.STOP_SECONDS
+    own.add(*[f"=time.sleep(max({last_start} - time.monotonic(), 0))"] * threads, *["late"] * 10)
+    own.settle()
+    assert "late" not in own.calls()
+
+
+def test_winding_down_calls_only_the_overtaken_messages(group, monkeypatch):
+    monkeypatch.setattr(pacing, "STOP_SECONDS", 3600)
+    own = group(threads=2)
+    with own.pool.changed:
+        buffer = own.add(*"abcde").buffer
+        first = buffer.take("returns", 2)[0]
+        buffer.finish("overtakes", buffer.take("overtakes", 1)[0]["queue_offset"].to_numpy(), [], 0)
+        buffer.give_back("returns", first, buffer.epoch)
+        own.pool.stopping_since = lambda: time.monotonic() - pacing.WIND_DOWN_SECONDS - 1
+    own.settle()
+    assert (sorted(own.calls()), own.offsets()) == (["a", "b"], [3])
