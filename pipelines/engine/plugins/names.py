@@ -13,6 +13,8 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
+from commitlake.pipelines.engine.plugins.greenlets import has_gevent_patches
+from commitlake.pipelines.engine.plugins.ports import listening_ports
 from commitlake.pipelines.errors import BadInput
 
 # A callable, or "MODULE:NAME" of one. The module may be in the current directory.
@@ -24,6 +26,15 @@ _INSTALLATION = tuple(
 )
 # By name, the user's modules that `resolve` has imported, with their values at that time.
 _imported: dict[str, tuple[object, dict[str, Any]]] = {}
+_opened_ports = set[int]()
+
+
+class ImportConflict(BadInput):
+    """The import of `target` failed on a port, lock or file that another process's import may hold."""
+
+    option: str
+    target: str
+    directories: list[str]
 
 
 class CodeProxy:
@@ -84,11 +95,14 @@ def resolve(option: str, target: Any, others: str = "") -> Any:
                 "PYTHONPATH.",
                 code="USER_CODE_NOT_FOUND",
             ) from failure
-        raise BadInput(
+        text = (
             f"{option} {target!r}: module {module_name} cannot be imported ({describe_exception(failure)})."
-            + (second_import_advice(failure) or _event_loop_advice(failure)),
-            code="USER_CODE_IMPORT_FAILED",
-        ) from failure
+        )
+        if advice := second_import_advice(failure):
+            conflict = ImportConflict(text + advice, code="USER_CODE_IMPORT_FAILED")
+            conflict.option, conflict.target, conflict.directories = option, target, user_directories()
+            raise conflict from failure
+        raise BadInput(text + _library_advice(failure), code="USER_CODE_IMPORT_FAILED") from failure
     if not hasattr(module, name):
         raise BadInput(
             f"{option} {target!r}: module {module_name} has no function or class {name!r}.",
@@ -132,9 +146,15 @@ def second_import_advice(failure: BaseException) -> str | None:
     return None if failure.__cause__ is None else second_import_advice(failure.__cause__)
 
 
-def _event_loop_advice(failure: BaseException) -> str:
-    needs_loop = isinstance(failure, RuntimeError) and text_of(failure) == "no running event loop"
-    return " Create its async client in the first call, and keep it in a global variable." * needs_loop
+def _library_advice(failure: BaseException) -> str:
+    if isinstance(failure, RuntimeError) and text_of(failure) == "no running event loop":
+        return " Create its async client in the first call, and keep it in a global variable."
+    if isinstance(failure, RuntimeError) and "un-acquired lock" in text_of(failure) and has_gevent_patches():
+        return (
+            " A process that already has threads, such as the driver, cannot take gevent's patches. Apply them only where "
+            "the calls run: `if pyspark.TaskContext.get(): monkey.patch_all()`."
+        )
+    return ""
 
 
 def is_named(target: Any) -> bool:
@@ -143,6 +163,16 @@ def is_named(target: Any) -> bool:
         return False
     name = module_name_of(target)
     return name not in sys.modules or (name in _imported and _imported[name][0] is sys.modules[name])
+
+
+def keep_on_driver(target: str) -> None:
+    """Treat the imported module of `MODULE:NAME` as the calling program's own, so that its code is copied."""
+    _imported.pop(module_name_of(target), None)
+
+
+def has_opened_port() -> bool:
+    """Return whether an import of user code has made this process listen on a port, which a second import then cannot."""
+    return bool(_opened_ports)
 
 
 def notice_callers_changes() -> None:
@@ -154,8 +184,11 @@ def notice_callers_changes() -> None:
 
 
 def _import_module(name: str) -> Any:
-    before = set(sys.modules)
+    if name in sys.modules:
+        return importlib.import_module(name)
+    before, ports = set(sys.modules), listening_ports()
     module = importlib.import_module(name)
+    _opened_ports.update(listening_ports() - ports)
     for each in sys.modules.keys() - before:
         file = getattr(sys.modules.get(each), "__dict__", {}).get("__file__")
         if each.partition(".")[0] == name.partition(".")[0] or (file and not file.startswith(_INSTALLATION)):

@@ -28,3 +28,12 @@ def uses_spark_warning(label: str) -> str:
         "of its top-level code, such as logging set-up, do not reach the calls. Move the Spark code to another module, or "
         f"set {USER_CODE}=copy."
     )
+
+
+def single_import_warning(label: str) -> str:
+    return (
+        f"{label} is copied from the driver, because its module's top-level code, which may open a port, cannot run in "
+        "several processes. Its calls run in Spark tasks. That code's effects, such as logging set-up, do not reach "
+        "them, and their changes to the module's variables, such as metrics, are lost. Let that code ignore its error, or "
+        f"set {USER_CODE}=copy to silence this warning."
+    )

@@ -34,6 +34,7 @@ from commitlake.pipelines.engine.plugins.module_sources import (
 from commitlake.pipelines.engine.plugins.names import (
     CodeProxy,
     added_search_path,
+    has_opened_port,
     importable,
     needs_driver,
     second_import_advice,
@@ -44,6 +45,7 @@ from commitlake.pipelines.engine.plugins.policy import (
     USER_CODE,
     configured_loading,
     imports_named_code,
+    single_import_warning,
     uses_spark_warning,
 )
 from commitlake.pipelines.engine.spark_internals.sessions import active_session
@@ -124,9 +126,12 @@ class ShippedCode(CodeProxy):
         with importable(self._directories):
             sources = collect_sources({self._module_name})
         shipment = _Shipment(self._rebuild, None, sources, [*self._directories, *added_search_path()])
-        if not any(b"pyspark" in each.code or b"spark_session" in each.code for each in sources.values()):
+        # The top level may need the driver, for example to create a broadcast variable, or its port.
+        may_use_spark = any(
+            b"pyspark" in each.code or b"spark_session" in each.code for each in sources.values()
+        )
+        if not (may_use_spark or has_opened_port()):
             return shipment
-        # The top level may need the driver, for example to create a broadcast variable.
         copy = self._as_copy(warns=False)
         return shipment if copy.by_value is None else replace(shipment, sources=copy.sources, fallback=copy)
 
@@ -284,9 +289,11 @@ def _restore(
     try:
         return pickle.loads(pickled)()
     except Exception as failure:
-        if fallback is not None and label not in _needs_driver and needs_driver(failure):
+        is_conflict = second_import_advice(failure) is not None
+        if fallback is not None and label not in _needs_driver and (is_conflict or needs_driver(failure)):
             _needs_driver.add(label)
-            print(f"warning: {uses_spark_warning(label)}", file=sys.stderr)
+            warning = single_import_warning(label) if is_conflict else uses_spark_warning(label)
+            print(f"warning: {warning}", file=sys.stderr)
             return _restore(label, sources, search_path, pickled, fallback)
         advice = second_import_advice(failure) or (
             " The packages, files and services that its module needs must be available on every executor."

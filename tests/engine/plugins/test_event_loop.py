@@ -3,6 +3,8 @@
 import os
 import re
 import socket
+import subprocess
+import sys
 import threading
 
 import pytest
@@ -195,6 +197,18 @@ def test_greenlets_run_between_calls_and_have_time_limits(tmp_path):
         Log(tmp_path).add("go")
         Log(tmp_path).wait_for("finished")
         assert [each.is_timeout for each in process.call("hang", threads=4)] == [True]
+
+
+def test_gevent_is_named_if_a_process_with_threads_cannot_take_its_patches(tmp_path):
+    (tmp_path / "patching.py").write_text("from gevent import monkey; monkey.patch_all(); listen = print")
+    driver = """
+import threading, time
+from commitlake.pipelines.engine.plugins.names import resolve
+threading.Thread(target=time.sleep, args=(600,), daemon=True).start()
+resolve("--listener", "patching:listen")
+"""
+    done = subprocess.run([sys.executable, "-c", driver], cwd=tmp_path, capture_output=True, text=True)
+    assert "cannot take gevent's patches" in done.stderr
 
 
 def test_loop_is_closed_with_its_thread_but_not_by_a_fork():
