@@ -11,6 +11,7 @@ import pytest
 from tests.conftest import PROJECT
 from tests.engine.runtime.test_legacy_imports import CHECK_IMPORTS
 from tests.engine.runtime.test_spark_submit import follow_the_page
+from tests.install.bare_producer import send_without_dependencies
 from tests.install.conftest import Installation, users_environment
 from tests.install.django_recipe import follow_the_recipe
 
@@ -150,6 +151,10 @@ class TestNewest(BothEnds):
 
     def test_plain_spark_submit_follows_the_page(self, newest: Installation, tmp_path: Path) -> None:
         follow_the_page(newest.root / "venv", tmp_path, users_environment() | newest.variables)
+
+    def test_producer_works_without_dependencies(self, newest: Installation, tmp_path: Path) -> None:
+        (wheel,) = (newest.root / "dist").glob("*.whl")
+        send_without_dependencies(wheel, newest.root / "venv" / "bin" / "commitlake", tmp_path)
 
     def test_wheel_has_log_store_and_type_marker(self, newest: Installation) -> None:
         assert (newest.package / "py.typed").exists()

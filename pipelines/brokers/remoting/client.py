@@ -78,6 +78,34 @@ def parse_pull(reply: Frame) -> PullReply:
     return PullReply(reply.code, reply.body, *offsets, reply.remark == "OFFSET_RESET")
 
 
+def send_fields(
+    access: Access,
+    queue: RemoteQueue,
+    properties: str,
+    born_ms: int,
+    *,
+    flag: int = 0,
+    sys_flag: int = 0,
+    is_batch: bool = False,
+) -> dict[str, str]:
+    """Return the fields of a SEND or SEND_BATCH request."""
+    return {
+        "a": access.qualified(PRODUCER_GROUP),
+        "b": access.qualified(queue.topic),
+        "c": DEFAULT_TOPIC,
+        "d": "4",
+        "e": str(queue.queue_id),
+        "f": str(sys_flag),
+        "g": str(born_ms),
+        "h": str(flag),
+        "i": properties,
+        "j": "0",
+        "k": "false",
+        "m": "true" if is_batch else "false",
+        "n": queue.broker_name,
+    }
+
+
 def unregistered(queue: RemoteQueue, advice: str) -> RemotingError:
     """Build the error for a known queue whose broker is missing from the topic's route."""
     return UnlistedBrokerError(
@@ -218,21 +246,10 @@ class Client:
     ) -> bool:
         """Send a message or an encoded batch. Return whether the broker confirmed its flush and replication."""
         connection = self.broker(queue.broker_name, address)
-        fields = {
-            "a": self._access.qualified(PRODUCER_GROUP),
-            "b": self._access.qualified(queue.topic),
-            "c": DEFAULT_TOPIC,
-            "d": "4",
-            "e": str(queue.queue_id),
-            "f": str(sys_flag),
-            "g": str(time.time_ns() // 1_000_000),
-            "h": str(flag),
-            "i": properties,
-            "j": "0",
-            "k": "false",
-            "m": "true" if is_batch else "false",
-            "n": queue.broker_name,
-        }
+        born_ms = time.time_ns() // 1_000_000
+        fields = send_fields(
+            self._access, queue, properties, born_ms, flag=flag, sys_flag=sys_flag, is_batch=is_batch
+        )
         reply = connection.request(SEND_BATCH if is_batch else SEND, fields, body)
         if reply.code != SUCCESS and reply.code not in UNCONFIRMED:
             raise self._rejection_error(connection, f"send to {queue.topic}", reply)

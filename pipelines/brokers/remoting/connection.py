@@ -3,6 +3,7 @@
 It carries one request at a time, because the proxy drops replies that do not fit the socket's buffer.
 """
 
+import select
 import socket
 import ssl
 import time
@@ -78,6 +79,15 @@ class Connection:
                     return frame
         except (OSError, RemotingError) as failure:
             raise self._failed(failure) from None
+
+    def is_alive(self) -> bool:
+        """Return whether the socket is open and idle. If the server has closed it, the next request uses a new one."""
+        if self._socket is not None:
+            poller = select.poll()
+            poller.register(self._socket, select.POLLIN)
+            if self._is_waiting or poller.poll(0):
+                self.close()
+        return self._socket is not None
 
     def close(self) -> None:
         if self._socket is not None:

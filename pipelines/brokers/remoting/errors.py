@@ -5,8 +5,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from tenacity import Retrying, retry_if_exception, wait_exponential
-
 from commitlake.pipelines.errors import Command, StoreError, capitalized
 
 T = TypeVar("T")
@@ -91,6 +89,9 @@ def invalid_reply(found: str) -> RemotingError:
 
 def patiently(request: Callable[[], T]) -> T:
     """Call `request`, repeating it after transient failures for PATIENCE_SECONDS."""
+    # Not at the top, because a `Producer` works without the package's dependencies.
+    from tenacity import Retrying, retry_if_exception, wait_exponential
+
     deadline = time.monotonic() + PATIENCE_SECONDS
     return Retrying(
         retry=retry_if_exception(lambda failure: isinstance(failure, RemotingError) and failure.is_transient),

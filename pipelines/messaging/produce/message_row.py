@@ -3,9 +3,11 @@
 It must not import Spark. violations.py has the same rules as Spark expressions, for the rows of a put.
 """
 
+import struct
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
+from functools import reduce
 from typing import Any
 
 from commitlake.pipelines.errors import BadInput, with_period
@@ -107,6 +109,26 @@ def cancellation_row(topic: str, unique_key: str, now_ms: int) -> dict[str, Any]
         raise _wrong_type("unique_key", unique_key, "str")
     message_row(topic, "", unique_key=unique_key, now_ms=now_ms, resolve=lambda _: None)
     return {"topic": topic, "cancel_unique_key": unique_key, "born_timestamp": now_ms}
+
+
+def properties_of(row: Mapping[str, Any]) -> dict[str, str]:
+    """Return the properties with which a RocketMQ producer would send a row."""
+    named = {
+        name: str(row[column]) for column, name in _PROPERTY_OF_COLUMN.items() if row.get(column, "") != ""
+    }
+    leading = {name: named[name] for name in ("TAGS", "KEYS") if name in named}
+    return leading | row.get("properties", {}) | named
+
+
+def sharded_queue(sharding_key: str, queues: int) -> int:
+    """Return the queue that a put chooses for a key, by Java's `String.hashCode`.
+
+    >>> sharded_queue("Aa", 5), sharded_queue("polygenelubricants", 5)
+    (2, 3)
+    """
+    units = struct.iter_unpack(">H", sharding_key.encode("utf-16-be"))
+    unsigned = reduce(lambda code, unit: (31 * code + unit[0]) % 2**32, units, 0)
+    return min(unsigned, 2**32 - unsigned) % queues
 
 
 def expect_body_fits(body: str | bytes, limit_bytes: int, setting: str) -> None:

@@ -9,7 +9,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 from commitlake.api.argument_names import with_argument_names
 from commitlake.pipelines.errors import BadInput
@@ -31,8 +32,13 @@ from commitlake.pipelines.storage.log.message import Message
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.times import parse_time
 
+if TYPE_CHECKING:
+    from commitlake.api.gateway_sender import GatewaySender
+    from commitlake.pipelines.brokers.remoting.access import Endpoint
+
 log = logging.getLogger("commitlake")
 
+_GATEWAY_SCHEME = "rocketmq://"
 _MESSAGE_ARGUMENTS = [
     name for name in inspect.signature(message_row).parameters if name not in ("now_ms", "resolve")
 ]
@@ -52,31 +58,32 @@ class TransactionSendResult:
 
 
 class Producer:
-    """Sends messages by writing them to an inbox, from which `run_cycle --inbox` puts them. It starts no JVM.
+    """Sends messages to an inbox, from which `run_cycle --inbox` puts them. It needs no JVM and no other Python package.
 
     Threads and processes can share a producer or an inbox. The messages of one process are put in the order of its sends.
-    A producer holds nothing open, so it need not be closed. It warns through the logger `commitlake`.
+    A producer need not be closed. It warns through the logger `commitlake`.
 
     Args:
         inbox: A directory on a local or mounted file system. It is created if necessary, and the first send warns if no
-            service has drained it yet. Prefer an absolute path, which may start with `~`.
+            service has drained it yet. Prefer an absolute path, which may start with `~`. From another host, pass
+            `"rocketmq://HOST:PORT"` of a `commitlake gateway`, or an `Endpoint` if that uses TLS. The keys are read from
+            the environment.
         max_message_bytes: The store's `maxMessageSize`, if you have changed it. Larger bodies are refused at once.
 
     Raises:
-        BadInput: If the inbox is a remote URI.
+        BadInput: If the inbox is another remote URI.
         StoreError: If the inbox cannot be created.
     """
 
-    def __init__(self, inbox: str | os.PathLike[str], *, max_message_bytes: int | None = None) -> None:
+    def __init__(
+        self, inbox: "str | os.PathLike[str] | Endpoint", *, max_message_bytes: int | None = None
+    ) -> None:
         given = {} if max_message_bytes is None else {"maxMessageSize": str(max_message_bytes)}
         self._max_message_bytes = Settings.of(given).max_message_bytes
-        self._inbox = inbox_path(inbox)
-        self._has_sent = False
-        with reporting_file_errors(self._inbox, "Nothing was sent."):
-            create_directory(self._inbox)
+        self._sender = _sender_for(inbox, self._max_message_bytes)
 
     def __repr__(self) -> str:
-        return f"Producer({str(self._inbox)!r})"
+        return f"Producer({str(self._sender)!r})"
 
     def send(
         self,
@@ -106,7 +113,7 @@ class Producer:
 
         Raises:
             BadInput: If the message is invalid. Nothing was sent.
-            StoreError: If the inbox cannot be written.
+            StoreError: If the inbox cannot be written. Its code is SEND_OUTCOME_UNKNOWN if a gateway's reply was lost.
         """
         with _naming_arguments():
             row = self._row(
@@ -122,7 +129,7 @@ class Producer:
                 unique_key=unique_key,
                 queue_id=queue_id,
             )
-        self._write([row])
+        self._sender.write([row], now_ms is not None)
         return str(row["unique_key"])
 
     def send_batch(self, messages: Iterable[Mapping[str, Any]], *, now_ms: int | None = None) -> list[str]:
@@ -130,7 +137,9 @@ class Producer:
 
         Args:
             messages: For each message, the arguments of `send` by name, such as `{"topic": "orders", "body": "hello"}`.
-                They may have different topics and delays, and take up to 32 MiB as JSON.
+                They may have different topics and delays, and take up to 32 MiB as JSON. Through a gateway, they
+                need one topic, at most one `sharding_key` or `queue_id`, and no delay, and together must fit
+                `max_message_bytes`.
             now_ms: The time of the send. Default: the system clock.
 
         Raises:
@@ -143,7 +152,7 @@ class Producer:
                 _expect_arguments(message)
                 rows.append(self._row(sent_ms, **message))
         if rows:
-            self._write(rows)
+            self._sender.write(rows, now_ms is not None)
         return [row["unique_key"] for row in rows]
 
     def send_in_transaction(
@@ -165,7 +174,8 @@ class Producer:
 
         The half message is written to the disk first. No job checks it while `local_transaction` runs. A committed message
         is put exactly once, and before this process's later sends. If the function raises or returns UNKNOWN, or the
-        process dies, the service's checker decides. The other arguments are those of `send`.
+        process dies, the service's checker decides. The other arguments are those of `send`. It needs an inbox
+        directory, not a gateway.
 
         Args:
             local_transaction: A function `execute(message) -> TransactionState`, which is called in this thread. It must
@@ -193,7 +203,7 @@ class Producer:
             unique_key=unique_key,
             queue_id=queue_id,
         )
-        state = local_transactions.run(self._inbox, row, local_transaction)
+        state = local_transactions.run(self._sender.inbox_for_transactions(), row, local_transaction)
         return TransactionSendResult(row["unique_key"], state)
 
     async def send_in_transaction_async(
@@ -234,7 +244,9 @@ class Producer:
             unique_key=unique_key,
             queue_id=queue_id,
         )
-        state = await local_transactions.run_async(self._inbox, row, local_transaction)
+        state = await local_transactions.run_async(
+            self._sender.inbox_for_transactions(), row, local_transaction
+        )
         return TransactionSendResult(row["unique_key"], state)
 
     def cancel(self, topic: str, unique_key: str, *, now_ms: int | None = None) -> None:
@@ -247,11 +259,39 @@ class Producer:
             BadInput: If the topic or the key is invalid.
             StoreError: If the inbox cannot be written.
         """
-        self._write([cancellation_row(topic, unique_key, _now_ms(now_ms))])
+        self._sender.write([cancellation_row(topic, unique_key, _now_ms(now_ms))])
 
-    def _write(self, rows: Sequence[Mapping[str, Any]]) -> None:
+    def _half_row(self, producer_group: str, now_ms: int | None, **arguments: Any) -> dict[str, Any]:
+        sent_ms = _now_ms(now_ms)
+        with _naming_arguments():
+            return half_row(self._row(sent_ms, **arguments), producer_group, sent_ms)
+
+    def _row(self, now_ms: int, **arguments: Any) -> dict[str, Any]:
+        row = message_row(**arguments, now_ms=now_ms, resolve=partial(_delivery_ms, now_ms))
+        expect_body_fits(row["body"], self._max_message_bytes, "max_message_bytes")
+        return {**row, "born_timestamp": now_ms}
+
+
+class _InboxSender:
+    """Writes rows to an inbox directory."""
+
+    def __init__(self, inbox: str | os.PathLike[str]) -> None:
+        self._inbox = inbox_path(inbox)
+        self._has_sent = False
+        with reporting_file_errors(self._inbox, "Nothing was sent."):
+            create_directory(self._inbox)
+
+    def __str__(self) -> str:
+        return str(self._inbox)
+
+    def write(self, rows: Sequence[Mapping[str, Any]], has_fixed_clock: bool = False) -> None:
+        """A drain counts a delay from the row's born time, whichever clock that comes from."""
         write_messages(self._inbox, rows)
         self._warn_if_not_drained()
+
+    def inbox_for_transactions(self) -> Path:
+        self._warn_if_not_drained()
+        return self._inbox
 
     def _warn_if_not_drained(self) -> None:
         if not self._has_sent and not is_drained(self._inbox):
@@ -261,17 +301,14 @@ class Producer:
             )
         self._has_sent = True
 
-    def _half_row(self, producer_group: str, now_ms: int | None, **arguments: Any) -> dict[str, Any]:
-        sent_ms = _now_ms(now_ms)
-        with _naming_arguments():
-            row = half_row(self._row(sent_ms, **arguments), producer_group, sent_ms)
-        self._warn_if_not_drained()
-        return row
 
-    def _row(self, now_ms: int, **arguments: Any) -> dict[str, Any]:
-        row = message_row(**arguments, now_ms=now_ms, resolve=partial(_delivery_ms, now_ms))
-        expect_body_fits(row["body"], self._max_message_bytes, "max_message_bytes")
-        return {**row, "born_timestamp": now_ms}
+def _sender_for(inbox: Any, max_message_bytes: int) -> "_InboxSender | GatewaySender":
+    is_url = isinstance(inbox, str) and inbox.lower().startswith(_GATEWAY_SCHEME)
+    if not is_url and not hasattr(inbox, "namesrv"):
+        return _InboxSender(inbox)
+    from commitlake.api.gateway_sender import GatewaySender  # a local send need not load sockets and TLS
+
+    return GatewaySender(inbox[len(_GATEWAY_SCHEME) :].rstrip("/") if is_url else inbox, max_message_bytes)
 
 
 def _now_ms(fixed_ms: int | None) -> int:
