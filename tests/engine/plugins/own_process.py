@@ -5,6 +5,8 @@ import os
 import sys
 from functools import partial
 from importlib import import_module
+from importlib.util import cache_from_source
+from pathlib import Path
 
 from commitlake.pipelines.engine.plugins.call_runner import CallSeries, CallTimeout
 from commitlake.pipelines.engine.plugins.child import Load
@@ -19,6 +21,9 @@ class OwnProcess(ChildProcess):
         from commitlake.pipelines.engine.plugins.own_process import Interpreter
 
         (directory / "app.py").write_text(source)
+        Path(cache_from_source(directory / "app.py")).unlink(
+            missing_ok=True
+        )  # it may have the same size and second
         environment = os.environ | {"PYTHONPATH": f"{directory}{os.pathsep}{PROJECT}", "HERE": str(directory)}
         super().__init__(Interpreter(sys.executable, environment | variables).start, _ignore)
         self.load(Load(partial(import_module, "app"), limit_seconds, _ignore))
