@@ -99,3 +99,46 @@ def test_slow_groups_and_a_kill_hold_up_and_lose_nothing(spark, store, tmp_path)
             sum(each.next_offset for each in offsets.values()),
         ) == (2, 2)
     assert queue.messages.where("topic = 'T'").count() == 2
+
+
+KILLER = """
+import os, signal
+from commitlake import ConsumeStatus
+
+def listen(message, context):
+    with open(os.path.join(os.path.dirname(__file__), "attempts"), "a") as calls:
+        calls.write(f"{context.group} {message.body.decode()} {message.reconsume_times}\\n")
+    if (context.group, message.body) == ("g", b"huge"):
+        os.killpg(os.getpgid(os.getppid()), signal.SIGKILL)  # the service that the test has started
+        signal.pause()
+    return ConsumeStatus.CONSUME_SUCCESS
+"""
+
+
+@needs_linux
+@pytest.mark.slow
+def test_message_that_gets_the_service_killed_becomes_a_dead_letter(spark, store, tmp_path):
+    queue, options = Store(spark, store.uri), {"listener": "killer:listen", "max_reconsume_times": 1}
+    (tmp_path / "killer.py").write_text(KILLER)
+    project = Project(tmp_path).with_groups(g=options, innocent=options | {"max_reconsume_times": 0})
+    rows = [("T", 0, body, f"key-{body}") for body in ("first", "huge", "next")]
+    queue.put_messages(
+        spark.createDataFrame(rows, "topic STRING, queue_id INT, body STRING, unique_key STRING")
+    )
+    with ExitStack() as stack:
+        for start in range(1, 5):
+            service = ServiceProcess(stack, queue, project, f"start{start}")
+            assert service.process.wait() == -signal.SIGKILL
+            assert ("group g: message key-huge is called alone" in service.log.read_text()) == (start >= 3)
+        service = ServiceProcess(stack, queue, project, "last")
+        attempts = tmp_path / "attempts"
+        service.wait_until(lambda: {"g next 0", "innocent next 0"} <= {*attempts.read_text().splitlines()})
+        service.process.terminate()
+        assert service.process.wait() == 0, service.log.read_text()
+    assert [
+        each for each in attempts.read_text().splitlines() if each.startswith("g huge") or each[-1] != "0"
+    ] == [
+        *["g huge 0"] * 3,
+        "g huge 1",
+    ]
+    assert [(row.group, row.unique_key) for row in queue.dead_letters.collect()] == [("g", "key-huge")]

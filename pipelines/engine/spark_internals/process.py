@@ -7,6 +7,8 @@ process's id and start time.
 import atexit
 import os
 import re
+import socket
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,6 +17,7 @@ from pyspark.sql import SparkSession
 from commitlake.pipelines.engine.spark_internals.jvm import Py4JError, jvm
 
 _PROC = Path("/proc")
+_BOOT_ID = _PROC / "sys/kernel/random/boot_id"
 
 
 def process_of(spark: SparkSession) -> str | None:
@@ -34,6 +37,14 @@ def is_gone(process: str) -> bool:
         return False
     parts = process.removeprefix(f"{namespace}/").split("/")  # earlier releases name only the JVM
     return all(_start_ticks(each) != started for each, started in zip(parts[::2], parts[1::2], strict=True))
+
+
+def boot_id() -> str:
+    """Return a value that changes when this machine restarts, but not when a container does."""
+    try:
+        return _BOOT_ID.read_text().strip()
+    except OSError:  # the minute of the start
+        return f"{socket.gethostname()}/{(time.time() - time.clock_gettime(time.CLOCK_MONOTONIC)) // 60:.0f}"
 
 
 def has_mapped(spark: SparkSession, file: Path) -> bool | None:
@@ -73,8 +84,7 @@ def _process_id(spark: SparkSession) -> str:
 
 def _pid_namespace() -> str | None:
     try:
-        boot = (_PROC / "sys/kernel/random/boot_id").read_text().strip()
-        return f"{boot}/{os.readlink(_PROC / 'self/ns/pid')}"
+        return f"{_BOOT_ID.read_text().strip()}/{os.readlink(_PROC / 'self/ns/pid')}"
     except OSError:
         return None
 

@@ -9,6 +9,7 @@ import numpy as np
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume import pacing
+from commitlake.pipelines.messaging.consume.call_gate import GATE
 from commitlake.pipelines.messaging.consume.fetch import (
     FetchBatch,
     QueueRange,
@@ -89,9 +90,10 @@ class TaskReader(ClientReader):
         run, began = self._run, time.monotonic()
         batch = self._filtered(batch)
         filter_seconds = time.monotonic() - began
-        outcome = self._delivery.deliver(
-            batch, self._selection, self._position.in_flight, self._batch_seconds(), self._pace.is_direct
-        )
+        with GATE.entered():
+            outcome = self._delivery.deliver(
+                batch, self._selection, self._position.in_flight, self._batch_seconds(), self._pace.is_direct
+            )
         # A sorted batch stops at its deadline, so Spark's fixed overhead need not count against its size.
         seconds = (
             time.monotonic() - began

@@ -16,10 +16,11 @@ from commitlake.pipelines.workflows.repeating.schedule import Schedule
 class Instance:
     def __init__(self, group, arguments, now_ms):
         self._group, self.warnings = group, []
+        self.schedule = Schedule(1)
         self.run = Run("consume", group.store.uri, now_ms, quiet=True)
         self.run.warn = self.warnings.append
         with self.run.at_end:
-            self.consumer = LongRunningConsumer(self.run, arguments, Schedule(1), tail=LogTail())
+            self.consumer = LongRunningConsumer(self.run, arguments, self.schedule, tail=LogTail())
 
     @property
     def held(self):

@@ -129,6 +129,11 @@ def listener_call(
     return call
 
 
+def bind_refusal(error: str, listener: Listener, runner: CallRunner) -> Callable[[int], ListenerOutcome]:
+    """Return a function that dead-letters the messages of a call, without invoking the listener."""
+    return lambda _: ListenerOutcome(-1, -1, "EXCEPTION", error)
+
+
 def notify_of_ended_call(
     listener: Listener, runner: CallRunner, group: str, messages: Sequence[StoredMessage], return_type: str
 ) -> None:

@@ -64,6 +64,17 @@ class FailureLog:
             "timeout."
         )
 
+    def alone(self, unique_key: str | None, physical_offset: int, deaths: int) -> None:
+        """Name a suspect before its call, whatever the rate, because this may be the job's last line."""
+        cause = (
+            f"the job was killed during its call, {plural(deaths, 'time')}. Each counts as an attempt"
+            if deaths
+            else "the job was killed repeatedly, most recently while the listener had this message"
+        )
+        self._context.warn(
+            f"{self._subject(unique_key, physical_offset, self._context.now_ms)} is called alone, because {cause}."
+        )
+
     def flush(self, is_last: bool = False) -> None:
         """Report the number of failures that were not named, once their window has ended."""
         with self._lock:

@@ -141,6 +141,16 @@ class QueueBuffer:
         if rows is not None:
             self._insert(self._waiting, rows)
 
+    @property
+    def next_waiting(self) -> int:
+        """The offset of the message that `take` returns first. One must be waiting."""
+        return _first_offset((self._suspects or self._waiting)[0])
+
+    def span_of(self, holder: object) -> tuple[int, int]:
+        """Return the half-open range of a holder's unfinished offsets."""
+        offsets, _ = self._taken[holder]
+        return int(offsets[0]), int(offsets[-1]) + 1
+
     def held_by(self, holder: object) -> int:
         """Return the number of unfinished messages that a holder has."""
         return len(self._taken[holder][0]) if holder in self._taken else 0

@@ -3,17 +3,21 @@
 import math
 import time
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from commitlake.pipelines.engine.plugins.call_runner import CallFailure
+from commitlake.pipelines.engine.plugins.call_runner import Bind, CallFailure
 from commitlake.pipelines.engine.plugins.journal import NOT_CALLED, RUNNING
 from commitlake.pipelines.engine.plugins.supervisor import ChildProcess
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.messaging.consume.listeners.calls import bind_refusal
 from commitlake.pipelines.messaging.consume.listeners.plan import CallPlan, MessageSource
 from commitlake.pipelines.messaging.consume.listeners.results import FinishedCalls, error_chars
 from commitlake.pipelines.messaging.consume.push.pool import Chunk, MessagePool
+from commitlake.pipelines.messaging.consume.push.suspects import is_fatal
 from commitlake.pipelines.messaging.consume.reader import invalid_result
 
 # The messages whose calls have not started after this long return to their buffers, so that other queues get a turn.
@@ -42,6 +46,7 @@ class ChunkCalls:
         )
         size, threads = (1, 1) if chunk.are_suspects else (options.batch_size, options.threads)
         self._plan = CallPlan.of(source, options, batch, np.arange(batch.num_rows), size)
+        refusal = None if chunk.alone is None else self._prepare_alone(chunk.alone)
         self._is_pending = np.ones(len(self._plan.starts), bool)
         self.running_since: dict[int, float] = {}
         self._reported_slow: set[int] = set()
@@ -49,7 +54,8 @@ class ChunkCalls:
         self.began = time.monotonic()
         self.finished_at = -math.inf
         stop_at = min(self.began + SERIES_SECONDS, pool.calls_until)
-        self.run = process.submit(self._plan.series(threads, stop_at, int(not chunk.is_early)), chunk.stop_at)
+        series = self._plan.series(threads, stop_at, int(not chunk.is_early))
+        self.run = process.submit(series if refusal is None else replace(series, bind=refusal), chunk.stop_at)
         with pool.changed:
             chunk.journal = self.run.journal
             if chunk.stop_at < time.monotonic():  # it was stopped meanwhile
@@ -73,9 +79,8 @@ class ChunkCalls:
         self._is_pending &= ~(is_finished | is_returned)
         finished = FinishedCalls.of(self._plan, results, is_finished)
         outcome = finished.outcome
-        pool.tally.add_calls(
-            replace(outcome, isolated=len(finished.rows)) if self.chunk.are_suspects else outcome
-        )
+        follows_crash = self.chunk.are_suspects and self.chunk.alone is None
+        pool.tally.add_calls(replace(outcome, isolated=len(finished.rows)) if follows_crash else outcome)
         with pool.changed:
             self._finish(finished)
             self._give_back(self._plan.rows_of(is_returned), self.chunk.are_suspects)
@@ -88,6 +93,21 @@ class ChunkCalls:
                 pool.halt(invalid_result(outcome.invalid_result))
             pool.note_calls(len(finished.rows), outcome.durations.total_seconds)
             pool.changed.notify_all()
+
+    def _prepare_alone(self, physical_offset: int) -> Bind | None:
+        """Count a suspect's deaths as attempts, and log its call. If it has none left, return what fails it instead."""
+        plan, (queue,) = self._plan, self.chunk.queues
+        (message,), deaths = plan.message_reader()(0, None), queue.suspects.deaths.get(physical_offset, 0)
+        is_refused = is_fatal(deaths, message.reconsume_times, plan.options.max_reconsume_times)
+        offset = message.queue_offset or 0
+        # A refusal reports the failure of the last attempt.
+        tries = {0: {offset: queue.tries.get(offset, 0) + deaths - is_refused}}
+        self._plan = replace(plan, source=replace(plan.source, tries=tries))
+        if not is_refused:
+            self._pool.tally.log.alone(message.unique_key, physical_offset, deaths)
+            return None
+        self._plan = replace(self._plan, options=replace(plan.options, max_reconsume_times=0))
+        return partial(bind_refusal, f"the whole job was killed during its call, {plural(deaths, 'time')}")
 
     def _finish(self, finished: FinishedCalls) -> None:
         indexes, offsets = (column.to_numpy() for column in finished.outcome.delivered.columns)

@@ -24,6 +24,7 @@ from commitlake.pipelines.messaging.consume.delivery import Delivery, Handover, 
 from commitlake.pipelines.messaging.consume.listeners.results import MAX_ERROR_CHARS
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import CallOptions, RunLimits
+from commitlake.pipelines.messaging.consume.push.death_watch import DeathWatch
 from commitlake.pipelines.messaging.consume.push.listener import NamedListener, bind_hook
 from commitlake.pipelines.messaging.consume.push.pool import CallSettings, MessagePool
 from commitlake.pipelines.messaging.consume.push.processes import GroupProcesses, Launcher
@@ -45,10 +46,13 @@ class PushDelivery(Delivery):
 
     needs_task_slots = False
 
-    def __init__(self, context: JobContext, processes: GroupProcesses, schedule: JobSchedule) -> None:
+    def __init__(
+        self, context: JobContext, processes: GroupProcesses, watch: DeathWatch, schedule: JobSchedule
+    ) -> None:
         self._context = context
         self._processes = processes
         self._pool = processes.pool
+        self._watch = watch
         self._schedule = schedule
         self._finishing_since = math.inf
         self._pool.stopping_since = lambda: min(schedule.stopped_at, self._finishing_since)
@@ -85,7 +89,9 @@ class PushDelivery(Delivery):
             warn_once(warning)
         cores = min(spark.sparkContext.defaultParallelism, os.cpu_count() or 1)
         pool = MessagePool(arguments.group, settings, tally)
-        return cls(context, GroupProcesses(pool, launcher, process, facts, cores, context.warn), schedule)
+        watch = DeathWatch(context, pool)
+        processes = GroupProcesses(pool, launcher, process, facts, cores, context.warn, watch.record)
+        return cls(context, processes, watch, schedule)
 
     @property
     def hook(self) -> RunningHook:
@@ -186,8 +192,10 @@ class PushDelivery(Delivery):
             pool.settings = _settings(self._context, run.options)
             run.taken_messages = sum(each.buffer.messages for each in read)
             run.taken_bytes = sum(each.buffer.size_bytes for each in read)
+        self._watch.update(run.locks)
         self._pull_and_wait(run)
         self.settle(run.poll.next_in_seconds)
+        self._watch.update(run.locks)
         for reader in readers:
             reader.flush()
         with pool.changed:
@@ -238,6 +246,7 @@ class PushDelivery(Delivery):
 
     def close(self) -> None:
         self.kill()
+        self._watch.close()
         self._processes.close()
 
     def _pull_and_wait(self, run: ConsumerRun) -> None:

@@ -18,15 +18,19 @@ from commitlake.pipelines.engine.plugins.call_runner import Bind
 from commitlake.pipelines.engine.plugins.journal import Journal
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume import pacing
+from commitlake.pipelines.messaging.consume.call_gate import GATE
 from commitlake.pipelines.messaging.consume.listeners.results import MAX_ERROR_CHARS, error_chars
 from commitlake.pipelines.messaging.consume.options import CallOptions
 from commitlake.pipelines.messaging.consume.push.assignment import Capacity, ProcessLoad, assign
 from commitlake.pipelines.messaging.consume.push.buffer import BufferLimits, QueueBuffer
+from commitlake.pipelines.messaging.consume.push.suspects import CalledRange, Suspects
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.run import Tally
 
 # A process takes messages for about this long, but at most this many.
 CHUNK_SECONDS, MAX_CHUNK_MESSAGES = 0.25, 20_000
+# The limit while chunks are recorded, because their messages are called one at a time if the job is killed.
+MAX_RECORDED_MESSAGES = 2_000
 
 
 @dataclass(eq=False)
@@ -38,6 +42,7 @@ class BufferedQueue:
         held_until: Returns the `time.monotonic` from which no call may start.
         end: The end offset that the last poll has found.
         tries: Earlier failed attempts of orderly messages, by offset.
+        suspects: The messages that may have got the job killed.
         served_at: When a call last ended.
         send_back_error: Why its failed messages could not be sent back. The queue is held until they are.
     """
@@ -50,6 +55,7 @@ class BufferedQueue:
     end: int = 0
     tries: Mapping[int, int] = field(default_factory=dict)
     entries_per_message: float = 1.0
+    suspects: Suspects = field(default_factory=Suspects)
     served_at: float = -math.inf
     send_back_error: StoreError | None = None
 
@@ -63,6 +69,7 @@ class Chunk:
         epochs: The epoch of each queue's buffer when they were taken.
         are_suspects: One of the messages has ended a process, so they are called one at a time.
         stop_at: No call may start from this `time.monotonic` on.
+        alone: The physical offset of its only message, if no other call may run in the whole job.
         is_early: No thread was free for it, so it may end without a call.
     """
 
@@ -72,6 +79,8 @@ class Chunk:
     stop_at: float
     is_early: bool = False
     parts: list[list[pa.RecordBatch]] = field(default_factory=list)
+    ranges: list[CalledRange] = field(default_factory=list)
+    alone: int | None = None
     epochs: list[int] = field(default_factory=list)
     journal: Journal | None = None
 
@@ -109,6 +118,7 @@ class MessagePool:
         hook_calls: Calls of the hook that wait for a process, each as a Bind and call numbers.
         calls_until: No message is taken from this `time.monotonic` on.
         stopping_since: Returns the `time.monotonic` at which the consumer began to stop, or infinity.
+        is_recorded: Whether a `DeathWatch` records the chunks.
         failure: Why the calls have stopped, until a poll raises it.
         sent_back_at: The `time.monotonic` of the last settlement of failures.
         on_room: Called once, when a buffer with a backlog has room for a pull.
@@ -122,6 +132,7 @@ class MessagePool:
         self.hook_calls: deque[tuple[Bind, range]] = deque()
         self.calls_until = -math.inf
         self.stopping_since: Callable[[], float] = lambda: math.inf
+        self.is_recorded = False
         self.failure: BaseException | None = None
         self.on_room: Callable[[], None] | None = None
         self.sent_back_at = -math.inf
@@ -134,6 +145,10 @@ class MessagePool:
     def has_calls_left(self) -> bool:
         """Whether a call is running, or will start without another poll."""
         return bool(self.chunks) or any(self.takeable())
+
+    @property
+    def is_stopping(self) -> bool:
+        return self.stopping_since() < math.inf
 
     @property
     def last_start(self) -> float:
@@ -186,15 +201,18 @@ class MessagePool:
     ) -> Chunk | None:
         """Take one process's part of the assignment, given the load and the chunks of every process."""
         options, ready = self.settings.options, sorted(self.takeable(), key=lambda each: each.served_at)
+        is_idle = loads[process].accepts_more and not chunks[process]
+        if isolated := next(filter(_is_isolated, ready), None):
+            GATE.reserve()
+            return self._chunk_of({isolated: 1}, are_suspects=True, is_alone=True) if is_idle else None
+        most = MAX_RECORDED_MESSAGES if self.is_recorded else MAX_CHUNK_MESSAGES
         if suspects := [each for each in ready if each.buffer.has_suspects]:
             ready = [each for each in ready if not each.buffer.has_suspects]
-            if loads[process].accepts_more and not chunks[process]:
-                return self._chunk_of(dict.fromkeys(suspects, MAX_CHUNK_MESSAGES), are_suspects=True)
+            if is_idle:
+                return self._chunk_of(dict.fromkeys(suspects, most), are_suspects=True)
         size = options.batch_size
         waiting = [math.ceil(each.buffer.waiting_below(self._limit_of(each)) / size) for each in ready]
-        series_calls = math.ceil(
-            max(min(self.pace * CHUNK_SECONDS, MAX_CHUNK_MESSAGES) / size, options.threads)
-        )
+        series_calls = math.ceil(max(min(self.pace * CHUNK_SECONDS, most) / size, options.threads))
         assignment = assign(loads, waiting, Capacity(options.threads, options.is_serial, series_calls))
         # Recalled messages would stay uncalled if no call may be taken any more.
         if time.monotonic() < self.calls_until and not self.is_winding_down:
@@ -202,9 +220,10 @@ class MessagePool:
                 chunk.stop()
         if (own := assignment.calls.get(process)) is None:
             return None
-        chunk = self._chunk_of({ready[index]: calls * size for index, calls in own.items()})
-        chunk.is_early = loads[process].demand >= options.threads
-        return chunk
+        taken = self._chunk_of({ready[index]: calls * size for index, calls in own.items()})
+        if taken is not None:
+            taken.is_early = loads[process].demand >= options.threads
+        return taken
 
     def note_calls(self, messages: int, seconds: float) -> None:
         """Learn the listener's pace from calls that have ended, and ask for a pull if they have made room."""
@@ -259,13 +278,31 @@ class MessagePool:
 
     def _limit_of(self, queue: BufferedQueue) -> int:
         """Return the offset from which a queue's messages may not be taken now."""
-        return queue.buffer.started_to if self.is_winding_down else sys.maxsize
+        limit = queue.buffer.started_to if self.is_winding_down else sys.maxsize
+        if not queue.suspects.ranges:
+            return limit
+        first = queue.buffer.next_waiting
+        return min(limit, max(queue.suspects.first_from(first), first + 1))
 
-    def _chunk_of(self, messages: Mapping[BufferedQueue, int], are_suspects: bool = False) -> Chunk:
+    def _chunk_of(
+        self, messages: Mapping[BufferedQueue, int], are_suspects: bool = False, is_alone: bool = False
+    ) -> Chunk | None:
+        """Take messages from the buffers, unless another call must run alone. The caller leaves the GATE afterwards."""
         stop_at = min(self.last_start, *(each.held_until() for each in messages))
         chunk = Chunk(self.settings.options, list(messages), are_suspects, stop_at)
+        if not GATE.enter(chunk, is_alone):
+            return None
         for each, count in messages.items():
             chunk.parts.append(each.buffer.take(chunk, count, self._limit_of(each)))
             chunk.epochs.append(each.buffer.epoch)
+            chunk.ranges.append(CalledRange(each.name, *each.buffer.span_of(chunk)))
+        if is_alone:
+            chunk.alone = chunk.parts[0][0].column("physical_offset")[0].as_py()
         self.chunks.add(chunk)
         return chunk
+
+
+def _is_isolated(queue: BufferedQueue) -> bool:
+    """Return whether a queue's next message must be called alone."""
+    first = queue.buffer.next_waiting if queue.suspects.ranges else -1
+    return queue.suspects.first_from(first) == first

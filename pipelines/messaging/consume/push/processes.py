@@ -16,6 +16,7 @@ from commitlake.pipelines.engine.plugins.child import Load
 from commitlake.pipelines.engine.plugins.journal import NOT_CALLED
 from commitlake.pipelines.engine.plugins.supervisor import ChildProcess, Process, SeriesRun
 from commitlake.pipelines.errors import describe_failure
+from commitlake.pipelines.messaging.consume.call_gate import GATE
 from commitlake.pipelines.messaging.consume.listeners.delivery import MESSAGES_PER_TASK
 from commitlake.pipelines.messaging.consume.push.assignment import ProcessLoad
 from commitlake.pipelines.messaging.consume.push.chunk_calls import SERIES_SECONDS, ChunkCalls
@@ -64,6 +65,7 @@ class GroupProcesses:
     Args:
         first: A process that has loaded the listener.
         cores: The most processes at a time.
+        record: Called before a series starts, and after calls have ended. See `DeathWatch.record`.
     """
 
     def __init__(
@@ -74,10 +76,12 @@ class GroupProcesses:
         facts: ListenerFacts,
         cores: int,
         warn: Callable[[str], None],
+        record: Callable[[], None],
     ) -> None:
         self.pool, self.launcher, self.facts = pool, launcher, facts
         self._cores = cores
         self._warn = warn
+        self.record = record
         self.is_closing = self.is_killed = False
         self.feeders = [_Feeder(self, 0, first)]
         self._behind_since = math.inf
@@ -105,7 +109,8 @@ class GroupProcesses:
         pool, options, now = self.pool, self.pool.settings.options, time.monotonic()
         buffers = [each.buffer for each in pool.queues.values() if each.buffer.messages]
         is_behind = (
-            now < min(pool.calls_until, pool.stopping_since())
+            now < pool.calls_until
+            and not pool.is_stopping
             and len(self.feeders) < (min(self._cores, len(buffers)) if options.is_serial else self._cores)
             and sum(each.waiting_messages for each in buffers) >= MESSAGES_PER_TASK
             and all(each.has_loaded for each in self.feeders)
@@ -208,8 +213,17 @@ class _Feeder:
                 self._pool.chunks.remove(chunk)
                 for queue in chunk.queues:
                     self._pool.discard(queue)
-            self.calls, self.chunks, self.hook_run = [], [], None
+            ended, self.calls, self.chunks, self.hook_run = self.chunks, [], [], None
+        self._release(ended)
+        with self._pool.changed:
             self._owner.ended(self, failure)
+
+    def _release(self, ended: list[Chunk]) -> None:
+        """Update the record first, so that it cannot blame one of these chunks for another's call."""
+        if not self._owner.is_killed:
+            self._owner.record()
+        for chunk in ended:
+            GATE.leave(chunk)
 
     def _await_work(self) -> bool:
         """Wait until there is something to start or supervise. Return False if the process is no longer needed."""
@@ -260,6 +274,7 @@ class _Feeder:
                     return
                 if not self._take():
                     return
+        self._owner.record()
         self.calls = [*self.calls, ChunkCalls(pool, self.chunks[-1], self.process)]
 
     def _supervise(self) -> None:
@@ -285,6 +300,7 @@ class _Feeder:
             self._finished_at = max([self._finished_at, *(each.finished_at for each in self.calls)])
             if any(now - each.began >= NEEDED_SECONDS for each in self.calls):
                 self._needed_at = now
+            ended = [each.chunk for each in self.calls if each.run.has_ended]
             self.calls = [each for each in self.calls if not each.run.has_ended]
             self.chunks = [each.chunk for each in self.calls]
             if self.hook_run is not None and self.hook_run.has_ended:
@@ -292,6 +308,7 @@ class _Feeder:
             if process.ending is not None:
                 self.process = self._settings = None
             self._pool.changed.notify_all()
+        self._release(ended)
         # An idle process may have died since its last call, but its replacement must not.
         self._deaths = 0 if has_called else self._deaths + (process.ending is not None)
         if self._deaths > 1:

@@ -43,6 +43,7 @@ class HeldQueues:
     Attributes:
         held: Queues that this run has locked. See `holds`.
         left: Queues locked by other runs, with their locks.
+        takeovers: How often it has found locks that their run has not released, as after a kill.
     """
 
     def __init__(self, context: JobContext, group: str, reports_left: bool = True) -> None:
@@ -51,6 +52,7 @@ class HeldQueues:
         self.group = group
         self.left: Mapping[Queue, QueueLock] = {}
         self.held: frozenset[Queue] = frozenset()
+        self.takeovers = 0
         self._mine: QueueLock | None = None
         # Renewals need an advancing clock even if --now fixes the run's, so elapsed time is added to it.
         self._began = context.now_ms, time.monotonic()
@@ -81,6 +83,7 @@ class HeldQueues:
         if self._reports_left and result["left"].keys() != self.left.keys():
             self._report(result["left"])
         self.held, self.left = frozenset(result["held"]), result["left"]
+        self.takeovers += bool(result["expired"])
         for holder in result["expired"]:
             forget_renewals(store, holder)
         if self.held:

@@ -69,7 +69,9 @@ class Group:
         first, self.facts = launcher.launch(settings)
         context = SimpleNamespace(warn=self.warnings.append, now_ms=0, fixed_now_ms=None)
         self.pool = MessagePool("g", settings, Tally(context, "g"))
-        self.processes = GroupProcesses(self.pool, launcher, first, self.facts, cores, context.warn)
+        self.processes = GroupProcesses(
+            self.pool, launcher, first, self.facts, cores, context.warn, lambda: None
+        )
         self.pool.calls_until = math.inf
         self.processes.start()
 
