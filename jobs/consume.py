@@ -11,7 +11,7 @@ from commitlake.jobs.launch.repeating import Every, For, MetricsHost, MetricsPor
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.messaging.consume import operation
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
-from commitlake.pipelines.messaging.consume.options import From, Model, ReadFrom
+from commitlake.pipelines.messaging.consume.options import SUSPEND_MS, From, Model, ReadFrom
 from commitlake.pipelines.monitoring.metrics.server import LOOPBACK
 from commitlake.pipelines.workflows.cycle.consuming import ConsumerRounds
 
@@ -20,7 +20,7 @@ from commitlake.pipelines.workflows.cycle.consuming import ConsumerRounds
 @in_panels(
     {
         FIRST: "group listener topic every filter_ filter_type orderly consume_threads",
-        "Listener calls": "batch_size consume_timeout max_reconsume_times hook trace",
+        "Listener calls": "batch_size consume_timeout max_reconsume_times suspend_current_queue_time_millis hook trace",
         "Where to start": "from_ timestamp read_from replica",
         "Limits": "max_messages max_bytes max_seconds for_",
         "Several clients": "rebalance model client_id clients strategy rooms config offsets_file",
@@ -107,6 +107,12 @@ def consume(
             "set, an orderly run retries forever.",
         ),
     ] = None,
+    suspend_current_queue_time_millis: Annotated[
+        int,
+        typer.Option(
+            metavar="MS", help="How long an orderly queue pauses after a failure, from 10 to 30000."
+        ),
+    ] = SUSPEND_MS,
     hook: Annotated[
         str | None,
         typer.Option(
@@ -187,6 +193,7 @@ def consume(
         orderly=orderly,
         consume_timeout=consume_timeout,
         max_reconsume_times=max_reconsume_times,
+        suspend_current_queue_time_millis=suspend_current_queue_time_millis,
         hook=hook,
         trace=trace,
         model=model,

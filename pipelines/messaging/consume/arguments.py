@@ -8,6 +8,7 @@ from typing import Any
 
 from commitlake.pipelines.engine.plugins.names import UserFunction
 from commitlake.pipelines.messaging.consume.options import (
+    SUSPEND_MS,
     CallOptions,
     ClientOptions,
     Model,
@@ -43,6 +44,7 @@ class ConsumerArguments:
     orderly: bool | None = None
     consume_timeout: float | None = None
     max_reconsume_times: int | None = None
+    suspend_current_queue_time_millis: int = SUSPEND_MS
     hook: Any = None
     trace: bool = False
     model: str = "clustering"
@@ -85,6 +87,7 @@ class ConsumerArguments:
             orderly=self.orderly,
             timeout_minutes=self.consume_timeout,
             max_reconsume_times=self.max_reconsume_times,
+            suspend_ms=self.suspend_current_queue_time_millis,
         )
 
     def expect_no_conflict(self) -> None:

@@ -36,6 +36,7 @@ def consume(
     orderly: bool | None = None,
     consume_timeout: float | None = None,
     max_reconsume_times: int | None = None,
+    suspend_current_queue_time_millis: int = 1_000,
     hook: Any = None,
     trace: bool = False,
     model: str = "clustering",
@@ -75,6 +76,8 @@ def consume(
         consume_timeout: Minutes after which a call fails. Default: the group's configuration, initially 15.
         max_reconsume_times: Retries before a message is dead-lettered. Default: the group's `retry_max_times`. If that was
             never set, an orderly run retries forever.
+        suspend_current_queue_time_millis: How long an orderly queue pauses after a failure, from 10 to 30,000 ms. A
+            listener can override it in its `ConsumeContext`.
         hook: An object, class or "MODULE:NAME" with any of the methods `consume_message_before`, `consume_message_after`
             and `consume_message_sent_back`.
         trace: Put a trace of each delivery into RMQ_SYS_TRACE_TOPIC.

@@ -22,6 +22,8 @@ QueueConfig = Mapping[str, Sequence[str]]
 
 # The limit of consumeThreadMax in RocketMQ's client.
 MAX_THREADS = 1_000
+# How long an orderly queue pauses after a failure: RocketMQ's default and limits.
+SUSPEND_MS, MIN_SUSPEND_MS, MAX_SUSPEND_MS = 1_000, 10, 30_000
 
 
 class Model(StrEnum):
@@ -153,6 +155,7 @@ class CallOptions:
         threads: Concurrent calls per process.
         timeout_seconds: Time limit per call.
         max_reconsume_times: Retries before a message is dead-lettered.
+        suspend_ms: The pause of an orderly queue after a failure.
     """
 
     batch_size: int = 1
@@ -160,11 +163,22 @@ class CallOptions:
     orderly: bool = False
     timeout_seconds: float = 900.0
     max_reconsume_times: int = INT_MAX
+    suspend_ms: int = SUSPEND_MS
 
     @property
     def is_serial(self) -> bool:
         """Whether a queue has one call at a time."""
         return self.orderly or self.threads == 1
+
+    def pause_ms(self, requested_ms: int) -> int:
+        """Return the pause that applies if a listener has set this one in its context.
+
+        >>> [CallOptions().pause_ms(each) for each in (-1, 0, 5_000, 60_000)]
+        [1000, 10, 5000, 30000]
+        """
+        return (
+            self.suspend_ms if requested_ms == -1 else min(max(requested_ms, MIN_SUSPEND_MS), MAX_SUSPEND_MS)
+        )
 
     @classmethod
     def for_group(
@@ -177,12 +191,14 @@ class CallOptions:
         orderly: bool | None = None,
         timeout_minutes: float | None = None,
         max_reconsume_times: int | None = None,
+        suspend_ms: int = SUSPEND_MS,
     ) -> "CallOptions":
         """Validate the options, and take those that are None from the group's configuration."""
         expect_number("--batch-size", batch_size, 1)
         expect_number("--consume-threads", threads, 1, MAX_THREADS)
         expect_number("--consume-timeout", timeout_minutes, 0.0)
         expect_number("--max-reconsume-times", max_reconsume_times, 0)
+        expect_number("--suspend-current-queue-time-millis", suspend_ms, MIN_SUSPEND_MS, MAX_SUSPEND_MS)
         if is_broadcasting and orderly:
             raise conflict("--orderly cannot be combined with --model broadcasting.")
         if orderly is None:
@@ -192,7 +208,9 @@ class CallOptions:
         if max_reconsume_times is None:
             # RocketMQ retries orderly messages forever by default (docs/rocketmq/delay-retry-transaction.md 4.7).
             max_reconsume_times = INT_MAX if orderly and not group.has_retry_limit else group.retry_max_times
-        return cls(min(batch_size, INT_MAX), threads, orderly, timeout_minutes * 60, max_reconsume_times)
+        return cls(
+            min(batch_size, INT_MAX), threads, orderly, timeout_minutes * 60, max_reconsume_times, suspend_ms
+        )
 
 
 @dataclass(frozen=True)

@@ -22,6 +22,7 @@ FAILED = pa.schema(
         ("reconsume_times", pa.int32()),
         ("delay_level", pa.int32()),
         ("is_suspended", pa.bool_()),
+        ("suspend_ms", pa.int32()),
         ("return_type", pa.string()),
         ("error", pa.string()),
         ("unique_key", pa.string()),
@@ -100,6 +101,11 @@ class BatchOutcome:
             .aggregate([("queue_offset", "list")])
         )
         return {ranges[row["queue"]].queue: sorted(row["queue_offset_list"]) for row in rows.to_pylist()}
+
+    def pauses_ms(self, ranges: Sequence[QueueRange]) -> dict[Queue, int]:
+        """Return how long each suspended queue pauses."""
+        rows = self.failed.filter(pc.field("is_suspended")).select(["queue", "suspend_ms"])
+        return {ranges[row["queue"]].queue: row["suspend_ms"] for row in rows.to_pylist()}
 
     def next_offsets(self, ranges: Sequence[QueueRange]) -> dict[Queue, int]:
         """Return the offsets that are safe to commit: up to the first undelivered or blocking message of each queue."""

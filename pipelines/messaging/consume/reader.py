@@ -168,7 +168,9 @@ class ClientReader:
                 for index, each in enumerate(ranges)
                 if each.queue in self._shared
             }
-            self._offsets.commit_in_flight(advances, suspended, self._position.in_flight, retried)
+            self._offsets.commit_in_flight(
+                advances, suspended, outcome.pauses_ms(ranges), self._position.in_flight, retried
+            )
             self._ends |= {queue: next_offsets[queue] for queue in suspended}
             self._warn_if_endless(suspended)
             if suspended:

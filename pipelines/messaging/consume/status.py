@@ -26,12 +26,14 @@ class ConsumeStatus(Enum):
 
 @dataclass
 class ConsumeContext:
-    """A listener's optional second argument. The listener may set the two attributes below.
+    """A listener's optional second argument. The listener may set the attributes below.
 
     Attributes:
         ack_index: Index of the last message in the list that succeeded. Later ones are retried.
         delay_level_when_next_consume: The delay level that failed messages wait before their retry. 0 uses the
             default backoff schedule, and -1 dead-letters them instead.
+        suspend_current_queue_time_millis: How long an orderly queue pauses after this call has failed, limited to
+            10-30,000 ms. -1 uses the group's option of the same name.
     """
 
     group: str
@@ -39,6 +41,7 @@ class ConsumeContext:
     queue_id: int
     ack_index: int = ALL
     delay_level_when_next_consume: int = 0
+    suspend_current_queue_time_millis: int = -1
 
 
 @dataclass

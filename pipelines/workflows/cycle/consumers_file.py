@@ -33,6 +33,7 @@ KEYS: Mapping[str, tuple[type, ...]] = {
     "orderly": _FLAG,
     "consume_timeout": _NUMBER,
     "max_reconsume_times": _INTEGER,
+    "suspend_current_queue_time_millis": _INTEGER,
     "hook": _TEXT,
     "trace": _FLAG,
     "model": _TEXT,

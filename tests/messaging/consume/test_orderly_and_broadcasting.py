@@ -171,3 +171,21 @@ def test_conflicting_dataframe_statuses_are_rejected(
     assert f"2 rows for the message at {at};" in run.stderr
     assert len(store.rows()) == 3
     assert offsets(store) == {}
+
+
+def asks_for_a_pause(message, context):
+    context.suspend_current_queue_time_millis = int(message.body)
+    raise ConnectionError("the database is down")
+
+
+@pytest.mark.slow
+def test_orderly_pause_follows_the_context_or_else_the_option(harness):
+    store = harness()
+    fill(store, "20000", "-1")
+    options = (f"{__name__}:asks_for_a_pause", "--orderly", "--suspend-current-queue-time-millis", 5_000)
+    consume(store, START_MS, *options, failed=2)
+    consume(store, START_MS + 4_999, *options)
+    consume(store, START_MS + 19_999, *options, failed=1)
+    consume(store, START_MS + 20_000, *options, failed=1)
+    rows = table_rows(store.store, "in_flight")
+    assert sorted((row.queue_id, row.due_ms - START_MS) for row in rows) == [(0, 40_000), (1, 24_999)]

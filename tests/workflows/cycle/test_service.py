@@ -59,6 +59,7 @@ def commits(queue):
         ({"listener": "missing:listen"}, "USER_CODE_NOT_FOUND", "listener"),
         ({"filter": "missing:Filter", "filter_type": "CLASS"}, "USER_CODE_NOT_FOUND", "filter"),
         ({"batch_size": 0}, "INVALID_OPTION", "batch_size"),
+        ({"suspend_current_queue_time_millis": 5}, "INVALID_OPTION", "suspend_current_queue_time_millis"),
         ({"from": "timestamp"}, "CONFLICTING_OPTIONS", "from"),
         ({"read_from": "memory"}, "CONFLICTING_OPTIONS", "read_from"),
         ({"filter": "a >", "filter_type": "SQL92"}, "INVALID_FILTER", "filter"),

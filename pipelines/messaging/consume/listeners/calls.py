@@ -49,6 +49,7 @@ class ListenerOutcome:
         return_type: SUCCESS, TIME_OUT, EXCEPTION, RETURNNULL or FAILED.
         traceback: Set for the first exception from each place in a series of calls.
         is_invalid: The return value indicates a bug in the listener rather than a bad message.
+        suspend_ms: The pause that the listener has asked for, or -1.
     """
 
     ack_index: int
@@ -57,6 +58,7 @@ class ListenerOutcome:
     error: str | None = None
     traceback: str | None = None
     is_invalid: bool = False
+    suspend_ms: int = -1
     ended_ms: int = field(default_factory=lambda: time.time_ns() // 1_000_000)
 
     @classmethod
@@ -117,6 +119,8 @@ def listener_call(
             outcome = ALL_SUCCEEDED if is_plain_success else _interpret(status, context, len(messages))
             if stops_if_invalid and type(outcome) is ListenerOutcome and outcome.is_invalid:
                 runner.stop()
+        if takes_context and type(outcome) is ListenerOutcome and _context_error(context) is None:
+            outcome = replace(outcome, suspend_ms=context.suspend_current_queue_time_millis)
         if after is not None:
             runner.record(number, outcome)  # a hook that crashes must not fail the messages
             return_type = outcome.return_type if isinstance(outcome, ListenerOutcome) else "SUCCESS"
@@ -166,7 +170,7 @@ def _interpret(status: Any, context: ConsumeContext, messages: int) -> ListenerO
 
 
 def _context_error(context: ConsumeContext) -> str | None:
-    for name in ("ack_index", "delay_level_when_next_consume"):
+    for name in ("ack_index", "delay_level_when_next_consume", "suspend_current_queue_time_millis"):
         value = getattr(context, name)
         if type(value) is not int or abs(value) > INT_MAX:
             return f"context.{name} is {text_of(value)[:100]}; expected a 32-bit integer"

@@ -59,6 +59,7 @@ def deliver_dataframe(
     columns = {
         **dict(zip(failed.column_names, failed.columns, strict=True)),
         "is_suspended": pa.repeat(False, failed.num_rows),
+        "suspend_ms": pa.nulls(failed.num_rows, pa.int32()),
         "return_type": pc.if_else(failed.column("status").is_valid(), "FAILED", "RETURNNULL"),
         "error": failed.column("error").fill_null("listener returned no status"),
         "unique_key": pa.nulls(failed.num_rows, pa.string()),

@@ -11,7 +11,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.messaging.consume.offsets.position import SUSPEND_MS
 from commitlake.pipelines.messaging.consume.outcomes import LISTED_ERROR_CHARS
 from commitlake.pipelines.messaging.retry.send_back import DEAD_LETTER, DROPPED, RETRY
 from commitlake.pipelines.storage.log.park import UNKNOWN_LEVEL_MS
@@ -48,9 +47,11 @@ class FailureLog:
 
     def kept(self, failed: pa.Table) -> None:
         """Log failed messages that block their queues, or that a broadcasting client skips."""
-        blocks = f"It blocks its queue, and is tried again in {SUSPEND_MS / 1000:g} s or more"
         for row, traceback in self._chosen(failed):
-            self._warn(row, blocks if row["is_suspended"] else "Broadcasting has no retries", traceback)
+            fate = "Broadcasting has no retries"
+            if row["is_suspended"]:
+                fate = f"It blocks its queue, and is tried again in {row['suspend_ms'] / 1000:g} s or more"
+            self._warn(row, fate, traceback)
 
     def slow(self, unique_key: str | None, physical_offset: int, seconds: float) -> None:
         with self._lock:

@@ -96,6 +96,7 @@ def _failures(
             "reconsume_times": message.reconsume_times,
             "delay_level": -1 if orderly else outcome.delay_level,
             "is_suspended": plan.blocks_queue(message),
+            "suspend_ms": plan.options.pause_ms(outcome.suspend_ms),
             "return_type": outcome.return_type,
             "error": outcome.error,
             "unique_key": message.unique_key,

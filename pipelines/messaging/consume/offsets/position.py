@@ -13,7 +13,7 @@ from commitlake.pipelines.messaging.consume.offsets.committed import (
 )
 from commitlake.pipelines.messaging.consume.offsets.retry_positions import RetryPositions
 from commitlake.pipelines.messaging.consume.offsets.start import start_offset
-from commitlake.pipelines.messaging.consume.options import StartOptions
+from commitlake.pipelines.messaging.consume.options import MAX_SUSPEND_MS, StartOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.subscriptions import Selection
 from commitlake.pipelines.reading.query.queues import QueueState, can_read_ahead, read_queues
@@ -25,9 +25,6 @@ from commitlake.pipelines.storage.store.leases import MAX_CLOCK_SKEW_MS
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
-
-# How long an orderly queue is suspended before a failed message is delivered again.
-SUSPEND_MS = 1_000
 
 
 @dataclass(frozen=True)
@@ -115,7 +112,7 @@ class ClientQueues:
                 others = {offset for topic, offset in positions.behind.items() if topic != origin}
                 waits = tuple(wait for wait in waits if wait[0] == starts[queue] and wait[0] not in others)
             # A later due time was written by a wrong clock and is ignored.
-            if waits and 0 < waits[0][2] - now_ms <= SUSPEND_MS + MAX_CLOCK_SKEW_MS:
+            if waits and 0 < waits[0][2] - now_ms <= MAX_SUSPEND_MS + MAX_CLOCK_SKEW_MS:
                 ends[queue] = starts[queue]
         return ConsumerPosition(
             snapshot, source, starts, ends, committed, in_flight, is_ahead and source is snapshot

@@ -20,7 +20,7 @@ from commitlake.pipelines.messaging.consume.offsets.committed import (
     read_retry_positions,
 )
 from commitlake.pipelines.messaging.consume.offsets.files import read_broker_offsets, write_broker_offsets
-from commitlake.pipelines.messaging.consume.offsets.position import SUSPEND_MS, ClientQueues, ConsumerPosition
+from commitlake.pipelines.messaging.consume.offsets.position import ClientQueues, ConsumerPosition
 from commitlake.pipelines.messaging.consume.offsets.start import queues_started_together, start_offset
 from commitlake.pipelines.messaging.consume.offsets.truncations import KnownTruncations
 from commitlake.pipelines.messaging.consume.options import From
@@ -174,6 +174,7 @@ class OffsetTracker:
         self,
         advances: Sequence[OffsetAdvance],
         suspended: Mapping[Queue, Sequence[int]],
+        pauses_ms: Mapping[Queue, int],
         before: Mapping[Queue, BlockingMessages],
         retried: Mapping[Queue, Collection[int]],
     ) -> None:
@@ -182,9 +183,9 @@ class OffsetTracker:
         `suspended` has the offsets that just failed. Messages that the consumer has moved past are removed. In a
         retry queue, other topics have blocking messages too, so `retried` has the offsets that this batch delivered.
         """
-        due_ms = self._context.now_ms + SUSPEND_MS
         changes: dict[Queue, BlockingMessages] = {}
         for each in advances:
+            due_ms = self._context.now_ms + pauses_ms.get(each.queue, 0)
             waits = before.get(each.queue, ())
             tries = {offset: tried for offset, tried, _ in waits}
             failed = tuple(

@@ -66,7 +66,7 @@ def send_back_failures(
     Skips queues whose offsets were reset after the fetch, and all if the group has unsubscribed from `topic`.
     """
     generations = pa.array([each.generation for each in ranges], pa.int64())
-    failed = failed.drop_columns(["unique_key", "traceback"])
+    failed = failed.drop_columns(["unique_key", "traceback", "suspend_ms"])
     if context.fixed_now_ms is not None:  # failures have the system clock's time
         failed = failed.drop_columns("failed_ms")
     failed = failed.append_column("generation", generations.take(failed.column("queue")))
