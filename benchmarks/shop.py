@@ -7,8 +7,9 @@ every fiftieth order, `audit` reads one tag, and any further group reads everyth
 are sent with `send_batch`. The way `streaming` is the baseline in shop_streaming.py, of which only the delay of plain
 messages and the costs are comparable. The figures leave out the first `--warm-up` seconds, so run this on an idle machine.
 
-With `--kills`, the service is killed that often and restarted, and `--standby` adds a second copy. The benchmark fails if
-the service loses a message, delivers one early, or reorders a customer's orders.
+With `--kills`, the service is killed that often and restarted, and `--standby` adds a second instance once the first works.
+With `--restarts`, it gets SIGTERM and ten seconds later SIGKILL, as a container does. The benchmark fails if the service
+loses a message, delivers one early or reorders a customer's orders, or if it repeats a call although it had no `--kills`.
 """
 
 import argparse
@@ -24,6 +25,7 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +41,8 @@ from benchmarks.figures import keep  # noqa: E402
 from tests.s3.server import FaultProxy, minio  # noqa: E402
 
 DELAY_SECONDS, CUSTOMERS, PATIENCE_SECONDS = 5, 37, 300
+# The time between a container's SIGTERM and its SIGKILL.
+GRACE_SECONDS = 10
 MAX_SINGLE_SENDS, BATCHES_PER_SECOND = 200, 20
 GROUP_OPTIONS = {"shipping": "orderly = true", "billing": "", "audit": 'filter = "paid"'}
 LISTENER = """
@@ -94,7 +98,8 @@ class Shop:
             )
         self.groups = [*GROUP_OPTIONS, *(f"group{number}" for number in range(len(GROUP_OPTIONS), groups))]
         self.sent_at: list[float] = []
-        self.copies: list[subprocess.Popen[bytes]] = []
+        self.keeps_sending = False
+        self.instances: list[subprocess.Popen[bytes]] = []
         (work / "calls").touch()
         (work / "shop_listener.py").write_text(LISTENER.format(calls=str(work / "calls")))
         table = '[groups.{}]\ntopic = "orders"\nlistener = "shop_listener:listen"\n{}\n'
@@ -112,22 +117,34 @@ class Shop:
         if self._open([self._python, "-m", "commitlake", name, "--store", self.store]).wait():
             raise SystemExit(self.last_output())
 
-    def start_copy(self) -> None:
-        self.copies.append(self._open(self._command))
+    def start_instance(self) -> None:
+        self.instances.append(self._open(self._command))
 
-    def kill_oldest_copy(self) -> None:
-        copy = self.copies.pop(0)
-        for process in _family(copy.pid):
+    def kill_oldest_instance(self) -> None:
+        instance = self.instances.pop(0)
+        for process in _family(instance.pid) if instance.poll() is None else ():
             with suppress(psutil.NoSuchProcess):
                 process.kill()
-        copy.wait()
+        instance.wait()
+
+    def restart(self) -> float:
+        """Replace the oldest instance as a container runtime does. Return the seconds that it took to stop."""
+        began = time.time()
+        self.instances[0].terminate()
+        with suppress(subprocess.TimeoutExpired):
+            if self.instances[0].wait(GRACE_SECONDS):
+                raise SystemExit(f"the service has failed to stop:\n{self.last_output()}")
+        seconds = time.time() - began
+        self.kill_oldest_instance()
+        self.start_instance()
+        return seconds
 
     def stop(self) -> None:
-        for copy in self.copies:
-            copy.terminate()
-        if {copy.wait(PATIENCE_SECONDS) for copy in self.copies} != {0}:
+        for instance in self.instances:
+            instance.terminate()
+        if {instance.wait(PATIENCE_SECONDS) for instance in self.instances} != {0}:
             raise SystemExit(f"the service has failed:\n{self.last_output()}")
-        self.copies = []
+        self.instances = []
 
     def last_output(self) -> str:
         return (self._work / "log").read_text()[-4_000:]
@@ -135,7 +152,9 @@ class Shop:
     def send_orders(self, rate: float, seconds: float) -> None:
         producer, began = self._producer, time.time()
         size = 1 if rate <= MAX_SINGLE_SENDS else round(rate / BATCHES_PER_SECOND)
-        for sent in range(0, int(rate * seconds), size):
+        for sent in count(0, size):
+            if sent >= int(rate * seconds) and not self.keeps_sending:
+                return
             time.sleep(max(0, began + sent / rate - time.time()))
             orders = [_order(len(self.sent_at) + number) for number in range(size)]
             self.sent_at += [time.time()] * size
@@ -150,9 +169,9 @@ class Shop:
         return expected - len({(call.group, call.order) for call in self.calls() if not call.has_failed})
 
     def usage(self) -> Counter[str]:
-        """Return the totals so far: the copies' CPU time and memory, and the store's files, space and requests."""
+        """Return the totals so far: the instances' CPU time and memory, and the store's files, space and requests."""
         used: Any = Counter({"seconds": time.time()})
-        for process in (each for copy in self.copies for each in _family(copy.pid)):
+        for process in (each for instance in self.instances for each in _family(instance.pid)):
             with suppress(psutil.NoSuchProcess):
                 used["CPU seconds"] += sum(process.cpu_times()[:4])
                 used["memory"] += process.memory_info().rss / 1e6
@@ -204,18 +223,22 @@ def count_reordered(calls: Sequence[Call]) -> int:
     return reordered
 
 
+def _wait_for_all_groups(shop: Shop, since: float) -> None:
+    while {call.group for call in shop.calls() if call.time > since} != set(shop.groups):
+        if time.time() > since + PATIENCE_SECONDS:
+            raise SystemExit(f"the service has stopped calling:\n{shop.last_output()}")
+        time.sleep(0.5)
+
+
 def _kill_and_restart(shop: Shop, with_standby: bool) -> float:
     """Return the seconds from a kill until every group has been called again."""
-    shop.kill_oldest_copy()
+    shop.kill_oldest_instance()
     killed_at = time.time()
     if not with_standby:
-        shop.start_copy()
-    while {call.group for call in shop.calls() if call.time > killed_at} != set(shop.groups):
-        if time.time() > killed_at + PATIENCE_SECONDS or not shop.unconsumed():
-            break
-        time.sleep(1)
+        shop.start_instance()
+    _wait_for_all_groups(shop, killed_at)
     if with_standby:
-        shop.start_copy()
+        shop.start_instance()
     return time.time() - killed_at
 
 
@@ -223,25 +246,35 @@ def measure(way: str, rate: float, groups: int, asked: argparse.Namespace) -> di
     """Run the shop, print its figures and return them."""
     with tempfile.TemporaryDirectory(prefix="commitlake-bench-") as work, ExitStack() as stack:
         s3 = stack.enter_context(minio(Path(work))) if asked.s3 else None
-        shop, pauses = Shop(Path(work), way, groups, asked, s3), []
+        shop, pauses, stops = Shop(Path(work), way, groups, asked, s3), [], []
         sending = threading.Thread(target=shop.send_orders, args=(rate, asked.seconds), daemon=True)
         try:
+            shop.keeps_sending = True  # until the last restart, even beyond `--seconds`
             sending.start()
-            for _ in range(1 + asked.standby):
-                shop.start_copy()
-            time.sleep(asked.warm_up)
+            began = time.time()
+            shop.start_instance()
+            if asked.standby:
+                _wait_for_all_groups(shop, began)
+                shop.start_instance()
+            time.sleep(max(began + asked.warm_up - time.time(), 0))
             before = shop.usage()
             for _ in range(asked.kills):
                 time.sleep(random.uniform(0, 15))
                 pauses.append(_kill_and_restart(shop, asked.standby))
+            for _ in range(asked.restarts):
+                time.sleep(random.uniform(0, 15))
+                stops.append(shop.restart())
+                _wait_for_all_groups(shop, time.time())
+            shop.keeps_sending = False
             sending.join()
             after, deadline = shop.usage(), time.time() + PATIENCE_SECONDS
-            while (lost := shop.unconsumed()) and time.time() < deadline and shop.copies[0].poll() is None:
+            while (lost := shop.unconsumed()) and time.time() < deadline and shop.instances[0].poll() is None:
                 time.sleep(2)
             shop.stop()
         finally:
-            while shop.copies:
-                shop.kill_oldest_copy()
+            shop.keeps_sending = False
+            while shop.instances:
+                shop.kill_oldest_instance()
         calls, output = shop.calls(), shop.last_output()
 
     def delay(call: Call) -> float:
@@ -255,9 +288,11 @@ def measure(way: str, rate: float, groups: int, asked: argparse.Namespace) -> di
         figures[f"{name} to listener, 99th percentile"] = delays[int(0.99 * (len(delays) - 1))]
     if pauses:
         figures["longest pause after a kill"] = max(pauses)
+    if stops:
+        figures["longest stop after SIGTERM"] = max(stops)
     print(f"{way}, {rate:g} messages/s, {groups} groups")
     print("".join(f"  {name}: {value:.1f} s\n" for name, value in figures.items()), end="")
-    if not pauses:
+    if not (pauses or stops):
         minutes = (after["seconds"] - before["seconds"]) / 60
         for name in ("CPU seconds", *(("S3 requests",) if asked.s3 else ("new files", "MB of disk"))):
             figures[f"{name} per minute"] = (after[name] - before[name]) / minutes
@@ -265,8 +300,11 @@ def measure(way: str, rate: float, groups: int, asked: argparse.Namespace) -> di
     repeated = len(calls) - len({(call.group, call.order, call.has_failed) for call in calls})
     print(f"  memory: {after['memory']:,.0f} MB; repeated calls: {repeated:,}", flush=True)
     early, reordered = sum(delay(call) < -0.001 for call in firsts), count_reordered(calls)
-    if way == "service" and (lost or early or reordered):
-        raise SystemExit(f"{lost} messages were lost, {early} early and {reordered} reordered:\n{output}")
+    if way == "service" and (lost or early or reordered or (repeated and not asked.kills)):
+        raise SystemExit(
+            f"{lost} messages were lost, {early} early, {reordered} reordered and {repeated} repeated:\n"
+            + output
+        )
     return figures
 
 
@@ -280,6 +318,7 @@ def main() -> None:
     options.add_argument("--warm-up", type=float, default=180)
     options.add_argument("--every", type=float, default=1)
     options.add_argument("--kills", type=int, default=0)
+    options.add_argument("--restarts", type=int, default=0)
     options.add_argument("--standby", action="store_true")
     options.add_argument("--s3", action="store_true", help="keep the store in a local MinIO")
     options.add_argument("--python", default=sys.executable, help="the interpreter of the release to measure")

@@ -98,19 +98,19 @@ def serving(shop: Shop) -> Iterator[None]:
     sending = threading.Thread(target=send, daemon=True)
     try:
         sending.start()
-        shop.start_copy()
+        shop.start_instance()
         yield
         done.set()
         sending.join()
         deadline = time.time() + PATIENCE_SECONDS
-        while (lost := shop.unconsumed()) and time.time() < deadline and shop.copies[0].poll() is None:
+        while (lost := shop.unconsumed()) and time.time() < deadline and shop.instances[0].poll() is None:
             time.sleep(2)
         shop.stop()
         if lost:
             raise SystemExit(f"{lost} messages were lost:\n{shop.last_output()}")
     finally:
-        while shop.copies:
-            shop.kill_oldest_copy()
+        while shop.instances:
+            shop.kill_oldest_instance()
 
 
 def print_delays(name: str, shop: Shop, since: float, until: float) -> None:
