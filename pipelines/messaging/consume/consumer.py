@@ -57,6 +57,7 @@ class Consumer:
         is_long_running: The consumer polls many times. It then locks all its queues once, and commits their offsets at
             most every `pacing.COMMIT_SECONDS`. Only such a consumer rebalances.
         tail: The end of the log. With it, the consumer also reads the messages that await dispatch.
+        cycle_hash: See `GroupInstance`.
 
     Attributes:
         has_joined: Whether a poll has stored the group and its subscription, which it cannot do on a slave.
@@ -73,6 +74,7 @@ class Consumer:
         choose_delivery: Callable[[Tally], Delivery],
         is_long_running: bool = False,
         tail: LogTail | None = None,
+        cycle_hash: str = "",
     ) -> None:
         self._context = context
         self.arguments = arguments
@@ -88,8 +90,8 @@ class Consumer:
         client, group = self.client, arguments.group
         self._locks = HeldQueues(context, group, reports_left=not client.rebalances)
         wanted = None if arguments.filter is None else requested_subscription(group, self.subscription)
-        self._instances = GroupInstances(context, self._locks, client, wanted)
-        self._rebalancer = Rebalancer(context, group, self._instances) if client.rebalances else None
+        self.instances = GroupInstances(context, self._locks, client, wanted, cycle_hash)
+        self._rebalancer = Rebalancer(context, group, self.instances) if client.rebalances else None
         has_fixed_share = bool(client.clients and client.client_id) and not client.is_broadcasting
         self._absent = AbsentClients(context, client) if is_long_running and has_fixed_share else None
         self._is_stopping = False
@@ -130,10 +132,12 @@ class Consumer:
 
     def needs_poll_for_others(self, snapshot: Snapshot) -> bool:
         """Return whether the group's other instances or clients call for a poll, even if no queue has grown."""
-        if self._instances.is_waiting:
-            return self._instances.have_changed(snapshot)
+        if self.instances.is_waiting:
+            return self.instances.have_changed(snapshot)
         if self._rebalancer is not None:
             return self._rebalancer.needs_poll(snapshot)
+        if self._locks.left and self.instances.have_changed(snapshot):
+            return True
         return self._absent is not None and self.has_joined and self._absent.is_due
 
     def poll(self, limits: PollLimits) -> ConsumeResult:
@@ -194,7 +198,7 @@ class Consumer:
         """See `Handover`."""
         for tracker in self._trackers:
             tracker.commit_deferred()
-        kept = self._locks.held & {*busy, *self._instances.entries}
+        kept = self._locks.held & {*busy, *self.instances.entries}
         if kept and kept != self._locks.held and all(map(self._locks.holds, kept)):
             self._locks.lock(kept)
 
@@ -202,7 +206,7 @@ class Consumer:
         """Commit the offsets, and release the locks. A later poll takes them again."""
         trackers, self._trackers = self._trackers, []
         with ExitStack() as afterwards:
-            afterwards.callback(self._instances.pause if is_pause else self._locks.unlock)
+            afterwards.callback(self.instances.pause if is_pause else self._locks.unlock)
             for tracker in trackers:
                 afterwards.callback(tracker.commit_deferred)
             self.delivery.release()
@@ -265,7 +269,7 @@ class Consumer:
         trackers, unread, undispatched = self._prepare(snapshot, membership, trackers, unread)
         left = 0 if locks is None else self._lock(trackers, unread)
         if self._absent is not None and self._absent.is_due:
-            self._absent.check(context.store.snapshot(), selections, self._instances.others)
+            self._absent.check(context.store.snapshot(), selections, self.instances.others)
         run.follows_filter = self.has_joined
         delivery.read(run, trackers, membership.class_filters)
         # A poll that ends early must not always serve the same topic.
@@ -277,7 +281,7 @@ class Consumer:
     ) -> list[tuple[Selection, list[Queue]]]:
         """Look for the group's other instances, and choose the queues of this poll."""
         needs_entries = (self._is_long_running or membership.changes_filter) and not self._is_stopping
-        self._instances.look(snapshot, [each.topic for each in membership.subscriptions], needs_entries)
+        self.instances.look(snapshot, [each.topic for each in membership.subscriptions], needs_entries)
         if self._rebalancer is not None:
             drain_others = partial(self.delivery.drain_others, held=self._locks.held)
             return self._rebalancer.assign(snapshot, selections, drain_others)
@@ -292,7 +296,7 @@ class Consumer:
         context, is_new = self._context, not self.has_joined
         with JOINING if is_new else nullcontext():
             # One commit leases both the entries and the queues.
-            if not self._instances.enter(_lock_names(trackers) if self._is_long_running else (), is_new):
+            if not self.instances.enter(_lock_names(trackers) if self._is_long_running else (), is_new):
                 self.has_joined = False  # it applies its filter again, which those instances have replaced
                 self._release()
                 self.delivery.forget()
@@ -349,7 +353,7 @@ class Consumer:
     def _lock(self, trackers: Sequence[OffsetTracker], unread: set[Queue]) -> int:
         """Take the locks that a poll needs, and return the number of unread queues that other runs hold."""
         locks = self._locks
-        wanted = self._instances.entries | (_lock_names(trackers) if self._is_long_running else unread)
+        wanted = self.instances.entries | (_lock_names(trackers) if self._is_long_running else unread)
         if not wanted:
             locks.unlock()
         elif unread or wanted != locks.held:

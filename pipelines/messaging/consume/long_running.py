@@ -64,6 +64,7 @@ class LongRunningConsumer:
     Args:
         polls_once: The job ends after the first poll, so the consumer only locks the queues that it reads.
         tail: See `Consumer`. The consumers of a job share one.
+        cycle_hash: See `GroupInstance`.
 
     Attributes:
         delivery: The group's own processes if the listener can run there, and otherwise Spark tasks.
@@ -79,6 +80,7 @@ class LongRunningConsumer:
         schedule: JobSchedule,
         polls_once: bool = False,
         tail: LogTail | None = None,
+        cycle_hash: str = "",
     ) -> None:
         self._context = context
         self.arguments = arguments
@@ -89,7 +91,12 @@ class LongRunningConsumer:
             )
 
         consumer = self._consumer = Consumer(
-            context, arguments, choose_delivery, is_long_running=not polls_once, tail=tail
+            context,
+            arguments,
+            choose_delivery,
+            is_long_running=not polls_once,
+            tail=tail,
+            cycle_hash=cycle_hash,
         )
         self._versions: object = None
         self._poll_at = -math.inf
@@ -118,6 +125,19 @@ class LongRunningConsumer:
     def statistics(self) -> CallStatistics:
         return self._consumer.tally.statistics
 
+    @property
+    def is_idle_poll_due(self) -> bool:
+        return time.monotonic() - self._poll_at >= IDLE_POLL_SECONDS
+
+    def stands_by_for_twin(self, snapshot: Snapshot | None) -> bool:
+        """Return whether services whose cycles equal this job's hold all its queues.
+
+        Args:
+            snapshot: Confirms that they still do. Without one, any thread may ask what the last poll has found.
+        """
+        instances = self._consumer.instances
+        return instances.is_twin_standby and (snapshot is None or not instances.have_changed(snapshot))
+
     def drop_outdated(self, snapshot: Snapshot) -> None:
         """Drop the buffered messages that a change in the store affects. Any thread may call this."""
         if self.delivery.is_busy:
@@ -126,10 +146,13 @@ class LongRunningConsumer:
 
     def may_have_work(self, snapshot: Snapshot) -> bool:
         """Return False if a poll would find nothing to do. The consumers of a job can share the snapshot."""
+        instances = self._consumer.instances
+        if instances.is_standby and snapshot.store.uri == self._context.store.uri:
+            return self.is_idle_poll_due or instances.have_changed(snapshot)  # new messages are not its work
         return (
             snapshot.store.uri != self._context.store.uri
             or self._consumer.has_due_commit
-            or time.monotonic() - self._poll_at >= IDLE_POLL_SECONDS
+            or self.is_idle_poll_due
             or self._versions_in(snapshot) != self._versions
             or self._consumer.needs_poll_for_others(snapshot)
             or self.delivery.needs_poll(snapshot)

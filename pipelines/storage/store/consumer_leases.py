@@ -33,6 +33,7 @@ class GroupInstance:
         client: Its client id, or else its host and process id.
         filter_hash: Identifies the filter that it was started with; empty if it has none.
         strategy: Its allocation strategy if it rebalances; otherwise empty.
+        cycle_hash: Identifies the work of its service's cycles; empty if it runs none, or no other can do the same.
     """
 
     topic: str
@@ -40,6 +41,7 @@ class GroupInstance:
     client: str
     filter_hash: str = ""
     strategy: str = ""
+    cycle_hash: str = ""
 
     @classmethod
     def of(cls, lock_name: tuple[str, int]) -> "GroupInstance | None":
@@ -48,7 +50,7 @@ class GroupInstance:
             return None
         topic, _, query = lock_name[0].rpartition("?")
         values = dict(parse_qsl(query))
-        return cls(topic, *(values.get(key, "") for key in ("run", "client", "filter", "strategy")))
+        return cls(topic, *(values.get(key, "") for key in ("run", "client", "filter", "strategy", "cycle")))
 
     @property
     def takes_share(self) -> bool:
@@ -62,6 +64,7 @@ class GroupInstance:
             "client": self.client,
             "filter": self.filter_hash,
             "strategy": self.strategy,
+            "cycle": self.cycle_hash,
         }
         query = urlencode({key: value for key, value in values.items() if value}, safe="@")
         return f"{self.topic}?{query}", _ENTRY_QUEUE_ID

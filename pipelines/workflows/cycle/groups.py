@@ -77,6 +77,7 @@ class Groups:
         checking: Surrounds the validation of a group's arguments.
         shares_slots: Whether other steps need Spark's task slots too.
         checker_slots: The slots in which a transaction checker may wait.
+        cycle_hash: Identifies the work of the job's cycles. See `stand_by`.
 
     Raises:
         BadInput: If the arguments of a consumer are invalid.
@@ -91,6 +92,7 @@ class Groups:
         checking: Callable[[str], AbstractContextManager[None]] = lambda group: nullcontext(),
         shares_slots: bool = True,
         checker_slots: int = 0,
+        cycle_hash: str = "",
     ) -> None:
         self._context = context
         self._steps = steps
@@ -111,7 +113,12 @@ class Groups:
             try:
                 with checking(arguments.group):
                     consumer = LongRunningConsumer(
-                        own, arguments, schedule, polls_once=schedule.every is None, tail=tail
+                        own,
+                        arguments,
+                        schedule,
+                        polls_once=schedule.every is None,
+                        tail=tail,
+                        cycle_hash=cycle_hash,
                     )
             except BaseException:
                 self._abandon()
@@ -172,6 +179,22 @@ class Groups:
             ) is not None:
                 self._waiting.append(member) if has_work else self._note_success(member)
         self._start_waiting()
+
+    def stand_by(self) -> bool:
+        """Return True if services that run the same cycles hold all queues. The round then has nothing else to do."""
+        self._steps.collect_ended()
+        running, snapshot = self._steps.uncollected, self._context.store.snapshot()
+        for member in self._members:
+            stands_by = member.consumer.stands_by_for_twin
+            if not (
+                stands_by(None) if member.name in running else self._ask(member, partial(stands_by, snapshot))
+            ):
+                return False
+        for member in self._members:
+            self._note_success(member)
+        if any(member.consumer.is_idle_poll_due for member in self._members):
+            self.start_polls()  # keeps the tables loaded for a takeover
+        return bool(self._members)
 
     def finish(self) -> None:
         """Complete the polls and calls, commit all offsets and release the locks."""

@@ -30,6 +30,7 @@ from commitlake.pipelines.workflows.cycle.consumers_file import ConsumersFile
 from commitlake.pipelines.workflows.cycle.deferral import Deferral
 from commitlake.pipelines.workflows.cycle.groups import Groups
 from commitlake.pipelines.workflows.cycle.rounds import Cycle, CycleMode, CycleResult, raise_input_errors
+from commitlake.pipelines.workflows.cycle.standby import cycle_hash
 from commitlake.pipelines.workflows.cycle.traffic import TrafficLog
 from commitlake.pipelines.workflows.cycle.unread_topics import warn_of_unread_topics
 from commitlake.pipelines.workflows.repeating.runner import RepeatingJob, Round
@@ -77,7 +78,13 @@ class QueueService(RepeatingJob[CycleResult]):
         self._cycle, self._listed = self._checks.cycle, listed
         checking = (lambda _: nullcontext()) if file is None else file.checking
         self._groups = Groups(
-            self._own, self._steps, schedule, listed, checking, checker_slots=self._checks.task_slots
+            self._own,
+            self._steps,
+            schedule,
+            listed,
+            checking,
+            checker_slots=self._checks.task_slots,
+            cycle_hash=cycle_hash(cycle, schedule.every, maintain) if listed else "",
         )
         self._starts_polls_early = (schedule.every or 0) <= EARLY_POLLS_SECONDS
         on_append = self._groups.start_polls if self._starts_polls_early else lambda: None
@@ -103,9 +110,14 @@ class QueueService(RepeatingJob[CycleResult]):
         """Run a cycle, which skips an invalid input. The first of many cycles then raises its error, and later ones warn."""
         context = self._own
         context.begin()
+        forget_versions()
+        if self._last is not None and self._cycle_failure() is None and self._groups.stand_by():
+            dispatched = DispatchResult(0, 0, self._last.dispatch.dispatched_to)
+            return self._report(
+                CycleResult(dispatch=dispatched, deliver=DeliverResult(0, 0, None), rounds=0, ticks=1)
+            )
         for store in (context.store, self._context.store):
             store.read_settings_again()
-        forget_versions()
         # Not for the refresh, which must read the log after its targets.
         with context.store.reusing_versions():
             result = self._run_cycle_and_polls()
@@ -205,16 +217,18 @@ class QueueService(RepeatingJob[CycleResult]):
             + (f"; groups {groups}" if groups else "")
         )
 
-    def _report(self, result: CycleResult) -> Round[CycleResult]:
+    def _cycle_failure(self) -> StoreError | None:
         assert self._last is not None
-        maintained, self._maintained = self._maintained, None
-        consumed = self._groups.take_results() if self._has_groups else None
-        failure = step_failure(self._steps.backoff) or self._groups.send_back_error
-        if self._last.materialize is not None and self._last.materialize.errors:
-            failure = closing_error(self._last.materialize)
         if self._input_errors:
             error = self._input_errors[0]
-            failure = StoreError(f"The last cycle skipped an input. {error}", code=error.code)
+            return StoreError(f"The last cycle skipped an input. {error}", code=error.code)
+        refreshed = self._last.materialize
+        return closing_error(refreshed) if refreshed is not None and refreshed.errors else None
+
+    def _report(self, result: CycleResult) -> Round[CycleResult]:
+        maintained, self._maintained = self._maintained, None
+        consumed = self._groups.take_results() if self._has_groups else None
+        failure = self._cycle_failure() or step_failure(self._steps.backoff) or self._groups.send_back_error
         checked = self._checks.take_result(result.check_transactions)
         result = replace(result, check_transactions=checked, consumers=consumed, maintain=maintained)
         if self._is_repeating:

@@ -173,6 +173,23 @@ def test_second_instance_waits_and_then_takes_over(queue, project):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("own_inbox", ["inbox", "other inbox"])
+def test_standby_leaves_the_cycles_to_an_instance_with_the_same_inbox(queue, project, own_inbox):
+    shared, own = project.directory / "inbox", project.directory / own_inbox
+    put(queue, "a")
+    project.with_groups(g={})
+    with running(queue, project, inbox=shared) as first, running(queue, project, inbox=own) as standby:
+        first.settle()
+        standby.settle()
+        Producer(own).send("T", "b")
+        standby.round()
+        assert (standby.total.inbox.appended, standby.job._steps.uncollected) == (int(own != shared), [])
+        first.finish()
+        standby.settle()
+        assert (project.calls("g"), standby.finish().inbox.appended) == (["a", "b"], 1)
+
+
+@pytest.mark.slow
 def test_failing_group_is_paused_and_releases_its_queues(queue, project, capsys):
     (project.directory / "break-bad").touch()
     put(queue, "a")

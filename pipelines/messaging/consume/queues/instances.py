@@ -61,6 +61,7 @@ class GroupInstances:
 
     Args:
         wanted: The filter that the consumer was started with, if any.
+        cycle_hash: See `GroupInstance`.
 
     Attributes:
         own: The consumer as an instance of each topic that it reads. Empty if it needs no entry, or is stopping.
@@ -69,14 +70,19 @@ class GroupInstances:
     """
 
     def __init__(
-        self, context: JobContext, locks: HeldQueues, client: ClientOptions, wanted: Subscription | None
+        self,
+        context: JobContext,
+        locks: HeldQueues,
+        client: ClientOptions,
+        wanted: Subscription | None,
+        cycle_hash: str,
     ) -> None:
         self._context = context
         self._locks = locks
         self._wanted = wanted
         name = client.client_id or f"{socket.gethostname()}@{os.getpid()}"
         strategy = client.strategy if client.rebalances else ""
-        self._instance = GroupInstance("", context.run_id, name, filter_hash(wanted), strategy)
+        self._instance = GroupInstance("", context.run_id, name, filter_hash(wanted), strategy, cycle_hash)
         self._topics: Collection[str] = ()
         # The latest renewal seen of each lease, so that its files are listed only when that one has run out.
         self._renewed: dict[QueueLock, QueueLock] = {}
@@ -88,6 +94,19 @@ class GroupInstances:
     def entries(self) -> set[Queue]:
         """The lock names of the consumer's entries."""
         return {instance.lock_name for instance in self.own}
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether other runs held all the queues that the last poll has asked for."""
+        locks = self._locks
+        return bool(locks.left) and locks.held == self.entries and all(map(locks.holds, self.entries))
+
+    @property
+    def is_twin_standby(self) -> bool:
+        """Whether the consumer is a standby, and only for services whose cycles do the same work as its own."""
+        own = self._instance.cycle_hash
+        twins = {each.run for each in instances_in(self.others) if own and each.cycle_hash == own}
+        return self.is_standby and all(lock.holder in twins for lock in self._locks.left.values())
 
     def look(self, snapshot: Snapshot, topics: Collection[str], needs_entries: bool) -> None:
         """Begin a poll that reads these topics."""

@@ -1,0 +1,34 @@
+"""Identify the work of a service's cycles, so that a standby can leave it to an instance that does the same."""
+
+import hashlib
+import os
+
+from commitlake.pipelines.engine.spark_internals.process import boot_id
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.messaging.inbox.directory import create_directory, inbox_path
+from commitlake.pipelines.workflows.cycle.rounds import Cycle
+
+
+def cycle_hash(cycle: Cycle, every: float | None, maintain: bool) -> str:
+    """Return a name that two services share only if their cycles are interchangeable; empty if that is unknown."""
+    has_own_inputs = any(each is not None for each in (cycle.messages, cycle.ends, cycle.outcomes))
+    if every is None or has_own_inputs or not isinstance(cycle.checker, str | None):
+        return ""
+    inbox = None
+    if cycle.inbox is not None:
+        try:
+            create_directory(path := inbox_path(cycle.inbox))
+            # Not its path: containers can mount one directory at different paths, or different ones at the same.
+            inbox = boot_id(), (status := os.stat(path)).st_dev, status.st_ino
+        except (OSError, StoreError):  # the first cycle reports it
+            return ""
+    work = (
+        float(every),
+        maintain,
+        inbox,
+        cycle.materialize,
+        cycle.until_quiet,
+        cycle.checker,
+        cycle.producer_group,
+    )
+    return hashlib.sha256(repr(work).encode()).hexdigest()[:16]
