@@ -139,12 +139,12 @@ def docstring(value: Any) -> str:
 def signature(name: str, function: Any) -> str:
     """Render a signature from its source, which keeps type aliases and is the same on every Python version."""
     (node,) = ast.parse(textwrap.dedent(inspect.getsource(function))).body
-    assert isinstance(node, ast.FunctionDef)
+    assert isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
     node.args.args = [
         argument for argument in node.args.args if argument.arg not in ("self", "cls", "context")
     ]
     returns = f" -> {ast.unparse(node.returns)}" if node.returns and node.name != "__init__" else ""
-    text = f"{name}({ast.unparse(node.args)}){returns}"
+    text = f"{'async ' * isinstance(node, ast.AsyncFunctionDef)}{name}({ast.unparse(node.args)}){returns}"
     return f"```text\n{textwrap.fill(text, 110, subsequent_indent='    ', break_on_hyphens=False)}\n```"
 
 

@@ -20,6 +20,7 @@ from commitlake.pipelines.messaging.consume.joining import (
 from commitlake.pipelines.messaging.consume.offsets.awaited import start_at_first_message
 from commitlake.pipelines.messaging.consume.offsets.committed import read_retry_positions
 from commitlake.pipelines.messaging.consume.offsets.position import ClientQueues
+from commitlake.pipelines.messaging.consume.offsets.shared import SharedCommits
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import From, RunLimits, StartOptions, SubscriptionOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
@@ -57,6 +58,7 @@ class Consumer:
         is_long_running: The consumer polls many times. It then locks all its queues once, and commits their offsets at
             most every `pacing.COMMIT_SECONDS`. Only such a consumer rebalances.
         tail: The end of the log. With it, the consumer also reads the messages that await dispatch.
+        commits: Lets a long-running consumer commit its offsets together with the job's other consumers.
         cycle_hash: See `GroupInstance`.
 
     Attributes:
@@ -75,6 +77,7 @@ class Consumer:
         is_long_running: bool = False,
         tail: LogTail | None = None,
         cycle_hash: str = "",
+        commits: SharedCommits | None = None,
     ) -> None:
         self._context = context
         self.arguments = arguments
@@ -96,6 +99,9 @@ class Consumer:
         self._absent = AbsentClients(context, client) if is_long_running and has_fixed_share else None
         self._is_stopping = False
         self._trackers: list[OffsetTracker] = []
+        self._commits = (commits or SharedCommits()) if is_long_running else None
+        if self._commits is not None:
+            self._commits.add(lambda: self._trackers)
         self._assigned: Sequence[ClientQueues] = ()
         # The store that the job was given, and those that the last poll chose from its replicas.
         self._opened: StoreTables
@@ -373,7 +379,7 @@ class Consumer:
         """Return the last poll's tracker of the same queues, which has their deferred offsets, or else a new one."""
         return next(
             (tracker for tracker in self._trackers if tracker.client == queues), None
-        ) or OffsetTracker(self._context, queues, self._offsets_file, defers=self._is_long_running)
+        ) or OffsetTracker(self._context, queues, self._offsets_file, self._commits)
 
     def _choose_replica(self) -> StoreTables:
         """Redirect the commits to the master, and return the store that serves the messages."""

@@ -11,6 +11,7 @@ from commitlake.pipelines.messaging.consume.class_filtering import find_class_fi
 from commitlake.pipelines.messaging.consume.consumer import Consumer
 from commitlake.pipelines.messaging.consume.delivery import Delivery, JobSchedule
 from commitlake.pipelines.messaging.consume.joining import new_subscription
+from commitlake.pipelines.messaging.consume.offsets.shared import SharedCommits
 from commitlake.pipelines.messaging.consume.options import conflict
 from commitlake.pipelines.messaging.consume.outcomes import ConsumeCounts
 from commitlake.pipelines.messaging.consume.push.delivery import PushDelivery
@@ -63,7 +64,7 @@ class LongRunningConsumer:
 
     Args:
         polls_once: The job ends after the first poll, so the consumer only locks the queues that it reads.
-        tail: See `Consumer`. The consumers of a job share one.
+        tail, commits: See `Consumer`. The consumers of a job share them.
         cycle_hash: See `GroupInstance`.
 
     Attributes:
@@ -81,6 +82,7 @@ class LongRunningConsumer:
         polls_once: bool = False,
         tail: LogTail | None = None,
         cycle_hash: str = "",
+        commits: SharedCommits | None = None,
     ) -> None:
         self._context = context
         self.arguments = arguments
@@ -97,6 +99,7 @@ class LongRunningConsumer:
             is_long_running=not polls_once,
             tail=tail,
             cycle_hash=cycle_hash,
+            commits=commits,
         )
         self._versions: object = None
         self._poll_at = -math.inf

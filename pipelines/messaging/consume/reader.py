@@ -175,7 +175,9 @@ class ClientReader:
             self._warn_if_endless(suspended)
             if suspended:
                 tally.log.kept(outcome.failed.filter(pc.field("is_suspended")))
-        return next_offsets.keys() - self._offsets.commit(advances, may_defer=not outcome.failed.num_rows)
+        # A message that was sent back is not called again after a crash, but one that blocks its queue must be the next.
+        is_blocked = failed.num_rows < outcome.failed.num_rows
+        return next_offsets.keys() - self._offsets.commit(advances, may_defer=not is_blocked)
 
     def _warn_if_endless(self, suspended: Mapping[Queue, Sequence[int]]) -> None:
         """Warn if a message blocks its queue beyond the default retry limit, which the user may believe to apply."""

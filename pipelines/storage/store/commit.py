@@ -86,7 +86,8 @@ def _plan_and_write(
     # Check the role after the plan has pinned the log. A later demotion fences the log, so the plan conflicts.
     expect_role(store.snapshot(), plan)
     ends_import = is_local_append(plan) and _is_unmodified_import(snapshot)
-    turn.claim({scope_of(write.table, write.key) for write in plan.writes if write.competes})
+    competing = (write for write in plan.writes if write.competes)
+    turn.claim({scope_of(write.table, ALL_GROUPS if write.other_keys else write.key) for write in competing})
     for writes in plan.stages:
         _write(store, writes, committed)
     if ends_import and not is_promoted_mirror(snapshot):
@@ -188,12 +189,12 @@ def _expect_next(store: StoreTables, write: Write, newest: DeltaSnapshot) -> Non
     expect_no_retention(store.path(write.table), newest)
     if write.table is COMMITLOG:
         expect_no_rows_lost_by(store.path(COMMITLOG), newest)
-    found = newest.transaction_version(app_id(write.table, write.key))
-    if found != write.after:
-        raise CommitConflictError(
-            f"Another writer committed first: this write planned transaction version {write.transaction_version} of "
-            f"{write.table.name}, but the table is at {found}."
-        )
+    for key, after in write.expected_versions.items():
+        if (found := newest.transaction_version(app_id(write.table, key))) != after:
+            raise CommitConflictError(
+                f"Another writer committed first: this write planned transaction version {after + 1} of "
+                f"{write.table.name}, but the table is at {found}."
+            )
     if write.key == ALL_GROUPS and newest.version != write.base_version:
         raise CommitConflictError(f"A consumer group committed to {write.table.name} concurrently.")
     if write.key and newest.transaction_version(app_id(write.table, ALL_GROUPS)) != write.all_groups_after:

@@ -42,6 +42,7 @@ class Write:
         base_version: The table's Delta version in that snapshot.
         replaces: The rows to replace, or None to append.
         key: The group whose transaction version is used, or "" for the table's.
+        other_keys: If the rows are those of several groups, the transaction version of each further one in the snapshot.
         may_lose: Skip the write if it conflicts, instead of planning again. For tables that only cache derivable values.
         planned: The expected contents, if known.
         all_groups_after: If `key` is set, the transaction version of the last write that covered all consumer groups.
@@ -65,6 +66,12 @@ class Write:
     on_commit: Callable[[str], None] | None = None
     versions: Mapping[str, int] = field(default_factory=dict)
     only_compacts: bool = False
+    other_keys: Mapping[str, int] = field(default_factory=dict)
+
+    @property
+    def expected_versions(self) -> Mapping[str, int]:
+        """By key, the transaction versions that must be unchanged. The commit raises each by one."""
+        return {} if self.after is None else {self.key: self.after, **self.other_keys}
 
     @property
     def transaction_version(self) -> int | None:

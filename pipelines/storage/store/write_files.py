@@ -49,8 +49,8 @@ def write_files(table: TableLog, write: Write, base: DeltaSnapshot) -> tuple[Tab
         _expect_within(spark, files, added, write, write.replaces)
         removed, survivors = _replaced_files(spark, files, write.replaces)
         added += survivors
-    version = write.transaction_version
-    versions = {**write.versions, **({} if version is None else {app_id(write.table, write.key): version})}
+    raised = {app_id(write.table, key): after + 1 for key, after in write.expected_versions.items()}
+    versions = {**write.versions, **raised}
     is_append = write.replaces is None
     change = TableChange(
         base, "append" if is_append else "overwrite", added, removed, versions, files.metadata

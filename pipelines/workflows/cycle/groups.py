@@ -14,6 +14,7 @@ from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.long_running import LongRunningConsumer, snapshot_for_polls
+from commitlake.pipelines.messaging.consume.offsets.shared import SharedCommits
 from commitlake.pipelines.messaging.consume.outcomes import ConsumeCounts
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.messaging.consume.run import PollLimits
@@ -105,6 +106,7 @@ class Groups:
         self._waiting: list[_Member] = []
         groups = [each.group for each in consumers]
         tail = None if schedule.every is None else LogTail()
+        commits = SharedCommits()
         for number, arguments in enumerate(consumers, 1):
             name = f"group {arguments.group}"
             if groups.count(arguments.group) > 1:
@@ -119,6 +121,7 @@ class Groups:
                         polls_once=schedule.every is None,
                         tail=tail,
                         cycle_hash=cycle_hash,
+                        commits=commits,
                     )
             except BaseException:
                 self._abandon()

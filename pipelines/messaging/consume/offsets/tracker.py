@@ -1,14 +1,16 @@
 """Commit the progress of one client, to `consumer_offsets` or to its offsets file."""
 
 import math
+import threading
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume import pacing
 from commitlake.pipelines.messaging.consume.offsets.committed import (
     BlockingMessages,
+    CommittedOffsets,
     Offset,
     OffsetAdvance,
     has_started,
@@ -21,36 +23,44 @@ from commitlake.pipelines.messaging.consume.offsets.committed import (
 )
 from commitlake.pipelines.messaging.consume.offsets.files import read_broker_offsets, write_broker_offsets
 from commitlake.pipelines.messaging.consume.offsets.position import ClientQueues, ConsumerPosition
+from commitlake.pipelines.messaging.consume.offsets.shared import Deferring, SharedCommits, with_others
 from commitlake.pipelines.messaging.consume.offsets.start import queues_started_together, start_offset
 from commitlake.pipelines.messaging.consume.offsets.truncations import KnownTruncations
 from commitlake.pipelines.messaging.consume.options import From
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.reading.query.queues import read_queues
 from commitlake.pipelines.storage.metadata.groups import read_groups
-from commitlake.pipelines.storage.store.commit import CommitResult
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.plan import Plan, ResultT
+from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 
 class OffsetTracker:
-    """Reads and commits a client's offsets.
+    """Reads and commits a client's offsets. One thread at a time may use it, besides the commits of `shared`.
 
     Args:
-        defers: Commit at most every `pacing.COMMIT_SECONDS`, if `commit` allows that. Until then, `locate` and `start`
-            continue from the deferred offsets.
+        shared: With it, commit at most every `pacing.COMMIT_SECONDS`, if `commit` allows that, and together with the job's
+            other trackers. Until then, `locate` and `start` continue from the deferred offsets.
+
+    Attributes:
+        lock: Guards the offsets that are deferred and expected.
     """
 
     def __init__(
-        self, context: JobContext, client: ClientQueues, offsets_file: str | None = None, defers: bool = False
+        self,
+        context: JobContext,
+        client: ClientQueues,
+        offsets_file: str | None = None,
+        shared: SharedCommits | None = None,
     ) -> None:
-        self._context, self.client, self._client_id, self._file = (
-            context,
-            client,
-            client.offsets_id,
-            offsets_file,
-        )
-        self._defers, self._committed_at = defers and offsets_file is None, -math.inf
+        self._context = context
+        self.client = client
+        self._client_id = client.offsets_id
+        self._file = offsets_file
+        self._shared = shared if offsets_file is None else None
+        self._store_uri = context.store.uri
+        self.lock = threading.RLock()
+        self._deferred_at = -math.inf
         self._deferred: dict[Queue, OffsetAdvance] = {}
         self._group = client.selection.subscription.group
         self._topic = client.selection.subscription.topic
@@ -79,14 +89,22 @@ class OffsetTracker:
 
     @property
     def _may_wait(self) -> bool:
-        return self._defers and time.monotonic() - self._committed_at < pacing.COMMIT_SECONDS
+        # The job's last commit may have left this tracker out.
+        is_overdue = bool(self._deferred) and time.monotonic() - self._deferred_at >= pacing.COMMIT_SECONDS
+        return self._shared is not None and self._shared.is_recent() and not is_overdue
 
     def locate(self, snapshot: Snapshot) -> ConsumerPosition:
         """Return the start and end offset of each of the client's queues, without writing anything."""
-        return self.client.locate(snapshot, self._read(snapshot), self._context.now_ms)
+        with self.lock:
+            committed = self._read(snapshot)
+        return self.client.locate(snapshot, committed, self._context.now_ms)
 
     def start(self, queues: Sequence[Queue]) -> ConsumerPosition:
         """Prepare to consume: determine where each queue resumes, and warn about offsets that are out of range."""
+        with self.lock:
+            return self._start(queues)
+
+    def _start(self, queues: Sequence[Queue]) -> ConsumerPosition:
         options, self._beyond_end = self.client.start, set()
         if self._deferred:
             self._expect_not_truncated(self._context.store.snapshot())
@@ -131,44 +149,77 @@ class OffsetTracker:
         Returns the queues whose commit was accepted. A queue that was reset or taken over by another consumer is
         rejected, as are all queues once the group has unsubscribed.
         """
-        by_queue = {each.queue: each for each in advances}
-        # A retry queue's positions also depend on its survey, and on the group's other topics.
-        if (
-            may_defer
-            and self._may_wait
-            and not self._uncommitted
-            and all(each.origin is None for each in advances)
-        ):
-            self._deferred |= by_queue
-            return set(by_queue)
-        if by_queue or self._deferred:
-            self._committed_at = time.monotonic()
-        advances = list((self._deferred | self._uncommitted | by_queue).values())
-        self._deferred, self._uncommitted = {}, {}
-        if self._file is not None:
-            self._expect_not_truncated(self._context.store.snapshot())
-            offsets = {each.queue: each.next_offset for each in advances}
-            write_broker_offsets(self._file, self._context.store.settings["brokerName"], offsets)
-            return set(offsets)
-        recorded: dict[Queue, int] = self._commit_unless_truncated(
-            lambda snapshot: plan_commit(
-                snapshot, self._group, self._client_id, advances, self._context.now_ms
-            )
-        ).result.get("recorded", {})
-        self._expected |= recorded
-        return set(recorded)
+        with self.lock:
+            by_queue = {each.queue: each for each in self._rebased(advances)}
+            # A retry counts as waiting until its position is stored, so an operator could still make it a dead letter.
+            has_retries = any(each.origin is not None for each in advances)
+            if may_defer and self._may_wait and not self._uncommitted and not has_retries:
+                self._deferred_at = self._deferred_at if self._deferred else time.monotonic()
+                self._deferred |= by_queue
+                return set(by_queue)
+            has_progress = bool(by_queue or self._deferred)
+            advances = list((self._deferred | self._uncommitted | by_queue).values())
+            self._deferred, self._uncommitted = {}, {}
+            if self._file is not None:
+                self._expect_not_truncated(self._context.store.snapshot())
+                offsets = {each.queue: each.next_offset for each in advances}
+                write_broker_offsets(self._file, self._context.store.settings["brokerName"], offsets)
+                return set(offsets)
+            if self._shared is None or not has_progress:
+                return self._commit_with(advances, ())
+            with self._shared.others(self, self._store_uri) as others:
+                return self._commit_with(advances, others)
+
+    def _commit_with(self, advances: Sequence[OffsetAdvance], others: Sequence[Deferring]) -> set[Queue]:
+        included: list[tuple[Deferring, CommittedOffsets]] = []
+
+        def plan(snapshot: Snapshot) -> Plan[CommittedOffsets]:
+            own = self._plan_commit(snapshot, advances)
+            if not others:
+                return own
+            writes, included[:] = with_others(snapshot, own.writes, others)
+            return replace(own, writes=writes)
+
+        result = self._context.commit(plan).result
+        for tracker, other in [(self, result), *included]:
+            tracker.note_committed(other)
+        return set(result["recorded"])
+
+    def has_deferred_in(self, uri: str) -> bool:
+        return bool(self._deferred) and uri == self._store_uri
+
+    def plan_deferred(self, snapshot: Snapshot) -> Plan[CommittedOffsets]:
+        """Plan to commit the deferred offsets. Call `note_committed` afterwards."""
+        return self._plan_commit(snapshot, list(self._still_deferred(self._read_stored(snapshot)).values()))
+
+    def note_committed(self, result: CommittedOffsets) -> None:
+        self._deferred = {}
+        self._expected |= result["recorded"]
+
+    def _plan_commit(self, snapshot: Snapshot, advances: Sequence[OffsetAdvance]) -> Plan[CommittedOffsets]:
+        if not self._may_commit(snapshot):
+            return Plan(result={"reset": [], "taken": [], "recorded": {}})
+        return plan_commit(snapshot, self._group, self._client_id, advances, self._context.now_ms)
+
+    def _rebased(self, advances: Sequence[OffsetAdvance]) -> list[OffsetAdvance]:
+        """Account for a commit that another tracker has made for this one since the requests were built."""
+        if self._shared is None:
+            return list(advances)
+        return [replace(each, was=self._expected.get(each.queue, each.was)) for each in advances]
 
     def flush(self) -> None:
         """Commit start offsets even if nothing was read, so that `--from` applies only once, and deferred ones if due."""
-        if self._uncommitted or self.has_due_commit:
-            self.commit(())
+        with self.lock:
+            if self._uncommitted or self.has_due_commit:
+                self.commit(())
 
     def commit_deferred(self) -> None:
         """Commit the deferred offsets now."""
-        if self._deferred:
-            self._deferred = self._still_deferred(self._read_stored(self._context.store.snapshot()))
-        if self._deferred:
-            self.commit(())
+        with self.lock:
+            if self._deferred:
+                self._deferred = self._still_deferred(self._read_stored(self._context.store.snapshot()))
+            if self._deferred:
+                self.commit(())
 
     def commit_in_flight(
         self,
@@ -195,6 +246,8 @@ class OffsetTracker:
             changes[each.queue] = failed or unread
 
         def plan(snapshot: Snapshot) -> Plan:
+            if not self._may_commit(snapshot):
+                return Plan()
             merged = dict(changes)
             for each in advances:
                 if each.origin is not None:
@@ -206,9 +259,10 @@ class OffsetTracker:
                         if wait[0] >= lowest and wait[0] not in retried[each.queue]
                     ]
                     merged[each.queue] = tuple(sorted([*others, *changes[each.queue]]))
-            return plan_in_flight(snapshot, self._group, merged, advances)
+            return plan_in_flight(snapshot, self._group, merged, self._rebased(advances))
 
-        self._commit_unless_truncated(plan)
+        with self.lock:
+            self._context.commit(plan)
 
     def _first_generation(self, snapshot: Snapshot) -> int:
         group = read_groups(snapshot).get(self._group) if self.is_in_store else None
@@ -245,14 +299,10 @@ class OffsetTracker:
             )
         self.commit(advances)
 
-    def _commit_unless_truncated(self, planner: Callable[[Snapshot], Plan[ResultT]]) -> CommitResult[ResultT]:
-        def plan(snapshot: Snapshot) -> Plan:
-            self._expect_not_truncated(snapshot)
-            if has_unsubscribed(snapshot, self._group, self._topic):
-                return Plan()
-            return planner(snapshot)
-
-        return self._context.commit(plan)
+    def _may_commit(self, snapshot: Snapshot) -> bool:
+        """Return False once the group has unsubscribed. Raises StoreError if the log has been truncated since `start`."""
+        self._expect_not_truncated(snapshot)
+        return not has_unsubscribed(snapshot, self._group, self._topic)
 
     def _expect_not_truncated(self, snapshot: Snapshot) -> None:
         self.truncations.expect_no_other(snapshot, self._group)
