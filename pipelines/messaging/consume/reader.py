@@ -176,7 +176,7 @@ class ClientReader:
             if suspended:
                 tally.log.kept(outcome.failed.filter(pc.field("is_suspended")))
         # A message that was sent back is not called again after a crash, but one that blocks its queue must be the next.
-        is_blocked = failed.num_rows < outcome.failed.num_rows
+        is_blocked = run.options.orderly and bool(suspended)
         return next_offsets.keys() - self._offsets.commit(advances, may_defer=not is_blocked)
 
     def _warn_if_endless(self, suspended: Mapping[Queue, Sequence[int]]) -> None:
