@@ -255,9 +255,10 @@ def test_store_gets_the_same_messages_as_from_a_directory(producer, served, inbo
         for key in SHARDING_KEYS:
             named = {"tags": "t", "keys": "k", "properties": {"p": "1"}, "unique_key": f"u{key}"}
             sender.send("T", key or b"\xff", sharding_key=key, **named, **shared)
-        for key in ("kept", "cancelled"):
-            sender.send("T", key, unique_key=key, queue_id=1, delay=timedelta(days=1), **shared)
-        sender.cancel("T", "cancelled", **shared)
+        reminder = {"unique_key": "meeting", "queue_id": 1, "delay": timedelta(days=1), **shared}
+        sender.send("T", "cancelled", **reminder)
+        sender.cancel("T", "meeting", **shared)
+        sender.send("T", "kept", **reminder)
         store.drain(directory, now_ms=START_MS)
         store.dispatch(now_ms=START_MS)
         store.deliver(now_ms=START_MS + 86_400_000)

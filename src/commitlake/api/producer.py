@@ -253,7 +253,7 @@ class Producer:
         """Cancel the earlier timed messages with this topic and unique key, even if they are still in the inbox.
 
         Returns once the request is on the disk. The service warns if it finds no such message, or has delivered it.
-        A replacement needs another unique key or due time. Otherwise it is cancelled too, and the service warns.
+        A message that is sent afterwards is delivered, even with the same key and due time.
 
         Raises:
             BadInput: If the topic or the key is invalid.
