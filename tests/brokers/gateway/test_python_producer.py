@@ -19,7 +19,6 @@ from commitlake.pipelines.brokers.remoting.access import ACCESS_KEY, SECRET_KEY,
 from commitlake.pipelines.messaging.inbox.store_rules import TopicRule
 from commitlake.pipelines.messaging.produce.message_row import sharded_queue
 from commitlake.pipelines.storage.rocketmq.hashing import java_hash_of
-from tests.brokers.gateway.conftest import _quick_ticks, inbox, opened, served  # noqa: F401
 from tests.brokers.gateway.serving import KEYS, GatewayProcess, publish, serving
 from tests.brokers.remoting.real_cluster import make_certificate
 from tests.harness import START_MS
@@ -28,7 +27,6 @@ from tests.paths import PROJECT
 from tests.races import in_threads
 from tests.stored import log_records
 
-# ruff: noqa: F811
 SHARDING_KEYS = ("", "order-1", "order-22", "polygenelubricants", "订单😀", "z" * 40)
 WITHOUT_PACKAGES = """
 import sys
