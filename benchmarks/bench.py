@@ -35,6 +35,7 @@ SIZES: Mapping[str, str] = {
     "commands": "--rounds 3 --checkout",
     "small_jobs": "--aged 300x1,5000x200",
     "inbox": "--files 100,1000,10000",
+    "gateway": "--rounds 3",
     "rocketmq": "--messages 2000000 --rounds 3",
     "put_messages": "--messages 1000000 --rounds 3 --warm-ups 8",
     "ingest": "--files 10000 --rounds 3",

@@ -4,6 +4,7 @@
 #
 #   broker    a complete RocketMQ broker, for the live import test: tests/brokers/import_store/pom.xml
 #   canal     Canal's parser and routing, for the live runs of change feeds: tests/databases/canal/pom.xml
+#   canal-producer  the same with its RocketMQ producer, for the gateway: tests/databases/canal-producer/pom.xml
 #   cluster4  RocketMQ 4 servers, for the archive and publish tests: tests/brokers/remoting/cluster4/pom.xml
 #   cluster48 the same for RocketMQ 4.8, whose routes are not valid JSON: tests/brokers/remoting/cluster48/pom.xml
 #   cluster5  the same for RocketMQ 5, with the proxy: tests/brokers/remoting/cluster5/pom.xml

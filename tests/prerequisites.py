@@ -22,6 +22,7 @@ INSTALLERS = {
     "airflow-oldest": "setup_airflow.sh oldest",
     "broker": "test_jars.sh broker tests/brokers/import_store/pom.xml",
     "canal": "test_jars.sh canal tests/databases/canal/pom.xml",
+    "canal-producer": "test_jars.sh canal-producer tests/databases/canal-producer/pom.xml",
     "chromium": "browser.sh",
     "cluster4": "test_jars.sh cluster4 tests/brokers/remoting/cluster4/pom.xml",
     "cluster48": "test_jars.sh cluster48 tests/brokers/remoting/cluster48/pom.xml",

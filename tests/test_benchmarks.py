@@ -18,6 +18,7 @@ SMALL = {
     "commands": "--rounds 1 --only plain,sql,deliver",
     "small_jobs": "--rounds 1 --warm-ups 0 --aged 3x2",
     "inbox": "--files 3 --rounds 1 --warm-ups 0",
+    "gateway": "--rounds 1 --seconds 0.5 --backlog 2000",
     "consume": "--messages 2000 --rounds 1 --warm-ups 0",
     "deliver": "--messages 2000 --rounds 1 --warm-ups 0",
     "due_to_listener": "--groups 2 --messages 1 --lead 0 --idle 1",

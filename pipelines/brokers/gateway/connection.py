@@ -6,17 +6,13 @@ import time
 from collections.abc import Callable, Iterator
 from ipaddress import IPv6Address, ip_address
 
+from commitlake.pipelines.brokers.gateway.grpc_refusal import GREETING, NO_GRPC, PREFACE, refusal_of_call
 from commitlake.pipelines.brokers.gateway.limits import CONNECTION_BYTES, MAX_HEADER_BYTES
 from commitlake.pipelines.brokers.remoting.errors import RemotingError
 from commitlake.pipelines.brokers.remoting.frames import PREFIX_BYTES, Frame, decode_frame, frame_lengths
 
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 _CHUNK_BYTES = 256 * 1024
-_NO_GRPC = "the commitlake gateway does not speak gRPC; use RocketMQ's remoting client (rocketmq-client)"
-# HTTP/2's empty SETTINGS frame, and a GOAWAY frame with a protocol error. gRPC clients show its text.
-_GO_AWAY = (
-    b"\0\0\0\4\0\0\0\0\0" + (8 + len(_NO_GRPC)).to_bytes(3) + b"\7" + bytes(12) + b"\1" + _NO_GRPC.encode()
-)
 
 
 class ProtocolError(Exception):
@@ -101,6 +97,9 @@ class Connection:
             if len(received) < self.needed_bytes:
                 return
             prefix = bytes(received[:PREFIX_BYTES])
+            if PREFACE.startswith(prefix):
+                self._refuse_grpc()
+                return
             body_at, end = self._bounds(prefix)
             if len(received) >= end:
                 frame = self._decode(prefix, body_at, end)
@@ -122,11 +121,18 @@ class Connection:
         except _WOULD_BLOCK:
             pass
 
+    def _refuse_grpc(self) -> None:
+        if self.needed_bytes == PREFIX_BYTES:
+            self.unsent += GREETING
+            self.needed_bytes += 1
+            self.send()
+        refusal = refusal_of_call(bytes(self._received))
+        if refusal is not None or not self.room_bytes:
+            self.unsent += refusal or b""
+            raise ProtocolError(NO_GRPC)
+
     def _bounds(self, prefix: bytes) -> tuple[int, int]:
         """Return where a frame's body starts and ends."""
-        if prefix == b"PRI * HT":
-            self.unsent += _GO_AWAY
-            raise ProtocolError(_NO_GRPC)
         if prefix.startswith(b"\x16\x03"):
             raise ProtocolError(
                 "it uses TLS, but the gateway has no --tls-cert; gRPC clients are not supported at all"

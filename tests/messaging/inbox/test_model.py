@@ -1,26 +1,34 @@
-"""Random histories of an inbox with transactions, kills and failovers, compared with a plain model after each step."""
+"""Random histories of an inbox with transactions, a gateway, kills and failovers, compared with a plain model."""
 
 import itertools
 import shutil
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from random import Random
 
 import pytest
 
 from commitlake import Producer, TransactionState
+from commitlake.pipelines.brokers.gateway.protocol import OK, SEND_BATCH
 from commitlake.pipelines.messaging.inbox.batch import ClaimedBatch
 from commitlake.pipelines.messaging.inbox.kept import KeptBatches
+from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, ROLLED_BACK
+from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC
+from tests.brokers.gateway.serving import Client, GatewayProcess, batch_of, send_fields, wait_until
 from tests.harness import HALF, START_MS
 from tests.messaging.inbox.drains import left_in
 from tests.soak.crashes import JobAborted, around_commits
 from tests.stored import log_records
 
+# The gateway discards a transaction after one unanswered check.
 SETTINGS = {"brokerRole": "SYNC_MASTER", "inSyncReplicas": "2", "clockAheadMaxSec": "0"}
+SETTINGS |= {"transactionCheckMax": "1", "transactionCheckInterval": "1"}
 STEPS = ("send", "begin", "begin", "end", "end", "drain", "killed drain", "check", "replicate", "failover")
+GATEWAY_STEPS = ("remote send", "remote begin", "remote end", "remote end", "restart")
 ENDS = ("COMMIT", "ROLLBACK", "UNKNOWN", "death after the booking", "death before the booking")
+REMOTE_ENDS = ("commit", "rollback", "discard")
 SENDER = """
 import sys, commitlake
 
@@ -36,7 +44,7 @@ commitlake.Producer(sys.argv[1]).send_in_transaction(
 
 @dataclass
 class Model:
-    """`waiting` and `log` have (kind, body). The inbox's kinds are `sent` and `half`, and a check adds its answer."""
+    """`waiting` and `log` have (kind, body). The inbox has `sent`, `half` and `discarded`; a check adds its answer."""
 
     booked: set[str] = field(default_factory=set)
     waiting: list[tuple[str, str]] = field(default_factory=list)
@@ -55,16 +63,18 @@ class Model:
         self.log += [("commit" if body in self.booked else "rollback", body) for body in open_halves]
 
     def fail_over(self):
-        lost = [entry for entry in self.log[self.replicated :] if entry[0] in ("sent", "half")]
+        lost = [entry for entry in self.log[self.replicated :] if entry[0] in ("sent", "half", "discarded")]
         self.log, self.waiting = self.log[: self.replicated], lost + self.waiting
 
 
 class History:
-    def __init__(self, opened, inbox, chance):
-        self.opened, self.inbox, self.chance = opened, inbox, chance
+    def __init__(self, opened, inbox, chance, gateway):
+        self.opened, self.inbox, self.chance, self.gateway = opened, inbox, chance, gateway
+        self.remote, self.remote_ends = {}, itertools.cycle(chance.sample(REMOTE_ENDS, len(REMOTE_ENDS)))
         self.model, self.master, self.running, self.now_ms = Model(), opened(**SETTINGS), {}, START_MS
         self.ends = itertools.cycle(chance.sample(ENDS, len(ENDS)))
         self.add_slave()
+        self.drain()  # publishes the settings
 
     def take(self, step):
         self.now_ms += 60_000
@@ -74,6 +84,7 @@ class History:
         assert sorted(delivered) == sorted(self.model.bodies("sent", "commit"))
         assert [body for body in delivered if body in sent] == sent
         assert {body for topic, body in records if topic == HALF} == set(self.model.bodies("half"))
+        assert [body for topic, body in records if topic == DISCARD_TOPIC] == self.model.bodies("discarded")
 
     def add_slave(self):
         self.slave = self.opened(brokerRole="SLAVE", brokerId="1")
@@ -103,6 +114,50 @@ class History:
             self.model.booked.add(body)
         if end != "ROLLBACK":
             self.model.waiting.append(("sent" if end == "COMMIT" else "half", body))
+
+    def connect(self):
+        return closing(Client(self.gateway.address))
+
+    def remote_send(self):
+        bodies = [f"{self.now_ms}.{number}" for number in range(2)]
+        with self.connect() as client:
+            batch = batch_of(*((body.encode(), {}) for body in bodies))
+            assert client.request(SEND_BATCH, send_fields(), batch).code == OK
+        self.model.booked.update(bodies)
+        self.model.waiting += [("sent", body) for body in bodies]
+
+    def remote_begin(self):
+        with self.connect() as client:
+            body = f"remote {self.now_ms}"
+            self.remote[body] = client.begin(body.encode(), {"CHECK_IMMUNITY_TIME_IN_SECONDS": "1000000"})
+
+    def remote_end(self):
+        """After the first outcome, the gateway may be killed, and then it gets both outcomes again."""
+        end = next(self.remote_ends)
+        if end == "discard":
+            body, discarded = f"discarded {self.now_ms}", self.gateway.log.count("Discarded")
+            with self.connect() as client:
+                transaction = client.begin(body.encode(), {"CHECK_IMMUNITY_TIME_IN_SECONDS": "0"})
+                wait_until(lambda: self.gateway.log.count("Discarded") > discarded)
+            self.model.waiting.append(("discarded", body))
+        else:
+            if not self.remote:
+                self.remote_begin()
+            transaction = self.remote.pop(body := self.chance.choice(sorted(self.remote)))
+            with self.connect() as client:
+                client.end(transaction, COMMITTED if end == "commit" else ROLLED_BACK)
+        if end == "commit":
+            self.model.booked.add(body)
+            self.model.waiting.append(("sent", body))
+        if self.chance.random() < 0.5:
+            self.restart()
+        with self.connect() as client:
+            client.end(transaction, COMMITTED)
+            client.end(transaction, ROLLED_BACK)
+
+    def restart(self):
+        self.gateway.kill()
+        self.gateway.start()
 
     def drain(self):
         self.master.drain(self.inbox, now_ms=self.now_ms)
@@ -151,15 +206,23 @@ class History:
         self.add_slave()
 
 
+@pytest.fixture
+def gateway(inbox):
+    with GatewayProcess(inbox) as started:
+        yield started
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
-def test_topic_gets_exactly_the_booked_messages(opened, inbox, seed):
+def test_topic_gets_exactly_the_booked_messages(opened, inbox, gateway, seed):
     chance = Random(seed)
-    history = History(opened, inbox, chance)
+    history, steps = History(opened, inbox, chance, gateway), STEPS * 3 + GATEWAY_STEPS * 2
     try:
-        for step in chance.sample(STEPS * 3, len(STEPS) * 3):
+        for step in chance.sample(steps, len(steps)):
             print(step, flush=True)
             history.take(step)
+        while history.remote:
+            history.take("remote end")
         for step in (*["end"] * len(history.running), "drain", "check", "replicate", "drain"):
             history.take(step)
     finally:

@@ -128,4 +128,4 @@ def test_released_failover_and_debezium_snapshots_continue(
         assert_follow_up(commitlake, part)
         assert differing_tables(case) == []
     assert not ticket.exists()
-    assert sorted(path.name for path in inbox.iterdir()) == [".drain.lock", ".drain.owner"]
+    assert sorted(path.name for path in inbox.iterdir()) == [".drain.lock", ".drain.owner", ".drain.rules"]

@@ -1,0 +1,116 @@
+"""The command `gateway`: its options, its monitoring and its stop."""
+
+import socket
+import subprocess
+import sys
+import threading
+from contextlib import closing, suppress
+from http.client import HTTPConnection
+from urllib.parse import urlparse
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from commitlake.pipelines.brokers.gateway.operation import GatewayOptions, listening_address
+from commitlake.pipelines.brokers.gateway.protocol import OK, SEND_V2
+from commitlake.pipelines.brokers.gateway.readings import STALLED_SECONDS, GatewayReadings
+from commitlake.pipelines.brokers.remoting.access import ACCESS_KEY, SECRET_KEY, SECURITY_TOKEN
+from tests.brokers.gateway.serving import KEYS, Client, GatewayProcess, send_fields, wait_until
+from tests.conftest import run_job
+from tests.messaging.inbox.drains import waiting_rows
+
+
+@pytest.fixture
+def error_of(monkeypatch, inbox):
+    for name in (ACCESS_KEY, SECRET_KEY, SECURITY_TOKEN):
+        monkeypatch.delenv(name, raising=False)
+    return lambda *options: run_job(["gateway", "--inbox", str(inbox), *map(str, options)]).result[
+        "error_code"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("options", "code"),
+    [
+        (("--host", "0.0.0.0"), "GATEWAY_NEEDS_KEYS"),
+        (("--host", "::"), "GATEWAY_NEEDS_KEYS"),
+        (("--advertise", "localhost"), "INVALID_OPTION"),
+        (("--tls-key", "key.pem"), "INVALID_OPTION"),
+        (("--tls-cert", "missing.pem"), "INVALID_OPTION"),
+        (("--inbox", "s3://bucket/inbox"), "INVALID_PATH"),
+    ],
+)
+def test_invalid_options_are_refused_before_any_bind(error_of, monkeypatch, options, code):
+    monkeypatch.setattr(socket, "create_server", lambda *_, **__: pytest.fail("it has bound a port"))
+    assert error_of(*options) == code
+
+
+def test_other_host_with_keys_is_allowed_with_a_warning():
+    warnings = []
+    assert listening_address(GatewayOptions("", "0.0.0.0", keys=KEYS), warnings.append)[1] == (
+        "0.0.0.0",
+        9876,
+    )
+    assert "--tls-cert" in warnings[0]
+
+
+def test_inbox_and_port_serve_one_gateway(served, error_of, tmp_path):
+    port = served.address.partition(":")[2]
+    assert error_of("--port", 0) == "GATEWAY_RUNNING"
+    assert error_of("--inbox", tmp_path / "other", "--port", port) == "PORT_UNAVAILABLE"
+    assert error_of("--inbox", tmp_path / "other", "--port", 0, "--metrics-port", port) == "PORT_UNAVAILABLE"
+
+
+def get(gateway, path):
+    with closing(HTTPConnection(urlparse(gateway.logged("serving metrics at ")).netloc)) as connection:
+        connection.request("GET", path)
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+
+
+def test_metrics_and_health(inbox):
+    with GatewayProcess(inbox, "--metrics-port", 0, "--max-inbox-mib", 1) as gateway:
+        with closing(Client(gateway.address)) as client:
+            assert get(gateway, "/healthz") == (200, "ok\n")
+            assert [client.send(queue=9).code, client.send(bytes(786_200)).code] == [13, OK]
+            wait_until(lambda: get(gateway, "/healthz")[0] == 503)
+            families = text_string_to_metric_families(get(gateway, "/metrics")[1])
+        values = {
+            each.name.removeprefix("commitlake_gateway_"): each.value
+            for one in families
+            for each in one.samples
+        }
+        assert [values[name] for name in ("messages_total", "refusals_total", "connections")] == [1, 1, 1]
+        assert values["inbox_bytes"] >= values["inbox_limit_bytes"] == 1024**2
+
+
+def test_blocked_loop_is_unhealthy():
+    readings = GatewayReadings()
+    readings.polled_at -= STALLED_SECONDS + 1
+    assert "blocked" in readings.health_problem()
+
+
+def test_sigterm_acknowledges_exactly_what_was_written(inbox):
+    with GatewayProcess(inbox) as gateway, closing(Client(gateway.address)) as client:
+        replies = []
+
+        def send():
+            with suppress(OSError):
+                while True:
+                    client.socket.sendall(client.encode(SEND_V2, send_fields(), b"x") * 20)
+
+        threads = [
+            threading.Thread(target=each) for each in (send, lambda: replies.extend(iter(client.reply, None)))
+        ]
+        for thread in threads:
+            thread.start()
+        wait_until(lambda: replies)
+        result = gateway.stop()
+        for thread in threads:
+            thread.join()
+    assert result["messages"] == len(replies) == len(waiting_rows(inbox))
+
+
+def test_command_loads_no_spark():
+    program = "import sys, commitlake.jobs.gateway; print({'pyspark', 'pyarrow', 'numpy'} & set(sys.modules))"
+    assert subprocess.run([sys.executable, "-c", program], capture_output=True, text=True).stdout == "set()\n"
