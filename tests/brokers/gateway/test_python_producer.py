@@ -16,6 +16,7 @@ from commitlake.api import gateway_sender
 from commitlake.pipelines.brokers.gateway import broker
 from commitlake.pipelines.brokers.gateway.protocol import parse_properties
 from commitlake.pipelines.brokers.remoting.access import ACCESS_KEY, SECRET_KEY, SECURITY_TOKEN
+from commitlake.pipelines.brokers.remoting.connection import Connection
 from commitlake.pipelines.messaging.inbox.store_rules import TopicRule
 from commitlake.pipelines.messaging.produce.message_row import sharded_queue
 from commitlake.pipelines.storage.rocketmq.hashing import java_hash_of
@@ -211,6 +212,26 @@ def test_restart_of_the_gateway_fails_only_the_sends_in_between(inbox, monkeypat
         busy.send("T", "d")
     assert (failure.code, "Nothing was sent" in str(failure)) == ("ROCKETMQ_UNREACHABLE", True)
     assert sorted(bodies(inbox)) == list("abcd")
+
+
+def test_connection_that_has_gone_silent_is_replaced_before_a_send(producer, inbox, monkeypatch):
+    producer.send("T", "a")
+    silent, receive = [], Connection.receive
+
+    def time_out_once(connection):
+        if silent:
+            return receive(connection)
+        silent.append(connection)
+        raise connection._failed(TimeoutError())
+
+    monkeypatch.setattr(Connection, "receive", time_out_once)
+    producer.send("U", "b")
+    assert (len(silent), bodies(inbox)) == (1, ["a", "b"])
+
+
+def test_name_server_of_a_cluster_is_refused(cluster):
+    cluster.create("T")
+    assert failure_of(Producer(f"rocketmq://{cluster.address}").send, "T", "b").code == "ROCKETMQ_UNSUPPORTED"
 
 
 def test_threads_forks_and_pickles_share_a_producer(producer, inbox):
