@@ -40,9 +40,7 @@ def gateway(
     ] = None,
     topic: Annotated[
         list[str] | None,
-        typer.Option(
-            metavar="PATTERN", help="Accept only these topics, such as `cdc_*` or `!audit`. Repeatable."
-        ),
+        typer.Option(metavar="PATTERN", help="Accept only these topics, such as 'cdc_*,!cdc_audit'."),
     ] = None,
     tls_cert: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Accept only TLS, with this PEM certificate.")
@@ -70,7 +68,7 @@ def gateway(
         host=host,
         port=port,
         advertise=advertise,
-        topics=topic or (),
+        topics=[pattern.strip() for listed in topic or () for pattern in listed.split(",")],
         tls_cert=tls_cert,
         tls_key=tls_key,
         keys=Keys.from_environment(),

@@ -10,7 +10,12 @@ from commitlake.pipelines.brokers.gateway.admission import Send
 from commitlake.pipelines.brokers.gateway.checks import CheckBack
 from commitlake.pipelines.brokers.gateway.connection import Connection
 from commitlake.pipelines.brokers.gateway.inbox_state import InboxSpace, PublishedRules
-from commitlake.pipelines.brokers.gateway.limits import FLUSH_BYTES, MAX_HEADER_BYTES, GatewayLimits
+from commitlake.pipelines.brokers.gateway.limits import (
+    FLUSH_BYTES,
+    FLUSH_REQUESTS,
+    MAX_HEADER_BYTES,
+    GatewayLimits,
+)
 from commitlake.pipelines.brokers.gateway.protocol import BROKER_NAME, Refusal
 from commitlake.pipelines.brokers.gateway.readings import GatewayReadings, Warnings
 from commitlake.pipelines.brokers.gateway.transactions import Transactions
@@ -108,7 +113,7 @@ class Broker:
             self._refuse(connection, _opaque(request), Refusal(protocol.ILLEGAL, reason))
         except (OSError, StoreError) as failure:
             self._refuse(connection, _opaque(request), self._note_failure(failure))
-        if len(self._content) >= FLUSH_BYTES:
+        if len(self._content) >= FLUSH_BYTES or len(self._unflushed) >= FLUSH_REQUESTS:
             self.flush()
 
     def flush(self) -> None:

@@ -10,8 +10,8 @@ MAX_HEADER_BYTES = 256 * KIB
 MAX_BODY_BYTES = 14 * MIB
 # A batch as JSON. With the sends that share its file, it stays below the limit of an inbox file.
 MAX_LINES_BYTES = 24 * MIB
-# Sends are flushed once they reach this size, even if more have arrived.
-FLUSH_BYTES = 2 * MIB
+# Requests are flushed and answered once they reach this size or number, even if more have arrived.
+FLUSH_BYTES, FLUSH_REQUESTS = 2 * MIB, 1_000
 # Each connection may buffer this much. A larger frame must first get its size from RECEIVING_BYTES.
 CONNECTION_BYTES, RECEIVING_BYTES = 32 * KIB, 48 * MIB
 # The replies and checks that all clients together may leave unread.

@@ -203,9 +203,7 @@ class Server:
     def _close(self, connection: Connection, problem: str | None = None) -> None:
         if problem is not None:
             self._readings.dropped_connections += 1
-            self._warn(
-                f"connection: {problem[:6]}", f"Closed the connection of {connection.peer}: {problem}."
-            )
+            self._warn("connection", f"Closed the connection of {connection.peer}: {problem}.")
         if self._events.pop(connection):
             self._selector.unregister(connection.socket)
         self._release(connection)

@@ -3,8 +3,9 @@
 from contextlib import suppress
 from pathlib import Path
 
-from commitlake.pipelines.messaging.inbox.directory import RULES_FILE, replace_durably
+from commitlake.pipelines.messaging.inbox.directory import RULES_FILE, move
 from commitlake.pipelines.messaging.inbox.store_rules import StoreRules, TopicRule
+from commitlake.pipelines.messaging.inbox.writing import temporary_file
 from commitlake.pipelines.messaging.produce.put_topics import PutTopics
 from commitlake.pipelines.storage.metadata.permissions import store_writing_violation
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, read_topics
@@ -23,7 +24,9 @@ def are_published(snapshot: Snapshot, inbox: Path) -> bool:
 def publish_rules(snapshot: Snapshot, inbox: Path) -> None:
     """Write the store's rules if they have changed. The caller must hold the inbox's lock."""
     if not are_published(snapshot, inbox):
-        replace_durably(inbox / RULES_FILE, _encoded_rules(snapshot))
+        # This file gets the permissions of a send, so a gateway that runs as another user can read it.
+        with temporary_file(inbox, _encoded_rules(snapshot)) as (path, _):
+            move(path, inbox / RULES_FILE)
 
 
 def store_rules(topics: PutTopics) -> StoreRules:

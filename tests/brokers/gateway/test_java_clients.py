@@ -87,7 +87,7 @@ def test_refusals_reach_the_application_over_tls(version, inbox, tmp_path):
     verifying["client.trustCertPath"] = certificate
     options = (*QUICK, *(f"-Dtls.{name}={value}" for name, value in verifying.items()))
     with GatewayProcess(
-        inbox, "--tls-cert", certificate, "--tls-key", key, "--topic", "!Other", keys=KEYS
+        inbox, "--tls-cert", certificate, "--tls-key", key, "--topic", "*,!Other", keys=KEYS
     ) as gateway:
         with java_producers(version, tmp_path / "java", gateway.port, java_options=options) as java:
             cases = [("T", 1_000), ("T", 1_001), ("New", 100), ("Other", 100)]
