@@ -113,9 +113,15 @@ class Shop:
         self._command += ["--every", str(asked.every), "--consumers", "consumers.toml", "--inbox", "inbox"]
         self.run_job("create_store")
 
-    def run_job(self, name: str) -> None:
-        if self._open([self._python, "-m", "commitlake", name, "--store", self.store]).wait():
+    def run_job(self, name: str, *arguments: str) -> None:
+        self.run_python("-m", "commitlake", name, "--store", self.store, *arguments)
+
+    def run_python(self, *words: str) -> None:
+        if self.start_python(*words).wait():
             raise SystemExit(self.last_output())
+
+    def start_python(self, *words: str) -> "subprocess.Popen[bytes]":
+        return self._open([self._python, *words])
 
     def start_instance(self) -> None:
         self.instances.append(self._open(self._command))

@@ -1,89 +1,104 @@
-"""Measure what the shop of shop.py costs in the long run: its memory, and the files and speed of a week-old store.
+"""Measure what the shop of shop.py costs in the long run, on a store that already has a week of its messages.
 
-    .venv/bin/python benchmarks/shop_week.py [--every 1] [--minutes 60] [--days 8]
+    .venv/bin/python benchmarks/shop_week.py [--history 0.25] [--minutes 90] [--messages 12000000] [--every 1]
+    .venv/bin/python benchmarks/shop_week.py --s3 --minutes 25 --messages 0 --kills 1 --slave --stream
 
-The shop first runs for `--minutes`. Each busy table then gets the commits and replaced files that its measured rates leave
-in `--days`. Eight days are the peak, because the first daily maintenance after a week deletes those files. They are hard
-links, so they count with the mean size of the real ones, in blocks of 4 kB. An old checkpoint counts with the size of the
-one that lists a week of replaced files. The shop then continues on that store, first alone and then beside `maintain`.
+The run is real, and its history is short so that the costs level off within it. The benchmark prints them at intervals.
+It fails if a message is lost, early or reordered, or if the slave or the stream lacks one. `--history 0` keeps the default.
+
+From the measured rates it then computes the costs with an hour of history and with the default week:
+
+- Each commit leaves its own file and its data files for the length of the history. The default week ends on the eighth day.
+- With a short history, a table also keeps the commits since its last two checkpoints, and Hadoop's checksums of data files.
+- With the default week, a busy table keeps one checkpoint per 1,000 commits, which lists a week of replaced files.
 """
 
 import argparse
-import math
+import binascii
+import os
 import statistics
 import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from itertools import pairwise
 from pathlib import Path
 
-from commitlake.jobs.launch.session import session
-from commitlake.pipelines.maintenance.maintain.checkpoint_interval import (
-    BUSY_COMMITS,
-    fit_checkpoint_interval,
-)
-from commitlake.pipelines.storage.store.store import StoreTables
-from commitlake.schemas import TABLES_BY_NAME
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from benchmarks.figures import keep
-from benchmarks.shop import PATIENCE_SECONDS, Shop, first_calls, is_delayed
-from tests.old_logs import CHECKPOINT_INTERVAL, THINNED_INTERVAL, add_replaced_files, age_table
+from benchmarks.shop import (
+    CUSTOMERS,
+    DELAY_SECONDS,
+    PATIENCE_SECONDS,
+    Shop,
+    count_reordered,
+    first_calls,
+    is_delayed,
+)
+from tests.s3.server import minio
 
-RATE, GROUPS, DAY_SECONDS, MEMORY_SAMPLES = 20, 3, 86_400, 6
-# A table that wrote less often than this in the real run does not grow with the traffic.
-MIN_COMMITS = 5
+RATE, GROUPS, SAMPLES, MESSAGES_PER_FILE = 20, 3, 18, 500_000
+WEEK_MINUTES, KEPT_MINUTES = 7 * 1_440, 8 * 1_440
+# A checkpoint's bytes for each replaced file that it lists.
+TOMBSTONE_BYTES = 26
+
+STREAM = """
+import json, signal, sys, threading, commitlake
+def note(rows, _):
+    with open("streamed", "a") as file:
+        file.writelines(f"{json.loads(row.body_text)['order']}\\n" for row in rows.select("body_text").collect())
+stopped = threading.Event()
+rows = commitlake.Store(commitlake.spark_session(), sys.argv[1]).stream("orders", from_offset=0)
+signal.signal(signal.SIGTERM, lambda *_: stopped.set())
+writer = rows.writeStream.foreachBatch(note).trigger(processingTime="30 seconds")
+query = writer.option("checkpointLocation", "stream").start()
+while not stopped.is_set() and not query.awaitTermination(1):
+    pass
+query.stop()
+"""
 
 
 @dataclass(frozen=True)
-class Growth:
-    """The files of one kind that a table gets per day, and the mean space of one."""
+class TableRates:
+    """What a table gets per minute: commits, small data files, and the disk space of both."""
 
-    per_day: float
+    commits: float
+    data_files: float
     size_bytes: float
 
 
-def growth_of(files: Sequence[Path], since: float, until: float) -> Growth:
-    new = [status for status in map(Path.stat, files) if since <= status.st_mtime < until]
-    if len(new) < MIN_COMMITS:
-        return Growth(0, 0)
-    return Growth(
-        len(new) * DAY_SECONDS / (until - since), statistics.mean(each.st_blocks * 512 for each in new)
-    )
-
-
-def simulate(path: Path, days: float, since: float, until: float) -> tuple[float, float]:
-    """Continue the growth between two times for `days`. Return the number and bytes of the files that this adds."""
-    spark = session("commitlake benchmark")
-    store, files, size_bytes = StoreTables(spark, str(path)), 0.0, 0.0
-    for table in sorted(log.parent for log in path.glob("*/_delta_log")):
-        commits = growth_of([*table.glob("_delta_log/[0-9]*.json")], since, until)
-        data = growth_of([*table.rglob("part-*.parquet")], since, until)
-        if not commits.per_day:
-            continue
-        old_commits = math.ceil(commits.per_day * days / THINNED_INTERVAL) * THINNED_INTERVAL
-        age_table(spark, table, old_commits, days, is_thinned=True)
-        checkpoint_bytes = add_replaced_files(spark, table, max(1, round(data.per_day * days)), days)
-        fit_checkpoint_interval(store, TABLES_BY_NAME[table.name])
-        # The checkpoints of the last day are not thinned out.
-        recent = 0 if commits.per_day >= BUSY_COMMITS else commits.per_day / CHECKPOINT_INTERVAL
-        kinds = {
-            "commits": (commits.per_day * days, commits.size_bytes),
-            "data files": (data.per_day * days, data.size_bytes),
-            "checkpoints": (old_commits / THINNED_INTERVAL + recent, checkpoint_bytes),
-        }
-        listed = (
-            f"{count:,.0f} {kind} in {count * each / 1e9:.2f} GB" for kind, (count, each) in kinds.items()
+def fill(shop: Shop, work: Path, count: int) -> None:
+    """Put, dispatch and compact earlier orders, and move the groups past them."""
+    directory, noise = work / "earlier", np.random.default_rng(0)
+    directory.mkdir()
+    for first in range(0, count, MESSAGES_PER_FILE):
+        numbers = np.arange(first, min(first + MESSAGES_PER_FILE, count))
+        notes = pa.array(np.frombuffer(binascii.hexlify(noise.bytes(100 * len(numbers))), "S200")).cast(
+            pa.string()
         )
-        print(f"  {table.name}: {', '.join(listed)}", flush=True)
-        files += sum(count for count, _ in kinds.values())
-        size_bytes += sum(count * each for count, each in kinds.values())
-    return files, size_bytes
+        text = pa.array(numbers).cast(pa.string())
+        columns = {
+            "topic": pa.repeat("orders", len(numbers)),
+            "body": pc.binary_join_element_wise('{"order": -', text, ', "note": "', notes, '"}', ""),
+            "tags": np.where(numbers % 2, "paid", "new"),
+            "keys": pc.binary_join_element_wise("earlier-", text, ""),
+            "queue_id": (numbers % CUSTOMERS % 4).astype("int32"),
+        }
+        pq.write_table(pa.table(columns), directory / f"{first:09d}.parquet", compression="zstd")
+    shop.run_job("put_messages", "--input", str(directory))
+    for job in ("dispatch", "maintain"):
+        shop.run_job(job)
+    for group in shop.groups:
+        shop.run_job("reset_offsets", "--group", group, "--topic", "orders", "--skip-accumulation")
 
 
 @contextmanager
@@ -109,59 +124,186 @@ def serving(shop: Shop) -> Iterator[None]:
         if lost:
             raise SystemExit(f"{lost} messages were lost:\n{shop.last_output()}")
     finally:
+        done.set()
         while shop.instances:
             shop.kill_oldest_instance()
 
 
-def print_delays(name: str, shop: Shop, since: float, until: float) -> None:
-    """Print the delays of the plain orders that were sent between two times, and the longest time without a call."""
-    calls = first_calls(shop.calls())
-    measured = [call for call in calls if since <= shop.sent_at[call.order] < until] or calls
-    delays = sorted(call.time - shop.sent_at[call.order] for call in measured if not is_delayed(call.order))
-    pause = max(later - earlier for earlier, later in pairwise(sorted(call.time for call in measured)))
-    median, high = statistics.median(delays), delays[int(0.99 * (len(delays) - 1))]
-    print(
-        f"{name}: median {median:.1f} s, 99th percentile {high:.1f} s, longest pause {pause:.1f} s",
-        flush=True,
+@contextmanager
+def beside(shop: Shop, *words: str) -> Iterator[None]:
+    """Run another Python program during the block. It must still be running at its end."""
+    process = shop.start_python(*words)
+    try:
+        yield
+        process.terminate()
+        if process.wait(PATIENCE_SECONDS):
+            raise SystemExit(f"a job beside the shop has failed:\n{shop.last_output()}")
+    finally:
+        process.kill()
+
+
+def table_rates(store: Path, since: float, until: float) -> dict[str, TableRates]:
+    """Measure each table's growth between two times, from files that the history has not yet deleted."""
+
+    def new_sizes(files: Iterator[Path]) -> list[int]:
+        found = []
+        for file in files:
+            with suppress(FileNotFoundError):
+                if since <= (status := file.stat()).st_mtime < until:
+                    found.append(status.st_blocks * 512)
+        return found
+
+    rates, minutes = {}, (until - since) / 60
+    for table in sorted(log.parent for log in store.glob("*/_delta_log")):
+        commits, data = new_sizes(table.glob("_delta_log/0*.json")), new_sizes(table.rglob("part-*.parquet"))
+        if commits:
+            rates[table.name] = TableRates(
+                len(commits) / minutes, len(data) / minutes, sum(commits + data) / minutes
+            )
+    return rates
+
+
+def default_week(rates: Mapping[str, TableRates]) -> tuple[float, float]:
+    """Compute the files and bytes of the default history at its peak."""
+    files = sum(each.commits + each.data_files for each in rates.values()) * KEPT_MINUTES
+    checkpoints = (
+        each.commits * KEPT_MINUTES / 1_000 * each.data_files * WEEK_MINUTES * TOMBSTONE_BYTES
+        for each in rates.values()
     )
-    keep(f"shop, {name}: send to listener, median", median, "s")
+    return files, sum(each.size_bytes for each in rates.values()) * KEPT_MINUTES + sum(checkpoints)
+
+
+def longer_history(rates: Mapping[str, TableRates], minutes: float) -> tuple[float, float]:
+    """Compute the files and bytes that further minutes of a short history add."""
+    checksums = sum(each.data_files for each in rates.values())
+    files = sum(each.commits + each.data_files for each in rates.values()) + checksums
+    return files * minutes, (sum(each.size_bytes for each in rates.values()) + 4_096 * checksums) * minutes
+
+
+def watch(shop: Shop, asked: argparse.Namespace) -> list[Counter[str]]:
+    """Print the costs at intervals, and kill the service at some. Returns the samples."""
+    samples, kills = (
+        [shop.usage()],
+        {SAMPLES * (each + 1) // (asked.kills + 1) for each in range(asked.kills)},
+    )
+    for number in range(1, SAMPLES + 1):
+        time.sleep(max(0, samples[0]["seconds"] + asked.minutes * 60 * number / SAMPLES - time.time()))
+        earlier, used = samples[-1], shop.usage()
+        samples.append(used)
+        minutes = (used["seconds"] - earlier["seconds"]) / 60
+        stored = (
+            f"{(used['S3 requests'] - earlier['S3 requests']) / minutes:,.0f} requests per minute"
+            if asked.s3
+            else f"{used['new files']:,} files, {used['MB of disk']:,.0f} MB of disk"
+        )
+        print(
+            f"after {(used['seconds'] - samples[0]['seconds']) / 60:.1f} minutes: {stored}, {used['memory']:,.0f} MB of "
+            f"memory, {max(used['CPU seconds'] - earlier['CPU seconds'], 0) / minutes:.0f} s of CPU time per minute",
+            flush=True,
+        )
+        if number in kills:
+            shop.kill_oldest_instance()
+            shop.start_instance()
+    return samples
+
+
+def print_costs(
+    asked: argparse.Namespace, samples: Sequence[Counter[str]], rates: Mapping[str, TableRates]
+) -> None:
+    """Print the peaks of the run's last two thirds, and the costs that follow from its rates."""
+    late = samples[len(samples) // 3 :]
+    files, disk_mb, memory_mb = (
+        max(each[name] for each in late) for name in ("new files", "MB of disk", "memory")
+    )
+    print(
+        f"peaks after the first third: {files:,} files, {disk_mb:,.0f} MB of disk, {memory_mb:,.0f} MB of memory"
+    )
+    keep("shop: memory of a long run", memory_mb, "MB")
+    if not rates:
+        return
+    print("commits per minute: " + ", ".join(f"{name} {each.commits:.1f}" for name, each in rates.items()))
+    if 0 < asked.history <= 1:
+        more_files, more_bytes = longer_history(rates, (1 - asked.history) * 60)
+        print(
+            f"with an hour of history: {files + more_files:,.0f} files, {disk_mb + more_bytes / 1e6:,.0f} MB"
+        )
+        keep("shop: disk space with an hour of history", disk_mb + more_bytes / 1e6, "MB")
+    week_files, week_bytes = default_week(rates)
+    print(
+        f"the default week adds {week_files / 1e6:.2f} million files and {week_bytes / 1e9:.1f} GB to the messages"
+    )
+
+
+def audit(shop: Shop, since: float) -> None:
+    """Print the delays of the plain orders that were sent after a time. Fails if a call was early or out of order."""
+    calls = first_calls(shop.calls())
+    measured = [call for call in calls if shop.sent_at[call.order] >= since] or calls
+    delays = sorted(call.time - shop.sent_at[call.order] for call in measured if not is_delayed(call.order))
+    median, high = statistics.median(delays), delays[int(0.99 * (len(delays) - 1))]
+    print(f"send to listener: median {median:.1f} s, 99th percentile {high:.1f} s, worst {delays[-1]:.1f} s")
+    keep("shop, long run: send to listener, worst", delays[-1], "s")
+    due = (call.time - shop.sent_at[call.order] - DELAY_SECONDS * is_delayed(call.order) for call in calls)
+    if (early := sum(each < -0.001 for each in due)) or count_reordered(calls):
+        raise SystemExit(f"{early} messages were early, and {count_reordered(calls)} reordered")
+    print(f"all {len(shop.sent_at):,} messages reached their groups")
+
+
+def wait_for_stream(shop: Shop, file: Path) -> None:
+    deadline = time.time() + PATIENCE_SECONDS
+    while missing := set(range(len(shop.sent_at))) - set(map(int, file.read_text().split("\n")[:-1])):
+        if time.time() > deadline:
+            raise SystemExit(f"the stream lacks {len(missing)} messages:\n{shop.last_output()}")
+        time.sleep(2)
+    print("the stream has read every message")
+
+
+def compare_slave(shop: Shop, slave: str) -> None:
+    shop.run_python("-m", "commitlake", "replicate", "--store", slave)
+    compare = "a, b = (Store(spark_session(), uri).commitlog for uri in sys.argv[1:]); sys.exit(a.exceptAll(b).count() > 0)"
+    shop.run_python(
+        "-c", f"import sys; from commitlake import Store, spark_session; {compare}", shop.store, slave
+    )
+    print("the slave has every record")
 
 
 def measure(work: Path, asked: argparse.Namespace) -> None:
-    shop = Shop(work, "service", GROUPS, asked, None)
-    with serving(shop):
-        time.sleep(asked.warm_up)
-        since, used = time.time(), shop.usage()
-        for sample in range(1, MEMORY_SAMPLES + 1):
-            time.sleep(max(0, since + asked.minutes * 60 * sample / MEMORY_SAMPLES - time.time()))
-            earlier, used = used, shop.usage()
-            cpu = 60 * (used["CPU seconds"] - earlier["CPU seconds"]) / (used["seconds"] - earlier["seconds"])
-            print(
-                f"after {(time.time() - since) / 60:.0f} minutes: {used['memory']:,.0f} MB of memory, "
-                f"{cpu:.0f} CPU seconds per minute",
-                flush=True,
+    with ExitStack() as stack:
+        shop = Shop(work, "service", GROUPS, asked, stack.enter_context(minio(work)) if asked.s3 else None)
+        slave, rates = f"{os.path.dirname(shop.store)}/slave", dict[str, TableRates]()
+        if asked.history:
+            shop.run_job("settings", "set", f"historyReservedTime={asked.history}")
+        if asked.messages:
+            fill(shop, work, asked.messages)
+        if asked.slave:
+            stack.enter_context(
+                beside(
+                    shop,
+                    "-m",
+                    "commitlake",
+                    "replicate",
+                    "--store",
+                    slave,
+                    "--master",
+                    shop.store,
+                    "--every",
+                    "10",
+                )
             )
-        until = time.time()
-    print_delays("new store", shop, since, until)
-    files, size_bytes = simulate(Path(shop.store), asked.days, since, until)
-    # The real files include the checksums of the newest commits, whose number stays the same.
-    files, size_bytes = files + used["new files"], size_bytes + used["MB of disk"] * 1e6
-    print(
-        f"after {asked.days:g} days: {size_bytes / 1e9:.1f} GB in {files / 1e6:.2f} million files", flush=True
-    )
-    keep(f"shop: disk space after {asked.days:g} days", size_bytes / 1e6, "MB")
-    with serving(shop):
-        time.sleep(asked.warm_up)
-        since = time.time()
-        time.sleep(asked.seconds_after)
-        until = time.time()
-        shop.run_job("maintain")
-        maintained = time.time()
-        print(
-            f"old store: {shop.usage()['memory']:,.0f} MB of memory; maintain took {maintained - until:.0f} s"
-        )
-    print_delays("old store", shop, since, until)
-    print_delays("old store, beside maintain", shop, until, maintained)
+        with serving(shop):
+            time.sleep(asked.warm_up)
+            if asked.stream:
+                (work / "streamed").touch()
+                stack.enter_context(beside(shop, "-c", STREAM, shop.store))
+            samples = watch(shop, asked)
+            if not asked.s3:
+                minutes = min(asked.minutes, 60 * (asked.history or 168))
+                rates = table_rates(Path(shop.store), time.time() - 60 * minutes, time.time())
+        print_costs(asked, samples, rates)
+        audit(shop, samples[0]["seconds"])
+        if asked.stream:
+            wait_for_stream(shop, work / "streamed")
+        if asked.slave:
+            compare_slave(shop, slave)
 
 
 def main() -> None:
@@ -169,13 +311,19 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     options.add_argument("--every", type=float, default=1)
-    options.add_argument("--minutes", type=float, default=60)
-    options.add_argument("--days", type=float, default=8)
+    options.add_argument("--minutes", type=float, default=90)
+    options.add_argument("--history", type=float, default=0.25, help="historyReservedTime; 0 leaves it unset")
     options.add_argument(
-        "--warm-up", type=float, default=120, help="seconds after each start that do not count"
+        "--messages", type=int, default=12_000_000, help="how many the store has at the start"
     )
     options.add_argument(
-        "--seconds-after", type=float, default=120, help="how long to measure on the old store"
+        "--warm-up", type=float, default=120, help="seconds after the start that do not count"
+    )
+    options.add_argument("--kills", type=int, default=0)
+    options.add_argument("--s3", action="store_true", help="keep the store in a local MinIO")
+    options.add_argument("--slave", action="store_true", help="replicate the store meanwhile")
+    options.add_argument(
+        "--stream", action="store_true", help="follow the topic with Structured Streaming meanwhile"
     )
     options.add_argument("--python", default=sys.executable, help="the interpreter of the release to measure")
     with tempfile.TemporaryDirectory(prefix="commitlake-bench-") as work:

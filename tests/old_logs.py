@@ -10,14 +10,13 @@ from pathlib import Path
 from commitlake.pipelines.engine.spark_internals.delta_commits import checkpoint_file, commit_file
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog, forget_logs
 
-CHECKPOINT_INTERVAL, THINNED_INTERVAL = 50, 1_000
+CHECKPOINT_INTERVAL = 50
 
 
-def age_table(spark, table, commits, days, is_thinned=False):
+def age_table(spark, table, commits, days):
     """Renumber a table's history, and put `commits` empty commits of the last `days` before it.
 
     Each has as many files as a real one, and every 50th has a copy of the table's checkpoint, so that it can be read.
-    With `is_thinned`, the log is as `maintain` leaves it: no checksums, and a checkpoint for every 1,000th commit.
     """
     log, newest = Path(table, "_delta_log"), TableLog(spark, str(table)).update()
     newest.write_checkpoint()
@@ -33,9 +32,7 @@ def age_table(spark, table, commits, days, is_thinned=False):
         "json": b'{"commitInfo":{"operation":"WRITE"}}\n',
         "crc": b"",
     }
-    if is_thinned:
-        del contents["crc"]
-    began, interval = time.time() - days * 86_400, THINNED_INTERVAL if is_thinned else CHECKPOINT_INTERVAL
+    began, interval = time.time() - days * 86_400, CHECKPOINT_INTERVAL
     for first in range(0, commits, interval):
         at = began + first * (days * 86_400 - 3_600) / commits
         for suffix, content in contents.items():
@@ -44,9 +41,8 @@ def age_table(spark, table, commits, days, is_thinned=False):
         # Hard links save time and space. Hadoop ignores its own checksum file if that is empty.
         stem = f"{log}/{first:020d}"
         for version in range(first, min(first + interval, commits)):
-            for suffix in ("json",) if is_thinned else ("json", "crc"):
-                if not is_thinned:
-                    os.link(f"{stem}.crc", f"{log}/.{version:020d}.{suffix}.crc")
+            for suffix in ("json", "crc"):
+                os.link(f"{stem}.crc", f"{log}/.{version:020d}.{suffix}.crc")
                 if version > first:
                     os.link(f"{stem}.{suffix}", f"{log}/{version:020d}.{suffix}")
     forget_logs(spark)

@@ -58,7 +58,7 @@ SMALL = {
 ALONE = {
     "s3_requests": "--rounds 1",
     "shop_jobs": "--storages local --warm-up 0 --messages 100",
-    "shop_week": "--minutes 1 --warm-up 0 --days 0.01 --seconds-after 2",
+    "shop_week": "--minutes 1 --warm-up 0 --messages 1000",
     "growth": "--only rows --rounds 1 --warm-ups 0 --share 0.01",
     "past": "--segments 1,2 --rounds 1 --warm-ups 0",
 }
