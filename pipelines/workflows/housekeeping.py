@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.errors import StoreError, as_sentence
 from commitlake.pipelines.maintenance.maintain.checkpoint_interval import (
     commits_per_checkpoint,
@@ -102,6 +103,7 @@ class Housekeeping:
         self._pending: dict[str, set[str]] = {_MERGES: set(), _HISTORY: set()}
         self._passed_at = time.monotonic()
         self._warns_at = time.monotonic() + FIRST_WARNING_SECONDS
+        self._log_seen: DeltaSnapshot | None = None
         self._compacted_append: int | None = None
 
     @property
@@ -158,7 +160,10 @@ class Housekeeping:
     def _note_written(self) -> None:
         written = self._watcher.take()
         if self._maintains:
-            written.append((self._context.store.uri, COMMITLOG))
+            own = self._context.store
+            seen, self._log_seen = self._log_seen, own.cache.versions.last_read(COMMITLOG.name)
+            if seen is None or seen is not self._log_seen:
+                written.append((own.uri, COMMITLOG))
         for uri, table in written:
             if (store := self._store_at(uri)) is not None:
                 self._kept.setdefault(store.path(table), _Kept(store, table))

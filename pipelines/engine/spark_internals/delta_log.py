@@ -169,9 +169,13 @@ class TableLog:
         if self.local_log is not None:
             with suppress(FileNotFoundError, NotADirectoryError):
                 return os.stat(f"{self.local_log}/{name}").st_mtime_ns // 1_000_000
-        elif self._has_file(name):
+            return None
+        try:
             return int(self._log_directory[1].getFileStatus(self._file(name)).getModificationTime())
-        return None
+        except Py4JJavaError as failure:
+            if is_not_found(failure):
+                return None
+            raise
 
     def _snapshot_at(self, timestamp_ms: int) -> DeltaSnapshot:
         """Return the version at a time, or the empty version 0 if the table was created later."""

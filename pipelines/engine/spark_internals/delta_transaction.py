@@ -10,6 +10,7 @@ import threading
 import time
 import uuid
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
@@ -19,9 +20,15 @@ from pyspark.sql.types import StructType
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction, row_count
 from commitlake.pipelines.engine.spark_internals.delta_schemas import feature_properties, with_mapping_of
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot, parsed_files
-from commitlake.pipelines.engine.spark_internals.jvm import is_class, java_session, jvm, per_application
+from commitlake.pipelines.engine.spark_internals.jvm import (
+    Py4JJavaError,
+    is_class,
+    java_session,
+    jvm,
+    per_application,
+)
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
-from commitlake.pipelines.uris import scheme_of
+from commitlake.pipelines.uris import S3_SCHEMES, scheme_of
 
 # What DESCRIBE HISTORY shows: CREATE TABLE, SET TBLPROPERTIES, WRITE, WRITE, STREAMING UPDATE, OPTIMIZE, Manual Update.
 Operation = Literal["create", "configure", "append", "overwrite", "refresh", "compact", "rewrite"]
@@ -34,6 +41,7 @@ _COMMIT_SETTINGS = {
     # Outside UTC, Delta would replay the log to check timestamps in file statistics. Ours have none.
     "spark.databricks.delta.allFilesInCrc.verificationMode.forceOnNonUTC.enabled": "false",
 }
+_WRITES_CHECKSUM = "spark.databricks.delta.writeChecksumFile.enabled"
 _USER_METADATA = "spark.databricks.delta.commitInfo.userMetadata"
 
 
@@ -183,10 +191,31 @@ def commit_after(spark: SparkSession, newest: DeltaSnapshot, change: TableChange
             )
         if change.skips_checkpoint:
             _remove_hook(spark, transaction, "CheckpointHook")
+        if writes_checksum := scheme_of(newest.path) in S3_SCHEMES:
+            _remove_hook(spark, transaction, "ChecksumHook")
         transaction.registerSQLMetrics(session, _metrics(spark, session, change))
         transaction.commit(java.PythonUtils.toSeq(actions), _operation(spark, transaction, change))
+        if writes_checksum and settings.get(_WRITES_CHECKSUM, "true").lower() == "true":
+            _write_checksum(spark, transaction, newest)
     finally:
         make_active(spark)
+
+
+def _write_checksum(spark: SparkSession, transaction: Any, earlier: DeltaSnapshot) -> None:
+    """Write a commit's checksum file in one request. Delta would write a temporary file and rename it, which takes twelve.
+
+    Like Delta, this writes none if a later commit has already been seen, and ignores a failure.
+    """
+    java, log = jvm(spark), earlier.java.deltaLog()
+    if (snapshot := log.unsafeVolatileSnapshot()).version() != earlier.version + 1:
+        return
+    with suppress(Py4JJavaError):
+        fields = java.org.apache.spark.sql.delta.util.JsonUtils.mapper().valueToTree(
+            snapshot.computeChecksum()
+        )
+        lines = [fields.put("txnId", transaction.txnId()).toString()]
+        path = java.org.apache.hadoop.fs.Path(log.logPath(), f"{earlier.version + 1:020d}.crc")
+        log.store().write(path, java.PythonUtils.toSeq(lines).iterator(), False, log.newDeltaHadoopConf())
 
 
 def _remove_hook(spark: SparkSession, transaction: Any, name: str) -> None:

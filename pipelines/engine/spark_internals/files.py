@@ -21,7 +21,7 @@ from pyspark.sql import SparkSession
 from commitlake.pipelines.engine.spark_internals.jvm import innermost_text, is_java, java_session, jvm
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.flushing import flush_location, flush_tree, hadoop_checksum
-from commitlake.pipelines.uris import local_path
+from commitlake.pipelines.uris import S3_SCHEMES, local_path, scheme_of
 
 # Lock polling interval. A commit takes tens of milliseconds, and a poll less than one.
 SECONDS_BETWEEN_TRIES = 0.01
@@ -142,7 +142,10 @@ def read_range(spark: SparkSession, path: str, start: int, length: int) -> bytes
 def write_bytes(spark: SparkSession, path: str, content: bytes) -> None:
     """Write a small file from the driver, creating its directory. It overwrites an existing file, not always atomically."""
     target, files = hadoop_path(spark, path)
-    stream = files.create(target, True)
+    if scheme_of(path) in S3_SCHEMES:  # the option saves a request that looks for a directory of that name
+        stream = files.createFile(target).overwrite(True).opt("fs.s3a.create.performance", "true").build()
+    else:
+        stream = files.create(target, True)
     try:
         stream.write(content)
     finally:

@@ -11,6 +11,7 @@ from typing import Generic
 from commitlake.pipelines.engine.spark_internals.delta_commits import CommitInfo, commit_file
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.errors import CommitConflictError, StoreError, TableMissingError
+from commitlake.pipelines.storage.store.change_signal import signal_change
 from commitlake.pipelines.storage.store.floors import LOG_END_WATERMARK, read_floors
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
@@ -28,9 +29,12 @@ from commitlake.pipelines.storage.store.transaction_versions import expect_no_re
 from commitlake.pipelines.storage.store.turns import Turn, retry_in_turn
 from commitlake.pipelines.storage.store.write_files import write_files
 from commitlake.pipelines.storage.store.written_tables import note_write
-from commitlake.schemas import COMMITLOG
+from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, DERIVED, FAILURES, PROGRESS, QUEUE_BOUNDS
 
 log = logging.getLogger(__name__)
+
+# A service commits to these in every cycle. Compare-and-swap orders those commits, never a later read of another table.
+_STEADY_TABLES = (COMMITLOG, CONSUMER_OFFSETS, FAILURES, PROGRESS, QUEUE_BOUNDS, *DERIVED)
 
 
 @dataclass
@@ -74,7 +78,13 @@ def commit(
             raise
         return committed
 
-    retry_in_turn(store, attempt, attempts)
+    try:
+        retry_in_turn(store, attempt, attempts)
+    finally:
+        # Idle jobs check the log itself, and a running consumer's progress is no news to them.
+        unsignalled = (COMMITLOG, FAILURES, CONSUMER_OFFSETS) if store.reuses_versions else (COMMITLOG,)
+        if committed.counts.keys() - {table.name for table in unsignalled}:
+            signal_change(store)
     return committed
 
 
@@ -154,7 +164,9 @@ def save(store: StoreTables, write: Write, base: DeltaSnapshot) -> CommitInfo:
         numbered = partial(commit_change, table, change, token, numbered_by=app_id(write.table))
         version = under_lock(store.spark, store.uri, numbered)
     else:
-        version = commit_change(table, change, token, partial(_expect_next, store, write))
+        is_steady = store.reuses_versions and write.table in _STEADY_TABLES
+        check = partial(_expect_next, store, write)
+        version = commit_change(table, change, token, check, None, is_steady)
     note_write(store.uri, write.table)
     return CommitInfo(version, token, rows, "WRITE")
 
@@ -166,7 +178,8 @@ def expect_no_conflict(store: StoreTables, write: Write) -> DeltaSnapshot:
         CommitConflictError: If another writer has committed since the plan's snapshot.
     """
     table = store.delta(write.table)
-    newest = table.newest()
+    # The commit checks the latest version again, so a recent one saves a request. Under a local lock, it saves nothing.
+    newest = table.newest() if table.local_log is not None else store.version_to_pin(write.table)
     if write.after is not None and table.has_lost_commit(newest.version):
         name, lost = write.table.name, commit_file(newest.version + 1)
         what = "the log's last append" if write.table is COMMITLOG else "the table's last commit"

@@ -60,7 +60,7 @@ class StoreTables:
         self.tiny_files = TinyFileReader(spark) if scheme_of(self.uri) in S3_SCHEMES else None
         self.as_of_ms = None if as_of is None else epoch_ms(spark, "as_of", as_of)
         self._is_checked_for_writing = False
-        self._reuses_versions = False
+        self.reuses_versions = False
         if self.as_of_ms is not None:
             self._expect_history(self.as_of_ms)
 
@@ -228,17 +228,17 @@ class StoreTables:
     def version_to_pin(self, table: Table) -> DeltaSnapshot:
         """Return a table's latest version, or within `reusing_versions` a recent one."""
         recent = self.cache.versions
-        reused = recent.reusable(table.name) if self._reuses_versions else None
+        reused = recent.reusable(table.name) if self.reuses_versions else None
         return reused or recent.read(table.name, self.delta(table).newest)
 
     @contextmanager
     def reusing_versions(self) -> Iterator[None]:
         """Within the block, snapshots may miss another process's last commits. See recent_versions.py."""
-        self._reuses_versions = True
+        self.reuses_versions = True
         try:
             yield
         finally:
-            self._reuses_versions = False
+            self.reuses_versions = False
 
     @cached_property
     def settings(self) -> Settings:

@@ -42,7 +42,7 @@ from commitlake.pipelines.errors import CommitConflictError
 from commitlake.pipelines.storage.store.deleted_history import state_incompatibility, was_committed
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.old_files import delete_files, history_before
-from commitlake.pipelines.storage.store.recent_versions import forget_versions
+from commitlake.pipelines.storage.store.recent_versions import forget_versions, note_own_commit
 from commitlake.pipelines.storage.store.retries import retry_conflicts
 from commitlake.pipelines.storage.store.threads import map_files
 from commitlake.pipelines.storage.store.written_tables import has_checkpointer
@@ -66,6 +66,7 @@ def commit_change(
     token: str | None = None,
     check: Callable[[DeltaSnapshot], object] = lambda newest: None,
     numbered_by: str | None = None,
+    keeps_versions: bool = False,
 ) -> int:
     """Commit a change atomically and durably, and return its Delta version. On a local disk, the caller holds the lock.
 
@@ -73,6 +74,7 @@ def commit_change(
         token: Unique text that becomes the commit's user metadata. Default: a random one.
         check: Called with the latest version if that is not the change's base. It raises to prevent the commit.
         numbered_by: An application whose next transaction version the commit takes, whichever that is by then.
+        keeps_versions: The commit meets the conditions of `note_own_commit`.
 
     Raises:
         CommitConflictError: If an incompatible commit came first, or a VACUUM has deleted a new file. The added files have
@@ -120,6 +122,7 @@ def commit_change(
         return _confirmed(table, change, newest, newest.version + 1, began_ms)
 
     flush_files(table.spark, table.path, change.new_files)
+    version = None
     try:
         version = retry_conflicts(attempt, conflict=VersionTakenError)
     except CommitConflictError:
@@ -128,7 +131,10 @@ def commit_change(
             _delete_uncommitted(table, [*change.added, *change.change_data])
         raise
     finally:
-        forget_versions()
+        if keeps_versions and version == base.version + 1:
+            note_own_commit(table.path, version)
+        else:
+            forget_versions()
     flush_commit(table, version)
     return version
 

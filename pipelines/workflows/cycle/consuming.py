@@ -9,6 +9,7 @@ from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.monitoring.metrics.job_metrics import JobReadings
 from commitlake.pipelines.reading.query.queues import coverage_if_behind
+from commitlake.pipelines.storage.store.change_signal import begin_cycle
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.workflows.cycle.groups import Groups
 from commitlake.pipelines.workflows.cycle.traffic import TrafficLog
@@ -42,7 +43,9 @@ class ConsumerRounds(RepeatingJob[ConsumeResult]):
             yield
 
     def run_round(self) -> Round[ConsumeResult]:
-        self._groups.start_polls()
+        begin_cycle(store := self._context.store)
+        with store.reusing_versions():
+            self._groups.start_polls()
         return self._report()
 
     def is_idle(self) -> bool:

@@ -22,8 +22,8 @@ from commitlake.pipelines.storage.dispatch.operation import (
     dispatch_without_merging,
     merge_runs,
 )
+from commitlake.pipelines.storage.store.change_signal import begin_cycle
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.recent_versions import forget_versions
 from commitlake.pipelines.workflows import upkeep
 from commitlake.pipelines.workflows.cycle.checks import TransactionChecks
 from commitlake.pipelines.workflows.cycle.consumers_file import ConsumersFile
@@ -110,8 +110,10 @@ class QueueService(RepeatingJob[CycleResult]):
         """Run a cycle, which skips an invalid input. The first of many cycles then raises its error, and later ones warn."""
         context = self._own
         context.begin()
-        forget_versions()
-        if self._last is not None and self._cycle_failure() is None and self._groups.stand_by():
+        begin_cycle(context.store)
+        with context.store.reusing_versions():
+            is_standby = self._last is not None and self._cycle_failure() is None and self._groups.stand_by()
+        if self._last is not None and is_standby:
             dispatched = DispatchResult(0, 0, self._last.dispatch.dispatched_to)
             return self._report(
                 CycleResult(dispatch=dispatched, deliver=DeliverResult(0, 0, None), rounds=0, ticks=1)

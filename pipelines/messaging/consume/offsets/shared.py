@@ -6,7 +6,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from threading import RLock
-from typing import Protocol
+from typing import Any, Protocol
+
+import pyarrow as pa
 
 from commitlake.pipelines.messaging.consume import pacing
 from commitlake.pipelines.messaging.consume.offsets.committed import CommittedOffsets
@@ -84,7 +86,12 @@ def with_others(
 
 def _partitions(write: Write) -> set[tuple[str, str]]:
     """Return the groups and topics whose offsets a write replaces. It has all rows of each."""
-    return set(zip(write.rows["group"].to_pylist(), write.rows["topic"].to_pylist(), strict=True))
+    return {(row["group"], row["topic"]) for row in _rows(write)}
+
+
+def _rows(write: Write) -> list[dict[str, Any]]:
+    assert isinstance(write.rows, pa.Table), "the driver holds the offsets"
+    return list(write.rows.to_pylist())
 
 
 def _joined(snapshot: Snapshot, writes: Sequence[Write]) -> Write:
@@ -94,7 +101,7 @@ def _joined(snapshot: Snapshot, writes: Sequence[Write]) -> Write:
     groups, topics = ({each[index] for each in partitions} for index in (0, 1))
     # A filter matches every combination of the groups and the topics.
     within = one_of("group", groups) & one_of("topic", topics)
-    rows = [row for write in writes for row in write.rows.to_pylist()]
+    rows = [row for write in writes for row in _rows(write)]
     rows += [
         row.asDict()
         for row in snapshot.rows(CONSUMER_OFFSETS, within)
