@@ -12,6 +12,7 @@ from commitlake.pipelines.engine.plugins.policy import USER_CODE
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.listeners import failure_log
 from commitlake.pipelines.workflows.cycle import traffic
+from tests.engine.plugins.test_single_import import forget_ports, module_with_a_port  # noqa: F401
 from tests.messaging.consume.push.test_processes import until
 from tests.workflows.cycle.queue import Project, running
 from tests.workflows.cycle.test_service import offset, put, queue  # noqa: F401
@@ -173,8 +174,19 @@ def test_module_that_needs_spark_is_copied(queue, tmp_path, importing, is_servic
         assert queue.consume(group="g", topic="T", listener=f"{name}:listen").consumed == 1
 
 
-@pytest.mark.parametrize("is_service", [False, True])
-def test_module_that_can_run_only_once_names_the_remedy(spark, queue, tmp_path, importing, is_service):  # noqa: F811
+def test_groups_that_share_a_port_are_copied_with_a_warning(queue, tmp_path, importing, caplog):  # noqa: F811
+    name = module_with_a_port(tmp_path)
+    put(queue, "a")
+    project, shared = Project(tmp_path), {"listener": f"{name}:listen"}
+    with running(queue, project.with_groups(first=shared, own={}, second=shared)) as service:
+        service.settle()
+        consumers = service.finish().consumers
+    assert {group: each.consumed for group, each in consumers.items()} == {"first": 1, "own": 1, "second": 1}
+    assert caplog.text.count(f"{name}:listen is copied") == 1
+    assert project.listener.partition(":")[0] not in sys.modules
+
+
+def test_module_that_can_run_only_once_names_the_remedy(spark, queue, tmp_path, importing):  # noqa: F811
     name = f"app_{uuid.uuid4().hex}"
     (tmp_path / f"{name}.py").write_text(
         "import fcntl\nfrom commitlake import ConsumeStatus\n"
@@ -183,20 +195,12 @@ def test_module_that_can_run_only_once_names_the_remedy(spark, queue, tmp_path, 
     )
     put(queue, "a")
     queue.dispatch()
-    group = {"listener": f"{name}:listen"}
-
-    def consumed():
-        if not is_service:
-            return queue.consume(group="g", topic="T", **group).consumed
-        with running(queue, Project(tmp_path).with_groups(g=group, other=group)) as service:
-            service.settle()
-            return service.finish().consumers["g"].consumed
-
+    arguments = {"group": "g", "topic": "T", "listener": f"{name}:listen"}
     with pytest.raises(StoreError, match=f"can run only once, set {USER_CODE}=copy"):
-        consumed()
+        queue.consume(**arguments)
     spark.conf.set(USER_CODE, "copy")
     try:
-        assert consumed() == 1
+        assert queue.consume(**arguments).consumed == 1
     finally:
         spark.conf.unset(USER_CODE)
 
