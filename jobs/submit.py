@@ -2,6 +2,7 @@
 
 import json
 import os
+import sys
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Literal
@@ -10,6 +11,7 @@ import typer
 
 from commitlake.jobs.launch.archive_building import build_if_missing
 from commitlake.jobs.launch.setup_command import setup_command
+from commitlake.pipelines.engine.runtime.containers import nameless_user_advice
 from commitlake.pipelines.engine.runtime.submission import plan_submission
 
 
@@ -68,6 +70,8 @@ def submit(
     if print_only:
         print(json.dumps({name: value for name, value in asdict(submission).items() if name != "archive"}))
     else:
+        if advice := nameless_user_advice():
+            print(f"warning: {advice}", file=sys.stderr, flush=True)
         # Replacing this process passes signals and the exit status through unchanged.
         os.execve(submission.spark_submit, submission.command, os.environ | submission.env)
 

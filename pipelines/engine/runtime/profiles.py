@@ -5,10 +5,10 @@ import re
 import shlex
 import sys
 import sysconfig
-import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
+from commitlake.pipelines.engine.runtime.containers import temporary_directory
 from commitlake.pipelines.engine.runtime.delta_jars import delta_jars
 from commitlake.pipelines.engine.runtime.resources import HOME, PROFILES
 from commitlake.pipelines.errors import BadInput, StoreError
@@ -91,7 +91,7 @@ def resolve_paths(profile: Mapping[str, str]) -> dict[str, str]:
         settings["spark.jars"] = ",".join(_resolve_jars(entry.strip()) for entry in jars.split(","))
     if settings.get(WAREHOUSE) == "spark-warehouse":
         # Otherwise the first catalog lookup creates it in the working directory.
-        settings[WAREHOUSE] = str(Path(tempfile.gettempdir(), f"commitlake-{os.getuid()}", "spark-warehouse"))
+        settings[WAREHOUSE] = str(temporary_directory() / f"commitlake-{os.getuid()}" / "spark-warehouse")
     return settings
 
 
