@@ -169,21 +169,20 @@ class History:
         return {key: word for n in range(self.number) for key, word in answer(f"k{n}")}
 
     def rows(self, now: int) -> list[dict[str, Any]]:
-        rows = []
-        for _ in range(self.chance.randint(3, 12)):
-            rows.append(self.row(now))
-            if self.timers and self.chance.random() < 0.25:
-                rows += self.replacement()
-        return rows
+        rows = [self.row(now) for _ in range(self.chance.randint(3, 12))]
+        stored = {row.properties["UNIQ_KEY"] for row in self.model.pending_timers()}
+        own = {row["unique_key"] for row in rows}
+        keys = sorted((stored | own) & self.timers.keys())
+        chosen = self.chance.sample(keys, min(3, len(keys)))
+        return rows + [row for key in chosen for row in self.replacement(key)]
 
-    def replacement(self) -> list[dict[str, Any]]:
-        """Cancel a recent timer by its key, send it again for the same time, or do both."""
-        key = self.chance.choice(list(self.timers)[-4:])
+    def replacement(self, key: str) -> list[dict[str, Any]]:
+        """Cancel a timer by its key, send it again for the same time, or do both."""
         topic, time = self.timers[key]
         self.number += 1
         request = {"topic": topic, "cancel_unique_key": key, "unique_key": f"k{self.number - 1}", "body": ""}
         again = {"topic": topic, "unique_key": key, "deliver_at_ms": time, "body": f"again {self.number}"}
-        return self.chance.choice([[request], [again], [request, again], [again, request, again]])
+        return self.chance.choice([[request], [again], *[[request, again]] * 2, [again, request, again]])
 
     def row(self, now: int, kind: str | None = None) -> dict[str, Any]:
         chance = self.chance
@@ -202,7 +201,7 @@ class History:
         elif kind == "list":
             row["deliver_through"] = [chance.randint(1, 4) for _ in range(chance.randint(1, 3))]
         elif kind in ("timer", "cancel") and not (kind == "cancel" and due):
-            row["deliver_at_ms"] = now + chance.randrange(-2, 12) * 3_500
+            row["deliver_at_ms"] = now + chance.randrange(-2, 12) * 3_500 + chance.choice([0, 0, 60_000])
             self.timers[key] = row["topic"], row["deliver_at_ms"]
         elif kind == "cancel":
             cancelled = chance.choice(sorted(due))
