@@ -17,8 +17,8 @@ GAUGES: Mapping[str, tuple[str, tuple[str, ...]]] = {
         ("group", "topic"),
     ),
     "consumer_last_success_timestamp_seconds": (
-        "When the job that serves the metrics last found a group idle or finished a turn of it, or 0. No later than the "
-        "start of a running call.",
+        "The time of the last progress of a group of the job that serves the metrics, or 0. Being idle counts, and a hung "
+        "call freezes it.",
         ("group",),
     ),
     "replica_lag_bytes": ("Bytes of a master's log that a slave has not acknowledged.", ("replica",)),
