@@ -6,7 +6,7 @@ RocketMQ's Java client 5.3.3 sends signed messages of 200 bytes, each of which i
 
 - sends: The gateway and a 5.3.3 broker with SYNC_FLUSH and ACL 2.0 alternate, with 32 threads and with one.
 - memory: The gateway's peak while all its connections are open, over TLS, and a hundred of them send 4 MiB at once.
-- delay: From a send to the listener of a service with `--every 1`, at 20 sends per second.
+- delay: From a send to the listener of a service with `--every 1`, at up to 40 sends per second.
 - drain: The service alone works off a backlog that 32 threads have sent. The rate leaves out its first three batches.
 """
 
@@ -19,6 +19,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
@@ -39,7 +40,7 @@ from tests.brokers.remoting.real_cluster import ADMIN, make_certificate, real_cl
 KEYS = Keys.from_environment(ADMIN)
 COMMAND = (sys.executable, "-m", "commitlake")
 JAVA_OPTIONS = ("-Xmx1g",)
-WARM_UP_ROUNDS, WARM_UP_BATCHES = 3, 3
+WARM_UP_ROUNDS, WARM_UP_BATCHES, CLAIM_SECONDS = 3, 3, 0.3
 LISTENER = """
 import time
 
@@ -133,14 +134,20 @@ def measure_memory(work: Path, _: argparse.Namespace) -> None:
 @contextmanager
 def service(work: Path, *options: str) -> Iterator[subprocess.Popen[str]]:
     command = [*COMMAND, "run_cycle", "--store", "store", "--inbox", "inbox", "--every", "1", *options]
-    with subprocess.Popen(
-        command, cwd=work, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
-    ) as process:
+    with (
+        (work / "service.log").open("w") as log,
+        subprocess.Popen(command, cwd=work, stdout=log, stderr=log, text=True) as process,
+    ):
         try:
             yield process
         finally:
             process.terminate()
-            process.communicate()
+
+
+def pause(work: Path, process: subprocess.Popen[str], seconds: float) -> None:
+    if process.poll() is not None:
+        raise SystemExit((work / "service.log").read_text())
+    time.sleep(seconds)
 
 
 def run(work: Path, *arguments: str) -> None:
@@ -162,9 +169,7 @@ def measure_delay(work: Path, asked: argparse.Namespace) -> None:
             delays.write_text("")
             sent = rate(java, 1, seconds, pause_ms=50)["sent"]
             while len(lines := delays.read_text().splitlines()) < sent:
-                if process.poll() is not None:
-                    raise SystemExit(process.communicate()[1])
-                time.sleep(0.1)
+                pause(work, process, 0.1)
             return [*map(float, lines)]
 
         for seconds in (0.1, 4 * asked.seconds):
@@ -186,15 +191,19 @@ def measure_drain(work: Path, asked: argparse.Namespace) -> None:
     ):
         while sent < asked.backlog:
             sent += rate(java, 32, 1)["sent"]
-    progress = [(time.monotonic(), 0)]
+    waiting = deque(
+        (path, path.read_bytes().count(b"\n")) for path in sorted((work / "inbox").glob("*.jsonl"))
+    )
+    # When each batch was claimed, and how many messages the earlier ones had. A claim takes far less than a batch.
+    progress, claimed, claimed_at = list[tuple[float, int]](), 0, 0.0
     with service(work) as process:
-        for line in process.stderr or ():
-            if line.startswith("inbox: "):
-                progress.append((time.monotonic(), progress[-1][1] + int(line.split()[1].replace(",", ""))))
-            if progress[-1][1] == sent:
-                break
-        else:
-            raise SystemExit("the service has ended")
+        while waiting or (work / "inbox" / "_batch").exists():
+            pause(work, process, 0.02)
+            while waiting and not waiting[0][0].exists():
+                if time.monotonic() - claimed_at > CLAIM_SECONDS:
+                    progress.append((time.monotonic(), claimed))
+                claimed, claimed_at = claimed + waiting.popleft()[1], time.monotonic()
+        progress.append((time.monotonic(), claimed))
     (began, before), (ended, after) = progress[min(WARM_UP_BATCHES, len(progress) - 2)], progress[-1]
     per_second = (after - before) / (ended - began)
     print(f"drain of {sent:,} messages in {len(progress) - 1} batches: {per_second:,.0f} messages/s")
