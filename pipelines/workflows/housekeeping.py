@@ -23,7 +23,7 @@ from commitlake.pipelines.maintenance.maintain.tiers import MERGED_TABLES, merge
 from commitlake.pipelines.maintenance.maintain.upkeep import thin_history
 from commitlake.pipelines.monitoring.execution.run import system_time_ms
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.history import history_seconds
+from commitlake.pipelines.storage.store.history import SHORT_HISTORY_SECONDS, history_seconds
 from commitlake.pipelines.storage.store.role import master_of, settings_now
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.written_tables import WrittenTables
@@ -35,6 +35,7 @@ from commitlake.schemas import COMMITLOG, Table
 _MERGES, _HISTORY = "the compaction of small files", "the upkeep of the Delta logs"
 # How often the tables are examined, and how often a busy table's history is cut.
 PASS_SECONDS, CUT_SECONDS = 20.0, 75.0
+CUTS_PER_LONG_HISTORY = 100
 # The small files of the materialized tables are merged after this many appends to the log.
 APPENDS_PER_TARGET_COMPACTION = 500
 # A job first projects the history's cost after this long, when its rate of commits shows, and then once a day.
@@ -53,6 +54,7 @@ class _Kept:
     Attributes:
         version: Its latest version at the last pass.
         cut_at: When its history was last cut, on the monotonic clock.
+        cut_seconds: The pause between two cuts.
         is_cut: Whether that cut has seen `version`.
     """
 
@@ -61,6 +63,7 @@ class _Kept:
     version: int | None = None
     cut: HistoryCut = field(default_factory=HistoryCut)
     cut_at: float = -math.inf
+    cut_seconds: float = CUT_SECONDS
     is_cut: bool = False
 
     @property
@@ -70,7 +73,7 @@ class _Kept:
     @property
     def is_cut_due(self) -> bool:
         has_expired = self.cut.next_due_ms is not None and self.cut.next_due_ms <= system_time_ms()
-        return time.monotonic() - self.cut_at >= CUT_SECONDS and (has_expired or not self.is_cut)
+        return time.monotonic() - self.cut_at >= self.cut_seconds and (has_expired or not self.is_cut)
 
 
 class Housekeeping:
@@ -244,16 +247,19 @@ def housekeeping_afterwards(context: JobContext, maintains: bool) -> Iterator[No
 
 
 def _checkpoint(kept: _Kept) -> None:
-    """Write a table's checkpoint if it is due. With the default history, also thin out its log."""
+    """Write a table's checkpoint if it is due. Unless its history is short, also thin out its log."""
     store, table = kept.store, kept.table
     log = store.delta(table)
     newest = log.newest()
     if newest.version == kept.version or not newest.exists:
         return
-    is_short = history_seconds(settings_now(store.snapshot()), newest.properties) is not None
+    seconds = history_seconds(settings_now(store.snapshot()), newest.properties)
+    is_short = seconds is not None and seconds <= SHORT_HISTORY_SECONDS
+    # A cut lists the whole log, so a long history is cut less often.
+    kept.cut_seconds = CUT_SECONDS if seconds is None or is_short else seconds / CUTS_PER_LONG_HISTORY
     commits = commits_per_checkpoint(newest.properties, is_short)
     if newest.commits_since_checkpoint >= commits:
-        write_checkpoint(store, table, commits, cleans_up=not is_short)
+        write_checkpoint(store, table, commits, cleans_up=seconds is None)
     if not is_short and is_thinning_due(log, newest):
         thin_history(store, table)
         fit_checkpoint_interval(store, table)

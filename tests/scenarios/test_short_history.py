@@ -85,6 +85,16 @@ def test_backup_continues_and_detects_a_restored_store(harness, tmp_path):
     assert opened(scenario, newer).bodies() == ["a", "b", "c"]
 
 
+def test_backup_needs_no_commit_that_the_next_cut_deletes(harness, tmp_path):
+    scenario, to = harness(**SHORT), str(tmp_path / "backup")
+    scenario.put(START_MS, {"topic": "T", "body": "a"})
+    Backup(scenario.store, to, START_MS).copy(lambda _: None)
+    put_and_cut(scenario, "b", "c")
+    listed = [file.name for file in Backup(scenario.store, to, START_MS)._log_files(COMMITLOG)]
+    last = scenario.store.snapshot().checkpoint_version(COMMITLOG)
+    assert min(int(name.rpartition("/")[2][:20]) for name in listed) == last
+
+
 def test_backup_that_outlasts_the_history_names_the_setting(harness, tmp_path):
     scenario = harness(**SHORT)
     scenario.put(START_MS, {"topic": "T", "body": "a"})

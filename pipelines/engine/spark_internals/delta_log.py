@@ -321,8 +321,10 @@ class TableLog:
     def log_files(self, snapshot: DeltaSnapshot, since: int) -> list[tuple[str, int]]:
         """List the `_delta_log` files of a snapshot as (name, size in bytes): checkpoint, later commits and `.crc` file.
 
-        Earlier commits back to version `since` are included if they still exist.
+        Earlier commits back to version `since` are included if they still exist, unless the table's history is being
+        cut, which could delete them at any moment.
         """
+        since = snapshot.version if HISTORY_PROPERTY in snapshot.properties else since
         directory, files = self._log_directory
         # A cached snapshot does not know a later checkpoint of its version, which may have replaced its commit files.
         listed = self.update()

@@ -143,7 +143,13 @@ def write_bytes(spark: SparkSession, path: str, content: bytes) -> None:
     """Write a small file from the driver, creating its directory. It overwrites an existing file, not always atomically."""
     target, files = hadoop_path(spark, path)
     if scheme_of(path) in S3_SCHEMES:  # the option saves a request that looks for a directory of that name
-        stream = files.createFile(target).overwrite(True).opt("fs.s3a.create.performance", "true").build()
+        stream = (
+            files.createFile(target)
+            .recursive()
+            .overwrite(True)
+            .opt("fs.s3a.create.performance", "true")
+            .build()
+        )
     else:
         stream = files.create(target, True)
     try:

@@ -21,7 +21,12 @@ from commitlake.pipelines.engine.spark_internals.delta_log import HISTORY_PROPER
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.engine.spark_internals.files import length_of
 from commitlake.pipelines.maintenance.maintain.old_checkpoints import delete_checksums
-from commitlake.pipelines.storage.store.history import CHECKPOINT_PROTECTION, history_seconds, record_history
+from commitlake.pipelines.storage.store.history import (
+    CHECKPOINT_PROTECTION,
+    SHORT_HISTORY_SECONDS,
+    history_seconds,
+    record_history,
+)
 from commitlake.pipelines.storage.store.old_files import delete_in_bulk, is_before, sidecars_before
 from commitlake.pipelines.storage.store.planned import has_lost_rows
 from commitlake.pipelines.storage.store.progress import progress_rows
@@ -107,9 +112,12 @@ def cut_history(
     newest = log.newest()
     if not newest.exists:
         return HistoryCut()
-    if HISTORY_PROPERTY in newest.properties and not dry_run:
-        record_history(store, table, settings)  # the setting may have changed
-    if (seconds := history_seconds(settings, newest.properties)) is None:
+    seconds = history_seconds(settings, newest.properties)
+    # The setting may have changed. One that is longer than the default must be recorded before VACUUM applies that.
+    is_longer = seconds is not None and seconds * 1_000 > newest.removed_file_retention_ms
+    if (HISTORY_PROPERTY in newest.properties or is_longer) and not dry_run:
+        record_history(store, table, settings)
+    if seconds is None:
         return HistoryCut(after)
     files = log.list_files()
     versions = unbroken_versions(files, newest.version)
@@ -123,7 +131,7 @@ def cut_history(
     unread = range(max(expired.start, after + 1 if after <= newest.version else 0), expired.stop)
     through = cut.delete_replaced_files(unread, is_stopped)
     if not dry_run and not is_stopped() and CHECKPOINT_PROTECTION not in newest.properties:
-        cut.delete_commits(min(through, expired.stop - 1))
+        cut.delete_commits(min(through, expired.stop - 1), thins=seconds <= SHORT_HISTORY_SECONDS)
     return HistoryCut(through, cut.freed_bytes, due_ms, cut.warning)
 
 
@@ -190,12 +198,16 @@ class _Cut:
             through = commits[-1].version
         return through
 
-    def delete_commits(self, through: int) -> None:
-        """Make a checkpoint at or before a version the log's first one, if there is a suitable one."""
+    def delete_commits(self, through: int, thins: bool) -> None:
+        """Make a checkpoint at or before a version the log's first one, if there is a suitable one.
+
+        Args:
+            thins: Also delete the checksum files of later commits. `thin_log` does that for a long history.
+        """
         log, spark = self._log, self._log.spark
         files = LogFiles(spark, log.path, {name: file.size_bytes for name, file in self._files.items()})
         checkpoints = checkpoints_among(files.log)
-        if len(checkpoints) > 1:
+        if thins and len(checkpoints) > 1:
             delete_checksums(log, self._files, checkpoints[1].version)
         candidate = first_checkpoint(checkpoints, through, lambda _: True)
         if candidate is None or not any(is_before(name, candidate[0].version) for name in self._files):

@@ -30,9 +30,9 @@ class HistoryWarning:
 
 
 def choose_warning(
-    uri: str, commits_per_day: float, is_short: bool, is_maintained: bool
+    uri: str, commits_per_day: float, hours: float | None, is_maintained: bool
 ) -> HistoryWarning | None:
-    """Decide on the warning for a store. `is_short` says whether it has `historyReservedTime`."""
+    """Decide on the warning for a store. `hours` is its `historyReservedTime`, if that is set."""
     shorten = Command.of("settings", uri, "set", f"{HISTORY_SETTING}=1")
     rate = f"the store makes about {round(commits_per_day, -2):,.0f} Delta commits a day"
     if not is_maintained and commits_per_day >= UNMAINTAINED_COMMITS:
@@ -40,14 +40,19 @@ def choose_warning(
             f"{rate}, and nothing deletes their old files, so it grows by at least {_cost(commits_per_day * 7)} a "
             "week, in addition to its messages",
             f"add --maintain to `run_cycle`, or schedule {Command.of('maintain', uri)}"
-            + ("" if is_short else f". To keep an hour of history instead of a week, also run {shorten}"),
+            + (
+                ""
+                if hours is not None
+                else f". To keep an hour of history instead of a week, also run {shorten}"
+            ),
         )
-    if not is_short and commits_per_day >= BUSY_COMMITS:
+    kept = commits_per_day * (KEPT_DAYS if hours is None else hours / 24)
+    if kept >= BUSY_COMMITS * KEPT_DAYS and (hours is None or hours > 1):
+        length = "week" if hours is None else f"{hours:g} hours"
         return HistoryWarning(
-            f"{rate}. Their week of history takes at least {_cost(commits_per_day * KEPT_DAYS)}, in addition to the "
-            "messages",
-            f"to keep an hour of history instead, run {shorten}. Streams may then lag, and --as-of reach back, by at "
-            "most an hour",
+            f"{rate}. Keeping their {length} of history takes at least {_cost(kept)}, in addition to the messages",
+            f"to keep an hour instead, run {shorten}. --as-of then reaches back an hour, and a stream must read at "
+            "least every half hour",
         )
     return None
 
@@ -70,7 +75,8 @@ def history_warning(store: StoreTables, now_ms: int, maintains: bool = False) ->
         if began_ms is not None and now_ms - began_ms >= MIN_SAMPLE_MS:
             rate += SAMPLE_COMMITS * DAY_MS / (now_ms - began_ms)
     is_maintained = maintains or rate < UNMAINTAINED_COMMITS or _is_maintained(store, now_ms)
-    return choose_warning(store.uri, rate, HISTORY_SETTING in settings.given, is_maintained)
+    hours = settings[HISTORY_SETTING] if HISTORY_SETTING in settings.given else None
+    return choose_warning(store.uri, rate, hours, is_maintained)
 
 
 def _is_maintained(store: StoreTables, now_ms: int) -> bool:

@@ -22,8 +22,8 @@ NEW_FILES = 100
 FAN_IN = 8
 # A file of this size is left to `maintain`.
 SMALL_BYTES = FILE_BYTES // FAN_IN
-# The most files that one task reads.
-MAX_SOURCES = 1_000
+# The most files that one task reads, and the most merges from one listing. Each commit checks all commits since then.
+MAX_SOURCES, MAX_MERGES = 1_000, 5
 # By table, the order of the rows in a merged file.
 MERGED_TABLES = {COMMITLOG.name: SORT_COLUMNS, FAILURES.name: ("source_offset",)}
 
@@ -133,7 +133,7 @@ def merge_small_files(
         by_age = sorted(newest.all_files(), key=lambda file: file.fields["modificationTime"])
         sized = [TierFile(file, file.size) for file in by_age]
         partitions = [sorted(sized, key=lambda each: (each.size_bytes < SMALL_BYTES, each.is_new))]
-    for group in plan_merges(partitions, NEW_FILES):
+    for group in plan_merges(partitions, NEW_FILES)[:MAX_MERGES]:
         if is_stopped():
             break
         store.expect_writable()

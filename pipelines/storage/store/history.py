@@ -14,6 +14,8 @@ from commitlake.pipelines.storage.store.table_commit import set_properties
 from commitlake.schemas import TABLES, Table
 
 HISTORY_SETTING = "historyReservedTime"
+# Up to this length, a history's checkpoints list so few replaced files that frequent ones are cheap.
+SHORT_HISTORY_SECONDS = 6 * 3_600
 # For how long Delta's checkpoints list a removed file.
 TOMBSTONE_RETENTION = "delta.deletedFileRetentionDuration"
 # Set by Delta's DROP FEATURE. Readers without that feature depend on particular checkpoints.

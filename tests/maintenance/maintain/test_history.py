@@ -107,23 +107,24 @@ def test_log_starts_at_an_intact_checkpoint_before_the_last(limit, damaged, expe
 
 
 @pytest.mark.parametrize(
-    ("commits", "is_short", "is_maintained", "advice"),
+    ("commits", "hours", "is_maintained", "advice"),
     [
-        (19_000, False, True, None),
-        (200_000, False, True, "historyReservedTime=1"),
-        (200_000, True, True, None),
-        (900, False, False, None),
-        (2_000, False, False, "--maintain"),
-        (2_000, True, False, "--maintain"),
+        (19_000, None, True, None),
+        (200_000, None, True, "historyReservedTime=1"),
+        (200_000, 1, True, None),
+        (200_000, 168, True, "historyReservedTime=1"),
+        (900, None, False, None),
+        (2_000, None, False, "--maintain"),
+        (2_000, 1, False, "--maintain"),
     ],
 )
-def test_only_a_costly_history_warns(commits, is_short, is_maintained, advice):
-    warning = choose_warning("store", commits, is_short, is_maintained)
+def test_only_a_costly_history_warns(commits, hours, is_maintained, advice):
+    warning = choose_warning("store", commits, hours, is_maintained)
     assert warning is None if advice is None else advice in warning.remedy
 
 
 def test_warning_projects_the_cost():
-    assert "24.0 GB in 3,200,000 files" in choose_warning("store", 200_000, False, True).finding
+    assert "24.0 GB in 3,200,000 files" in choose_warning("store", 200_000, None, True).finding
 
 
 @pytest.mark.slow
@@ -201,6 +202,12 @@ def test_unsetting_restores_the_properties(new_store):
     assert store.delta(CUTS).newest().properties[HISTORY_PROPERTY] == "9000"
     Store(store.spark, store.uri).change_settings({"historyReservedTime": None})
     assert store.delta(CUTS).newest().properties == before
+
+
+def test_history_beyond_the_week_is_recorded_before_anything_expires(new_store):
+    store = new_store(historyReservedTime="720")
+    cut_history(store, CUTS, in_hours(0))
+    assert store.delta(CUTS).newest().removed_file_retention_ms == 720 * 3_600_000
 
 
 def test_users_retention_wins(new_store):

@@ -1,6 +1,7 @@
 """The groups of a job commit their deferred offsets together."""
 
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
@@ -13,6 +14,7 @@ from commitlake.pipelines.messaging.consume.offsets.shared import SharedCommits
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import From, StartOptions
 from commitlake.pipelines.messaging.consume.subscriptions import Selection, Subscription
+from commitlake.pipelines.storage.store import local_files
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.schemas import CONSUMER_OFFSETS
@@ -97,6 +99,30 @@ def test_reset_or_failing_group_holds_back_no_other(harness, monkeypatch):
     assert job.stored() == {"aT": 1, "bT": 2}
     job.trackers["cT"].commit_deferred()
     assert job.stored() == {"aT": 1, "bT": 2, "cT": 3}
+
+
+def test_group_commits_alone_if_another_groups_files_cannot_be_written(harness):
+    job = Job(harness(), "aT", "bT")
+    job.defer(aT=1, bT=1)
+    write_file = local_files.write_bytes
+
+    def refused_for_b(spark, path, content):
+        if "group=b" in path:
+            raise PermissionError(path)
+        write_file(spark, path, content)
+
+    with patch.object(local_files, "write_bytes", refused_for_b):
+        job.trackers["aT"].commit_deferred()
+    assert job.stored() == {"aT": 1}
+    job.trackers["bT"].commit_deferred()
+    assert job.stored() == {"aT": 1, "bT": 1}
+
+
+def test_early_commit_leaves_the_other_groups_deferred(harness):
+    job = Job(harness(), "aT", "bT")
+    job.defer(bT=1)
+    job.trackers["aT"].commit(job.request("aT", 1))
+    assert job.stored() == {"aT": 1}
 
 
 def test_write_conflicts_with_a_commit_of_any_of_its_groups(store):

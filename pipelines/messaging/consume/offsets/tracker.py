@@ -30,6 +30,7 @@ from commitlake.pipelines.messaging.consume.options import From
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.reading.query.queues import read_queues
 from commitlake.pipelines.storage.metadata.groups import read_groups
+from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -165,25 +166,36 @@ class OffsetTracker:
                 offsets = {each.queue: each.next_offset for each in advances}
                 write_broker_offsets(self._file, self._context.store.settings["brokerName"], offsets)
                 return set(offsets)
-            if self._shared is None or not has_progress:
-                return self._commit_with(advances, ())
-            with self._shared.others(self, self._store_uri) as others:
-                return self._commit_with(advances, others)
+            # An early commit, as for a retry, would otherwise rewrite the files of every busy group each time.
+            if self._shared is not None and has_progress and not (by_queue and self._shared.is_recent()):
+                with self._shared.others(self, self._store_uri) as others:
+                    if others and (recorded := self._try_commit_with(advances, others)) is not None:
+                        return recorded
+            result = self._context.commit(lambda snapshot: self._plan_commit(snapshot, advances)).result
+            self.note_committed(result)
+            return set(result["recorded"])
 
-    def _commit_with(self, advances: Sequence[OffsetAdvance], others: Sequence[Deferring]) -> set[Queue]:
+    def _try_commit_with(
+        self, advances: Sequence[OffsetAdvance], others: Sequence[Deferring]
+    ) -> set[Queue] | None:
+        """Make one attempt, so that no group waits for another's conflict or fails with it. None if it fails."""
         included: list[tuple[Deferring, CommittedOffsets]] = []
 
         def plan(snapshot: Snapshot) -> Plan[CommittedOffsets]:
             own = self._plan_commit(snapshot, advances)
-            if not others:
-                return own
             writes, included[:] = with_others(snapshot, own.writes, others)
             return replace(own, writes=writes)
 
-        result = self._context.commit(plan).result
-        for tracker, other in [(self, result), *included]:
-            tracker.note_committed(other)
-        return set(result["recorded"])
+        try:
+            committed = commit(self._context.store, plan, attempts=1)
+        except Exception as failure:
+            if self._context.is_interruption(failure):
+                raise
+            return None
+        self._context.wrote = self._context.wrote or committed.wrote
+        for tracker, result in [(self, committed.result), *included]:
+            tracker.note_committed(result)
+        return set(committed.result["recorded"])
 
     def has_deferred_in(self, uri: str) -> bool:
         return bool(self._deferred) and uri == self._store_uri

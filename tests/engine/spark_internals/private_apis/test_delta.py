@@ -64,6 +64,22 @@ def test_table_log_file_names(sample):
     assert delta_commits.commit_file(0) in sample.log.file_names()
 
 
+def test_table_log_list_files(sample):
+    """For a remote table, uses LogStore.listFrom and the text of Hadoop's FileStatus."""
+    name, remote = delta_commits.commit_file(0), TableLog(sample.log.spark, sample.path)
+    remote.local_log = None
+    expected = (Path(sample.log.local_log, name).stat().st_size, sample.snapshot.last_commit_written_ms)
+    assert sample.log.list_files()[name] == remote.list_files()[name] == expected
+
+
+def test_table_log_listed_commit(sample):
+    size_bytes = sample.log.list_files()[delta_commits.commit_file(0)].size_bytes
+    assert [sample.log.listed_commit(version, size_bytes) for version in (0, 1)] == [
+        sample.log.commit(0),
+        None,
+    ]
+
+
 def test_delta_commits_checkpoint_file(sample):
     """Uses Delta's name for a checkpoint in one file."""
     names = sample.log.java.org.apache.spark.sql.delta.util.FileNames
@@ -185,6 +201,39 @@ def test_delta_snapshot_listed_bytes(spark, sample):
 def test_snapshot_checkpoint(sample):
     """Uses LogSegment.checkpointProvider."""
     assert sample.snapshot.checkpoint() == (-1, [])
+
+
+def test_snapshot_checkpoint_version(spark, sample):
+    """Uses DeltaLog.checkpoint, which also writes the hint."""
+    own = SampleTable(spark, f"{sample.path}-of-a-cleanup")
+    own.write()
+    assert own.snapshot.checkpoint_version == -1
+    own.snapshot.write_checkpoint(cleans_up=True)
+    assert own.log.update().checkpoint_version == 0
+    assert Path(own.log.local_log, "_last_checkpoint").exists()
+
+
+def test_snapshot_commits_since_checkpoint(spark, sample):
+    """Uses OptimisticTransaction.postCommitHooks and CheckpointHook."""
+    own, found = SampleTable(spark, f"{sample.path}-of-a-hook"), []
+    own.write()
+    for skips in (True, False):
+        base = own.log.update()
+        metadata = changed_metadata(base, {"delta.checkpointInterval": "1", "skips": str(skips)})
+        commit_after(
+            spark, base, TableChange(base, "configure", metadata=metadata, skips_checkpoint=skips), "token"
+        )
+        found.append(own.log.update().commits_since_checkpoint)
+    assert found == [1, 0]
+
+
+def test_snapshot_properties(sample):
+    assert sample.snapshot.properties == sample.snapshot.metadata["configuration"]
+
+
+def test_snapshot_protocol(sample):
+    """Uses Snapshot.protocol."""
+    assert sample.snapshot.protocol["minReaderVersion"] == 1
 
 
 def test_snapshot_read(spark, sample):

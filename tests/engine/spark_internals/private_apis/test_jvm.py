@@ -90,6 +90,13 @@ def test_files_names_in(spark, tmp_path):
     assert [files.names_in(spark, f"{tmp_path}{below}") for below in ("", "/missing")] == [["file"], []]
 
 
+def test_files_bulk_delete(spark, tmp_path):
+    for name in ("a", "b %2F", "kept"):
+        (tmp_path / name).touch()
+    assert files.bulk_delete(spark, str(tmp_path), ["a", "missing", "b %2F"])
+    assert [path.name for path in tmp_path.iterdir()] == ["kept"]
+
+
 def test_files_delete_if_empty(spark, tmp_path):
     """Uses FileSystem.delete without recursion."""
     files.create_empty(spark, f"{tmp_path}/new/file")
