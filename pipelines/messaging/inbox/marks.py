@@ -13,9 +13,12 @@ from commitlake.pipelines.storage.log.time_marks import DRAINED, TimeMark, recor
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.recent_versions import forget_versions
+from commitlake.schemas import MATERIALIZED_TABLES
 
 # A mark takes a few requests on S3, so a process records at most one in this time, and one at the end of a backlog.
 MARK_INTERVAL_MS = 10_000
+# Without a materialized table, a mark only has to show where the inbox is.
+UNUSED_MARK_INTERVAL_MS = 3_600_000
 
 
 def with_mark(context: JobContext, inbox: Path, drain: Callable[[], InboxResult]) -> InboxResult:
@@ -38,8 +41,18 @@ def _mark_if_due(context: JobContext, inbox: Path, has_more: bool) -> None:
         last_ms, had_more = store.cache.get(key, (owner.term,)) or (now_ms - MARK_INTERVAL_MS, False)
         is_due = not 0 <= now_ms - last_ms < MARK_INTERVAL_MS or (had_more and not has_more)
         store.cache.put(key, (owner.term,), (now_ms if is_due else last_ms, has_more))
-        if is_due:
+        if is_due and _is_needed(context, inbox, owner.term):
             _record(context, inbox, owner.term, now_ms)
+
+
+def _is_needed(context: JobContext, inbox: Path, term: str) -> bool:
+    store, key = context.store, ("recorded inbox mark", str(inbox))
+    last_ms = store.cache.get(key, (term,))
+    is_recent = last_ms is not None and 0 <= context.now_ms - last_ms < UNUSED_MARK_INTERVAL_MS
+    if is_recent and store.snapshot().is_empty(MATERIALIZED_TABLES):
+        return False
+    store.cache.put(key, (term,), context.now_ms)
+    return True
 
 
 def _record(context: JobContext, inbox: Path, term: str, now_ms: int) -> None:

@@ -28,6 +28,7 @@ from commitlake.pipelines.messaging.inbox.listing import (
     ready_files,
     tidy_other_files,
 )
+from commitlake.pipelines.messaging.inbox.marks import with_mark
 from commitlake.pipelines.messaging.inbox.ownership import is_known_owner, take_ownership
 from commitlake.pipelines.messaging.inbox.publishing import are_published, publish_rules
 from commitlake.pipelines.messaging.inbox.replicating import (
@@ -57,13 +58,17 @@ def drain_inbox(context: JobContext, inbox: str) -> InboxResult:
     """Put the files that wait in an inbox, up to a limit, and delete them. A missing inbox is created.
 
     Each message is appended exactly once, even after a kill or a failover. If another job is draining the inbox, this one
-    does nothing. Once the store owns an inbox, an empty one without a gateway costs no access to the store.
+    does nothing. Once the store owns an inbox, an empty one without a gateway costs only an occasional time mark.
 
     Raises:
         BadInput: If the inbox is not a local path, the store is a slave, or files wait and the store does not accept puts.
         StoreError: If the inbox cannot be read or changed, or a later master of the store's log has drained it.
     """
     path = inbox_path(inbox)
+    return with_mark(context, path, lambda: _drain_if_needed(context, inbox, path))
+
+
+def _drain_if_needed(context: JobContext, inbox: str, path: Path) -> InboxResult:
     with reporting_file_errors(path, "Its messages stay there."):
         create_directory(path)
         names = os.listdir(path)

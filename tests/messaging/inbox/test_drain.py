@@ -28,7 +28,8 @@ def test_empty_inbox_costs_no_job_and_no_commit(spark, opened, tmp_path):
     files = set(Path(store.uri).rglob("*"))
     with expect_jobs(spark, 0):
         assert store.drain(tmp_path / "missing") == InboxResult()
-    assert set(Path(store.uri).rglob("*")) == files
+    marks = Path(store.uri, "_time_marks")
+    assert set(Path(store.uri).rglob("*")) == {*files, marks, *marks.rglob("*")}
     assert left_in(tmp_path / "missing") == []
 
 
