@@ -24,15 +24,15 @@ from commitlake.pipelines.messaging.transaction.batch_locks import BatchLocks
 from commitlake.pipelines.messaging.transaction.callbacks import Checker, call_for_states
 from commitlake.pipelines.messaging.transaction.operation import end_by_states
 from commitlake.pipelines.messaging.transaction.requests import open_halves_of, outcomes_of
+from commitlake.pipelines.messaging.transaction.slices import next_slice, tally
 from commitlake.pipelines.messaging.transaction.state import TransactionState
-from commitlake.pipelines.messaging.transaction.turns import next_turn, tally
 from commitlake.pipelines.storage.log.claims import at_offsets, spans_of_offsets
 from commitlake.pipelines.storage.store.context import JobContext
 
 # How often a put looks whether another put has finished the batch.
 POLL_SECONDS = 1.0
-# A put fails after this many consecutive turns in which no local transaction could start.
-MAX_IDLE_TURNS = 5
+# A put fails after this many consecutive slices in which no local transaction could start.
+MAX_IDLE_SLICES = 5
 _KEYS_NAMED = 20
 
 
@@ -95,7 +95,7 @@ def run_local_transactions(
     is_waiting = False
     while pending:
         # Waiting only when no batch is available keeps two puts from waiting for each other.
-        was_waiting, is_waiting = is_waiting, not any(run.take_turn() for run in pending)
+        was_waiting, is_waiting = is_waiting, not any(run.run_slice() for run in pending)
         pending = [run for run in pending if not run.is_done]
         if is_waiting:
             if not was_waiting:
@@ -105,7 +105,7 @@ def run_local_transactions(
 
 
 class _BatchRun:
-    """Runs the local transactions of one batch, in turns."""
+    """Runs the local transactions of one batch, in slices."""
 
     def __init__(
         self, context: JobContext, locks: BatchLocks, batch: AppendedBatch, execute: Checker
@@ -113,13 +113,13 @@ class _BatchRun:
         self.batch, self.is_done = batch, False
         self._context, self._locks, self._execute = context, locks, execute
         self._answers = [pa.schema({"physical_offset": pa.int64(), "state": pa.string()}).empty_table()]
-        self._idle_turns = 0
-        # These are set if the first turn leaves messages. `_chosen` has the indexes of the next turn's messages.
+        self._idle_slices = 0
+        # These are set if the first slice leaves messages. `_chosen` has the indexes of the next slice's messages.
         self._chosen: np.ndarray | None = None
         self._offsets = self._tasks = self._is_waiting = np.empty(0, np.int64)
 
     def open_halves(self) -> DataFrame:
-        """Read the messages of the next turn, except those that have ended."""
+        """Read the messages of the next slice, except those that have ended."""
         snapshot, batch_id = self._context.store.snapshot(), self.batch.batch_id
         if self._chosen is None:
             return open_halves_of(snapshot, batch_id)
@@ -127,14 +127,14 @@ class _BatchRun:
         near = open_halves_of(snapshot, batch_id, at_offsets(spans_of_offsets(offsets)))
         return near.where(search(offsets, F.col("physical_offset")) >= 0)
 
-    def take_turn(self) -> bool:
+    def run_slice(self) -> bool:
         """Run local transactions until the lease expires, and apply their answers. False if another put has the batch."""
         batch_id = self.batch.batch_id
         if (until_ms := self._locks.acquire(batch_id, self.batch.is_new)) is None:
             return False
         halves, clock = self.open_halves(), self._locks.clock
-        if self._idle_turns:
-            # Reading the messages may have used up the last turn, so this turn's time starts once they are read.
+        if self._idle_slices:
+            # Reading the messages may have used up the last slice, so this slice's time starts once they are read.
             halves = halves.localCheckpoint()
             until_ms = self._locks.held_until_ms(batch_id)
         with self._locks.kept_on_failure(batch_id):
@@ -168,17 +168,17 @@ class _BatchRun:
             self._chosen, self._is_waiting = np.arange(places.num_rows), np.ones(places.num_rows, bool)
         self._is_waiting[self._chosen] = np.isin(self._offsets[self._chosen], deferred)
         self.is_done = not self._is_waiting.any()
-        self._idle_turns = self._idle_turns + 1 if len(deferred) and not len(ran) else 0
-        if self._idle_turns == MAX_IDLE_TURNS:
+        self._idle_slices = self._idle_slices + 1 if len(deferred) and not len(ran) else 0
+        if self._idle_slices == MAX_IDLE_SLICES:
             raise StoreError(
-                f"The lock of batch {self.batch.batch_id} expired {MAX_IDLE_TURNS} times before a local transaction could "
+                f"The lock of batch {self.batch.batch_id} expired {MAX_IDLE_SLICES} times before a local transaction could "
                 "start. Spark's tasks must start within 40 seconds, and the executors' clocks must agree with the "
                 "driver's. Correct that, then repeat the put.",
                 code="BATCH_LOCK_EXPIRED",
             )
         has_run = np.isin(self._offsets, ran)
         if has_run.any():
-            self._chosen = next_turn(self._tasks, has_run, self._is_waiting)
+            self._chosen = next_slice(self._tasks, has_run, self._is_waiting)
         else:
             self._chosen = np.flatnonzero(self._is_waiting)
 

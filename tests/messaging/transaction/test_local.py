@@ -1,26 +1,26 @@
-"""The turns in which a put runs its local transactions, and the counts of its result."""
+"""The slices in which a put runs its local transactions, and the counts of its result."""
 
 import numpy as np
 import pyarrow as pa
 import pytest
 
-from commitlake.pipelines.messaging.transaction.turns import next_turn, tally
+from commitlake.pipelines.messaging.transaction.slices import next_slice, tally
 
 pytestmark = pytest.mark.quick
 
 
-def test_next_turn_is_twice_as_wide_and_deep_as_the_last() -> None:
+def test_next_slice_is_twice_as_wide_and_deep_as_the_last() -> None:
     tasks = np.repeat(np.arange(6), 5_000)
     has_run = np.zeros(len(tasks), bool)
     has_run[:600] = has_run[5_000:5_700] = True
     starts = (600, 5_700, 10_000, 15_000)
     expected = [index for start in starts for index in range(start, start + 1_400)]
-    assert next_turn(tasks, has_run, ~has_run).tolist() == expected
+    assert next_slice(tasks, has_run, ~has_run).tolist() == expected
 
 
-def test_next_turn_takes_all_of_a_small_batch() -> None:
+def test_next_slice_takes_all_of_a_small_batch() -> None:
     has_run = np.arange(600) < 1
-    assert next_turn(np.zeros(600, int), has_run, ~has_run).tolist() == list(range(1, 600))
+    assert next_slice(np.zeros(600, int), has_run, ~has_run).tolist() == list(range(1, 600))
 
 
 @pytest.mark.parametrize(

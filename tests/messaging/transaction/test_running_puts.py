@@ -141,7 +141,7 @@ def test_paused_put_starts_no_transaction_that_was_rolled_back(billing):
     assert ("pay-b" in refused, "pay-c, pay-d" in not_run) == (True, True)
 
 
-def test_long_put_commits_in_turns_despite_immunity(billing):
+def test_long_put_commits_in_slices_despite_immunity(billing):
     immune = {"born_timestamp": START_MS - 60_000, "properties": {"CHECK_IMMUNITY_TIME_IN_SECONDS": "10"}}
     source = billing.store.input(*({**half(key), **immune} for key in "abcde"))
     assert (billing.put(source, takes_ms=LOCK_MS // 2), billing.warnings) == ((5, 0, 0, 0), [])
@@ -187,7 +187,7 @@ def test_put_fails_if_no_transaction_can_start_in_time(billing, monkeypatch):
         return call_for_states(*arguments, **options)
 
     monkeypatch.setattr(local, "call_for_states", late)
-    monkeypatch.setattr(local, "MAX_IDLE_TURNS", 2)
+    monkeypatch.setattr(local, "MAX_IDLE_SLICES", 2)
     with pytest.raises(StoreError) as failure:
         billing.put(billing.store.input(half("a")))
     assert (failure.value.code, billing.booked) == ("BATCH_LOCK_EXPIRED", [])

@@ -1,6 +1,6 @@
 """Decide which local transactions a put runs next, and count how its half messages have ended.
 
-A put runs a batch in turns. Each turn is one Spark job that ends with the put's lease, and one commit of the answers.
+A put runs a batch in slices. Each slice is one Spark job that ends with the put's lease, and one commit of the answers.
 """
 
 from collections import Counter
@@ -12,18 +12,18 @@ import pyarrow.compute as pc
 
 from commitlake.pipelines.messaging.transaction.halves import COMMIT, DISCARD, ROLLBACK
 
-# A turn offers a task at least this many messages.
+# A slice offers a task at least this many messages.
 MIN_MESSAGES_PER_TASK = 1_000
 
 
-def next_turn(tasks: np.ndarray, has_just_run: np.ndarray, is_waiting: np.ndarray) -> np.ndarray:
-    """Choose the messages of the next turn, so that a large batch is not read in full for each turn.
+def next_slice(tasks: np.ndarray, has_just_run: np.ndarray, is_waiting: np.ndarray) -> np.ndarray:
+    """Choose the messages of the next slice, so that a large batch is not read in full for each slice.
 
-    The turn has twice as many tasks, and twice as many messages per task, as the last turn got through.
+    The slice has twice as many tasks, and twice as many messages per task, as the last slice got through.
 
     Args:
         tasks: For each message, in ascending order, the task that reads it.
-        has_just_run: Whether each message's local transaction ran in the last turn. At least one did.
+        has_just_run: Whether each message's local transaction ran in the last slice. At least one did.
         is_waiting: Whether each message has yet to run.
 
     Returns:
@@ -43,7 +43,7 @@ class Tally:
 
     Attributes:
         counts: The numbers `committed`, `rolled_back`, `refused` and `unknown`.
-        not_run: The unique keys of the messages that another job rolled back or discarded before their turn.
+        not_run: The unique keys of the messages that another job rolled back or discarded before they could run.
     """
 
     counts: Counter[str]
