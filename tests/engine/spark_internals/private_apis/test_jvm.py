@@ -8,6 +8,7 @@ import threading
 from collections.abc import Iterator
 from importlib.metadata import version
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pyarrow as pa
@@ -282,6 +283,20 @@ def test_process_is_gone(spark):
     space, python, _, java, _ = own.rsplit("/", 4)
     earlier_with_its_id = f"{space}/{python}/0/{java}/0"
     assert (process.is_gone(own), process.is_gone(earlier_with_its_id)) == (False, True)
+
+
+@needs_linux
+def test_process_boot_id(tmp_path, monkeypatch):
+    """Uses /proc/sys/kernel/random/boot_id, and without it the time at which the monotonic clock started."""
+    assert process.boot_id() == Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    monkeypatch.setattr(process, "_BOOT_ID", tmp_path / "missing")
+
+    def boot_id(now, uptime):
+        clocks = SimpleNamespace(time=lambda: now, clock_gettime=lambda _: uptime, CLOCK_MONOTONIC=1)
+        monkeypatch.setattr(process, "time", clocks)
+        return process.boot_id()
+
+    assert boot_id(1_000, 100) == boot_id(2_000, 1_100) != boot_id(2_000, 100)
 
 
 @needs_linux
