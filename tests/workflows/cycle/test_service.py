@@ -263,6 +263,20 @@ def test_failed_send_back_repeats_no_call_of_another_queue(queue, project, monke
 
 
 @pytest.mark.slow
+def test_failed_send_back_repeats_no_call_of_another_topic(queue, project):
+    put(queue, "fails in g", topic="A")
+    put(queue, "b", topic="B")
+    for topic in "AB":
+        queue.subscribe(group="g", topic=topic)
+    queue.change_settings({"brokerPermission": 4})
+    project.file.write_text(f'[groups.g]\nlistener = "{project.listener}"')
+    for _ in range(2):
+        with pytest.raises(PartialFailureError):
+            queue.run_cycle(consumers=project.file)
+    assert sorted(project.calls("g")) == ["b", "fails in g", "fails in g"]
+
+
+@pytest.mark.slow
 def test_stop_commits_and_releases_despite_a_long_round_and_a_slow_call(queue, project, monkeypatch):
     monkeypatch.setattr(pacing, "WIND_DOWN_SECONDS", 0)
     put(queue, "a")

@@ -156,8 +156,14 @@ class PushDelivery(Delivery):
             return self._pool.drain_others(kept, held)
 
     def settle(self, next_in_seconds: float = math.inf) -> None:
+        failures = []
         for reader in self._readers:
-            reader.settle(next_in_seconds)
+            try:
+                reader.settle(next_in_seconds)
+            except StoreError as failure:  # the calls of the other topics and clients must not be repeated
+                failures.append(failure)
+        if failures:
+            raise failures[0]
 
     def release(self) -> None:
         try:
