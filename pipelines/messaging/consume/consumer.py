@@ -10,7 +10,7 @@ from functools import cached_property, partial
 from commitlake.pipelines.messaging.consume.absent_clients import AbsentClients
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.delivery import Delivery
-from commitlake.pipelines.messaging.consume.filter_checks import filter_warnings, other_filter_warning
+from commitlake.pipelines.messaging.consume.filter_checks import FilterWatch, other_filter_warning
 from commitlake.pipelines.messaging.consume.joining import (
     JOINING,
     GroupMembership,
@@ -97,6 +97,7 @@ class Consumer:
         self._rebalancer = Rebalancer(context, group, self.instances) if client.rebalances else None
         has_fixed_share = bool(client.clients and client.client_id) and not client.is_broadcasting
         self._absent = AbsentClients(context, client) if is_long_running and has_fixed_share else None
+        self._filters = FilterWatch(context)
         self._is_stopping = False
         self._trackers: list[OffsetTracker] = []
         self._commits = (commits or SharedCommits()) if is_long_running else None
@@ -150,6 +151,10 @@ class Consumer:
         """Deliver the messages that are readable now. If that fails, the consumer releases its queues."""
         try:
             self._read(limits)
+            counts = self.tally.counts
+            # A single run cannot space its checks, so it makes one only if it has skipped every message.
+            if counts.filtered and (self._is_long_running or not counts.delivered):
+                self._filters.after_skipping()
             return self.tally.take_result(*self._waiting)
         except BaseException as failure:
             if self._context.is_interruption(failure):
@@ -256,6 +261,7 @@ class Consumer:
             limits,
             self._tail,
         )
+        self._filters.before_poll(snapshot, membership.subscriptions, membership.has_new_filter)
         selections = list(self._selections(snapshot, membership, start))
         assigned = [
             ClientQueues(
@@ -415,11 +421,7 @@ class Consumer:
             retry_topics = retry_topics_of(snapshot, subscription.group, topic)
             replays_all_retries = start.ignores_offsets and topic == retry_topics[0]
             reads_all = self.client.is_broadcasting or replays_all_retries
-            selection = Selection(subscription, retry_topics, None if reads_all else topic)
-            if not self.has_joined:
-                for warning in filter_warnings(snapshot, subscription):
-                    self._context.warn_once(warning)
-            yield selection
+            yield Selection(subscription, retry_topics, None if reads_all else topic)
 
 
 def _lock_names(trackers: Sequence[OffsetTracker]) -> set[Queue]:

@@ -1,6 +1,9 @@
 """Detect filters that are probably not the intended ones, because a group commits past the messages that they reject."""
 
-from collections.abc import Iterator
+import math
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from pyspark.sql import functions as F
 
@@ -9,8 +12,53 @@ from commitlake.pipelines.messaging.consume.stored_tags import StoredTags
 from commitlake.pipelines.messaging.consume.subscriptions import TAG, Subscription
 from commitlake.pipelines.reading.filter.tags import TagFilter
 from commitlake.pipelines.storage.rocketmq.properties import property_value
+from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
+
+# While a consumer skips messages, the pause between two samples of the stored tags doubles from the first to the longest.
+FIRST_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 10.0, 3_600.0
+
+
+class FilterWatch:
+    """Warns of a consumer's mistyped tags. Sampling the stored tags takes a query, so it needs a reason."""
+
+    def __init__(self, context: JobContext) -> None:
+        self._context = context
+        self._subscriptions: Sequence[Subscription] = ()
+        # Those with a tag that no sample has had so far.
+        self._unconfirmed: list[Subscription] = []
+        self._due_at = -math.inf
+        self._pause_seconds = FIRST_PAUSE_SECONDS
+
+    def before_poll(self, snapshot: Snapshot, subscriptions: Sequence[Subscription], are_new: bool) -> None:
+        """Check a filter once if it is not stored yet, or if its text alone suggests a mistake."""
+        filters = [replace(each, sub_version=0) for each in subscriptions if each.expression_type == TAG]
+        if filters == self._subscriptions:
+            return
+        self._subscriptions = filters
+        self._unconfirmed = [each for each in filters if TagFilter.parse(each.expression).tags]
+        self._due_at, self._pause_seconds = -math.inf, FIRST_PAUSE_SECONDS
+        for each in list(self._unconfirmed):
+            if are_new or TagFilter.parse(each.expression).likely_mistakes:
+                self._check(snapshot, each)
+
+    def after_skipping(self) -> None:
+        """Check the filters again if that is due, because the topic may have had no such messages before."""
+        if time.monotonic() < self._due_at:
+            return
+        for each in list(self._unconfirmed):
+            self._check(self._context.store.snapshot(), each)
+        self._due_at = time.monotonic() + self._pause_seconds
+        self._pause_seconds = min(2 * self._pause_seconds, MAX_PAUSE_SECONDS)
+
+    def _check(self, snapshot: Snapshot, subscription: Subscription) -> None:
+        stored = StoredTags(snapshot, subscription.topic)
+        if all(map(stored.is_recent, TagFilter.parse(subscription.expression).tags)):
+            self._unconfirmed.remove(subscription)
+            return
+        for warning in filter_warnings(snapshot, subscription):
+            self._context.warn_once(warning)
 
 
 def expect_tags(snapshot: Snapshot, subscription: Subscription) -> None:

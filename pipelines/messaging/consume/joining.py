@@ -54,6 +54,11 @@ class GroupMembership:
         new, old = self.new_subscription, self.replaced
         return new is not None and old is not None and not old.has_filter_of(new)
 
+    @property
+    def has_new_filter(self) -> bool:
+        """Whether `commit` would store a topic's first filter, or replace it with another."""
+        return self.changes_filter or (self.new_subscription is not None and self.replaced is None)
+
     def commit(self, context: JobContext) -> None:
         """Store the group and subscription if they are new. Does nothing on a slave, whose metadata is the master's."""
         if is_slave(context.store.snapshot()):
