@@ -147,9 +147,10 @@ class Connection:
 
     def _decode(self, prefix: bytes, body_at: int, end: int) -> Frame:
         try:
-            frame = decode_frame(
-                prefix, bytes(self._received[PREFIX_BYTES:body_at]), bytes(self._received[body_at:end])
-            )
+            with memoryview(self._received) as received:
+                frame = decode_frame(
+                    prefix, bytes(received[PREFIX_BYTES:body_at]), bytes(received[body_at:end])
+                )
         except RemotingError:
             raise ProtocolError("it sent a malformed header") from None
         if set(map(type, frame.fields.values())) <= {str}:

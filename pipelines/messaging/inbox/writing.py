@@ -1,6 +1,7 @@
 """Add a file of messages to an inbox: durably, atomically, and in the order of this process's sends."""
 
 import base64
+import binascii
 import json
 import os
 import threading
@@ -21,6 +22,7 @@ from commitlake.pipelines.messaging.inbox.directory import (
 )
 
 _ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
+_BODY_FIELD = b',"body_base64":"'
 
 
 class _FileSequence:
@@ -69,6 +71,17 @@ def content_of(rows: Sequence[Mapping[str, Any]]) -> bytes:
     return content
 
 
+def row_of(line: bytes) -> dict[str, Any]:
+    """Decode the line of a row with a binary body, without making text of that. Raises ValueError if it is damaged.
+
+    >>> row_of(content_of([{"topic": "T", "body": b"a"}]))
+    {'topic': 'T', 'body': b'a'}
+    """
+    start, end = line.rindex(_BODY_FIELD), line.rindex(b'"}')
+    body = binascii.a2b_base64(memoryview(line)[start + len(_BODY_FIELD) : end], strict_mode=True)
+    return {**json.loads(line[:start] + b"}"), "body": body}
+
+
 @contextmanager
 def temporary_file(inbox: Path, content: bytes | bytearray) -> Iterator[tuple[Path, int]]:
     """Write and flush a hidden file, and yield its path and descriptor. It is deleted if the block fails."""
@@ -110,10 +123,12 @@ def rename(source: Path, name: str) -> None:
 
 
 def _line(row: Mapping[str, Any]) -> bytes:
-    fields = dict(row)
-    if isinstance(fields.get("body"), bytes):
-        fields["body_base64"] = base64.b64encode(fields.pop("body")).decode()
-    return _ENCODER.encode(fields).encode() + b"\n"
+    if not isinstance(row.get("body"), bytes):
+        return _ENCODER.encode(dict(row)).encode() + b"\n"
+    # The body stays out of the text, in which a single emoji would make each of its characters take four bytes.
+    fields = {**row, "body_base64": ""}
+    body = base64.b64encode(fields.pop("body"))
+    return b"".join((_ENCODER.encode(fields).encode().removesuffix(b'"}'), body, b'"}\n'))
 
 
 def _token() -> str:
