@@ -74,7 +74,7 @@ class Installation:
 def oldest(tmp_path_factory: pytest.TempPathFactory) -> Installation:
     """The oldest engine, installed from a git URL with no JDK available to the build."""
     root = tmp_path_factory.mktemp("oldest")
-    source = _copy_source(root)
+    source = copy_source(root)
     identity = ("-c", "user.name=Test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false")
     for command in (("init",), ("add", "."), ("commit", "-m", "Snapshot")):
         _run("git", *identity, *command, cwd=source)
@@ -94,12 +94,12 @@ def middle(tmp_path_factory: pytest.TempPathFactory) -> Installation:
 
 
 def _install_wheel(engine: Engine, root: Path) -> Installation:
-    _run(UV, "build", "--python", sys.executable, "--out-dir", root / "dist", cwd=_copy_source(root))
+    _run(UV, "build", "--python", sys.executable, "--out-dir", root / "dist", cwd=copy_source(root))
     (wheel,) = (root / "dist").glob("*.whl")
     return _install(engine, root, str(wheel))
 
 
-def _copy_source(root: Path) -> Path:
+def copy_source(root: Path) -> Path:
     """Copy the working tree, including uncommitted changes."""
     source = root / "source"
     for name in _run(

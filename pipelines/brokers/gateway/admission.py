@@ -84,7 +84,7 @@ class Send(NamedTuple):
         removed: The store's own properties that the producer had set.
     """
 
-    content: bytes
+    content: bytes | bytearray
     messages: int
     reply: dict[str, object]
     half: Mapping[str, str] | None = None
@@ -110,7 +110,7 @@ class Admission:
         self.topic_rule = lru_cache(maxsize=4096)(self._topic_rule)
 
     def _topic_rule(self, topic: str) -> TopicRule:
-        """Raise Refusal if producers cannot send to a topic."""
+        """Raise Refusal if a topic has no route. A read-only one keeps its route, and so its number of queues."""
         rules = self.rules
         if violation := topic_name_violation(topic):
             raise Refusal(ILLEGAL, violation)
@@ -126,8 +126,11 @@ class Admission:
             raise Refusal(
                 NO_TOPIC, f"topic {topic} does not exist and autoCreateTopicEnable is false; create it first"
             )
-        rule = rules.topics.get(topic, rules.new_topic)
-        if violation := rules.violation or rule.violation:
+        return rules.topics.get(topic, rules.new_topic)
+
+    def _writable_rule(self, topic: str) -> TopicRule:
+        rule = self.topic_rule(topic)
+        if violation := self.rules.violation or rule.violation:
             raise Refusal(DENIED, violation)
         return rule
 
@@ -167,7 +170,7 @@ class Admission:
     def recall(self, request: Frame, now_ms: int) -> Send:
         """Accept a request to cancel a timed message. Raises as `send` does, or BadInput."""
         topic, unique_key, due_ms = parse_recall_handle(request.fields["recallHandle"])
-        self.topic_rule(topic)
+        self._writable_rule(topic)
         if topic != request.fields["topic"]:
             raise Refusal(ILLEGAL, f"the recall handle belongs to topic {topic}")
         if due_ms <= now_ms:
@@ -176,7 +179,7 @@ class Admission:
 
     def _shared_columns(self, fields: Mapping[str, str], born_host: str) -> dict[str, Any]:
         topic = fields["topic"]
-        rule = self.topic_rule(topic)
+        rule = self._writable_rule(topic)
         queue_id, sys_flag = int(fields["queueId"]), int(fields["sysFlag"])
         if queue_id >= rule.valid_queues:
             raise Refusal(
@@ -209,9 +212,7 @@ class Admission:
                 raise Refusal(
                     ILLEGAL, f"the batch has too many messages; its first {count} already fill an inbox file"
                 )
-        return Send(
-            bytes(content), count, reply | {"msgId": ",".join([UNKNOWN_MESSAGE_ID] * count)}, None, removed
-        )
+        return Send(content, count, reply | {"msgId": ",".join([UNKNOWN_MESSAGE_ID] * count)}, None, removed)
 
     def _message(
         self, shared: dict[str, Any], flag: int, body: bytes, text: str, group: str | None, now_ms: int
@@ -223,6 +224,7 @@ class Admission:
         is_delayed, due_ms = False, None
         if not _SCHEDULING.isdisjoint(properties):
             is_delayed, due_ms = self._schedule(properties, now_ms)
+        if is_delayed:
             # A drain counts delays from the born time, and the producer's clock may be wrong.
             row["born_timestamp"] = now_ms
         if group is None and (is_half or is_delayed):

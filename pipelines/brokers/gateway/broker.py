@@ -34,7 +34,7 @@ _UNSIGNED = "the request is not signed with the gateway's ROCKETMQ_ACCESS_KEY an
 _ONLY_PRODUCERS = (
     "the commitlake gateway serves only producers; consume with `commitlake consume` or `run_cycle`"
 )
-_READ_WRITE = 6
+_READ, _READ_WRITE = 4, 6
 _REMARK_CHARS = 400
 
 # A request's connection, its `opaque` number or None if it is one-way, and the fields of its acknowledgement.
@@ -119,6 +119,7 @@ class Broker:
     def flush(self) -> None:
         """Make the accepted requests durable, and acknowledge them."""
         self._write_sends()
+        self.readings.open_transactions = len(self._transactions.open)
         acknowledgements, self._unflushed = self._unflushed, []
         if not acknowledgements:
             return
@@ -144,7 +145,6 @@ class Broker:
         problem = self.space.shortage(0) or self._write_failure
         self.readings.inbox_problem = problem and as_sentence(problem)
         self.readings.inbox_bytes = self.space.size_bytes
-        self.readings.open_transactions = len(self._transactions.open)
 
     def _dispatch(self, connection: Connection, request: Frame) -> None:
         code, fields = request.code, request.fields
@@ -174,17 +174,21 @@ class Broker:
             raise Refusal(protocol.UNSUPPORTED, f"request {code} is not supported, because {_ONLY_PRODUCERS}")
 
     def _route(self, connection: Connection, request: Frame) -> None:
-        """The template topic always has a route. Clients fall back on it, and then learn why their send is refused."""
+        """Answer as a name server.
+
+        The template topic's route makes an idle producer connect, so that it can be asked about transactions. It is
+        read-only, or a client would use it for a missing topic, and keep its number of queues once that topic exists.
+        """
         topic, admission = request.fields["topic"], self._rules.admission
         try:
             rule = admission.rules.new_topic if topic == DEFAULT_TOPIC else admission.topic_rule(topic)
         except Refusal as refusal:
-            self._reply(connection, _opaque(request), protocol.NO_TOPIC, remark=str(refusal))
-            return
+            raise Refusal(protocol.NO_TOPIC, str(refusal)) from None
+        # Readable, so that a consumer gets as far as its refusal.
+        permission = _READ if topic == DEFAULT_TOPIC else _READ_WRITE
         route = {
             "brokerDatas": [broker_entry(BROKER_NAME, self._advertised or connection.local)],
-            # Readable, so that a consumer gets as far as its refusal.
-            "queueDatas": [queues_entry(BROKER_NAME, max(1, rule.write_queues), _READ_WRITE)],
+            "queueDatas": [queues_entry(BROKER_NAME, max(1, rule.write_queues), permission)],
             "filterServerTable": {},
         }
         body = json.dumps(route, separators=(",", ":")).encode()  # the Go client allows no spaces
@@ -291,7 +295,7 @@ class Broker:
         remark: str | None = None,
     ) -> None:
         if opaque is not None:
-            reply = encode_reply(code, opaque, fields, body, remark and remark[:_REMARK_CHARS])
+            reply = encode_reply(code, opaque, fields, body, remark)
             connection.unsent += reply
             self._answered.add(connection)
             self._answered_bytes += len(reply)

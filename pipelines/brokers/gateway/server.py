@@ -56,6 +56,7 @@ class Server:
             while not self._is_stopping:
                 self._poll(TICK_SECONDS)
             self._poll(0)  # for the one-way requests that have arrived
+            self._listener.close()  # or a client that reconnects would send into a socket that nobody reads
             self._finish_replies()
         finally:
             for connection in list(self._events):
@@ -73,7 +74,7 @@ class Server:
                 self._serve(connection)
                 if self._broker.has_large_replies:
                     self._send_replies()
-        if now >= self._tick_at:
+        if now >= self._tick_at and not self._is_stopping:  # the answer to a check would come too late
             self._tick_at = now + TICK_SECONDS
             self._expire(now)
             self._broker.tick()

@@ -9,8 +9,6 @@ Every change is one rename or deletion within the inbox, so the first outcome wi
 The caller flushes the inbox afterwards.
 """
 
-import base64
-import json
 import os
 import re
 import time
@@ -31,7 +29,7 @@ from commitlake.pipelines.brokers.remoting.frames import encode_request
 from commitlake.pipelines.brokers.remoting.server import encode_record
 from commitlake.pipelines.errors import describe_failure
 from commitlake.pipelines.messaging.inbox.directory import GATEWAY_HALF_NAME
-from commitlake.pipelines.messaging.inbox.writing import content_of, publish, rename, temporary_file
+from commitlake.pipelines.messaging.inbox.writing import content_of, publish, rename, row_of, temporary_file
 from commitlake.pipelines.storage.rocketmq.flags import PREPARED
 from commitlake.pipelines.storage.rocketmq.limits import DISCARDED_BY
 from commitlake.pipelines.storage.rocketmq.settings import Settings
@@ -69,6 +67,8 @@ class OpenTransaction:
 
     def is_due(self, settings: Settings, now_ms: int) -> bool:
         """Return whether the time for its outcome, or for the answer to its last check, has passed."""
+        if self._is_old(settings, now_ms):
+            return True
         if self.checks:
             return now_ms >= self.checked_ms + settings["transactionCheckInterval"]
         return now_ms >= self.received_ms + (
@@ -77,8 +77,12 @@ class OpenTransaction:
 
     def is_expired(self, settings: Settings, now_ms: int) -> bool:
         """Return whether a transaction that is due must be discarded instead of checked."""
-        is_old = now_ms > self.received_ms + settings["fileReservedTime"] * HOUR_MS
-        return is_old or self.checks >= settings["transactionCheckMax"]
+        return self._is_old(settings, now_ms) or self.checks >= settings["transactionCheckMax"]
+
+    def _is_old(self, settings: Settings, now_ms: int) -> bool:
+        """No immunity outlasts the retention. Even the shortest retention leaves the producer time for its outcome."""
+        longest_ms: int = max(settings["fileReservedTime"] * HOUR_MS, settings["transactionTimeOut"])
+        return now_ms > self.received_ms + longest_ms
 
 
 class Transactions:
@@ -101,7 +105,7 @@ class Transactions:
         transaction.checks, transaction.checked_ms = int(name["checks"]), path.stat().st_ctime_ns // 1_000_000
         self.open[transaction.id] = transaction
 
-    def begin(self, content: bytes, properties: Mapping[str, str], now_ms: int) -> str:
+    def begin(self, content: bytes | bytearray, properties: Mapping[str, str], now_ms: int) -> str:
         """Write a half message, and return its transaction's id, which cannot be guessed."""
         transaction = OpenTransaction.of(os.urandom(16).hex(), properties, now_ms)
         self._write(transaction, content)
@@ -144,7 +148,7 @@ class Transactions:
             row["topic"],
             row["queue_id"],
             -1,
-            base64.b64decode(row["body_base64"]),
+            row["body"],
             physical_offset=-1,
             born=(row["born_timestamp"], bytes(8)),
             stored=(transaction.received_ms, bytes(8)),
@@ -165,11 +169,11 @@ class Transactions:
         if self._inbox.is_dir() and not os.path.lexists(self._inbox / transaction.file_name()):
             self.open.pop(transaction.id, None)
 
-    def _write(self, transaction: OpenTransaction, content: bytes) -> None:
+    def _write(self, transaction: OpenTransaction, content: bytes | bytearray) -> None:
         with temporary_file(self._inbox, content) as (path, _):
             rename(path, transaction.file_name())
 
 
 def _read(path: Path) -> tuple[dict[str, Any], dict[str, str]]:
-    row = json.loads(path.read_bytes())
+    row = row_of(path.read_bytes())
     return row, parse_properties(row["properties_raw"])

@@ -57,6 +57,7 @@ public class Producers implements TransactionListener {
         started.setClientIP("127.0.0.1");
         started.setVipChannelEnabled(false);
         started.setSendMsgTimeout(Integer.getInteger("timeout.ms", 60_000));
+        started.setMqClientApiTimeout(Integer.getInteger("timeout.ms", 60_000));
         started.setHeartbeatBrokerInterval(Integer.getInteger("heartbeat.ms", 30_000));
         started.setTransactionListener(this);
         started.start();
@@ -71,7 +72,7 @@ public class Producers implements TransactionListener {
             case "stop" -> joinSenders();
             case "report" -> { return Map.of("sent", new ArrayList<>(sent), "checked", checked, "outcomes", outcomes); }
             case "rate" -> { return rate(topic, command); }
-            case "send" -> { return refusal(() -> producer.send(message(topic, "one", command.getIntValue("bytes")))); }
+            case "send" -> { return refusal(() -> sendToLastQueue(message(topic, "one", command.getIntValue("bytes")))); }
             case "pull" -> { return refusal(() -> pull(topic)); }
             case "progress" -> { }
             default -> throw new IllegalArgumentException(command.toString());
@@ -231,6 +232,10 @@ public class Producers implements TransactionListener {
 
     SendResult send(Message message) throws Exception {
         return note(message, producer.send(message));
+    }
+
+    SendResult sendToLastQueue(Message message) throws Exception {
+        return producer.send(message, (queues, sent, argument) -> queues.get(queues.size() - 1), null);
     }
 
     void transact(Message message, Local local) throws Exception {

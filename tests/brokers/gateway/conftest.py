@@ -1,6 +1,7 @@
 import pytest
 
 from commitlake.pipelines.brokers.gateway import broker, server
+from tests.brokers.gateway.installing import install_wheel
 from tests.brokers.gateway.serving import serving
 from tests.messaging.inbox.conftest import inbox, opened  # noqa: F401
 
@@ -8,6 +9,12 @@ from tests.messaging.inbox.conftest import inbox, opened  # noqa: F401
 @pytest.fixture(autouse=True)
 def _quick_ticks(monkeypatch):
     monkeypatch.setattr(server, "TICK_SECONDS", 0.005)
+    monkeypatch.setattr(server, "STOP_SECONDS", 0)  # a `Producer` keeps its idle connections open
+
+
+@pytest.fixture(scope="session")
+def installed(tmp_path_factory):
+    return install_wheel(tmp_path_factory.mktemp("installed"))
 
 
 @pytest.fixture

@@ -20,6 +20,7 @@ def loopback_options(directory, port):
         "java.net.preferIPv4Stack": "true",
         "rocketmq.namesrv.addr": f"127.0.0.1:{port}",
         "rocketmq.namesrv.domain": "127.0.0.1",
+        "com.rocketmq.remoting.client.connect.timeout": 60_000,
         "file.encoding": "UTF-8",
     }
     return [f"-D{name}={value}" for name, value in properties.items()]

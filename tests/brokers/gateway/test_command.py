@@ -11,6 +11,7 @@ from urllib.parse import urlparse
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from commitlake.pipelines.brokers.gateway import server
 from commitlake.pipelines.brokers.gateway.operation import GatewayOptions, listening_address
 from commitlake.pipelines.brokers.gateway.protocol import OK, SEND_V2
 from commitlake.pipelines.brokers.gateway.readings import STALLED_SECONDS, GatewayReadings
@@ -109,6 +110,14 @@ def test_sigterm_acknowledges_exactly_what_was_written(inbox):
         for thread in threads:
             thread.join()
     assert result["messages"] == len(replies) == len(waiting_rows(inbox))
+
+
+def test_stopping_gateway_accepts_no_connection(served, client, monkeypatch):
+    monkeypatch.setattr(server, "STOP_SECONDS", 600)
+    client.begin()
+    served.server.stop()
+    assert (client.reply(), served.server._listener.fileno()) == (None, -1)
+    assert served.readings.open_transactions == 1
 
 
 def test_command_loads_no_spark():

@@ -1,13 +1,12 @@
-"""RocketMQ's own Java clients, 4.9.7 and 5.3.3, against the command `gateway`."""
+"""RocketMQ's own Java clients, 4.9.7 and 5.3.3, against the command `gateway` of the installed wheel."""
 
 import os
 import shutil
 import signal
 import subprocess
-import sys
 import time
 from collections import defaultdict
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -15,15 +14,15 @@ import pytest
 from commitlake.pipelines.brokers.gateway.protocol import (
     DENIED,
     ILLEGAL,
-    NO_TOPIC,
     UNSUPPORTED,
     parse_properties,
 )
 from commitlake.pipelines.brokers.remoting.access import Keys
 from commitlake.pipelines.messaging.inbox.store_rules import TopicRule
 from tests.brokers.gateway.java_producers import QUICK, java_producers
-from tests.brokers.gateway.serving import KEYS, GatewayProcess, publish, wait_until
+from tests.brokers.gateway.serving import KEYS, Client, GatewayProcess, publish, wait_until
 from tests.brokers.remoting.real_cluster import make_certificate
+from tests.messaging.inbox.drains import waiting_rows
 from tests.prerequisites import needs_linux
 from tests.stored import log_records
 
@@ -35,20 +34,23 @@ QUICK_CHECKS = {
     "transactionCheckMax": "1000000",
 }
 OFTEN_CONNECTING = (*QUICK, "-Dheartbeat.ms=500")
+# The client's own "No route info", without a broker's code.
+NO_ROUTE = -1
 STORED = """
     SELECT unique_key, tags, queue_id, sha2(body, 256) AS sha256, flag, keys, properties['note'] AS note, born_host
     FROM messages WHERE topic = 'T' ORDER BY physical_offset"""
 
 
-def test_each_kind_of_send(version, opened, inbox, tmp_path):
+def test_each_kind_of_send(version, installed, opened, inbox, tmp_path):
     store = opened(clockAheadMaxSec="0", **QUICK_CHECKS)
     store.drain(inbox)
     with (
-        GatewayProcess(inbox, keys=KEYS) as gateway,
+        GatewayProcess(inbox, keys=KEYS, command=[installed.command]) as gateway,
         java_producers(version, tmp_path / "java", gateway.port) as java,
     ):
         java.do("kinds", topic="T")
-        wait_until(lambda: not any(inbox.glob("*.half")))
+        # Twice, because a listing can miss a file that is being renamed.
+        wait_until(lambda: not any(any(inbox.glob("*.half")) for _ in range(2)))
         report = java.do("report")
         assert gateway.stop()["refused"] == 0
     sent = {each["key"]: each for each in report["sent"]}
@@ -75,11 +77,11 @@ def test_each_kind_of_send(version, opened, inbox, tmp_path):
     ]
 
 
-def test_refusals_reach_the_application_over_tls(version, inbox, tmp_path):
+def test_refusals_reach_the_application_over_tls(version, installed, inbox, tmp_path):
     certificate, key = make_certificate(tmp_path)
     publish(
         inbox,
-        {"T": TopicRule(2, 2), "Other": TopicRule(2, 2)},
+        {"T": TopicRule(2, 2), "Other": TopicRule(2, 2), "Closed": TopicRule(2, 2, "it is read-only")},
         autoCreateTopicEnable="false",
         maxMessageSize=1_000,
     )
@@ -87,21 +89,60 @@ def test_refusals_reach_the_application_over_tls(version, inbox, tmp_path):
     verifying["client.trustCertPath"] = certificate
     options = (*QUICK, *(f"-Dtls.{name}={value}" for name, value in verifying.items()))
     with GatewayProcess(
-        inbox, "--tls-cert", certificate, "--tls-key", key, "--topic", "*,!Other", keys=KEYS
+        inbox,
+        "--tls-cert",
+        certificate,
+        "--tls-key",
+        key,
+        "--topic",
+        "*,!Other",
+        keys=KEYS,
+        command=[installed.command],
     ) as gateway:
         with java_producers(version, tmp_path / "java", gateway.port, java_options=options) as java:
-            cases = [("T", 1_000), ("T", 1_001), ("New", 100), ("Other", 100)]
+            cases = [("T", 1_000), ("T", 1_001), ("New", 100), ("Other", 100), ("Closed", 100)]
             replies = [java.do("send", topic=topic, bytes=size) for topic, size in cases]
             replies.append(java.do("pull", topic="T"))
         with java_producers(
             version, tmp_path / "java", gateway.port, Keys(KEYS.access_key, "wrong"), options
         ) as java:
             replies.append(java.do("send", topic="T", bytes=100))
-        assert [reply["code"] for reply in replies] == [0, ILLEGAL, NO_TOPIC, DENIED, UNSUPPORTED, DENIED], (
-            replies
-        )
-        assert "autoCreateTopicEnable" in replies[2]["text"]
+        assert [reply["code"] for reply in replies] == [
+            0,
+            ILLEGAL,
+            NO_ROUTE,
+            NO_ROUTE,
+            DENIED,
+            UNSUPPORTED,
+            DENIED,
+        ], replies
+        assert "No route info" in replies[2]["text"]
+        assert "autoCreateTopicEnable" in gateway.log
+        assert "it is read-only" in replies[4]["text"]
         assert gateway.stop()["messages"] == 1
+
+
+def test_selector_sees_all_queues_of_a_topic_that_was_missing(version, installed, inbox, tmp_path):
+    publish(inbox, autoCreateTopicEnable="false")
+    with (
+        GatewayProcess(inbox, keys=KEYS, command=[installed.command]) as gateway,
+        java_producers(version, tmp_path / "java", gateway.port) as java,
+    ):
+        assert java.do("send", topic="T", bytes=100)["code"] != 0
+        publish(inbox, {"T": TopicRule(8, 8)}, autoCreateTopicEnable="false")
+        wait_until(lambda: java.do("send", topic="T", bytes=100)["code"] == 0)
+    assert [row["queue_id"] for row in waiting_rows(inbox)] == [7]
+
+
+def test_restarted_producer_is_asked_about_an_earlier_transaction(version, installed, inbox, tmp_path):
+    publish(inbox, **QUICK_CHECKS)
+    with GatewayProcess(inbox, keys=KEYS, command=[installed.command]) as gateway:
+        with closing(Client(gateway.address, KEYS)) as crashed:
+            crashed.begin(properties={"UNIQ_KEY": "K", "TAGS": "earlier"}, group="shop")
+        with java_producers(version, tmp_path / "java", gateway.port, java_options=OFTEN_CONNECTING) as java:
+            if version == 5:  # version 4 connects even while it is idle
+                java.do("send", topic="T", bytes=100)
+            assert wait_until(lambda: java.do("report")["checked"])[0]["key"] == "K"
 
 
 def await_more(java, count=150):
@@ -141,13 +182,17 @@ def assert_acknowledged_are_stored(report, store, inbox):
 
 
 @pytest.mark.parametrize("failure", ["kill", pytest.param("power cut", marks=needs_linux)])
-def test_no_acknowledged_message_is_lost(version, failure, opened, inbox, tmp_path):
+def test_no_acknowledged_message_is_lost(version, failure, installed, opened, inbox, tmp_path):
     store = opened(**QUICK_CHECKS)
     store.drain(inbox)
-    launcher = ("-m", "commitlake") if failure == "kill" else (Path(__file__).with_name("power_cut.py"),)
+    command = (
+        [installed.command]
+        if failure == "kill"
+        else [installed.python, Path(__file__).with_name("power_cut.py")]
+    )
     options = (*OFTEN_CONNECTING, "-Dtimeout.ms=2000")  # version 4 notices a lost reply only by its timeout
     with (
-        GatewayProcess(inbox, keys=KEYS, command=(sys.executable, *launcher)) as gateway,
+        GatewayProcess(inbox, keys=KEYS, command=command) as gateway,
         java_producers(version, tmp_path / "java", gateway.port, java_options=options) as java,
     ):
         java.do("load", topic="T", threads=8)
@@ -162,13 +207,13 @@ def test_no_acknowledged_message_is_lost(version, failure, opened, inbox, tmp_pa
 
 
 @needs_linux
-def test_full_disk_refuses_sends_until_there_is_room(version, opened, inbox, tmp_path):
+def test_full_disk_refuses_sends_until_there_is_room(version, installed, opened, inbox, tmp_path):
     # The inbox is a small file system that only the gateway's process has mounted.
     mounting = ("unshare", "-rm", "sh", "-c", 'mount -t tmpfs -o size=64m inbox "$0" && exec "$@"', inbox)
     if not shutil.which("unshare") or subprocess.run([*mounting, "true"], capture_output=True).returncode:
         pytest.skip("needs user namespaces, to mount a small file system")
     with (
-        GatewayProcess(inbox, keys=KEYS, command=(*mounting, sys.executable, "-m", "commitlake")) as gateway,
+        GatewayProcess(inbox, keys=KEYS, command=(*mounting, installed.command)) as gateway,
         java_producers(version, tmp_path / "java", gateway.port, java_options=OFTEN_CONNECTING) as java,
     ):
         mounted = Path(f"/proc/{gateway.process.pid}/root{inbox}")

@@ -23,6 +23,7 @@ from commitlake.pipelines.storage.rocketmq.hashing import java_hash_of
 from tests.brokers.gateway.serving import KEYS, GatewayProcess, publish, serving
 from tests.brokers.remoting.real_cluster import make_certificate
 from tests.harness import START_MS
+from tests.install.bare_producer import send_without_dependencies
 from tests.messaging.inbox.drains import waiting_rows
 from tests.paths import PROJECT
 from tests.races import in_threads
@@ -142,12 +143,18 @@ def test_transactions_are_refused_before_they_run(producer):
 
 
 def test_refusals_have_the_gateways_reason(producer, served, inbox):
-    publish(inbox, {"T": TopicRule(2, 2)}, autoCreateTopicEnable="false", maxMessageSize=1024)
+    publish(
+        inbox,
+        {"T": TopicRule(2, 2), "R": TopicRule(2, 2, "it is read-only")},
+        autoCreateTopicEnable="false",
+        maxMessageSize=1024,
+    )
     served.await_tick()
     for arguments, code, reason in (
         ({"topic": "T", "body": "b", "queue_id": 2}, "INVALID_ROWS", "queues 0 to 1"),
         ({"topic": "T", "body": "x" * 2_000_000}, "INVALID_ROWS", "maxMessageSize"),
         ({"topic": "U", "body": "b"}, "ROCKETMQ_TOPIC_NOT_FOUND", "autoCreateTopicEnable"),
+        ({"topic": "R", "body": "b"}, "ROCKETMQ_ACCESS_DENIED", "read-only"),
     ):
         failure = failure_of(producer.send, **arguments)
         assert (failure.code, reason in str(failure), "Nothing was sent" in str(failure)) == (
@@ -264,6 +271,11 @@ def test_producer_needs_no_other_package(served, inbox, is_remote):
     target = f"rocketmq://{served.address}" if is_remote else inbox
     subprocess.run([sys.executable, "-I", "-S", "-c", WITHOUT_PACKAGES, PROJECT / "src", target], check=True)
     assert len(waiting_rows(inbox)) == 4
+
+
+@pytest.mark.slow
+def test_wheel_sends_without_its_dependencies(installed, tmp_path):
+    send_without_dependencies(installed.wheel, installed.command, tmp_path)
 
 
 @pytest.mark.slow

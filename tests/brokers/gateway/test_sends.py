@@ -18,6 +18,7 @@ from commitlake.pipelines.brokers.gateway.protocol import (
     recall_handle,
 )
 from commitlake.pipelines.brokers.remoting.access import Keys
+from commitlake.pipelines.brokers.remoting.routes import parse_route
 from commitlake.pipelines.messaging.inbox.directory import RULES_FILE
 from commitlake.pipelines.messaging.inbox.store_rules import TopicRule
 from tests.brokers.gateway.serving import BORN_MS, KEYS, batch_of, publish, send_fields, serving
@@ -131,6 +132,11 @@ def test_delay_counts_from_the_receipt(clock, client, inbox, name):
     assert waiting_rows(inbox)[0]["born_timestamp"] == clock.now_ms
 
 
+def test_delay_level_zero_keeps_the_born_time(client, inbox):
+    client.send(properties={"DELAY": "0"})
+    assert waiting_rows(inbox)[0]["born_timestamp"] == BORN_MS
+
+
 def test_timed_message_can_be_recalled_until_it_is_due(clock, client, inbox):
     assert "recallHandle" not in client.send(properties={"DELAY": "3", "TIMER_DELAY_SEC": "9"}).fields
     handle = client.send(properties={"TIMER_DELAY_SEC": "9", "UNIQ_KEY": "order 1"}).fields["recallHandle"]
@@ -210,6 +216,18 @@ def test_rules_apply_once_they_are_published(served, client, inbox):
     assert [client.send(queue=queue).code for queue in (2, 3)] == [OK, ILLEGAL]
     assert [client.send(b"." * size).code for size in (10, 11)] == [OK, ILLEGAL]
     assert [client.send(topic=topic).code for topic in ("Closed", "New")] == [DENIED, NO_TOPIC]
+
+
+def test_client_can_learn_no_other_number_of_queues_than_the_topics(served, client, inbox):
+    publish(inbox, {"Closed": TopicRule(8, 8, "it is read-only")}, autoCreateTopicEnable="false")
+    served.await_tick()
+    routes = {topic: parse_route(topic, client.route(topic).body) for topic in ("Closed", "TBW102")}
+    assert {topic: len(route.write_queues) for topic, route in routes.items()} == {"Closed": 8, "TBW102": 0}
+    assert (client.route("New").code, client.recall(recall_handle("Closed", "K"), "Closed").code) == (
+        NO_TOPIC,
+        DENIED,
+    )
+    assert "topic New does not exist" in served.warnings[-2]
 
 
 @pytest.mark.parametrize("content", [b"", b"[]", b'{"format": 2}', b'{"format": 1, "settings": {}}'])

@@ -128,7 +128,7 @@ def test_store_rejects_nothing_that_the_gateway_has_accepted(clock, opened, inbo
         client = served.connect()
         codes = [client.send(**case).code for case in edge_cases(clock.now_ms)]
         sent_ms = clock.now_ms
-        clock.now_ms += 10**16
+        clock.now_ms += 73 * 3_600_000
         while served.await_tick() or served.readings.open_transactions:
             pass
     drained = store.drain(inbox, now_ms=sent_ms)

@@ -146,6 +146,16 @@ def test_unreachable_transaction_is_discarded_after_the_retention(clock, inbox):
         assert waiting_properties(inbox)[0]["TRANSACTION_CHECK_TIMES"] == "0"
 
 
+@pytest.mark.parametrize(("hours", "open_ms"), [(1, 3_600_000), (0, 6_000)])
+def test_immunity_ends_with_the_retention(clock, inbox, hours, open_ms):
+    publish(inbox, fileReservedTime=hours)
+    with serving(inbox) as served:
+        served.connect().begin(properties={"CHECK_IMMUNITY_TIME_IN_SECONDS": "300000"})
+        for milliseconds, discarded in [(open_ms, 0), (1, 1)]:
+            after(clock, served, milliseconds)
+            assert (served.readings.discarded, served.readings.checks) == (discarded, 0)
+
+
 def test_open_transactions_are_limited(inbox):
     with serving(inbox, {"open_transactions": 2}) as served:
         client = served.connect()
