@@ -28,7 +28,7 @@ export PYTHON
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup setup-dev demo airflow airflow-demo package wheel test test-quick test-slow test-all test-nightly \
-	test-shard test-draw test-changed test-install test-trino test-benchmarks test-fresh coverage minio databases prepare-slow \
+	test-shard test-draw test-changed test-install test-gateway test-trino test-benchmarks test-fresh coverage minio databases prepare-slow \
 	soak soak-s3 release-check bench docs site lint types audit clean
 
 help:
@@ -82,6 +82,9 @@ test-changed: setup-dev ## Run all tests of the packages that differ from a comm
 test-install: setup-dev ## Install and run the package on the oldest and newest supported engine
 	$(PYTEST) -n 2 --dist loadscope -m install --durations=10 tests/install
 
+test-gateway: setup-dev ## Check the gateway with RocketMQ's Java clients against the installed wheel, and with Canal
+	$(PYTEST) --durations=10 tests/brokers/gateway tests/databases/test_gateway.py
+
 test-trino: prepare-slow ## Check the installed wheel with real Trino, MySQL, Canal and RocketMQ
 	@scripts/trino.sh
 	$(PYTEST) tests/trino
@@ -107,6 +110,7 @@ prepare-slow: setup-dev airflow package minio ## Install or update the servers a
 	@scripts/promtool.sh
 	@scripts/databases.sh mysql
 	@scripts/test_jars.sh canal tests/databases/canal/pom.xml
+	@scripts/test_jars.sh canal-producer tests/databases/canal-producer/pom.xml
 	@scripts/test_jars.sh rocketmq tests/brokers/export_store/pom.xml
 	@scripts/test_jars.sh hdfs tests/scenarios/pom.xml
 	@scripts/test_jars.sh broker tests/brokers/import_store/pom.xml

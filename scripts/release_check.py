@@ -20,6 +20,7 @@ STEPS = {
     "calendar soak": (*MAKE, "soak", "ARGS=--only calendar"),
     "fresh machine": (*MAKE, "test-fresh"),
     "both engines": (*MAKE, "test-install"),
+    "gateway": (*MAKE, "test-gateway"),
     "shop with kills": (sys.executable, "benchmarks/shop.py", "--ways=service", "--loads=20x3", "--kills=3"),
     "critical tests": (*MAKE, "test-shard", "SHARD=critical"),
     "brief tests": (*MAKE, "test-shard", "SHARD=brief"),

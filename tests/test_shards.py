@@ -106,6 +106,13 @@ def test_installers_name_existing_files():
         assert all((PROJECT / each).exists() for each in arguments if "/" in each), arguments
 
 
+def test_make_prepares_all_jars():
+    """`make prepare-slow` has most, and `make databases` the rest."""
+    prepared = "".join((PROJECT / name).read_text() for name in ("Makefile", "scripts/databases.sh"))
+    jars = [each for each in prerequisites.INSTALLERS.values() if each.startswith("test_jars.sh")]
+    assert [each for each in jars if each not in prepared] == []
+
+
 def test_tests_find_servers_through_their_installers():
     """A path to a server that was not installed for this test exists on a developer's machine, but not in CI."""
     files = (file for folder in ("tests", "benchmarks") for file in (PROJECT / folder).rglob("*.py"))
