@@ -50,12 +50,16 @@ class TaskDelivery(Delivery):
     ) -> None:
         batches = ListenerDelivery(self._context, self._listener, run.options, run.poll.max_tasks)
         reached: list[tuple[Queue, int]] = []
+        failure = None
         for tracker in trackers:
             class_filter = class_filters.get(tracker.client.selection.subscription)
             reader = TaskReader(run, tracker, class_filter, batches, must_sort=self._arguments.rebalance)
             reader.read()
             reached += reader.reached.items()
+            failure = failure or reader.send_back_error
         self._reached = reached
+        if failure is not None:
+            raise failure
 
     def needs_poll(self, snapshot: Snapshot) -> bool:
         ends = read_unverified_log_offsets(snapshot)

@@ -30,6 +30,9 @@ class TaskReader(ClientReader):
 
     Args:
         must_sort: Sort every batch by queue, so that a poll that ends early leaves no message to be delivered again.
+
+    Attributes:
+        send_back_error: Why failed messages could not be sent back. Their queues were read no further.
     """
 
     def __init__(
@@ -45,6 +48,7 @@ class TaskReader(ClientReader):
         self._must_sort = must_sort
         self._starts = {queue: self._position.starts[queue] for queue in self._owned}
         self._pace = pacing.Pace()
+        self.send_back_error: StoreError | None = None
         # An unsorted batch that stops early may have delivered offsets beyond an undelivered one. Later batches skip them.
         self._ahead: dict[Queue, np.ndarray] = {}
 
@@ -110,16 +114,21 @@ class TaskReader(ClientReader):
         run.taken_bytes += outcome.size_bytes
         if run.trace:
             trace_deliveries(run.context, run.group.group, batch, outcome)
+        held: set[Queue] = set()
         try:
             self._send_back(batch.ranges, outcome)
-        except StoreError:
-            safe = outcome.before_send_backs()
-            self._commit(batch.ranges, safe, safe.next_offsets(batch.ranges))
-            raise
+        except StoreError as error:
+            self.send_back_error = self.send_back_error or error
+            held = {batch.ranges[index].queue for index in outcome.unsuspended["queue"].to_pylist()}
+            outcome = outcome.before_send_backs()
+            next_offsets = outcome.next_offsets(batch.ranges)
         lost = self._commit(batch.ranges, outcome, next_offsets)
         if not run.options.orderly:
             self._remember_ahead(batch.ranges, outcome, next_offsets)
         self._starts.update(next_offsets)
+        for queue in held:
+            self._ends[queue] = next_offsets[queue]
+            self._ahead.pop(queue, None)
         self._abandon(lost)
         if outcome.invalid_result is not None:
             self._offsets.flush()

@@ -263,7 +263,13 @@ def test_failed_send_back_repeats_no_call_of_another_queue(queue, project, monke
 
 
 @pytest.mark.slow
-def test_failed_send_back_repeats_no_call_of_another_topic(queue, project):
+@pytest.mark.parametrize("in_tasks", [False, True])
+def test_failed_send_back_repeats_no_call_of_another_topic(queue, project, monkeypatch, in_tasks):
+    if in_tasks:
+        monkeypatch.syspath_prepend(project.directory)
+        import_module(project.listener.partition(":")[0])
+        monkeypatch.setattr(pacing.Pace, "entries", lambda *_: 2)
+    put(queue, *"xyz", topic="A", queue_id=1)
     put(queue, "fails in g", topic="A")
     put(queue, "b", topic="B")
     for topic in "AB":
@@ -273,7 +279,7 @@ def test_failed_send_back_repeats_no_call_of_another_topic(queue, project):
     for _ in range(2):
         with pytest.raises(PartialFailureError):
             queue.run_cycle(consumers=project.file)
-    assert sorted(project.calls("g")) == ["b", "fails in g", "fails in g"]
+    assert sorted(project.calls("g")) == ["b", "fails in g", "fails in g", *"xyz"]
 
 
 @pytest.mark.slow
