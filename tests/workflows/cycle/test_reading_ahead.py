@@ -59,7 +59,7 @@ def queries(monkeypatch):
         monkeypatch.setattr(owner, name, lambda *arguments: made.append(kind) or original(*arguments))
 
     counted(tail, "_pull", "shared")
-    counted(reader.BufferedReader, "_read_log", "own")
+    counted(reader, "_collect", "own")
     return made
 
 

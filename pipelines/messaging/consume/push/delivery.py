@@ -4,6 +4,7 @@ import math
 import os
 import time
 from collections.abc import Collection, Mapping, Sequence
+from concurrent.futures import Executor
 from contextlib import suppress
 from functools import partial
 
@@ -36,9 +37,12 @@ from commitlake.pipelines.reading.filter.class_filters import ClassFilter
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.threads import spark_thread_pool
 
 # While a poll waits for calls, it looks for changes in the store and settles failures this often.
 WATCH_SECONDS = 1.0
+# A reader has at most two pulls under way.
+_PULL_THREADS = 2
 
 
 class PushDelivery(Delivery):
@@ -199,7 +203,12 @@ class PushDelivery(Delivery):
             run.taken_messages = sum(each.buffer.messages for each in read)
             run.taken_bytes = sum(each.buffer.size_bytes for each in read)
         self._watch.update(run.locks)
-        self._pull_and_wait(run)
+        try:
+            with spark_thread_pool(self._context.spark, _PULL_THREADS) as threads:
+                self._pull_and_wait(run, threads)
+        finally:
+            for reader in readers:
+                reader.end_pulls()
         self.settle(run.poll.next_in_seconds)
         self._watch.update(run.locks)
         for reader in readers:
@@ -255,7 +264,7 @@ class PushDelivery(Delivery):
         self._watch.close()
         self._processes.close()
 
-    def _pull_and_wait(self, run: ConsumerRun) -> None:
+    def _pull_and_wait(self, run: ConsumerRun, threads: Executor) -> None:
         pool, pulling = self._pool, list(self._readers)
         pulled_at = watched_at = settled_at = time.monotonic()
         has_opened = False
@@ -263,7 +272,7 @@ class PushDelivery(Delivery):
             with pool.changed:
                 hungry = [each for each in pulling if each.wants_more()]
             for reader in hungry:
-                if run.has_reached_limit() or not reader.pull():
+                if run.has_reached_limit() or not reader.pull(threads):
                     pulling.remove(reader)
                 pulled_at = time.monotonic()
                 has_opened = has_opened or self._open(run)
