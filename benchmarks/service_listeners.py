@@ -3,8 +3,9 @@
     .venv/bin/python benchmarks/service_listeners.py [--messages 1000000] [--rounds 3] [--groups 10] [--seconds 20]
 
 One topic has 300-byte messages in 8 queues. Each round starts a service with a new group, and ends when its listener has
-seen the last message. Memory is the proportional set size. It is measured with many groups that have each read some
-messages, and with one group whose first call hangs for `--seconds` in front of the whole backlog.
+seen the last message. The baseline is the same listener in Spark tasks, where release 0.7.0 called it. The CPU time is that
+of all processes. Memory is the proportional set size. It is measured with many groups that have each read some messages,
+and with one group whose first call hangs for `--seconds` in front of the whole backlog.
 """
 
 import argparse
@@ -17,6 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from importlib import import_module
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -61,10 +63,11 @@ def hang(message):
 """
 # The listener, its options and its topic. The topic `short` has a fiftieth of the messages.
 DRAINS = {
-    "lists of 32": ("lists", "batch_size = 32", "long"),
-    "one message per call": ("read", "", "long"),
-    "orderly": ("read", "orderly = true", "long"),
-    "10 ms per call in 20 threads": ("wait", "consume_threads = 20", "short"),
+    "lists of 32": ("bench_listeners:lists", "batch_size = 32", "long"),
+    "lists of 32 in Spark tasks": ("bench_copied:lists", "batch_size = 32", "long"),
+    "one message per call": ("bench_listeners:read", "", "long"),
+    "orderly": ("bench_listeners:read", "orderly = true", "long"),
+    "10 ms per call in 20 threads": ("bench_listeners:wait", "consume_threads = 20", "short"),
 }
 
 
@@ -76,6 +79,15 @@ def memory_mb() -> Counter[str]:
             kind = "driver" if process == own else "JVM" if process.name() == "java" else "other processes"
             info = process.memory_full_info()
             used[kind] += getattr(info, "pss", info.uss) // 1_000_000
+    return used
+
+
+def cpu_seconds() -> float:
+    """Return the CPU time of this process and its descendants, including those that have ended."""
+    own, used = psutil.Process(), 0.0
+    for process in (own, *own.children(recursive=True)):
+        with suppress(psutil.Error):
+            used += sum(process.cpu_times()[:4])
     return used
 
 
@@ -95,7 +107,10 @@ def main() -> None:
     spark, names = session("service benchmark", has_many_queries=True, **settings), count()
     with tempfile.TemporaryDirectory() as directory:
         work, unit = Path(directory), QUEUES * MARK_EVERY
-        (work / "bench_listeners.py").write_text(f"WORK = {directory!r}\n{LISTENERS}")
+        for module in ("bench_listeners", "bench_copied"):
+            (work / f"{module}.py").write_text(f"WORK = {directory!r}\n{LISTENERS}")
+        sys.path.append(directory)
+        import_module("bench_copied")  # code that the driver has imported is copied to Spark tasks
         store = commitlake.Store.create(spark, work / "store")
         sizes = {"long": asked.messages, "short": asked.messages // 50, "tiny": 0}
         sizes = {topic: max(size // unit, 1) * unit for topic, size in sizes.items()}
@@ -106,7 +121,7 @@ def main() -> None:
         @contextmanager
         def service(listener: str, more: str, topic: str, groups: int = 1) -> Iterator[Callable[[], None]]:
             """Run a service with new groups. Yields a function that waits until they have read their topic."""
-            table = f'topic = "{topic}"\nlistener = "bench_listeners:{listener}"\n{more}\n'
+            table = f'topic = "{topic}"\nlistener = "{listener}"\n{more}\n'
             (work / "groups.toml").write_text(
                 "".join(f"[groups.g{next(names)}]\n{table}" for _ in range(groups))
             )
@@ -138,27 +153,29 @@ def main() -> None:
             keep(f"service memory outside the JVM: {what}", used.total() - used["JVM"], "MB")
 
         before = memory_mb()
-        with service("read", "", "tiny", asked.groups) as wait:
+        with service("bench_listeners:read", "", "tiny", asked.groups) as wait:
             wait()
             report(f"{asked.groups} groups", before)
         gc.collect()
         before = memory_mb()
         (work / "hang").touch()
-        with service("hang", "consume_threads = 8", "long") as wait:
+        with service("bench_listeners:hang", "consume_threads = 8", "long") as wait:
             time.sleep(asked.seconds)
             report(f"{sizes['long']:,} messages behind a hung call", before)
             (work / "hang").unlink()
             wait()
         for what, (listener, more, topic) in DRAINS.items():
-            seconds = []
+            seconds, cpu = [], []
             for _ in range(asked.rounds):
-                began = time.monotonic()
+                began, used = time.monotonic(), cpu_seconds()
                 with service(listener, more, topic) as wait:
                     wait()
                     seconds.append(time.monotonic() - began)
+                    cpu.append(cpu_seconds() - used)
             rate = sizes[topic] / statistics.median(seconds)
             print(
-                f"  {what}: {rate:,.0f} messages/s ({', '.join(f'{each:.1f} s' for each in seconds)})",
+                f"  {what}: {rate:,.0f} messages/s ({', '.join(f'{each:.1f} s' for each in seconds)}), "
+                f"{statistics.median(cpu) / sizes[topic] * 1e6:.1f} CPU microseconds per message",
                 flush=True,
             )
             keep(f"service drains a backlog: {what}", rate, "messages/s")
