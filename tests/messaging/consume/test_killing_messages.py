@@ -16,8 +16,8 @@ pytestmark = pytest.mark.slow
 def job(group, monkeypatch):  # noqa: F811
     """Starts a consumer, and kills it during its call of `huge`. Returns its warnings."""
 
-    def run_until_killed(before_kill=lambda instance: None, **options):
-        instance, calls = group.instance("a", rebalance=False, **options), group.calls().count("a huge")
+    def run_until_killed(before_kill=lambda instance: None, rebalance=False, **options):
+        instance, calls = group.instance("a", rebalance, **options), group.calls().count("a huge")
         wait_until(lambda: instance.poll(0) and group.calls().count("a huge") > calls)
         before_kill(instance)
         with monkeypatch.context() as killed:
@@ -40,7 +40,7 @@ def dead_letters(job):
 
 @pytest.mark.parametrize(
     ("options", "deaths"),
-    [({"max_reconsume_times": 1, "consume_threads": 2}, 2), ({"orderly": True}, 3)],
+    [({"max_reconsume_times": 1, "consume_threads": 2}, 2), ({"orderly": True, "rebalance": True}, 3)],
 )
 def test_message_is_named_by_the_third_start_and_becomes_a_dead_letter(job, options, deaths):
     job.put((0, "first"), (0, "huge"), (0, "next"))
@@ -49,7 +49,7 @@ def test_message_is_named_by_the_third_start_and_becomes_a_dead_letter(job, opti
     assert "huge" not in records(job)[0].read_text()
     for _ in range(deaths):
         assert key in job.run_until_killed(**options)[-1]
-    last = job.instance("a", rebalance=False, **options)
+    last = job.instance("a", **{"rebalance": False, **options})
     last.poll()
     assert (job.calls().count("a huge"), job.calls()[-1], records(job)) == (2 + deaths, "a next", [])
     assert dead_letters(job) == [("huge", f"the whole job was killed during its call, {deaths} times")]

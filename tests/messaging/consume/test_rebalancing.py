@@ -200,6 +200,21 @@ def test_queues_move_as_instances_join_stop_and_die(group, in_tasks):
 
 
 @pytest.mark.slow
+def test_standby_polls_when_the_holder_dies_but_not_for_its_commits(group):
+    working, standby = (group.instance(name, rebalance=False) for name in "ab")
+    group.put((0, "fails"))  # creates the retry queue
+    settle(working)
+    settle(standby)
+    group.put((0, "fails"))
+    settle(working)
+    assert not standby.has_work
+    working.kill()
+    assert standby.has_work
+    standby.poll()
+    assert standby.held == [RETRIES, *queues(0, 1, 2, 3)]
+
+
+@pytest.mark.slow
 def test_queues_of_an_instance_on_another_machine_move_when_its_lease_ends(group, monkeypatch):
     a, b = group.instance("a"), group.instance("b")
     settle(a, b)
