@@ -180,6 +180,12 @@ def longer_history(rates: Mapping[str, TableRates], minutes: float) -> tuple[flo
     return files * minutes, (sum(each.size_bytes for each in rates.values()) + 4_096 * checksums) * minutes
 
 
+def delays_of(shop: Shop, since: float) -> list[float]:
+    """Return the sorted delays of the plain orders whose first call came after a time."""
+    calls = (call for call in first_calls(shop.calls()) if call.time >= since and not is_delayed(call.order))
+    return sorted(call.time - shop.sent_at[call.order] for call in calls)
+
+
 def watch(shop: Shop, asked: argparse.Namespace) -> list[Counter[str]]:
     """Print the costs at intervals, and kill the service at some. Returns the samples."""
     samples, kills = (
@@ -198,7 +204,8 @@ def watch(shop: Shop, asked: argparse.Namespace) -> list[Counter[str]]:
         )
         print(
             f"after {(used['seconds'] - samples[0]['seconds']) / 60:.1f} minutes: {stored}, {used['memory']:,.0f} MB of "
-            f"memory, {max(used['CPU seconds'] - earlier['CPU seconds'], 0) / minutes:.0f} s of CPU time per minute",
+            f"memory, {max(used['CPU seconds'] - earlier['CPU seconds'], 0) / minutes:.0f} s of CPU time per minute, "
+            f"worst delay {max(delays_of(shop, earlier['seconds']), default=0):.1f} s",
             flush=True,
         )
         if number in kills:
@@ -235,10 +242,8 @@ def print_costs(
 
 
 def audit(shop: Shop, since: float) -> None:
-    """Print the delays of the plain orders that were sent after a time. Fails if a call was early or out of order."""
-    calls = first_calls(shop.calls())
-    measured = [call for call in calls if shop.sent_at[call.order] >= since] or calls
-    delays = sorted(call.time - shop.sent_at[call.order] for call in measured if not is_delayed(call.order))
+    """Print the delays of the plain orders after a time. Fails if a call was early or out of order."""
+    calls, delays = first_calls(shop.calls()), delays_of(shop, since)
     median, high = statistics.median(delays), delays[int(0.99 * (len(delays) - 1))]
     print(f"send to listener: median {median:.1f} s, 99th percentile {high:.1f} s, worst {delays[-1]:.1f} s")
     keep("shop, long run: send to listener, worst", delays[-1], "s")

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.engine.runtime.heap import young_generation_options
+from commitlake.pipelines.engine.runtime.heap import small_heap_options
 from commitlake.pipelines.engine.runtime.profiles import JAVA_OPTIONS
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.maintenance.maintain import tiers
@@ -38,17 +38,18 @@ def checkpoints(store, table=CUTS):
 @pytest.mark.parametrize(
     ("memory", "options", "cores", "expected"),
     [
-        ("4g", "-XX:+UseParallelGC", 1, "-XX:MaxNewSize=256m"),
-        ("4096m", "-XX:+UseParallelGC", 8, "-XX:MaxNewSize=1024m"),
-        ("4g", "-XX:+UseParallelGC", 32, ""),
-        ("512m", "-XX:+UseParallelGC", 2, ""),
+        ("4g", "-XX:+UseParallelGC", 1, "-XX:MaxHeapFreeRatio=70 -XX:MaxNewSize=256m"),
+        ("4096m", "-XX:+UseParallelGC", 8, "-XX:MaxHeapFreeRatio=70 -XX:MaxNewSize=1024m"),
+        ("4g", "-XX:+UseParallelGC", 32, "-XX:MaxHeapFreeRatio=70"),
+        ("512m", "-XX:+UseParallelGC", 2, "-XX:MaxHeapFreeRatio=70"),
+        ("4g", "-XX:+UseParallelGC -XX:MinHeapFreeRatio=80", 2, ""),
         ("4g", "-XX:+UseParallelGC -Xmn1g", 2, ""),
         ("4g", "-XX:+UseParallelGC -XX:NewRatio=1", 2, ""),
         ("4g", "-XX:+UseG1GC", 2, ""),
     ],
 )
-def test_young_generation_is_small_unless_the_profile_decides(memory, options, cores, expected):
-    assert young_generation_options({"spark.driver.memory": memory, JAVA_OPTIONS: options}, cores) == expected
+def test_heap_is_small_unless_the_profile_decides(memory, options, cores, expected):
+    assert small_heap_options({"spark.driver.memory": memory, JAVA_OPTIONS: options}, cores) == expected
 
 
 @pytest.mark.slow
