@@ -53,11 +53,14 @@ def next_delivery_ms(context: JobContext, delivered: DeliverResult) -> int | Non
     return min((due_ms for due_ms in due_times if due_ms is not None), default=None)
 
 
-def deliver_due(context: JobContext, checkpoint: DeferredCheckpoint | None = None) -> DeliverResult:
+def deliver_due(
+    context: JobContext, checkpoint: DeferredCheckpoint | None = None, until_ms: int | None = None
+) -> DeliverResult:
     """Like `deliver`, but save the queries for `next_due_ms`, which then covers only POP messages.
 
     Args:
         checkpoint: Keeps the progress, which is otherwise committed after the messages.
+        until_ms: Leave the messages that are due after this time, because their cancellations may still be on the way.
     """
     snapshot = context.store.snapshot()
     expect_master(snapshot)
@@ -66,6 +69,10 @@ def deliver_due(context: JobContext, checkpoint: DeferredCheckpoint | None = Non
         return DeliverResult(0, 0, None)
     warn_if_log_is_ahead(context, snapshot)
     plan = plan_deliver if checkpoint is None else checkpoint.plan_deliver
+
+    def clock_ms() -> int:
+        return context.now_ms if until_ms is None else min(context.now_ms, until_ms)
+
     with context.progress("delivering", None) as advance:
 
         def after_each(part: Mapping[str, Any]) -> None:
@@ -76,7 +83,7 @@ def deliver_due(context: JobContext, checkpoint: DeferredCheckpoint | None = Non
 
         result = commit_in_parts(
             partial(commit_append, context),
-            lambda snapshot, stopped: plan(snapshot, context.now_ms, context.run_id, stopped),
+            lambda snapshot, stopped: plan(snapshot, clock_ms(), context.run_id, stopped),
             ("delivered", "skipped", "hops"),
             left="stopped",
             after_each=after_each,

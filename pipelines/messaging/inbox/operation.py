@@ -164,7 +164,8 @@ def _put_oldest(
     chosen, has_more = first_batch(ready_files(batch.inbox, names, context.warn_once))
     if chosen:
         result = result.followed_by(_put(context, batch, kept, batch.claim(chosen), snapshot))
-    return replace(result, has_more=has_more)
+    drained_to_ms = chosen[-1].modified_ns // 1_000_000 if has_more else None
+    return replace(result, has_more=has_more, drained_to_ms=drained_to_ms)
 
 
 def _resume(context: JobContext, batch: ClaimedBatch, kept: KeptBatches) -> InboxResult:

@@ -16,6 +16,7 @@ class InboxResult(OperationResult):
         rejected: Messages of the other files that the store refused, which are in `rejected_messages`.
         has_more: Whether the drain stopped at its limit of 10,000 files or 16 MiB, with more files ready.
         created_topics: The topics that the messages created. The result line does not have them.
+        drained_to_ms: With `has_more`, when the last file that was taken had been sent. It is not in the result line either.
     """
 
     appended: int = field(default=0, metadata=SUMMED)
@@ -24,3 +25,4 @@ class InboxResult(OperationResult):
     rejected: int = field(default=0, metadata=SUMMED)
     has_more: bool = False
     created_topics: tuple[str, ...] = field(default=(), compare=False, metadata=SUMMED | PYTHON_ONLY)
+    drained_to_ms: int | None = field(default=None, compare=False, metadata=PYTHON_ONLY)

@@ -200,10 +200,11 @@ class Cycle:
                 return {}
 
             def run_round(steps: dict[str, Callable[[], Any]]) -> CycleResult:
+                until_ms = None if drained is None else drained.drained_to_ms
                 if steps:
                     with _collecting_input_errors(errors):
-                        return _run_round(context, self.mode, dispatcher, steps, last_append)
-                return _run_round(context, self.mode, dispatcher, {}, last_append)
+                        return _run_round(context, self.mode, dispatcher, steps, last_append, until_ms)
+                return _run_round(context, self.mode, dispatcher, {}, last_append, until_ms)
 
             # Validates the request files and the checker before anything is put.
             first_steps = transaction_steps()
@@ -319,15 +320,18 @@ def _run_round(
     dispatcher: _Dispatcher,
     transaction_steps: dict[str, Callable[[], Any]],
     last_append: int,
+    until_ms: int | None,
 ) -> CycleResult:
     """Dispatch, deliver due messages, run `transaction_steps` (keyed by CycleResult field), and dispatch again.
 
     `last_append` is the log's last append before the round. An idle round skips the second dispatch, which would list
-    every derived table again.
+    every derived table again. `until_ms` keeps a service's deliveries from overtaking the backlog of its inbox.
     """
     dispatched = dispatcher.run()
     checkpoint = None if dispatcher.deferral is None else dispatcher.deferral.checkpoint
-    delivered = deliver(context) if mode is CycleMode.STANDALONE else deliver_due(context, checkpoint)
+    delivered = (
+        deliver(context) if mode is CycleMode.STANDALONE else deliver_due(context, checkpoint, until_ms)
+    )
     reasons = " (cancelled, undeliverable, or delivered before an import)" if delivered.skipped else ""
     if mode.logs(delivered.delivered or delivered.skipped):
         context.info(

@@ -261,3 +261,21 @@ def test_due_message_does_not_wait_for_another_long_interval(queue, project, inb
         while not service.job.is_idle():
             time.sleep(0.01)
         assert project.calls("g") == ["first", "new", "due"]
+
+
+@pytest.mark.slow
+def test_delivery_waits_for_a_cancellation_in_the_backlog(queue, project, inbox, monkeypatch):
+    """The service was down while two reminders became due, and one had been cancelled in time."""
+    monkeypatch.setattr("commitlake.pipelines.messaging.inbox.operation.MAX_FILES", 1)
+    now_ms = time.time_ns() // 1_000_000
+    sent_ms, due_ms = now_ms - 40_000, now_ms - 20_000
+    reminders = [{"topic": "T", "body": key, "unique_key": key, "deliver_at_ms": due_ms} for key in "ab"]
+    queue.put_messages(queue.spark.createDataFrame(reminders), now_ms=sent_ms)
+    for number, message in enumerate([{"body": "1"}, {"body": "2"}, {"cancel_unique_key": "a", "body": ""}]):
+        drop(Path(inbox), f"shop-{number}.jsonl", message, modified_ms=sent_ms + 1 + number)
+    with running(queue, project.with_groups(g={}), inbox=inbox) as service:
+        for _ in range(3):
+            service.round()
+        service.settle()
+        service.finish()
+    assert project.calls("g") == ["1", "2", "b"]
