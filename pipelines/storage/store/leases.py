@@ -10,9 +10,10 @@ local-mode driver on this machine whose Python and JVM have both exited.
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from commitlake.pipelines.engine.spark_internals.files import hadoop_path, is_not_found
+from commitlake.pipelines.engine.spark_internals.files import hadoop_path, is_not_found, write_bytes
 from commitlake.pipelines.engine.spark_internals.jvm import Py4JJavaError
 from commitlake.pipelines.engine.spark_internals.process import is_gone
+from commitlake.pipelines.storage.store.old_files import delete_in_bulk
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import OpenStore, Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
@@ -88,11 +89,9 @@ def is_held(store: OpenStore, lock: QueueLock, now_ms: int) -> bool:
 def renew(store: StoreTables, holder: str, until_ms: int) -> None:
     """Extend all locks of a run by writing a marker file. The previous marker stays, so a concurrent listing finds one."""
     path = f"{store.path_of(RENEWALS)}/{holder}"
-    target, files = hadoop_path(store.spark, f"{path}/{until_ms}")
     before = sorted(int(name) for name in _names(store, path) if name.isdigit() and int(name) != until_ms)
-    files.create(target, True).close()
-    for name in before[:-1]:
-        store.remove(f"{path}/{name}")
+    write_bytes(store.spark, f"{path}/{until_ms}", b"")
+    delete_in_bulk(store.spark, path, [str(each) for each in before[:-1]])
 
 
 def renewed_until(store: OpenStore, holder: str) -> int | None:

@@ -77,8 +77,9 @@ class TransactionChecks:
         if self._looked_ms is not None and 0 <= now_ms - self._looked_ms < pause_ms:
             return
         looked_ms, self._looked_ms = self._looked_ms, now_ms
-        self._context.store.read_settings_again()
-        records = half_records(self._context.store.snapshot())
+        with self._context.store.reusing_versions():
+            self._context.store.read_settings_again()
+            records = half_records(self._context.store.snapshot())
         if records != self._records:
             self._records, self._watched_until_ms = records, now_ms + timeout_ms
         is_watched = looked_ms is None or looked_ms <= self._watched_until_ms
