@@ -166,7 +166,7 @@ def is_named(target: Any) -> bool:
 
 
 def keep_on_driver(target: str) -> None:
-    """Treat the imported module of `MODULE:NAME` as the calling program's own, so that its code is copied."""
+    """Treat the imported module of `MODULE:NAME` as the calling program's own, so that its code is pickled."""
     _imported.pop(module_name_of(target), None)
 
 

@@ -1,6 +1,6 @@
 """Serialize user code for Python workers that do not have the user's project.
 
-Code that is named as `MODULE:NAME` is imported by the worker if `policy.py` says so. Other code is copied: it is pickled
+Code that is named as `MODULE:NAME` is imported by the worker if `policy.py` says so. Other code is pickled
 by value, so that it sees the module-level values computed on the driver. If it uses one that cannot be pickled, such as a
 connection, each worker imports the module after all. In every case the project modules that the code imports are shipped
 with it.
@@ -85,7 +85,7 @@ class ShippedCode(CodeProxy):
 
     @property
     def import_key(self) -> tuple[str, int] | None:
-        """The module that a worker imports, with a checksum of the shipped source. None if the code is copied."""
+        """The module that a worker imports, with a checksum of the shipped source. None if the code is pickled."""
         shipment = self._chosen()
         if shipment.by_value is not None:
             return None
@@ -116,7 +116,7 @@ class ShippedCode(CodeProxy):
                 and configured_loading(spark) is None
             ):
                 warn_once(
-                    f"{self.label_in_errors} is copied to the executors, so the effects of its module's top-level code, "
+                    f"{self.label_in_errors} is pickled for the executors, so the effects of its module's top-level code, "
                     f"such as logging set-up, do not reach them. Set {USER_CODE}=import to import it there, or "
                     f"{USER_CODE}=copy to silence this warning."
                 )

@@ -1,4 +1,4 @@
-"""Fall back to copying code whose module can be imported by only one process, for example because it opens a port."""
+"""Fall back to pickling code whose module can be imported by only one process, for example because it opens a port."""
 
 from collections.abc import Callable
 from typing import TypeVar
@@ -20,14 +20,14 @@ from commitlake.pipelines.errors import BadInput
 T = TypeVar("T")
 
 
-def copying_after_conflicts(start: Callable[[], T]) -> T:
+def pickling_after_conflicts(start: Callable[[], T]) -> T:
     """Call `start`. If a module conflicts with its own import in another process, import it here, and start again.
 
     Args:
         start: Starts processes that import user code, and ends them all if it fails.
 
     Raises:
-        BadInput: The error of `start`, if copying cannot help.
+        BadInput: The error of `start`, if pickling cannot help.
     """
     while True:
         try:
@@ -46,7 +46,7 @@ def _conflict_in(failure: BaseException | None) -> ImportConflict | None:
 
 
 def _import_here(conflict: ImportConflict) -> bool:
-    """Import a module on the driver. Return whether its code can be copied from there."""
+    """Import a module on the driver. Return whether its code can be pickled there."""
     with modules_from(*conflict.directories):
         try:
             with importable():

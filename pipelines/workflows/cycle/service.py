@@ -5,7 +5,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 
-from commitlake.pipelines.engine.plugins.single_import import copying_after_conflicts
+from commitlake.pipelines.engine.plugins.single_import import pickling_after_conflicts
 from commitlake.pipelines.engine.runtime.query_size import note_large_read
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.errors import BadInput, StoreError
@@ -78,7 +78,7 @@ class QueueService(RepeatingJob[CycleResult]):
         self._checks = TransactionChecks(context, self._steps, self._cycle, self._is_repeating, schedule.wake)
         self._cycle, self._listed = self._checks.cycle, listed
         checking = (lambda _: nullcontext()) if file is None else file.checking
-        self._groups = copying_after_conflicts(
+        self._groups = pickling_after_conflicts(
             lambda: Groups(
                 self._own,
                 self._steps,

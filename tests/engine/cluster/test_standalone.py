@@ -75,7 +75,7 @@ class Cluster:
         shell = self.submit("shell", "--file", script, modules=modules, **more)
         output = "\n".join([*shell.lines, shell.stderr])  # spark-submit sends Python's stderr to stdout
         assert shell.exit_status == 0, output
-        assert ("is copied to the executors" in output) == (USER_CODE not in more), output
+        assert ("is pickled for the executors" in output) == (USER_CODE not in more), output
         return [json.loads(line) for line in shell.lines if line.startswith('{"job"')]
 
 

@@ -134,7 +134,15 @@ def test_ambiguous_parameter_gets_the_context_only_instead_of_none(form):
 
 
 @pytest.mark.parametrize("parameter", ["c=None", "c: 'Own | None' = None"])
-@pytest.mark.parametrize("use", ["c.ack_index", "c.ack_index = 0", "c.delay_level_when_next_consume += 1"])
+@pytest.mark.parametrize(
+    "use",
+    [
+        "c.ack_index",
+        "c.ack_index = 0",
+        "c.delay_level_when_next_consume += 1",
+        "c.suspend_current_queue_time_millis = 50",
+    ],
+)
 def test_parameter_that_is_used_as_a_context_gets_it(parameter, use):
     assert receiver(function_with(f"message, {parameter}", f"if not message: {use}")) == "c"
 

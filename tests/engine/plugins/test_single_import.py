@@ -13,7 +13,7 @@ from commitlake.pipelines.engine.plugins.loading import load_function
 from commitlake.pipelines.engine.plugins.names import is_named
 from commitlake.pipelines.engine.plugins.notices import reported_to
 from commitlake.pipelines.engine.plugins.ports import listening_ports
-from commitlake.pipelines.engine.plugins.single_import import copying_after_conflicts
+from commitlake.pipelines.engine.plugins.single_import import pickling_after_conflicts
 from commitlake.pipelines.errors import BadInput
 from tests.engine.plugins.own_process import OwnProcess
 from tests.prerequisites import needs_linux
@@ -62,7 +62,7 @@ def start_groups(directory, *modules):
 
     warnings = []
     with reported_to(warnings.append):
-        copying_after_conflicts(start)
+        pickling_after_conflicts(start)
     return [name for name in modules if name in sys.modules], len(warnings)
 
 

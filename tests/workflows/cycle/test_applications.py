@@ -182,7 +182,7 @@ def test_groups_that_share_a_port_are_copied_with_a_warning(queue, tmp_path, imp
         service.settle()
         consumers = service.finish().consumers
     assert {group: each.consumed for group, each in consumers.items()} == {"first": 1, "own": 1, "second": 1}
-    assert caplog.text.count(f"{name}:listen is copied") == 1
+    assert caplog.text.count(f"{name}:listen is pickled") == 1
     assert project.listener.partition(":")[0] not in sys.modules
 
 

@@ -19,7 +19,8 @@ from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 
 # The delay level after a timeout, as in RocketMQ's cleanup of expired messages.
 LEVEL_AFTER_TIMEOUT = 3
-CONTEXT = context_argument(ConsumeContext, "ack_index", "delay_level_when_next_consume")
+_CONTEXT_FIELDS = ("ack_index", "delay_level_when_next_consume", "suspend_current_queue_time_millis")
+CONTEXT = context_argument(ConsumeContext, *_CONTEXT_FIELDS)
 # The result of a call that acknowledged all its messages.
 ALL_SUCCEEDED = 0
 # Builds the messages of a call, from its number and their CONSUME_START_TIME.
@@ -170,7 +171,7 @@ def _interpret(status: Any, context: ConsumeContext, messages: int) -> ListenerO
 
 
 def _context_error(context: ConsumeContext) -> str | None:
-    for name in ("ack_index", "delay_level_when_next_consume", "suspend_current_queue_time_millis"):
+    for name in _CONTEXT_FIELDS:
         value = getattr(context, name)
         if type(value) is not int or abs(value) > INT_MAX:
             return f"context.{name} is {text_of(value)[:100]}; expected a 32-bit integer"
