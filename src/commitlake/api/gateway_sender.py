@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from itertools import count
 from typing import Any, NoReturn
 
+from commitlake.api.argument_names import with_argument_names
 from commitlake.pipelines.brokers.gateway import protocol
 from commitlake.pipelines.brokers.remoting.access import (
     ACCESS_KEY,
@@ -184,7 +185,8 @@ class _Link:
                     is_open and failure.code == "ROCKETMQ_UNREACHABLE"
                 ):  # a firewall may drop an idle connection
                     return self.queues_of(topic)
-                raise RemotingError(f"{failure} Nothing was sent.", code=failure.code) from None
+                cause = with_argument_names(str(failure), ("tls_ca", "tls_server_name"))
+                raise RemotingError(f"{cause} Nothing was sent.", code=failure.code) from None
         return self._queues[topic]
 
     def deliver(self, code: int, fields: Mapping[str, str], body: bytes, subject: str) -> None:

@@ -3,6 +3,7 @@
 import inspect
 import logging
 import os
+import re
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -303,6 +304,12 @@ class _InboxSender:
 
 
 def _sender_for(inbox: Any, max_message_bytes: int) -> "_InboxSender | GatewaySender":
+    if isinstance(inbox, str) and re.fullmatch(r"[\w.-]+:[0-9]{1,5}", inbox) and not os.path.isdir(inbox):
+        raise BadInput(
+            f"The inbox is {inbox!r}, which looks like an address. For a gateway, pass '{_GATEWAY_SCHEME}{inbox}'; for a "
+            f"directory, pass './{inbox}'.",
+            code="INVALID_PATH",
+        )
     is_url = isinstance(inbox, str) and inbox.lower().startswith(_GATEWAY_SCHEME)
     if not is_url and not hasattr(inbox, "namesrv"):
         return _InboxSender(inbox)

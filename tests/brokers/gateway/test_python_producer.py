@@ -186,6 +186,25 @@ def test_keys_come_from_the_environment_and_tls_from_an_endpoint(inbox, tmp_path
     assert bodies(inbox) == ["a", "b"]
 
 
+def test_untrusted_certificate_names_the_python_argument(inbox, tmp_path):
+    certificate, key = make_certificate(tmp_path)
+    with serving(inbox, tls_cert=certificate, tls_key=key) as guarded:
+        failure = failure_of(Producer(Endpoint(guarded.address, tls=True)).send, "T", "a")
+    assert (failure.code, "`tls_ca`" in str(failure), "--" in str(failure)) == (
+        "ROCKETMQ_TLS_FAILED",
+        True,
+        False,
+    )
+
+
+@pytest.mark.parametrize("address", ["localhost:9876", "127.0.0.1:9876"])
+def test_address_without_a_scheme_is_not_taken_for_a_directory(tmp_path, monkeypatch, address):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(BadInput, match=f"rocketmq://{address}"):
+        Producer(address)
+    assert not (tmp_path / address).exists()
+
+
 def test_lost_reply_is_an_unknown_outcome_and_is_not_repeated(producer, inbox, monkeypatch):
     reply = broker.Broker._reply
 
