@@ -82,6 +82,7 @@ class Send(NamedTuple):
         reply: The fields of its acknowledgement.
         half: The properties of a half message.
         removed: The store's own properties that the producer had set.
+        topic: The topic of a single message.
     """
 
     content: bytes | bytearray
@@ -89,6 +90,7 @@ class Send(NamedTuple):
     reply: dict[str, object]
     half: Mapping[str, str] | None = None
     removed: frozenset[str] = frozenset()
+    topic: str = ""
 
 
 @dataclass(frozen=True)
@@ -165,7 +167,7 @@ class Admission:
                 shared["topic"], message.properties["UNIQ_KEY"], message.due_ms
             )
         half = message.properties if message.is_half else None
-        return Send(content_of([message.row]), 1, reply, half, message.removed)
+        return Send(content_of([message.row]), 1, reply, half, message.removed, shared["topic"])
 
     def recall(self, request: Frame, now_ms: int) -> Send:
         """Accept a request to cancel a timed message. Raises as `send` does, or BadInput."""

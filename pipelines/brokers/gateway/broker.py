@@ -17,16 +17,17 @@ from commitlake.pipelines.brokers.gateway.limits import (
     GatewayLimits,
 )
 from commitlake.pipelines.brokers.gateway.protocol import BROKER_NAME, Refusal
-from commitlake.pipelines.brokers.gateway.readings import GatewayReadings, Warnings
+from commitlake.pipelines.brokers.gateway.readings import UNDRAINED_SECONDS, GatewayReadings, Warnings
 from commitlake.pipelines.brokers.gateway.transactions import Transactions
 from commitlake.pipelines.brokers.remoting.access import Keys
 from commitlake.pipelines.brokers.remoting.frames import Frame, encode_reply
 from commitlake.pipelines.brokers.remoting.server import broker_entry, queues_entry
 from commitlake.pipelines.errors import BadInput, StoreError, as_sentence, describe_parse_failure, with_period
 from commitlake.pipelines.flushing import flush_path
+from commitlake.pipelines.formatting import duration
 from commitlake.pipelines.messaging.inbox.writing import publish, temporary_file
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, ROLLED_BACK
-from commitlake.pipelines.storage.rocketmq.names import DEFAULT_TOPIC
+from commitlake.pipelines.storage.rocketmq.names import DEFAULT_TOPIC, RETRY_PREFIX
 
 _SENDS = (protocol.SEND, protocol.SEND_V2, protocol.SEND_BATCH)
 _MALFORMED = (ValueError, LookupError, TypeError, AttributeError, RecursionError, BadInput)
@@ -145,6 +146,13 @@ class Broker:
         problem = self.space.shortage(0) or self._write_failure
         self.readings.inbox_problem = problem and as_sentence(problem)
         self.readings.inbox_bytes = self.space.size_bytes
+        self.readings.oldest_send_age_seconds = age_seconds = self.space.oldest_send_age_seconds
+        if age_seconds > UNDRAINED_SECONDS:
+            self.warn(
+                "undrained",
+                f"The oldest send in {self._inbox} has waited for {duration(age_seconds * 1000)}, and no consumer can "
+                "see it yet. Check that `commitlake run_cycle` runs with this --inbox, and keeps up.",
+            )
 
     def _dispatch(self, connection: Connection, request: Frame) -> None:
         code, fields = request.code, request.fields
@@ -170,6 +178,10 @@ class Broker:
         elif code == protocol.UNREGISTER:
             self._check_back.set_groups(connection, connection.groups - {fields.get("producerGroup")})
             self._reply(connection, _opaque(request), protocol.OK)
+        elif code == protocol.CREATE_TOPIC:
+            raise Refusal(
+                protocol.UNSUPPORTED, "the gateway cannot create topics; run `commitlake topics create`"
+            )
         else:
             raise Refusal(protocol.UNSUPPORTED, f"request {code} is not supported, because {_ONLY_PRODUCERS}")
 
@@ -179,16 +191,18 @@ class Broker:
         The template topic's route makes an idle producer connect, so that it can be asked about transactions. It is
         read-only, or a client would use it for a missing topic, and keep its number of queues once that topic exists.
         """
-        topic, admission = request.fields["topic"], self._rules.admission
+        topic, template = request.fields["topic"], self._rules.admission.rules.new_topic
+        if topic.startswith(RETRY_PREFIX):  # a push consumer asks for it before its first heartbeat
+            raise Refusal(protocol.NO_TOPIC, f"{topic} is a consumer's retry topic, but {_ONLY_PRODUCERS}")
         try:
-            rule = admission.rules.new_topic if topic == DEFAULT_TOPIC else admission.topic_rule(topic)
+            queues = max(1, template.write_queues) if topic == DEFAULT_TOPIC else self._rules.route(topic)
         except Refusal as refusal:
             raise Refusal(protocol.NO_TOPIC, str(refusal)) from None
         # Readable, so that a consumer gets as far as its refusal.
         permission = _READ if topic == DEFAULT_TOPIC else _READ_WRITE
         route = {
             "brokerDatas": [broker_entry(BROKER_NAME, self._advertised or connection.local)],
-            "queueDatas": [queues_entry(BROKER_NAME, max(1, rule.write_queues), permission)],
+            "queueDatas": [queues_entry(BROKER_NAME, queues, permission)],
             "filterServerTable": {},
         }
         body = json.dumps(route, separators=(",", ":")).encode()  # the Go client allows no spaces
@@ -213,7 +227,7 @@ class Broker:
                 f"the gateway has reached its limit of {self._limits.open_transactions} open transactions"
             )
             raise Refusal(protocol.UNAVAILABLE, reason)
-        transaction_id = self._transactions.begin(send.content, send.half, _now_ms())
+        transaction_id = self._transactions.begin(send.content, send.topic, send.half, _now_ms())
         self._note_file(len(send.content), 1)
         # The producer's first heartbeat can be 30 seconds away.
         self._check_back.set_groups(connection, (send.half["PGROUP"], *connection.groups))

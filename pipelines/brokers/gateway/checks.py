@@ -1,7 +1,8 @@
 """Ask connected producers about the transactions that they have left open, and discard those that stay open."""
 
+import re
 import time
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from itertools import islice
 
@@ -14,13 +15,16 @@ from commitlake.pipelines.brokers.gateway.limits import (
 from commitlake.pipelines.brokers.gateway.readings import GatewayReadings, Warnings
 from commitlake.pipelines.brokers.gateway.transactions import FILE_ERRORS, OpenTransaction, Transactions
 from commitlake.pipelines.errors import StoreError, describe_failure
-from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.formatting import listed, plural
 from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC, GROUP_CHARS
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 
 # Sends wait while a pass runs, so it leaves the remaining transactions to the next one after this time.
 PASS_SECONDS = 0.1
 _NAMED = 5
+_LIMIT_UNITS = {"transactionCheckMax": "check", "fileReservedTime": "hour"}
+# A key that is complete, and needs no quoting in SQL or a shell.
+_PLAIN_KEY = re.compile(r"[\w.:-]{1,100}")
 
 
 class CheckBack:
@@ -47,17 +51,19 @@ class CheckBack:
     def run(self, settings: Settings, now_ms: int, on_unsent: Callable[[Connection], None]) -> bool:
         """Check or discard the transactions that are due, and return whether the inbox must be flushed."""
         deadline, sent_bytes = time.monotonic() + PASS_SECONDS, 0
-        unreachable, discarded = Counter[str](), list[str]()
+        unreachable: list[OpenTransaction] = []
+        discarded: dict[str, list[OpenTransaction]] = {}
         for transaction in [
             each for each in self._transactions.open.values() if each.is_due(settings, now_ms)
         ]:
-            is_expired = transaction.is_expired(settings, now_ms)
-            if not is_expired and transaction.group not in self._producers:
-                unreachable[transaction.group] += 1
+            limit = transaction.reached_limit(settings, now_ms)
+            if limit is None and transaction.group not in self._producers:
+                unreachable.append(transaction)
             elif time.monotonic() < deadline and sent_bytes < FLUSH_BYTES:
                 try:
-                    if is_expired:
-                        discarded.append(self._transactions.discard(transaction))
+                    if limit is not None:
+                        self._transactions.discard(transaction)
+                        discarded.setdefault(limit, []).append(transaction)
                     else:
                         sent_bytes += self._check(transaction, now_ms, on_unsent)
                 except (*FILE_ERRORS, StoreError) as failure:
@@ -66,7 +72,10 @@ class CheckBack:
                         f"Cannot check the transaction {transaction.id}: {describe_failure(failure)}.",
                     )
                     self._transactions.forget_if_deleted(transaction)
-        self._report(unreachable, discarded)
+        self._report_unreachable(unreachable)
+        for limit, transactions in discarded.items():
+            self._readings.discarded += len(transactions)
+            self._warn.report(_discard_warning(transactions, limit, settings))
         return bool(sent_bytes or discarded)
 
     def _check(
@@ -90,21 +99,26 @@ class CheckBack:
         self._readings.checks += 1
         return len(request)
 
-    def _report(self, unreachable: Counter[str], discarded: list[str]) -> None:
-        self._readings.unreachable_transactions = unreachable.total()
-        self._readings.discarded += len(discarded)
-        if unreachable:
+    def _report_unreachable(self, transactions: list[OpenTransaction]) -> None:
+        self._readings.unreachable_transactions = len(transactions)
+        if transactions:
+            groups = listed(list(dict.fromkeys(each.group for each in transactions)), _NAMED)
             self._warn(
                 "unreachable",
-                f"Nobody can be asked about {plural(unreachable.total(), 'open transaction')}, because no producer of "
-                f"{_some(list(unreachable))} is connected. A restarted producer may connect only with its first send.",
-            )
-        if discarded:
-            self._warn.report(
-                f"Discarded {plural(len(discarded), 'unresolved transaction')} to {DISCARD_TOPIC} after "
-                f"transactionCheckMax or fileReservedTime: {_some(discarded)}. `commitlake redrive` can still deliver them."
+                f"Cannot check {_describe(transactions)}: no producer of group {groups} is connected. A restarted "
+                "producer may connect only with its first send.",
             )
 
 
-def _some(names: list[str]) -> str:
-    return ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if len(names) > _NAMED else "")
+def _discard_warning(transactions: list[OpenTransaction], limit: str, settings: Settings) -> str:
+    """The command selects one message, because the local transactions of the others may have failed."""
+    is_single, key = len(transactions) == 1, transactions[0].key
+    where = f"topic = '{DISCARD_TOPIC}' AND unique_key = '{key if is_single and _PLAIN_KEY.fullmatch(key) else 'KEY'}'"
+    return (
+        f"Discarded {_describe(transactions)} after {plural(settings[limit], _LIMIT_UNITS[limit])} ({limit}). To deliver "
+        f'{"it" if is_single else "one"}, run `commitlake redrive --store STORE --where "{where}"`.'
+    )
+
+
+def _describe(transactions: list[OpenTransaction]) -> str:
+    return f"{plural(len(transactions), 'open transaction')} ({listed(list(map(str, transactions)), _NAMED)})"

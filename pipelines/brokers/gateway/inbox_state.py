@@ -1,4 +1,4 @@
-"""Watch the inbox from the gateway's side: the rules that the drain publishes there, and the room that is left."""
+"""Watch the inbox from the gateway's side: the rules that the drain publishes there, and the backlog."""
 
 import os
 import shutil
@@ -7,11 +7,14 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from commitlake.pipelines.brokers.gateway.admission import Admission
-from commitlake.pipelines.brokers.gateway.limits import MIB, GatewayLimits
+from commitlake.pipelines.brokers.gateway.limits import MAX_ROUTED_TOPICS, MIB, GatewayLimits
+from commitlake.pipelines.brokers.gateway.protocol import Refusal
 from commitlake.pipelines.errors import BadInput, describe_failure
-from commitlake.pipelines.messaging.inbox.directory import RULES_FILE
+from commitlake.pipelines.formatting import listed
+from commitlake.pipelines.messaging.inbox.directory import BATCH, OWN_NAME, RULES_FILE
 from commitlake.pipelines.messaging.inbox.store_rules import StoreRules
 
 # Counting each file as whole blocks also limits the number of tiny files.
@@ -28,7 +31,18 @@ class PublishedRules:
         self._path, self._patterns, self._warn = inbox / RULES_FILE, patterns, warn
         self._content: bytes | None = None
         self._warning = ""
+        # The number of queues in each topic's last route, with the most recent route last.
+        self._routed: dict[str, int] = {}
         self.refresh()
+
+    def route(self, topic: str) -> int:
+        """Return and remember the number of queues for a topic's route. Raises Refusal if it has none."""
+        queues = self._queues(topic)
+        self._routed.pop(topic, None)
+        self._routed[topic] = queues
+        if len(self._routed) > MAX_ROUTED_TOPICS:
+            del self._routed[next(iter(self._routed))]
+        return queues
 
     def refresh(self) -> None:
         """Read the rules again. Warn once per cause if that fails."""
@@ -37,8 +51,9 @@ class PublishedRules:
             if (content := self._path.read_bytes()) != self._content:
                 self.admission = Admission(StoreRules.decode(content), self._patterns)
                 self._content = content
+                self._warn_of_changed_routes()
         except FileNotFoundError:
-            warning = f"No drain has published its store's topics and limits in {self._path.parent} yet"
+            warning = f"No service has used the inbox {self._path.parent} yet, so the store's topics and limits are unknown"
         except (OSError, ValueError, LookupError, TypeError, BadInput) as failure:
             warning = f"Cannot read {self._path}: {describe_failure(failure).rstrip('.')}"
         if warning and warning != self._warning:
@@ -49,15 +64,36 @@ class PublishedRules:
             )
         self._warning = warning
 
+    def _queues(self, topic: str) -> int:
+        return max(1, self.admission.topic_rule(topic).write_queues)
+
+    def _warn_of_changed_routes(self) -> None:
+        changes = []
+        for topic, routed in list(self._routed.items()):
+            with suppress(Refusal):
+                if (queues := self._queues(topic)) != routed:
+                    changes.append(f"{topic} from {routed} to {queues}")
+                    del self._routed[topic]
+        if changes:
+            self._warn(
+                f"The number of queues that producers are told has changed: topic {listed(changes)}. Messages with the "
+                "same sharding key may now be in two queues, so an orderly consumer can get them out of order. Create "
+                "or resize a topic while the service runs, and before its producers start."
+            )
+
 
 class InboxSpace:
-    """The size of the inbox: its last measurement, plus all that the gateway has written since that began."""
+    """The size of the inbox: its last measurement, plus all that the gateway has written since that began.
+
+    Attributes:
+        oldest_send_age_seconds: How long the oldest send had waited at the last measurement.
+    """
 
     def __init__(self, inbox: Path, limits: GatewayLimits) -> None:
         self._inbox, self._limits = inbox, limits
         self._written_bytes = 0
         # The measured size, less what had been written by then. Only `measure_until` changes it.
-        self._other_bytes = disk_usage(inbox)
+        self._other_bytes, self.oldest_send_age_seconds = measure(inbox)
         self._free_bytes = 0
         self.refresh()
 
@@ -90,21 +126,37 @@ class InboxSpace:
         busy_seconds = 0.0
         while not stopped.wait(max(MEASURE_SECONDS, busy_seconds / _BUSY_PART)):
             began, written_bytes = time.thread_time(), self._written_bytes
-            self._other_bytes = disk_usage(self._inbox) - written_bytes
+            size_bytes, self.oldest_send_age_seconds = measure(self._inbox)
+            self._other_bytes = size_bytes - written_bytes
             busy_seconds = time.thread_time() - began
 
 
-def disk_usage(directory: str | Path) -> int:
+class Measurement(NamedTuple):
+    size_bytes: int
+    oldest_send_age_seconds: float
+
+
+def measure(directory: str | Path, *, has_waiting_sends: bool = True) -> Measurement:
     """Add up the files below a directory, without holding their names in memory. Skips those that vanish meanwhile."""
-    total = 0
+    total, age_seconds, now = 0, 0.0, time.time()
     with suppress(OSError), os.scandir(directory) as entries:
         for entry in entries:
             with suppress(OSError):
                 if entry.is_dir(follow_symlinks=False):
-                    total += disk_usage(entry.path)
+                    # The sends in other directories are stored or quarantined.
+                    inner = measure(entry.path, has_waiting_sends=has_waiting_sends and entry.name == BATCH)
+                    total += inner.size_bytes
+                    age_seconds = max(age_seconds, inner.oldest_send_age_seconds)
                 else:
-                    total += _in_blocks(entry.stat(follow_symlinks=False).st_size)
-    return total
+                    status = entry.stat(follow_symlinks=False)
+                    total += _in_blocks(status.st_size)
+                    if (
+                        has_waiting_sends
+                        and now - status.st_mtime > age_seconds
+                        and OWN_NAME.fullmatch(entry.name)
+                    ):
+                        age_seconds = now - status.st_mtime
+    return Measurement(total, age_seconds)
 
 
 def _in_blocks(size_bytes: int) -> int:

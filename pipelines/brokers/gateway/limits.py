@@ -17,6 +17,8 @@ CONNECTION_BYTES, RECEIVING_BYTES = 32 * KIB, 48 * MIB
 # The replies and checks that all clients together may leave unread.
 UNSENT_BYTES = 32 * MIB
 MAX_GROUPS_PER_CONNECTION = 128
+# The topics whose last route is remembered, and the part of its unique key that an open transaction keeps for warnings.
+MAX_ROUTED_TOPICS, SHOWN_KEY_CHARS = 10_000, 128
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,7 @@
 """Open a gateway: validate its options, lock its inbox and bind its port."""
 
 import fcntl
+import os
 import resource
 import socket
 import ssl
@@ -64,6 +65,11 @@ def open_gateway(options: GatewayOptions, warn: Callable[[str], None]) -> Iterat
         StoreError: If the inbox cannot be used, or has a gateway already.
     """
     inbox, tls = inbox_path(options.inbox), _tls_context(options)
+    if os.path.isdir(inbox / "store_settings" / "_delta_log"):
+        raise BadInput(
+            f"--inbox is {inbox}, which is a store; expected the separate directory that `run_cycle --inbox` drains.",
+            code="INVALID_PATH",
+        )
     if options.advertise is not None and host_and_port(options.advertise) is None:
         raise BadInput(f"--advertise is {options.advertise!r}; expected HOST:PORT.", code="INVALID_OPTION")
     family, address = listening_address(options, warn)

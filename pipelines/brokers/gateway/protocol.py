@@ -10,6 +10,7 @@ BROKER_NAME = "commitlake"
 # Requests. SEND has the long field names, and only the server sends CHECK_TRANSACTION.
 SEND, SEND_V2, SEND_BATCH, RECALL = 10, 310, 320, 370
 ROUTE, HEARTBEAT, UNREGISTER, END_TRANSACTION, CHECK_TRANSACTION = 105, 34, 35, 37, 39
+CREATE_TOPIC = 17
 
 # Responses. After OUTCOME_UNKNOWN the message may be stored; after the other failures it is not.
 OK, OUTCOME_UNKNOWN, UNSUPPORTED, ILLEGAL, UNAVAILABLE, DENIED, NO_TOPIC, TOO_LATE = (

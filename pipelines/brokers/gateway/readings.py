@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 # The gateway's loop runs several times a second, unless the disk hangs.
 STALLED_SECONDS = 10
 WARNING_INTERVAL_SECONDS = 60
+# A send that has waited this long causes a warning. A restart of the service takes less.
+UNDRAINED_SECONDS = 300
 
 
 @dataclass
@@ -30,6 +32,7 @@ class GatewayReadings:
     unreachable_transactions: int = 0
     inbox_bytes: int = 0
     inbox_limit_bytes: int = 0
+    oldest_send_age_seconds: float = 0
     inbox_problem: str | None = None
     polled_at: float = field(default_factory=time.monotonic)
 

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from commitlake.pipelines.brokers.gateway.limits import SHOWN_KEY_CHARS
 from commitlake.pipelines.brokers.gateway.protocol import (
     BROKER_NAME,
     CHECK_TRANSACTION,
@@ -45,22 +46,31 @@ class OpenTransaction:
     """A half message that has no outcome yet. Its times are the gateway's, in epoch milliseconds.
 
     Attributes:
+        key: The start of its unique key.
         immunity_ms: The producer's own wait before the first check, which replaces transactionTimeOut.
         checked_ms: When the last check was sent.
     """
 
     id: str
     group: str
+    topic: str
+    key: str
     received_ms: int
     immunity_ms: int | None
     checks: int = 0
     checked_ms: int = 0
 
     @classmethod
-    def of(cls, transaction_id: str, properties: Mapping[str, str], received_ms: int) -> "OpenTransaction":
+    def of(
+        cls, transaction_id: str, topic: str, properties: Mapping[str, str], received_ms: int
+    ) -> "OpenTransaction":
         seconds = properties.get("CHECK_IMMUNITY_TIME_IN_SECONDS", "")
         immunity_ms = int(seconds) * 1000 if re.fullmatch("[0-9]{1,12}", seconds) else None
-        return cls(transaction_id, properties["PGROUP"], received_ms, immunity_ms)
+        key = properties["UNIQ_KEY"][:SHOWN_KEY_CHARS]
+        return cls(transaction_id, properties["PGROUP"], topic, key, received_ms, immunity_ms)
+
+    def __str__(self) -> str:
+        return f"{self.key!r} in topic {self.topic}"
 
     def file_name(self, checks: int | None = None) -> str:
         return f"_gateway-{self.id}-{self.received_ms}-{self.checks if checks is None else checks}.half"
@@ -75,9 +85,11 @@ class OpenTransaction:
             settings["transactionTimeOut"] if self.immunity_ms is None else self.immunity_ms
         )
 
-    def is_expired(self, settings: Settings, now_ms: int) -> bool:
-        """Return whether a transaction that is due must be discarded instead of checked."""
-        return self._is_old(settings, now_ms) or self.checks >= settings["transactionCheckMax"]
+    def reached_limit(self, settings: Settings, now_ms: int) -> str | None:
+        """Return the setting by which a transaction that is due must be discarded instead of checked."""
+        if self._is_old(settings, now_ms):
+            return "fileReservedTime"
+        return "transactionCheckMax" if self.checks >= settings["transactionCheckMax"] else None
 
     def _is_old(self, settings: Settings, now_ms: int) -> bool:
         """No immunity outlasts the retention. Even the shortest retention leaves the producer time for its outcome."""
@@ -100,14 +112,17 @@ class Transactions:
 
     def _load(self, name: re.Match[str]) -> None:
         path = self._inbox / name[0]
-        transaction = OpenTransaction.of(name["id"], _read(path)[1], int(name["received_ms"]))
+        row, properties = _read(path)
+        transaction = OpenTransaction.of(name["id"], row["topic"], properties, int(name["received_ms"]))
         # A rename sets this time.
         transaction.checks, transaction.checked_ms = int(name["checks"]), path.stat().st_ctime_ns // 1_000_000
         self.open[transaction.id] = transaction
 
-    def begin(self, content: bytes | bytearray, properties: Mapping[str, str], now_ms: int) -> str:
+    def begin(
+        self, content: bytes | bytearray, topic: str, properties: Mapping[str, str], now_ms: int
+    ) -> str:
         """Write a half message, and return its transaction's id, which cannot be guessed."""
-        transaction = OpenTransaction.of(os.urandom(16).hex(), properties, now_ms)
+        transaction = OpenTransaction.of(os.urandom(16).hex(), topic, properties, now_ms)
         self._write(transaction, content)
         self.open[transaction.id] = transaction
         return transaction.id
@@ -123,14 +138,13 @@ class Transactions:
             (self._inbox / transaction.file_name()).unlink()
         del self.open[transaction.id]
 
-    def discard(self, transaction: OpenTransaction) -> str:
-        """Hand a half message to the store as discarded, and return its topic and unique key for a warning."""
+    def discard(self, transaction: OpenTransaction) -> None:
+        """Hand a half message to the store as discarded."""
         row, properties = _read(self._inbox / transaction.file_name())
         marks = {CHECK_TIMES: str(transaction.checks), DISCARDED_BY: "gateway"}
         row |= {"transaction": True, "properties_raw": join_properties(properties | marks)}
         self._write(transaction, content_of([row]))
         self.commit(transaction)
-        return f"{properties['UNIQ_KEY']!r} in topic {row['topic']}"
 
     def check_request(self, transaction: OpenTransaction) -> bytes:
         """Encode the request that asks a producer for the outcome."""

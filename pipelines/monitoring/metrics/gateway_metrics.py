@@ -21,6 +21,7 @@ GAUGES = {
     "unreachable_transactions": "Transactions that are due for a check, but whose group has no connected producer.",
     "inbox_bytes": "Disk space that the inbox takes.",
     "inbox_limit_bytes": "The size of the inbox at which sends are refused.",
+    "oldest_send_age_seconds": "How long the oldest send in the inbox has waited for the service, or 0 if none waits.",
 }
 
 

@@ -1,9 +1,11 @@
 """The command `gateway`: its options, its monitoring and its stop."""
 
+import os
 import socket
 import subprocess
 import sys
 import threading
+import time
 from contextlib import closing, suppress
 from http.client import HTTPConnection
 from urllib.parse import urlparse
@@ -11,12 +13,14 @@ from urllib.parse import urlparse
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from commitlake.pipelines.brokers.gateway import server
+from commitlake.pipelines.brokers.gateway import inbox_state, server
 from commitlake.pipelines.brokers.gateway.operation import GatewayOptions, listening_address
 from commitlake.pipelines.brokers.gateway.protocol import OK, SEND_V2
 from commitlake.pipelines.brokers.gateway.readings import STALLED_SECONDS, GatewayReadings
 from commitlake.pipelines.brokers.remoting.access import ACCESS_KEY, SECRET_KEY, SECURITY_TOKEN
-from tests.brokers.gateway.serving import KEYS, Client, GatewayProcess, send_fields, wait_until
+from commitlake.pipelines.messaging.inbox.directory import BATCH, DONE, KEPT, QUARANTINE
+from commitlake.schemas import STORE_SETTINGS
+from tests.brokers.gateway.serving import KEYS, Client, GatewayProcess, send_fields, serving, wait_until
 from tests.conftest import run_job
 from tests.messaging.inbox.drains import waiting_rows
 
@@ -44,6 +48,12 @@ def error_of(monkeypatch, inbox):
 def test_invalid_options_are_refused_before_any_bind(error_of, monkeypatch, options, code):
     monkeypatch.setattr(socket, "create_server", lambda *_, **__: pytest.fail("it has bound a port"))
     assert error_of(*options) == code
+
+
+def test_store_is_refused_as_an_inbox(error_of, inbox, monkeypatch):
+    monkeypatch.setattr(socket, "create_server", lambda *_, **__: pytest.fail("it has bound a port"))
+    (inbox / STORE_SETTINGS.name / "_delta_log").mkdir(parents=True)
+    assert (error_of(), os.listdir(inbox)) == ("INVALID_PATH", [STORE_SETTINGS.name])
 
 
 def test_other_host_with_keys_is_allowed_with_a_warning():
@@ -83,6 +93,34 @@ def test_metrics_and_health(inbox):
         }
         assert [values[name] for name in ("messages_total", "refusals_total", "connections")] == [1, 1, 1]
         assert values["inbox_bytes"] >= values["inbox_limit_bytes"] == 1024**2
+        assert "oldest_send_age_seconds" in values
+
+
+@pytest.mark.parametrize(("directory", "hours"), [("", 2), (BATCH, 2), (DONE, 0), (KEPT, 0), (QUARANTINE, 0)])
+def test_age_is_that_of_the_oldest_waiting_send(client, inbox, directory, hours):
+    client.send()
+    client.begin()
+    for path in inbox.iterdir():
+        os.utime(path, (time.time() - 7_201,) * 2)
+    (send,) = inbox.glob("*.jsonl")
+    (inbox / directory).mkdir(exist_ok=True)
+    send.rename(inbox / directory / send.name)
+    client.send()
+    assert inbox_state.measure(inbox).oldest_send_age_seconds // 3_600 == hours
+
+
+def test_undrained_inbox_warns_but_stays_healthy(inbox, monkeypatch):
+    monkeypatch.setattr(inbox_state, "MEASURE_SECONDS", 0.005)
+    with serving(inbox) as served:
+        served.connect().send()
+        (send,) = inbox.glob("*.jsonl")
+        os.utime(send, (time.time() - 7_201,) * 2)
+        wait_until(lambda: served.readings.oldest_send_age_seconds > 7_200)
+        served.await_tick()
+        assert ["has waited for 2 h" in each for each in served.warnings[1:]] == [True]
+        assert served.readings.inbox_problem is None
+        send.unlink()
+        wait_until(lambda: served.readings.oldest_send_age_seconds == 0)
 
 
 def test_blocked_loop_is_unhealthy():

@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from commitlake.pipelines.brokers.gateway import admission, protocol
+from commitlake.pipelines.brokers.gateway import admission, inbox_state, protocol
 from commitlake.pipelines.brokers.gateway.protocol import (
     DENIED,
     ILLEGAL,
@@ -230,6 +230,27 @@ def test_client_can_learn_no_other_number_of_queues_than_the_topics(served, clie
     assert "topic New does not exist" in served.warnings[-2]
 
 
+def test_route_with_an_outdated_number_of_queues_warns_once(served, client, inbox):
+    for topic in ("Pay", "Same", "TBW102"):
+        client.route(topic)
+    topics = {"Pay": TopicRule(16, 16), "Same": TopicRule(4, 8), "Unused": TopicRule(2, 2)}
+    for size_bytes in (10, 11):
+        publish(inbox, topics, maxMessageSize=size_bytes)
+        served.await_tick()
+    (warning,) = served.warnings[1:]
+    assert ": topic Pay from 4 to 16. " in warning
+    assert "out of order" in warning
+
+
+def test_only_the_latest_routes_are_remembered(served, client, inbox, monkeypatch):
+    monkeypatch.setattr(inbox_state, "MAX_ROUTED_TOPICS", 2)
+    for topic in "ABAC":
+        client.route(topic)
+    publish(inbox, dict.fromkeys("ABC", TopicRule(1, 1)))
+    served.await_tick()
+    assert ": topic A from 4 to 1, C from 4 to 1. " in served.warnings[-1]
+
+
 @pytest.mark.parametrize("content", [b"", b"[]", b'{"format": 2}', b'{"format": 1, "settings": {}}'])
 def test_damaged_rules_leave_the_last_ones_in_force(inbox, content):
     publish(inbox, maxMessageSize=10)
@@ -245,6 +266,16 @@ def test_consumers_are_refused(client):
     assert client.request(11, {"topic": "T"}).code == protocol.UNSUPPORTED
     assert client.heartbeat("g", consumerDataSet=[{"groupName": "c"}]).code == protocol.UNSUPPORTED
     assert client.heartbeat("g").code == OK
+
+
+def test_route_of_a_push_consumer_logs_the_consumer_refusal(served, client):
+    assert client.route("%RETRY%c").code == NO_TOPIC
+    assert "serves only producers" in served.warnings[-1]
+
+
+def test_creating_a_topic_names_the_command(client):
+    reply = client.request(17, {"topic": "T"})
+    assert (reply.code, "`commitlake topics create`" in reply.remark) == (protocol.UNSUPPORTED, True)
 
 
 @pytest.mark.parametrize("keys", [None, Keys(KEYS.access_key, "wrong"), Keys("other", KEYS.secret_key)])

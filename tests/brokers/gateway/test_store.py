@@ -1,6 +1,7 @@
 """The gateway together with a store: what a drain publishes for it, and what the drain makes of its files."""
 
 import json
+import shlex
 
 import pytest
 
@@ -61,6 +62,30 @@ def test_each_kind_of_send_reaches_its_topic(clock, opened, inbox):
         host,
     )
     assert parse_properties(rows[0].properties) == {"UNIQ_KEY": "K", "TAGS": "paid", "note": "订单"}
+
+
+@pytest.mark.slow
+def test_recall_cancels_the_earlier_sends_of_its_key_and_spares_later_ones(clock, opened, inbox):
+    store = opened()
+    with serving(inbox) as served:
+        client = served.connect()
+
+        def send(key, body):
+            return client.send(body, properties={"UNIQ_KEY": key, "TIMER_DELAY_SEC": "20"}).fields[
+                "recallHandle"
+            ]
+
+        client.recall(send("A", b"recalled"))
+        send("A", b"replacement in the same second")
+        client.recall(first := send("B", b"recalled"))
+        clock.now_ms += 2_000
+        send("B", b"recalled by the first handle")
+        client.recall(first)
+    store.drain(inbox, now_ms=clock.now_ms)
+    store.deliver(now_ms=clock.now_ms + 30_000)
+    assert [bytes(row.body) for row in log_records(store) if row.topic == "T"] == [
+        b"replacement in the same second"
+    ]
 
 
 @pytest.mark.slow
@@ -150,7 +175,8 @@ def test_discarded_transaction_reaches_no_checker_and_can_be_redriven(clock, ope
     store.check_transactions(checker={"g": lambda _: TransactionState.COMMIT}, **later)
     assert [(row.topic, row.due_ms) for row in log_records(store)] == [(DISCARD_TOPIC, None)]
     store.dispatch(**later)
-    store.redrive(where=f"topic = '{DISCARD_TOPIC}'", **later)
+    *_, where = shlex.split(served.warnings[-1].split("`")[1])
+    store.redrive(where=where, **later)
     last = log_records(store)[-1]
     assert (last.topic, last.queue_id, bytes(last.body)) == ("T", 2, b"lost")
     store.dispatch(**later)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from commitlake.pipelines.brokers.gateway import protocol
+from commitlake.pipelines.brokers.gateway import checks, protocol
 from commitlake.pipelines.brokers.gateway.protocol import DENIED, ILLEGAL, OK, UNAVAILABLE
 from commitlake.pipelines.messaging.inbox.half_files import start_times_ms
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, PLAIN, ROLLED_BACK
@@ -72,14 +72,14 @@ def test_checks_follow_the_stores_settings_and_end_in_a_discard(clock, inbox):
     with serving(inbox) as served:
         client = served.connect()
         transaction = client.begin(b"body", {"UNIQ_KEY": "K"})
-        for milliseconds, checks in [(999, 0), (1, 1), (4_999, 1), (1, 2), (4_999, 2)]:
+        for milliseconds, count in [(999, 0), (1, 1), (4_999, 1), (1, 2), (4_999, 2)]:
             after(clock, served, milliseconds)
-            assert (client.checked(), waiting_rows(inbox)) == ([transaction] * checks, [])
+            assert (client.checked(), waiting_rows(inbox)) == ([transaction] * count, [])
         after(clock, served, 1)
         client.end(transaction, COMMITTED)
     assert [row["transaction"] for row in waiting_rows(inbox)] == [True]
     assert waiting_properties(inbox)[0]["TRANSACTION_CHECK_TIMES"] == "2"
-    assert "'K' in topic T" in served.warnings[-1]
+    assert "('K' in topic T) after 2 checks (transactionCheckMax). To deliver it," in served.warnings[-1]
     assert client.checks[0].is_one_way
     assert b"body" in client.checks[0].body
 
@@ -144,6 +144,28 @@ def test_unreachable_transaction_is_discarded_after_the_retention(clock, inbox):
         assert waiting_rows(inbox) == []
         after(clock, served, 1)
         assert waiting_properties(inbox)[0]["TRANSACTION_CHECK_TIMES"] == "0"
+    assert "after 1 hour (fileReservedTime)" in served.warnings[-1]
+
+
+def test_unreachable_transaction_is_named_after_a_restart(clock, inbox):
+    with serving(inbox) as served:
+        served.connect().begin(properties={"UNIQ_KEY": "K"}, topic="Orders")
+    with serving(inbox) as served:
+        after(clock, served, 6_000)
+    assert "1 open transaction ('K' in topic Orders): no producer of group g is" in served.warnings[-1]
+
+
+@pytest.mark.parametrize(
+    ("keys", "shown"), [(["K"], "K"), (["it's"], "KEY"), (["K" * 200], "KEY"), ("AB", "KEY")]
+)
+def test_redrive_command_has_only_a_single_plain_key(clock, inbox, monkeypatch, keys, shown):
+    monkeypatch.setattr(checks, "PASS_SECONDS", 600)
+    publish(inbox, transactionCheckMax=0)
+    with serving(inbox) as served:
+        for key in keys:
+            served.connect().begin(properties={"UNIQ_KEY": key})
+        after(clock, served, 6_000)
+    assert served.warnings[-1].endswith(f"AND unique_key = '{shown}'\"`.")
 
 
 @pytest.mark.parametrize(("hours", "open_ms"), [(1, 3_600_000), (0, 6_000)])
