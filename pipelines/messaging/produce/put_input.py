@@ -287,8 +287,8 @@ def _put_counted(
     targets = () if progress.covers(counted.rows) else counted.topics
     for group in topics.missing_groups(targets):
         context.commit(partial(plan_group, group=group))
-    if new := topics.missing(targets):
-        commit_topics(context, lambda snapshot: plan_make_topics(snapshot, new))
+    new = topics.missing(targets)
+    if new and commit_topics(context, lambda snapshot: plan_make_topics(snapshot, new))["topics"]:
         created = ", ".join(f"{topic.topic} ({topic.write_queue_nums} queues)" for topic in new)
         context.info(f"created topics: {created}")
     if hook is not None and targets and progress.rows < counted.good_rows:
