@@ -34,6 +34,7 @@ from commitlake.pipelines.engine.spark_internals.files import (
 )
 from commitlake.pipelines.engine.spark_internals.jvm import java_causes, java_session, jvm, per_application
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.times import format_time
 from commitlake.pipelines.uris import S3_SCHEMES, scheme_of
 
 # Most tables whose latest snapshot is kept, which is enough for about ten stores.
@@ -351,10 +352,14 @@ class TableLog:
 
 def history_expired(path: str, timestamp_ms: int, oldest_ms: int, is_short: bool = False) -> BadInput:
     """Build the error for a time-travel read before the oldest retained version. `is_short` blames the store's setting."""
-    remedy = " To keep more history from now on, raise the setting historyReservedTime." if is_short else ""
+    remedy = (
+        " That start moves with the clock, because of the setting historyReservedTime. Raise it to keep more from now on."
+        if is_short
+        else ""
+    )
     return BadInput(
-        f"{path} cannot be read as of {timestamp_ms}: its oldest retained version is from {oldest_ms} (epoch "
-        f"milliseconds). Choose a later time.{remedy}",
+        f"{path} cannot be read as of {format_time(timestamp_ms)}, because its history starts at {format_time(oldest_ms)}. "
+        f"Choose a later time.{remedy}",
         code="AS_OF_TOO_EARLY",
     )
 

@@ -86,7 +86,8 @@ def filter_warnings(snapshot: Snapshot, subscription: Subscription) -> Iterator[
         if not stored.has(tag):
             yield (
                 f"Group {subscription.group} subscribes to the tag {tag!r}, which no message of {subscription.topic} has. "
-                f"{advice}. `commitlake reset_offsets` rewinds the group to messages that it has skipped."
+                f"{advice}. Once the filter is corrected, `commitlake reset_offsets` rewinds the group to the "
+                "skipped messages."
             )
 
 

@@ -206,7 +206,10 @@ class LongRunningConsumer:
             expect_topic(snapshot, self.arguments.topic)
         except BadInput as missing:
             if warns:
-                text = f"Group {self.arguments.group} waits for its topic to be created. {missing}"
+                text = (
+                    f"Group {self.arguments.group} waits for its topic to be created, which the first send does by "
+                    f"default. {missing}"
+                )
                 self._context.warn_once(text, key=f"{self.arguments.group} awaits {self.arguments.topic}")
             return True
         return False

@@ -172,7 +172,7 @@ def test_time_travel_works_within_the_history_and_names_the_setting_before_it(ne
         return [row.append_seq for row in past.cuts.collect()]
 
     assert rows_at(1.5) == [2]
-    with pytest.raises(BadInput, match="historyReservedTime") as raised:
+    with pytest.raises(BadInput, match=r"starts at \d{4}-.*historyReservedTime") as raised:
         rows_at(3)
     assert raised.value.code == "AS_OF_TOO_EARLY"
 

@@ -283,7 +283,7 @@ def test_failed_send_back_repeats_no_call_of_another_topic(queue, project, monke
 
 
 @pytest.mark.slow
-def test_stop_commits_and_releases_despite_a_long_round_and_a_slow_call(queue, project, monkeypatch):
+def test_stop_commits_and_releases_despite_a_long_round_and_a_slow_call(queue, project, monkeypatch, capsys):
     monkeypatch.setattr(pacing, "WIND_DOWN_SECONDS", 0)
     put(queue, "a")
     with running(queue, project.with_groups(g={"consume_threads": 2}, other={})) as service:
@@ -302,6 +302,7 @@ def test_stop_commits_and_releases_despite_a_long_round_and_a_slow_call(queue, p
         assert offset(queue, "g") == offset(queue, "other") == 2
         (project.directory / "hold-g").unlink()
         assert service.finish().consumers["g"].consumed == 3
+    assert capsys.readouterr().err.count("group g: stopping; waiting for calls") == 1
     assert (read_locks(queue.snapshot(), "g"), read_offsets(queue.snapshot(), "g")["T", 1].next_offset) == (
         {},
         1,

@@ -68,9 +68,10 @@ class FailureLog:
     def alone(self, unique_key: str | None, physical_offset: int, deaths: int) -> None:
         """Name a suspect before its call, whatever the rate, because this may be the job's last line."""
         cause = (
-            f"the job was killed during its call, {plural(deaths, 'time')}. Each counts as an attempt"
+            f"the service was killed during its call, {plural(deaths, 'time')}. Such a kill counts as an attempt, and "
+            "the message becomes a dead letter after three at most"
             if deaths
-            else "the job was killed repeatedly, most recently while the listener had this message"
+            else "it was among the messages in progress when the service was killed again. It keeps its attempts"
         )
         self._context.warn(
             f"{self._subject(unique_key, physical_offset, self._context.now_ms)} is called alone, because {cause}."
@@ -88,7 +89,8 @@ class FailureLog:
             return
         if self._unnamed:
             self._context.warn(
-                f"Group {self._group} has had {plural(self._unnamed, 'more failure')}, which this log does not list."
+                f"Group {self._group} has had {plural(self._unnamed, 'more failure')}, which this log does not list. "
+                "The table `failures` has the errors of sent-back messages."
             )
         self._window_ends, self._named, self._unnamed = now + WINDOW_SECONDS, Counter(), 0
         self._printed_at = {key: at for key, at in self._printed_at.items() if now - at < TRACEBACK_SECONDS}

@@ -236,7 +236,7 @@ class PushDelivery(Delivery):
         self._finish_calls(handover)
 
     def _finish_calls(self, handover: Handover) -> None:
-        pool = self._pool
+        pool, is_reported = self._pool, False
         with pool.changed:
             pool.on_room = None
         for _ in range(2):  # a settlement can call the hook
@@ -248,6 +248,10 @@ class PushDelivery(Delivery):
                     with pool.changed:
                         busy = pool.busy_names()
                     handover.release_others(busy)
+                    if busy and not is_reported:
+                        is_reported = True
+                        names = ", ".join(f"{topic}/{queue_id}" for topic, queue_id in sorted(busy))
+                        self._context.info(f"stopping; waiting for calls in the queues {names}")
             self._expect_not_killed()
             self.settle()
         with pool.changed:

@@ -83,7 +83,11 @@ class HeldQueues:
         if self._reports_left and result["left"].keys() != self.left.keys():
             self._report(result["left"])
         self.held, self.left = frozenset(result["held"]), result["left"]
-        self.takeovers += bool(result["expired"])
+        if result["expired"]:
+            self.takeovers += 1
+            context.info(
+                "an earlier run ended without releasing its queues, so its last calls may be repeated"
+            )
         for holder in result["expired"]:
             forget_renewals(store, holder)
         if self.held:
