@@ -43,10 +43,12 @@ JAVA_OPTIONS = ("-Xmx1g",)
 WARM_UP_ROUNDS, WARM_UP_BATCHES, CLAIM_SECONDS = 3, 3, 0.3
 LISTENER = """
 import time
+from commitlake import ConsumeStatus
 
 def note(message):
     with open("delays.txt", "a") as file:
         print(time.time() - int(message.body[:13]) / 1000, file=file)
+    return ConsumeStatus.CONSUME_SUCCESS
 """
 
 

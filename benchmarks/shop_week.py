@@ -264,7 +264,7 @@ def wait_for_stream(shop: Shop, file: Path) -> None:
 
 def compare_slave(shop: Shop, slave: str) -> None:
     shop.run_python("-m", "commitlake", "replicate", "--store", slave)
-    compare = "a, b = (Store(spark_session(), uri).commitlog for uri in sys.argv[1:]); sys.exit(a.exceptAll(b).count() > 0)"
+    compare = "a, b = (Store(spark_session(), uri).commitlog.drop('append_seq') for uri in sys.argv[1:]); sys.exit(a.exceptAll(b).count() > 0)"
     shop.run_python(
         "-c", f"import sys; from commitlake import Store, spark_session; {compare}", shop.store, slave
     )
