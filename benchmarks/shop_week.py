@@ -65,6 +65,12 @@ while not stopped.is_set() and not query.awaitTermination(1):
     pass
 query.stop()
 """
+COMPARISON = """
+import sys, commitlake
+master, slave = (commitlake.Store(commitlake.spark_session(), uri).commitlog.drop("append_seq") for uri in sys.argv[1:])
+if missing := master.exceptAll(slave).count():
+    sys.exit(f"the slave lacks {missing} records")
+"""
 
 
 @dataclass(frozen=True)
@@ -264,10 +270,7 @@ def wait_for_stream(shop: Shop, file: Path) -> None:
 
 def compare_slave(shop: Shop, slave: str) -> None:
     shop.run_python("-m", "commitlake", "replicate", "--store", slave)
-    compare = "a, b = (Store(spark_session(), uri).commitlog.drop('append_seq') for uri in sys.argv[1:]); sys.exit(a.exceptAll(b).count() > 0)"
-    shop.run_python(
-        "-c", f"import sys; from commitlake import Store, spark_session; {compare}", shop.store, slave
-    )
+    shop.run_python("-c", COMPARISON, shop.store, slave)
     print("the slave has every record")
 
 
