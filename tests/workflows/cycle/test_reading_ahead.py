@@ -59,7 +59,7 @@ def queries(monkeypatch):
         monkeypatch.setattr(owner, name, lambda *arguments: made.append(kind) or original(*arguments))
 
     counted(tail, "_pull", "shared")
-    counted(reader, "_collect", "own")
+    counted(reader.BufferedReader, "_read_log", "own")
     return made
 
 

@@ -4,7 +4,6 @@ import math
 import os
 import time
 from collections.abc import Collection, Mapping, Sequence
-from concurrent.futures import Executor
 from contextlib import suppress
 from functools import partial
 
@@ -37,12 +36,9 @@ from commitlake.pipelines.reading.filter.class_filters import ClassFilter
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.threads import spark_thread_pool
 
 # While a poll waits for calls, it looks for changes in the store and settles failures this often.
 WATCH_SECONDS = 1.0
-# A reader has at most two pulls under way.
-_PULL_THREADS = 2
 
 
 class PushDelivery(Delivery):
@@ -203,12 +199,7 @@ class PushDelivery(Delivery):
             run.taken_messages = sum(each.buffer.messages for each in read)
             run.taken_bytes = sum(each.buffer.size_bytes for each in read)
         self._watch.update(run.locks)
-        try:
-            with spark_thread_pool(self._context.spark, _PULL_THREADS) as threads:
-                self._pull_and_wait(run, threads)
-        finally:
-            for reader in readers:
-                reader.end_pulls()
+        self._pull_and_wait(run)
         self.settle(run.poll.next_in_seconds)
         self._watch.update(run.locks)
         for reader in readers:
@@ -268,7 +259,7 @@ class PushDelivery(Delivery):
         self._watch.close()
         self._processes.close()
 
-    def _pull_and_wait(self, run: ConsumerRun, threads: Executor) -> None:
+    def _pull_and_wait(self, run: ConsumerRun) -> None:
         pool, pulling = self._pool, list(self._readers)
         pulled_at = watched_at = settled_at = time.monotonic()
         has_opened = False
@@ -276,7 +267,7 @@ class PushDelivery(Delivery):
             with pool.changed:
                 hungry = [each for each in pulling if each.wants_more()]
             for reader in hungry:
-                if run.has_reached_limit() or not reader.pull(threads):
+                if run.has_reached_limit() or not reader.pull():
                     pulling.remove(reader)
                 pulled_at = time.monotonic()
                 has_opened = has_opened or self._open(run)

@@ -2,8 +2,7 @@
 
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Executor
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -20,7 +19,6 @@ from commitlake.pipelines.messaging.consume.fetch import (
     POSITIONS,
     BacklogMap,
     Extent,
-    FetchBatch,
     QueueRange,
     fetch_batch,
     next_ranges,
@@ -71,24 +69,6 @@ class _Basis:
     redaction: int
 
 
-@dataclass(frozen=True)
-class _Pull:
-    """A pull that is planned, but not yet in the buffers.
-
-    Attributes:
-        collect: Returns the messages of each of the `ranges`.
-        epochs: The epoch of each queue's buffer when the pull was planned.
-        called: The offsets that it leaves out.
-        has_more: It leaves out messages for which the buffers have room, so the next pull should overlap it.
-    """
-
-    ranges: Sequence[QueueRange]
-    collect: Callable[[], Sequence[PulledRange]]
-    epochs: Mapping[Queue, int]
-    called: Mapping[Queue, np.ndarray]
-    has_more: bool = False
-
-
 class _SendBackError(Exception):
     """Tells a failed send-back from a settlement's other failures, which concern all queues."""
 
@@ -114,7 +94,6 @@ class BufferedReader(ClientReader):
         super().__init__(run, offsets, class_filter)
         self._pool = pool
         self._map: BacklogMap | None = None
-        self._running: _Pull | None = None
         self.queues: dict[Queue, BufferedQueue] = {}
         self._bases: dict[BufferedQueue, _Basis] = {}
         self._bytes_per_entry: float = max((each._bytes_per_entry for each in earlier), default=0.0)
@@ -134,34 +113,13 @@ class BufferedReader(ClientReader):
     def wants_more(self) -> bool:
         """Return whether a pull is due. Hold the pool's lock."""
         pool, limits = self._pool, self._pool.limits()
-        return self._running is not None or any(
-            pool.wants_more(each, self._ends[queue], limits) for queue, each in self._live().items()
-        )
+        return any(pool.wants_more(each, self._ends[queue], limits) for queue, each in self._live().items())
 
-    def pull(self, threads: Executor) -> bool:
-        """Fill the buffers that have room. Return False if the run's limits allow no further message.
-
-        A large backlog's pulls run in `threads`, and each starts before the last has ended. Otherwise the cores would
-        idle while a pull is planned, copied to Python and split.
-        """
-        earlier, self._running = self._running, None
-        started = self._start_pull(earlier, threads)
-        if earlier is not None:
-            self._finish_pull(earlier)
-        if started is not None and started.has_more:
-            self._running = started
-        elif started is not None:
-            self._finish_pull(started)
-        return started is not None
-
-    def end_pulls(self) -> None:
-        """Discard a pull that is still running. The next poll repeats it."""
-        self._running = None
-
-    def _start_pull(self, earlier: _Pull | None, threads: Executor) -> _Pull | None:
-        """Plan the pull that follows `earlier`. Return None if the run's limits allow no further message."""
-        with self._pool.changed:
-            limits, live = self._pool.limits(), self._live()
+    def pull(self) -> bool:
+        """Fill the buffers that have room. Return False if the run's limits allow no further message."""
+        pool = self._pool
+        with pool.changed:
+            limits, live = pool.limits(), self._live()
             starts = {queue: each.buffer.pulled_to for queue, each in live.items()}
             ends = {
                 queue: min(
@@ -169,47 +127,22 @@ class BufferedReader(ClientReader):
                 )
                 for queue, each in live.items()
             }
-            if earlier is not None:
-                starts |= {each.queue: each.to_offset for each in self._still_wanted(earlier)}
             starts = {queue: start for queue, start in starts.items() if start < ends[queue]}
             epochs = {queue: live[queue].buffer.epoch for queue in starts}
             called = {queue: live[queue].buffer.called() for queue in starts}
         if not starts:
-            return _Pull([], list, epochs, called)
+            return True
         max_bytes = min(MAX_PULL_BYTES, limits.size_bytes // 2 * len(starts))
         entries = min(pacing.MAX_ENTRIES, max(int(0.9 * max_bytes / max(self._bytes_per_entry, 1)), 1))
-        ranges = next_ranges(starts, ends, self._generations, entries)
-        if (found := self._read_tail(ranges, max_bytes, called)) is not None:
-            return _Pull(ranges, lambda: found, epochs, called)
-        if (batch := self._fetch(starts, ends, entries, max_bytes, called)) is None:
-            return None
-        fetched = sum(each.messages for each in batch.ranges)
-        self._bytes_per_entry = batch.size_bytes / fetched
-        wanted = sum(ends[queue] - start for queue, start in starts.items())
-        # A limit counts the messages of a pull only once it has ended.
-        has_more = fetched < wanted and self._run.remaining() == (None, None)
-        is_concurrent = has_more or earlier is not None
-        if self._class_filter is None and batch.size_bytes >= 2 * _TASK_BYTES:
-            cores = self._run.context.spark.sparkContext.defaultParallelism // (2 if is_concurrent else 1)
-            batch = batch.in_tasks(min(batch.size_bytes // _TASK_BYTES, cores))
-        batch = self._filtered(batch)
-        collect = threads.submit(_collect, batch).result if is_concurrent else partial(_collect, batch)
-        return _Pull(batch.ranges, collect, epochs, called, has_more)
-
-    def _finish_pull(self, pull: _Pull) -> None:
-        found = dict(zip(pull.ranges, pull.collect(), strict=True))
-        with self._pool.changed:
-            for each in self._still_wanted(pull):
-                self._add(each, found[each].rows, np.setdiff1d(found[each].already, pull.called[each.queue]))
-            self._pool.changed.notify_all()
-
-    def _still_wanted(self, pull: _Pull) -> list[QueueRange]:
-        """Return a pull's ranges, except those whose buffers have been rewound or discarded since its start."""
-        return [
-            each
-            for each in pull.ranges
-            if self._is_live(each.queue) and self.queues[each.queue].buffer.epoch == pull.epochs[each.queue]
-        ]
+        pulled = self._read_tail(next_ranges(starts, ends, self._generations, entries), max_bytes, called)
+        if pulled is None and (pulled := self._read_log(starts, ends, entries, max_bytes, called)) is None:
+            return False
+        with pool.changed:
+            for each, found in pulled.items():
+                if self._is_live(each.queue) and live[each.queue].buffer.epoch == epochs[each.queue]:
+                    self._add(each, found.rows, np.setdiff1d(found.already, called[each.queue]))
+            pool.changed.notify_all()
+        return True
 
     def settle(self, next_in_seconds: float = math.inf) -> None:
         """See `Delivery.settle`. If a send-back fails, its queues are held until a later settlement, or else it raises."""
@@ -326,7 +259,7 @@ class BufferedReader(ClientReader):
 
     def _read_tail(
         self, ranges: Sequence[QueueRange], max_bytes: int, called: Mapping[Queue, np.ndarray]
-    ) -> list[PulledRange] | None:
+    ) -> dict[QueueRange, PulledRange] | None:
         """Take the messages from the job's shared pull. Return None if they need a query of their own."""
         run = self._run
         if (
@@ -342,7 +275,31 @@ class BufferedReader(ClientReader):
         )
         if found is None or sum(each.rows.nbytes for each in found if each.rows is not None) > max_bytes:
             return None
-        return found
+        return dict(zip(ranges, found, strict=True))
+
+    def _read_log(
+        self,
+        starts: Mapping[Queue, int],
+        ends: Mapping[Queue, int],
+        entries: int,
+        max_bytes: int,
+        called: Mapping[Queue, np.ndarray],
+    ) -> dict[QueueRange, PulledRange] | None:
+        """Fetch a batch and collect it. Return None if the run's limits allow no further message."""
+        if (batch := self._fetch(starts, ends, entries, max_bytes, called)) is None:
+            return None
+        self._bytes_per_entry = batch.size_bytes / sum(each.messages for each in batch.ranges)
+        if self._class_filter is None and batch.size_bytes >= 2 * _TASK_BYTES:
+            cores = self._run.context.spark.sparkContext.defaultParallelism
+            batch = batch.in_tasks(min(batch.size_bytes // _TASK_BYTES, cores))
+        batch = self._filtered(batch)
+        rows = _by_queue(message_rows(batch).toArrow())  # at most `max_bytes` of records
+        return {
+            each: PulledRange(
+                rows.get(index), batch.already.filter(pc.field("queue") == index)["queue_offset"].to_numpy()
+            )
+            for index, each in enumerate(batch.ranges)
+        }
 
     def _known_extent(self, ranges: Sequence[QueueRange], max_bytes: float) -> Extent | None:
         extent = None if self._map is None else self._map.extent_of(ranges)
@@ -421,22 +378,11 @@ class BufferedReader(ClientReader):
             trace_deliveries(self._run.context, own.group, batch, outcome)
 
 
-def _collect(batch: FetchBatch) -> list[PulledRange]:
-    rows = _by_queue(message_rows(batch).toArrow())  # at most MAX_PULL_BYTES of records
-    return [
-        PulledRange(
-            rows.get(index), batch.already.filter(pc.field("queue") == index)["queue_offset"].to_numpy()
-        )
-        for index in range(len(batch.ranges))
-    ]
-
-
 def _by_queue(rows: pa.Table) -> dict[int, pa.RecordBatch]:
     """Split a pull by queue index, sorted by offset. Each part is a copy, so that a slow queue keeps only its own rows."""
     if not rows.num_rows:
         return {}
-    rows = rows.combine_chunks()  # frees the chunks
-    (batch,) = rows.to_batches()
+    (batch,) = rows.combine_chunks().to_batches()
     order = pc.sort_indices(batch, [(name, "ascending") for name in POSITIONS.names]).to_numpy()
     indexes, firsts = np.unique(batch.column("queue").to_numpy()[order], return_index=True)
     batch = batch.drop_columns("queue")
