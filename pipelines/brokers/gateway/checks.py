@@ -14,7 +14,7 @@ from commitlake.pipelines.brokers.gateway.limits import (
 )
 from commitlake.pipelines.brokers.gateway.readings import GatewayReadings, Warnings
 from commitlake.pipelines.brokers.gateway.transactions import FILE_ERRORS, OpenTransaction, Transactions
-from commitlake.pipelines.errors import StoreError, describe_failure
+from commitlake.pipelines.errors import Command, StoreError, describe_failure
 from commitlake.pipelines.formatting import listed, plural
 from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC, GROUP_CHARS
 from commitlake.pipelines.storage.rocketmq.settings import Settings
@@ -113,10 +113,13 @@ class CheckBack:
 def _discard_warning(transactions: list[OpenTransaction], limit: str, settings: Settings) -> str:
     """The command selects one message, because the local transactions of the others may have failed."""
     is_single, key = len(transactions) == 1, transactions[0].key
-    where = f"topic = '{DISCARD_TOPIC}' AND unique_key = '{key if is_single and _PLAIN_KEY.fullmatch(key) else 'KEY'}'"
+    shown = key if is_single and _PLAIN_KEY.fullmatch(key) else "KEY"
+    redrive = Command.of(
+        "redrive", "STORE", "--where", f'topic = "{DISCARD_TOPIC}" AND unique_key = "{shown}"'
+    )
     return (
         f"Discarded {_describe(transactions)} after {plural(settings[limit], _LIMIT_UNITS[limit])} ({limit}). To deliver "
-        f'{"it" if is_single else "one"}, run `commitlake redrive --store STORE --where "{where}"`.'
+        f"{'it' if is_single else 'one'}, run {redrive}."
     )
 
 

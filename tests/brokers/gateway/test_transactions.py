@@ -165,7 +165,7 @@ def test_redrive_command_has_only_a_single_plain_key(clock, inbox, monkeypatch, 
         for key in keys:
             served.connect().begin(properties={"UNIQ_KEY": key})
         after(clock, served, 6_000)
-    assert served.warnings[-1].endswith(f"AND unique_key = '{shown}'\"`.")
+    assert served.warnings[-1].endswith(f"""AND unique_key = "{shown}"'`.""")
 
 
 @pytest.mark.parametrize(("hours", "open_ms"), [(1, 3_600_000), (0, 6_000)])
