@@ -65,7 +65,7 @@ def session(
     """
     settings = merge_settings(_startup_settings(is_small, is_short, has_many_queries), more)
     if keeps_running and starts_jvm():
-        add_java_options(settings, small_heap_options(settings, os.cpu_count() or 1))
+        add_java_options(settings, small_heap_options(settings))
     archive = class_archive(settings) if starts_jvm() else None
     is_new = not is_running()
     is_submitted = is_new and not starts_jvm()

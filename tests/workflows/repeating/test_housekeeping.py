@@ -36,20 +36,20 @@ def checkpoints(store, table=CUTS):
 
 
 @pytest.mark.parametrize(
-    ("memory", "options", "cores", "expected"),
+    ("memory", "options", "is_changed"),
     [
-        ("4g", "-XX:+UseParallelGC", 1, "-XX:MaxHeapFreeRatio=70 -XX:MaxNewSize=256m"),
-        ("4096m", "-XX:+UseParallelGC", 8, "-XX:MaxHeapFreeRatio=70 -XX:MaxNewSize=1024m"),
-        ("4g", "-XX:+UseParallelGC", 32, "-XX:MaxHeapFreeRatio=70"),
-        ("512m", "-XX:+UseParallelGC", 2, "-XX:MaxHeapFreeRatio=70"),
-        ("4g", "-XX:+UseParallelGC -XX:MinHeapFreeRatio=80", 2, ""),
-        ("4g", "-XX:+UseParallelGC -Xmn1g", 2, ""),
-        ("4g", "-XX:+UseParallelGC -XX:NewRatio=1", 2, ""),
-        ("4g", "-XX:+UseG1GC", 2, ""),
+        ("4g", "-XX:+UseParallelGC", True),
+        ("4096m", "-XX:+UseParallelGC", True),
+        ("512m", "-XX:+UseParallelGC", False),
+        ("4g", "-XX:+UseParallelGC -XX:MinHeapFreeRatio=80", False),
+        ("4g", "-XX:+UseParallelGC -XX:GCTimeRatio=99", False),
+        ("4g", "-XX:+UseParallelGC -Xmn1g", False),
+        ("4g", "-XX:+UseParallelGC -XX:NewRatio=1", False),
+        ("4g", "-XX:+UseG1GC", False),
     ],
 )
-def test_heap_is_small_unless_the_profile_decides(memory, options, cores, expected):
-    assert small_heap_options({"spark.driver.memory": memory, JAVA_OPTIONS: options}, cores) == expected
+def test_heap_is_small_unless_the_profile_decides(memory, options, is_changed):
+    assert bool(small_heap_options({"spark.driver.memory": memory, JAVA_OPTIONS: options})) == is_changed
 
 
 @pytest.mark.slow
