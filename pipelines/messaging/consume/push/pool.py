@@ -29,6 +29,8 @@ from commitlake.pipelines.messaging.consume.run import Tally
 
 # A process takes messages for about this long, but at most this many.
 CHUNK_SECONDS, MAX_CHUNK_MESSAGES = 0.25, 20_000
+# A process keeps its messages for this long, although another one is free.
+RECALL_SECONDS = 0.15
 # The limit while chunks are recorded, because their messages are called one at a time if the job is killed.
 MAX_RECORDED_MESSAGES = 2_000
 
@@ -83,6 +85,7 @@ class Chunk:
     alone: int | None = None
     epochs: list[int] = field(default_factory=list)
     journal: Journal | None = None
+    taken_at: float = field(default_factory=time.monotonic)
 
     @property
     def demand(self) -> int:
@@ -215,9 +218,11 @@ class MessagePool:
         series_calls = math.ceil(max(min(self.pace * CHUNK_SECONDS, most) / size, options.threads))
         assignment = assign(loads, waiting, Capacity(options.threads, options.is_serial, series_calls))
         # Recalled messages would stay uncalled if no call may be taken any more.
-        if time.monotonic() < self.calls_until and not self.is_winding_down:
+        if (now := time.monotonic()) < self.calls_until and not self.is_winding_down:
             for chunk in (chunk for index in assignment.recalled for chunk in chunks[index]):
-                chunk.stop()
+                # A fast listener ends its series sooner than the messages could move to another process.
+                if now - chunk.taken_at >= RECALL_SECONDS:
+                    chunk.stop()
         if (own := assignment.calls.get(process)) is None:
             return None
         taken = self._chunk_of({ready[index]: calls * size for index, calls in own.items()})
