@@ -16,7 +16,7 @@ from commitlake.pipelines.engine.spark_internals.outside_tasks import WorkerStat
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume import pacing
 from commitlake.pipelines.messaging.consume.options import CallOptions
-from commitlake.pipelines.messaging.consume.push import chunk_calls, processes
+from commitlake.pipelines.messaging.consume.push import chunk_calls, pool, processes
 from commitlake.pipelines.messaging.consume.push.buffer import QueueBuffer
 from commitlake.pipelines.messaging.consume.push.listener import ListenerFacts, NamedListener
 from commitlake.pipelines.messaging.consume.push.pool import BufferedQueue, CallSettings, MessagePool
@@ -314,6 +314,23 @@ def test_idle_process_takes_over_a_queue_that_waits_behind_a_slow_call(group, mo
         own.add("quick", queue=1)
     until(own.calls)
     own.grow()
+    until(lambda: own.offsets() == [0, 1])
+
+
+def test_series_is_recalled_only_once_it_has_lasted(group, monkeypatch):
+    monkeypatch.setattr(chunk_calls, "SERIES_SECONDS", 3600)
+    monkeypatch.setattr(pool, "RECALL_SECONDS", 3600)
+    own = group(cores=2)
+    with own.pool.changed:
+        own.add("slow")
+        own.add("quick", queue=1)
+    until(own.calls)
+    own.grow()
+    with own.pool.changed:
+        [chunk] = own.pool.chunks
+        assert not own.processes.feeders[1]._take()
+        assert chunk.stop_at == math.inf
+        chunk.taken_at -= 3600
     until(lambda: own.offsets() == [0, 1])
 
 
