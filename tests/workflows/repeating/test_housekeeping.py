@@ -35,21 +35,24 @@ def checkpoints(store, table=CUTS):
     return sorted(int(path.name[:20]) for path in Path(store.path(table)).glob("_delta_log/0*.parquet"))
 
 
+SMALL_HEAP = "-XX:NewSize=256m -XX:GCTimeRatio=12 -XX:MinHeapFreeRatio=50 -XX:MaxHeapFreeRatio=80"
+
+
 @pytest.mark.parametrize(
-    ("memory", "options", "is_changed"),
+    ("memory", "options", "expected"),
     [
-        ("4g", "-XX:+UseParallelGC", True),
-        ("4096m", "-XX:+UseParallelGC", True),
-        ("512m", "-XX:+UseParallelGC", False),
-        ("4g", "-XX:+UseParallelGC -XX:MinHeapFreeRatio=80", False),
-        ("4g", "-XX:+UseParallelGC -XX:GCTimeRatio=99", False),
-        ("4g", "-XX:+UseParallelGC -Xmn1g", False),
-        ("4g", "-XX:+UseParallelGC -XX:NewRatio=1", False),
-        ("4g", "-XX:+UseG1GC", False),
+        ("4g", "-XX:+UseParallelGC", SMALL_HEAP),
+        ("4096m", "-XX:+UseParallelGC", SMALL_HEAP),
+        ("512m", "-XX:+UseParallelGC", ""),
+        ("4g", "-XX:+UseParallelGC -XX:MinHeapFreeRatio=80", ""),
+        ("4g", "-XX:+UseParallelGC -XX:GCTimeRatio=99", ""),
+        ("4g", "-XX:+UseParallelGC -Xmn1g", ""),
+        ("4g", "-XX:+UseParallelGC -XX:NewRatio=1", ""),
+        ("4g", "-XX:+UseG1GC", ""),
     ],
 )
-def test_heap_is_small_unless_the_profile_decides(memory, options, is_changed):
-    assert bool(small_heap_options({"spark.driver.memory": memory, JAVA_OPTIONS: options})) == is_changed
+def test_heap_is_small_unless_the_profile_decides(memory, options, expected):
+    assert small_heap_options({"spark.driver.memory": memory, JAVA_OPTIONS: options}) == expected
 
 
 @pytest.mark.slow
