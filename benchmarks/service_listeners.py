@@ -104,10 +104,8 @@ def main() -> None:
 
     # As `run_cycle --every` starts it.
     settings = {"spark.scheduler.mode": "FAIR", "spark.commitlake.listeners": "1"}
-    spark, names = (
-        session("service benchmark", has_many_queries=True, keeps_running=True, **settings),
-        count(),
-    )
+    spark = session("service benchmark", has_many_queries=True, keeps_running=True, **settings)
+    names = count()
     with tempfile.TemporaryDirectory() as directory:
         work, unit = Path(directory), QUEUES * MARK_EVERY
         for module in ("bench_listeners", "bench_copied"):

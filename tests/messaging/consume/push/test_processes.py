@@ -306,7 +306,8 @@ def test_blocked_process_leaves_the_messages_to_an_idle_one(group):
     assert (len(own.calls()), own.offsets()) == (103, [103])
 
 
-def test_idle_process_takes_over_a_queue_that_waits_behind_a_slow_call(group, monkeypatch):
+def queue_behind_a_slow_call(group, monkeypatch):
+    """Return a group whose first process has two queues and is stuck in one, while its second process is idle."""
     monkeypatch.setattr(chunk_calls, "SERIES_SECONDS", 3600)
     own = group(cores=2)
     with own.pool.changed:
@@ -314,18 +315,18 @@ def test_idle_process_takes_over_a_queue_that_waits_behind_a_slow_call(group, mo
         own.add("quick", queue=1)
     until(own.calls)
     own.grow()
+    return own
+
+
+def test_idle_process_takes_over_a_queue_that_waits_behind_a_slow_call(group, monkeypatch):
+    own = queue_behind_a_slow_call(group, monkeypatch)
     until(lambda: own.offsets() == [0, 1])
+    assert own.calls() == ["slow", "quick"]
 
 
 def test_series_is_recalled_only_once_it_has_lasted(group, monkeypatch):
-    monkeypatch.setattr(chunk_calls, "SERIES_SECONDS", 3600)
     monkeypatch.setattr(pool, "RECALL_SECONDS", 3600)
-    own = group(cores=2)
-    with own.pool.changed:
-        own.add("slow")
-        own.add("quick", queue=1)
-    until(own.calls)
-    own.grow()
+    own = queue_behind_a_slow_call(group, monkeypatch)
     with own.pool.changed:
         [chunk] = own.pool.chunks
         assert not own.processes.feeders[1]._take()
