@@ -8,6 +8,7 @@ other default is kept, with a warning.
 import dis
 import inspect
 import re
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, fields
@@ -29,6 +30,10 @@ _BY_KEYWORD = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
 _CONTEXT_NAME = re.compile(r"_*((consumer?|filter|message|msg)_?)?(context|ctx|cxt)_*|_+", re.IGNORECASE)
 _UNTYPED_WORDS = {"typing", "Optional", "Union", "None", "NoneType", "Any", "object", "class"}
 _MAX_DECORATORS = 10
+# Prefixes of the instructions that load a variable, that load anything by name, and that use a value without passing it on.
+_LOCAL_LOADS = ("LOAD_FAST", "LOAD_DEREF", "STORE_FAST_LOAD_FAST")
+_NAMING = (*_LOCAL_LOADS, "LOAD_GLOBAL", "LOAD_ATTR")
+_INSPECTING = ("LOAD_ATTR", "LOAD_METHOD", "STORE_ATTR", "POP_JUMP", "TO_BOOL")
 
 
 @dataclass(frozen=True)
@@ -40,7 +45,8 @@ class OptionalArgument:
         name: A parameter name that always gets the argument.
         is_declared: Returns whether a parameter is explicitly meant for the argument, wherever it stands.
         is_meant: Judges any other parameter with a default at `position`, given the attributes that the function uses,
-            as `variable.attribute` or, if it assigns to that, `variable.attribute=`. Returns None if it cannot tell.
+            as `variable.attribute` or, if it assigns to that, `variable.attribute=`. A use that may reach the variable
+            through an alias is `variable.attribute?`. Returns None if it cannot tell.
     """
 
     position: int
@@ -72,6 +78,7 @@ def context_argument(context_type: type, *telling_fields: str) -> OptionalArgume
             not types
             or any(re.search("context|ctx", each, re.IGNORECASE) for each in types)
             or any(f"{parameter.name}.{each.name}" in used_names for each in fields(context_type))
+            or any(f"{parameter.name}.{field}?" in used_names for field in telling_fields)
         )
         return None if is_open or _CONTEXT_NAME.fullmatch(parameter.name) else False
 
@@ -183,16 +190,42 @@ def _used_names(body: Any) -> tuple[str, ...]:
     instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
     names = []
     for load, use, following in zip(instructions, instructions[1:], instructions[2:], strict=False):
-        if "LOAD_FAST" in load.opname or load.opname == "LOAD_DEREF":
-            # From Python 3.13 on, one instruction can load two variables.
-            variable = load.argval[-1] if isinstance(load.argval, tuple) else load.argval
+        if load.opname.startswith(_LOCAL_LOADS):
+            variable = _operands(load)[-1]
             if use.opname == "LOAD_ATTR":
                 names.append(f"{variable}.{use.argval}")
             elif use.opname == "STORE_ATTR":
                 names.append(f"{variable}.{use.argval}=")
             elif use.opname == "COPY" and following.opname == "LOAD_ATTR":  # as in `+=`
                 names.append(f"{variable}.{following.argval}=")
-    return tuple(names)
+    return (*names, *_aliased_uses(instructions))
+
+
+def _aliased_uses(instructions: list[dis.Instruction]) -> Iterator[str]:
+    """Yield `variable.attribute?` for each variable whose value may have reached the owner of an attribute.
+
+    A name counts as an alias of every variable whose value the expression that is assigned to it uses.
+    """
+    sources, in_expression = defaultdict[str, set[str]](set), set[str]()
+    for previous, each, following in zip(instructions, instructions[1:], instructions[2:], strict=False):
+        kind = each.opname
+        if kind in ("LOAD_ATTR", "STORE_ATTR"):
+            yield from (f"{variable}.{each.argval}?" for variable in in_expression)
+            if previous.opname.startswith(_NAMING):
+                yield from (f"{variable}.{each.argval}?" for variable in sources[_operands(previous)[-1]])
+        if kind.startswith("STORE_") and each.argval is not None:
+            sources[_operands(each)[0]] |= in_expression
+        if kind.startswith("STORE_") or (kind == "POP_TOP" and "JUMP" not in previous.opname):
+            in_expression = set()
+        if kind.startswith(_NAMING):
+            loaded = _operands(each)[kind.startswith("STORE_") :]
+            for name in loaded[:-1] if following.opname.startswith(_INSPECTING) else loaded:
+                in_expression |= sources[name] | ({name} if kind.startswith(_LOCAL_LOADS) else set())
+
+
+def _operands(instruction: dis.Instruction) -> tuple[str, ...]:
+    """Return the names in an instruction. From Python 3.13 on, it can have two."""
+    return instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
 
 
 def _agreed(findings: list[_Finding]) -> _Finding:

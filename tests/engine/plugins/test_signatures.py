@@ -147,8 +147,34 @@ def test_parameter_that_is_used_as_a_context_gets_it(parameter, use):
     assert receiver(function_with(f"message, {parameter}", f"if not message: {use}")) == "c"
 
 
-def test_context_field_of_another_object_decides_nothing():
-    use = "message or stats.ack_index"
+@pytest.mark.parametrize(
+    "use",
+    [
+        "target = c; target.ack_index = 0",
+        "target = c or Stats(); target.ack_index = 0",
+        "target = Stats() if c is None else c; other = target; other.ack_index -= 1",
+        "(c or stats).ack_index = 0",
+        "cast(Own, c).ack_index = 0",
+        "message.own = c; message.own.ack_index = 0",
+    ],
+)
+def test_parameter_that_may_be_used_as_a_context_through_an_alias_gets_it(use):
+    function = function_with("message, c: 'Own | None' = None", f"if not message: {use}")
+    assert receiver(function, warns_of="c") == "c"
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        "stats.ack_index",
+        "save(db, message); stats.ack_index = 0",
+        "db = db or connect(); own = Stats(); own.ack_index += 1",
+        "own = db.stats(); own.ack_index = 0",
+        "stats.ack_index = 1 if db else 0",
+    ],
+)
+def test_context_field_of_another_object_decides_nothing(use):
+    use = f"if not message: {use}"
     assert receiver(function_with("message, db: sqlite3.Connection | None = None", use)) is None
     assert receiver(function_with("message, c=None", use), warns_of="c") == "c"
 
