@@ -40,6 +40,7 @@ from commitlake.pipelines.storage.rocketmq.limits import (
     FIRST_MS,
     LAST_MS,
     LONGEST,
+    RECALLED_DUE_MS,
     RESERVED_PROPERTIES,
 )
 from commitlake.pipelines.storage.rocketmq.names import (
@@ -177,7 +178,10 @@ class Admission:
             raise Refusal(ILLEGAL, f"the recall handle belongs to topic {topic}")
         if due_ms <= now_ms:
             raise Refusal(TOO_LATE, "the message is due already, so it cannot be recalled")
-        return Send(content_of([cancellation_row(topic, unique_key, now_ms)]), 1, {"msgId": unique_key})
+        row = cancellation_row(topic, unique_key, now_ms)
+        if due_ms < LAST_MS:  # Java keeps the key of a reused message, so the key alone can name several
+            row["properties"] = {RECALLED_DUE_MS: str(due_ms)}
+        return Send(content_of([row]), 1, {"msgId": unique_key})
 
     def _shared_columns(self, fields: Mapping[str, str], born_host: str) -> dict[str, Any]:
         topic = fields["topic"]

@@ -56,7 +56,7 @@ def join_properties(properties: Mapping[str, str]) -> str:
 
 
 def recall_handle(topic: str, unique_key: str, due_ms: int = LAST_MS) -> str:
-    """Return the handle that recalls a timed message. Without `due_ms`, it is never too late."""
+    """Return the handle that recalls a timed message. Without `due_ms`, it matches any time, and is never too late."""
     return base64.urlsafe_b64encode(f"v1 {topic} {BROKER_NAME} {due_ms} {unique_key}".encode()).decode()
 
 

@@ -26,12 +26,14 @@ from commitlake.pipelines.messaging.produce.counted_input import CountedInput
 from commitlake.pipelines.messaging.produce.divert import cancelled_name, cancels_by_key
 from commitlake.pipelines.storage.log.place import input_row
 from commitlake.pipelines.storage.rocketmq.cancel_bounds import BOUND_PREFIX
+from commitlake.pipelines.storage.rocketmq.limits import RECALLED_DUE_MS
 from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
-# `slot` is the due time that a request names unless it is `by_key`. `request` is its row number in the input.
+# `slot` is the due time that a request names. If it is `by_key`, only a recall has one, which is not rounded yet.
+# `request` is its row number in the input.
 REQUESTS = pa.schema({"name": pa.string(), "slot": pa.int64(), "by_key": pa.bool_(), "request": pa.int64()})
 # `row` is the input row number of a message in the same put, which has no `source_offset` yet. It is -1 otherwise.
 TARGETS = pa.schema(
@@ -44,6 +46,7 @@ TARGETS = pa.schema(
     }
 )
 _NAMED = 5
+_WIDEST_SLOT_MS = 1_000
 
 
 @dataclass(frozen=True)
@@ -137,9 +140,11 @@ class Cancellations:
 
 
 def match(requests: pa.Table, targets: pa.Table) -> pa.Table:
-    """Pair each request with the timed messages that it cancels: those in its slot, or without one, all before it."""
-    by_key, is_earlier = pc.field("by_key"), pc.field("row") < pc.field("request")
-    applies = pc.if_else(by_key, is_earlier, pc.field("slot") == pc.field("due_ms"))
+    """Pair each request with the timed messages that it cancels: those in its slot, or by key, those before it."""
+    slot, due_ms, is_earlier = pc.field("slot"), pc.field("due_ms"), pc.field("row") < pc.field("request")
+    # The precision may have changed since the message's due time was rounded up.
+    is_named = slot.is_null() | ((slot <= due_ms) & (due_ms - _WIDEST_SLOT_MS < slot))
+    applies = pc.if_else(pc.field("by_key"), is_earlier & is_named, slot == due_ms)
     timers = targets.filter(pc.field("kind") == "timer")
     return requests.join(timers, "name", join_type="inner", use_threads=False).filter(applies)
 
@@ -161,8 +166,10 @@ def cancellations_of_input(snapshot: Snapshot, counted: CountedInput, *, is_resu
     rows = (
         counted.given.messages().withColumn("row", input_row(counted.splits)).where(F.col("reason").isNull())
     )
-    name = cancelled_name(source)
-    requested = rows.where(name.isNotNull()).select(name, "due_at_ms", cancels_by_key(source), "row")
+    name, by_key = cancelled_name(source), cancels_by_key(source)
+    recalled_ms = F.col("properties")[RECALLED_DUE_MS] if "properties" in source.columns else F.lit(None)
+    slot = F.when(by_key, recalled_ms.try_cast("long")).otherwise(F.col("due_at_ms"))
+    requested = rows.where(name.isNotNull()).select(name, slot, by_key, "row")
     requests = requested.toDF(*REQUESTS.names).toArrow().cast(REQUESTS).sort_by("request")
     own = rows.where(name.isNull() & F.col("parked_topic").isNotNull() & ~F.col("is_half")).select(
         message_name("topic", "transaction_key").alias("name"),

@@ -17,6 +17,8 @@ RESERVED_PROPERTIES = (
 
 # Marks a half message that the gateway has given up asking about. A put stores it as discarded.
 DISCARDED_BY = "COMMITLAKE_DISCARDED_BY"
+# Limits a cancellation by key to the message that was sent for this time, in epoch milliseconds. A recall's handle has it.
+RECALLED_DUE_MS = "COMMITLAKE_RECALLED_DUE_MS"
 
 # Headroom for a delayed message, which must still fit a segment when it is delivered. Delivery restores its real topic (up
 # to 255 bytes) and adds a few short properties.

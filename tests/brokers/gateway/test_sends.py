@@ -146,10 +146,12 @@ def test_timed_message_can_be_recalled_until_it_is_due(clock, client, inbox):
         "topic": "T",
         "cancel_unique_key": "order 1",
         "born_timestamp": clock.now_ms,
+        "properties": {"COMMITLAKE_RECALLED_DUE_MS": str(clock.now_ms + 1)},
     }
     clock.now_ms += 1
     assert client.recall(handle).code == protocol.TOO_LATE
     assert client.recall(recall_handle("T", "order 1")).code == OK
+    assert "properties" not in waiting_rows(inbox)[-1]
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import shlex
 
 import pytest
 
-from commitlake import TransactionState
+from commitlake import Producer, TransactionState
 from commitlake.pipelines.brokers.gateway.protocol import (
     DENIED,
     ILLEGAL,
@@ -65,26 +65,34 @@ def test_each_kind_of_send_reaches_its_topic(clock, opened, inbox):
 
 
 @pytest.mark.slow
-def test_recall_cancels_the_earlier_sends_of_its_key_and_spares_later_ones(clock, opened, inbox):
+def test_recall_cancels_only_the_message_of_its_handle(clock, opened, inbox):
     store = opened()
     with serving(inbox) as served:
         client = served.connect()
 
-        def send(key, body):
-            return client.send(body, properties={"UNIQ_KEY": key, "TIMER_DELAY_SEC": "20"}).fields[
-                "recallHandle"
-            ]
+        def send(key, body, seconds=20):
+            properties = {"UNIQ_KEY": key, "TIMER_DELAY_SEC": str(seconds)}
+            return client.send(body, properties=properties).fields["recallHandle"]
 
+        stored = [send("stored", f"stored for {seconds} s".encode(), seconds) for seconds in (10, 15, 20)]
+        store.drain(inbox, now_ms=clock.now_ms)
+        client.recall(stored[1])
         client.recall(send("A", b"recalled"))
         send("A", b"replacement in the same second")
         client.recall(first := send("B", b"recalled"))
         clock.now_ms += 2_000
-        send("B", b"recalled by the first handle")
+        send("B", b"replacement before a repeated recall")
         client.recall(first)
-    store.drain(inbox, now_ms=clock.now_ms)
+        for seconds in (10, 20):
+            send("C", b"cancelled by key", seconds)
+        Producer(f"rocketmq://{served.address}").cancel("T", "C")
+    assert store.drain(inbox, now_ms=clock.now_ms).rejected == 0
     store.deliver(now_ms=clock.now_ms + 30_000)
     assert [bytes(row.body) for row in log_records(store) if row.topic == "T"] == [
-        b"replacement in the same second"
+        b"stored for 10 s",
+        b"stored for 20 s",
+        b"replacement in the same second",
+        b"replacement before a repeated recall",
     ]
 
 

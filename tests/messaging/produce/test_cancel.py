@@ -23,10 +23,11 @@ def delivered(scenario):
     return sorted(bytes(row.body).decode() for row in scenario.rows() if row.topic in ("T", "other"))
 
 
-def test_request_matches_its_slot_or_every_earlier_timer():
-    def table(schema, *rows):
-        return pa.Table.from_pylist([dict(zip(schema.names, row, strict=True)) for row in rows], schema)
+def table(schema, *rows):
+    return pa.Table.from_pylist([dict(zip(schema.names, row, strict=True)) for row in rows], schema)
 
+
+def test_request_matches_its_slot_or_every_earlier_timer():
     requests = table(REQUESTS, ("a", None, True, 5), ("b", 20, False, 6), ("c", None, False, 7))
     rows = [
         (name, "timer", due_ms, None, row) for name in "abc" for due_ms, row in ((10, -1), (15, 4), (20, 9))
@@ -37,6 +38,13 @@ def test_request_matches_its_slot_or_every_earlier_timer():
         ("a", 15),
         ("b", 20),
     ]
+
+
+@pytest.mark.parametrize(("recalled_ms", "expected"), [(1_000, [1_000]), (1_001, [2_000]), (2_001, [])])
+def test_recall_matches_the_earlier_timer_to_which_its_time_was_rounded(recalled_ms, expected):
+    targets = [("a", "timer", due_ms, None, row) for due_ms in (1_000, 2_000) for row in (4, 6)]
+    matches = match(table(REQUESTS, ("a", recalled_ms, True, 5)), table(TARGETS, *targets))
+    assert matches["due_ms"].to_pylist() == expected
 
 
 def test_request_never_reaches_consumers(spark):
