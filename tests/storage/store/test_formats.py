@@ -3,25 +3,33 @@
 import json
 import shlex
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from pyspark.sql import SparkSession
 
+from commitlake import Runner, Store
+from commitlake.pipelines.brokers.gateway import broker
 from commitlake.pipelines.engine.runtime.archives import extract_archive
+from commitlake.pipelines.engine.spark_internals.delta_commits import commit_file
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.messaging.consume.push import death_watch
 from commitlake.pipelines.messaging.inbox.kept import list_kept
 from commitlake.pipelines.messaging.inbox.ownership import read_owner
+from commitlake.pipelines.storage.rocketmq.flags import COMMITTED
 from commitlake.pipelines.storage.store import tickets
 from commitlake.pipelines.storage.store.format_upgrade import require_format
 from commitlake.pipelines.storage.store.format_version import EXTENDED_FORMAT, FORMAT_PROPERTY
 from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import STORE_SETTINGS
+from tests.brokers.gateway.serving import serving, wait_until
+from tests.brokers.gateway.test_sends import waiting_bodies
 from tests.databases.replay import difference
 from tests.harness import START_MS, Commitlake
 from tests.lake.marking import scan
 from tests.paths import DATA
-from tests.workflows.sync.lakes import query
 
 RELEASED = DATA / "released"
 
@@ -97,21 +105,6 @@ def differing_tables(case: dict) -> list[str]:
 
 
 @pytest.mark.slow
-def test_released_queue_service_and_lake_continue(commitlake: Commitlake, unpack_release) -> None:
-    """The queue has retries of two topics, a killed put and a half-drained inbox. The lake has an erased row."""
-    case = unpack_release("ba9074f")
-    assert len(list(Path("inbox").rglob("*.jsonl"))) == 3
-
-    *steps, rebuild = case["follow_up"]
-    assert "--rebuild" in rebuild["command"]
-    for part in (steps, [rebuild]):
-        assert_follow_up(commitlake, part)
-        assert differing_tables(case) == ["lake/canal/shop/stock", "lake/canal/shop/people"]
-        assert query("lake/canal/shop/people", "id, mail", "id") == [(1, "one@example.com")]
-    assert list(Path("inbox").rglob("*.jsonl")) == []
-
-
-@pytest.mark.slow
 def test_released_failover_and_debezium_snapshots_continue(
     commitlake: Commitlake, unpack_release, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -129,3 +122,45 @@ def test_released_failover_and_debezium_snapshots_continue(
         assert differing_tables(case) == []
     assert not ticket.exists()
     assert sorted(path.name for path in inbox.iterdir()) == [".drain.lock", ".drain.owner", ".drain.rules"]
+
+
+@pytest.mark.slow
+def test_released_gateway_and_short_history_continue(
+    commitlake: Commitlake, unpack_release, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The log was cut past its slave and backup. A killed gateway left sends, a recall and three transactions."""
+    case, inbox = unpack_release("e2ac97d"), Path("inbox").resolve()
+    (half,) = inbox.glob("*.half")
+    _, transaction, received_ms, _ = half.name.split("-")
+    monkeypatch.setattr(broker, "_now_ms", lambda: int(received_ms))
+    assert not Path("store/commitlog/_delta_log", commit_file(0)).exists()
+
+    *steps, rebuild = case["follow_up"]
+    assert "--rebuild" in rebuild["command"]
+    with serving(inbox) as served:
+        assert json.loads(served.connect().route("orders").body)["queueDatas"][0]["writeQueueNums"] == 1
+        for part in (steps, [rebuild]):
+            assert_follow_up(commitlake, part)
+            assert differing_tables(case) == []
+        assert waiting_bodies(inbox) == []
+        served.connect().end(transaction, COMMITTED, group="billing")
+    assert waiting_bodies(inbox) == [b"open"]
+
+
+@pytest.mark.slow
+def test_released_record_of_kills_makes_a_dead_letter(
+    spark: SparkSession, unpack_release, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    case, store = unpack_release("e2ac97d"), Store(spark, "store")
+    records = list(Path("store/_queue_locks").glob("calls-*/*.json"))
+    (boot_id,) = {json.loads(each.read_text())["boot_id"] for each in records}
+    monkeypatch.setattr(death_watch, "boot_id", lambda: boot_id)
+    now_ms, runner = int(case["follow_up"][0]["command"].rpartition("--now ")[2]), Runner(every=1)
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(runner.run, store.run_cycle, consumers="reports.toml", now_ms=now_ms)
+        wait_until(lambda: running.done() or not any(each.exists() for each in records))
+        runner.stop()
+    assert running.result().consumers["reports"].dead_lettered == 1
+    assert [(row.body_text, row.error) for row in store.dead_letters.collect()] == [
+        ("huge", "the whole job was killed during its call, 3 times")
+    ]

@@ -116,3 +116,18 @@ def test_released_lake_with_proofs_continues(spark, commitlake: Commitlake, unpa
         *((n, n + 0.5, None, None) for n in range(4, 7)),
         (7, None, "c", None),
     ]
+
+
+@pytest.mark.slow
+def test_released_queue_service_and_lake_continue(commitlake: Commitlake, unpack_release) -> None:  # noqa: F811
+    """The queue has retries of two topics, a killed put and a half-drained inbox. The lake has an erased row."""
+    case = unpack_release("ba9074f")
+    assert len(list(Path("inbox").rglob("*.jsonl"))) == 3
+
+    *steps, rebuild = case["follow_up"]
+    assert "--rebuild" in rebuild["command"]
+    for part in (steps, [rebuild]):
+        assert_follow_up(commitlake, part)
+        assert differing_tables(case) == ["lake/canal/shop/stock", "lake/canal/shop/people"]
+        assert query("lake/canal/shop/people", "id, mail", "id") == [(1, "one@example.com")]
+    assert list(Path("inbox").rglob("*.jsonl")) == []
