@@ -48,7 +48,8 @@ def within(old, new):
 @pytest.mark.parametrize("name", FORMATS)
 def test_released_properties_keep_their_keys_and_values(name, release):
     read, write = FORMATS[name]
-    assert released(name, release)
+    has_one_table = release == "e2ac97d"
+    assert len(released(name, release)) > (0 if has_one_table else 2)
     for text in released(name, release):
         old, written = json.loads(text), write(read(text, "lake"))
         converted = ("version", "statement_digest", "restarts_ms")
