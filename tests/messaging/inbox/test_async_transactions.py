@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import signal
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import asyncpg
 import pytest
@@ -136,8 +137,9 @@ def test_asyncpg_connection_serves_every_transaction(inbox, tmp_path):
     async def server():
         for body in "cd":
             await send_async(inbox, body, book)
-        with pytest.raises(Exception, match="send_in_transaction_async"):
-            await asyncio.to_thread(send, inbox, "other loop", book)
+        # Block this loop meanwhile. If it read the reply first, asyncpg would fail with an error that names no loop.
+        with ThreadPoolExecutor(1) as thread, pytest.raises(Exception, match="send_in_transaction_async"):
+            thread.submit(send, inbox, "other loop", book).result()
 
     with postgres_server(tmp_path) as database:
         database.run("CREATE TABLE payments (body text)")
