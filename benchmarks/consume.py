@@ -41,7 +41,11 @@ def main() -> None:
     from commitlake.jobs.launch.run import Run
     from commitlake.jobs.launch.session import session
     from commitlake.pipelines.messaging.consume import operation
-    from commitlake.pipelines.messaging.consume.subscriptions import Selection, Subscription, plan_subscribe
+    from commitlake.pipelines.messaging.consume.subscriptions.stored import (
+        Selection,
+        Subscription,
+        plan_subscribe,
+    )
     from commitlake.pipelines.messaging.retry.send_back import plan_group
     from commitlake.pipelines.storage.dispatch.operation import dispatch
     from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_create_topic

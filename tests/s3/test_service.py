@@ -7,7 +7,8 @@ import pytest
 
 from commitlake import Producer, Store
 from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
-from commitlake.pipelines.messaging.consume import long_running, pacing
+from commitlake.pipelines.messaging.consume import long_running
+from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.inbox import marks
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.store import recent_versions

@@ -17,15 +17,15 @@ from commitlake.pipelines.brokers.publish.spread import (
     plan_layout,
 )
 from commitlake.pipelines.engine.spark_internals.catalyst import number_at
-from commitlake.pipelines.messaging.consume.fetch import fetch_batch, next_ranges
-from commitlake.pipelines.messaging.consume.joining import join
+from commitlake.pipelines.messaging.consume.fetching.batches import fetch_batch, next_ranges
 from commitlake.pipelines.messaging.consume.offsets.position import ClientQueues
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import StartOptions, SubscriptionOptions, conflict
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.assignment import queues_of
 from commitlake.pipelines.messaging.consume.queues.held import HeldQueues
-from commitlake.pipelines.messaging.consume.subscriptions import Selection
+from commitlake.pipelines.messaging.consume.subscriptions.joining import join
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
 from commitlake.pipelines.reading.query.queues import awaiting_dispatch
 from commitlake.pipelines.storage.dispatch.operation import dispatch
 from commitlake.pipelines.storage.rocketmq.upstream import is_archived

@@ -7,16 +7,10 @@ from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
 
-from commitlake.pipelines.messaging.consume.absent_clients import AbsentClients
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.delivery import Delivery
-from commitlake.pipelines.messaging.consume.filter_checks import FilterWatch, other_filter_warning
-from commitlake.pipelines.messaging.consume.joining import (
-    JOINING,
-    GroupMembership,
-    join,
-    requested_subscription,
-)
+from commitlake.pipelines.messaging.consume.fetching.source import ConsumerStores, consumer_stores
+from commitlake.pipelines.messaging.consume.fetching.tail import LogTail
 from commitlake.pipelines.messaging.consume.offsets.awaited import start_at_first_message
 from commitlake.pipelines.messaging.consume.offsets.committed import read_retry_positions
 from commitlake.pipelines.messaging.consume.offsets.position import ClientQueues
@@ -24,6 +18,7 @@ from commitlake.pipelines.messaging.consume.offsets.shared import SharedCommits
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import From, RunLimits, StartOptions, SubscriptionOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
+from commitlake.pipelines.messaging.consume.queues.absent_clients import AbsentClients
 from commitlake.pipelines.messaging.consume.queues.assignment import assign_queues, retry_topics_of
 from commitlake.pipelines.messaging.consume.queues.held import HeldQueues
 from commitlake.pipelines.messaging.consume.queues.instances import GroupInstances
@@ -31,9 +26,17 @@ from commitlake.pipelines.messaging.consume.queues.rebalancing import Rebalancer
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.messaging.consume.retries.survey import RetryRouting, needs_survey, survey_retries
 from commitlake.pipelines.messaging.consume.run import ConsumerRun, PollLimits, Tally
-from commitlake.pipelines.messaging.consume.source import ConsumerStores, consumer_stores
-from commitlake.pipelines.messaging.consume.subscriptions import Selection
-from commitlake.pipelines.messaging.consume.tail import LogTail
+from commitlake.pipelines.messaging.consume.subscriptions.filter_checks import (
+    FilterWatch,
+    other_filter_warning,
+)
+from commitlake.pipelines.messaging.consume.subscriptions.joining import (
+    JOINING,
+    GroupMembership,
+    join,
+    requested_subscription,
+)
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
 from commitlake.pipelines.messaging.produce.put_traces import expect_trace_topic
 from commitlake.pipelines.messaging.retry.send_back import group_config
 from commitlake.pipelines.reading.query.queues import awaiting_dispatch, can_read_ahead

@@ -10,7 +10,7 @@ from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import CallOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
-from commitlake.pipelines.messaging.consume.subscriptions import Subscription
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 

@@ -7,10 +7,9 @@ from functools import partial
 
 from commitlake.pipelines.errors import BadInput, Command, StoreError, TableMissingError
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
-from commitlake.pipelines.messaging.consume.class_filtering import find_class_filter
 from commitlake.pipelines.messaging.consume.consumer import Consumer
 from commitlake.pipelines.messaging.consume.delivery import Delivery, JobSchedule
-from commitlake.pipelines.messaging.consume.joining import new_subscription
+from commitlake.pipelines.messaging.consume.fetching.tail import LogTail
 from commitlake.pipelines.messaging.consume.offsets.shared import SharedCommits
 from commitlake.pipelines.messaging.consume.options import conflict
 from commitlake.pipelines.messaging.consume.outcomes import ConsumeCounts
@@ -19,9 +18,10 @@ from commitlake.pipelines.messaging.consume.queues.assignment import assign_queu
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.messaging.consume.run import PollLimits, Tally
 from commitlake.pipelines.messaging.consume.statistics import CallStatistics
-from commitlake.pipelines.messaging.consume.subscriptions import CLASS, Selection, read_subscriptions
-from commitlake.pipelines.messaging.consume.tail import LogTail
-from commitlake.pipelines.messaging.consume.task_delivery import TaskDelivery
+from commitlake.pipelines.messaging.consume.subscriptions.class_filtering import find_class_filter
+from commitlake.pipelines.messaging.consume.subscriptions.joining import new_subscription
+from commitlake.pipelines.messaging.consume.subscriptions.stored import CLASS, Selection, read_subscriptions
+from commitlake.pipelines.messaging.consume.tasks.delivery import TaskDelivery
 from commitlake.pipelines.messaging.retry.send_back import group_config
 from commitlake.pipelines.reading.query.queues import expect_topic
 from commitlake.pipelines.storage.metadata.groups import read_groups

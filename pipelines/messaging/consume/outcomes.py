@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.messaging.consume.fetch import POSITIONS, FetchBatch, QueueRange
+from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS, FetchBatch, QueueRange
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.statistics import CallDurations, CallStatistics
 

@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from commitlake.pipelines.messaging.consume import pacing
+from commitlake.pipelines.messaging.consume.fetching import pacing
+from commitlake.pipelines.messaging.consume.fetching.tail import LogTail
 from commitlake.pipelines.messaging.consume.listeners.failure_log import WINDOW_SECONDS, FailureLog
 from commitlake.pipelines.messaging.consume.options import CallOptions, RunLimits
 from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome, ConsumeCounts
@@ -16,7 +17,6 @@ from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.held import HeldQueues
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.messaging.consume.statistics import CallStatistics
-from commitlake.pipelines.messaging.consume.tail import LogTail
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 from commitlake.pipelines.storage.store.context import JobContext
 

@@ -4,9 +4,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.messaging.consume.class_filtering import find_class_filter, plan_upload
-from commitlake.pipelines.messaging.consume.filter_checks import expect_tags, filter_warnings
-from commitlake.pipelines.messaging.consume.subscriptions import (
+from commitlake.pipelines.messaging.consume.subscriptions.class_filtering import (
+    find_class_filter,
+    plan_upload,
+)
+from commitlake.pipelines.messaging.consume.subscriptions.filter_checks import expect_tags, filter_warnings
+from commitlake.pipelines.messaging.consume.subscriptions.stored import (
     CLASS,
     TAG,
     Subscription,

@@ -5,7 +5,7 @@ from itertools import count
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import describe_failure
-from commitlake.pipelines.messaging.consume.fetch import POSITIONS, FetchBatch
+from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS, FetchBatch
 from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome
 from commitlake.pipelines.messaging.produce.put_traces import put_traces
 from commitlake.pipelines.messaging.produce.trace import traces_of_consumption

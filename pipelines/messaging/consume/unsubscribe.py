@@ -7,7 +7,7 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import nearest, plural
 from commitlake.pipelines.messaging.consume.offsets.committed import keyed_write
 from commitlake.pipelines.messaging.consume.retries.waiting import count_waiting, dead_letter_waiting
-from commitlake.pipelines.messaging.consume.subscriptions import read_subscriptions
+from commitlake.pipelines.messaging.consume.subscriptions.stored import read_subscriptions
 from commitlake.pipelines.messaging.retry.send_back import expect_sending_back
 from commitlake.pipelines.reading.query.queues import expect_topic
 from commitlake.pipelines.storage.metadata.groups import (

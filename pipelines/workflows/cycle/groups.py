@@ -13,13 +13,13 @@ from commitlake.pipelines.engine.runtime.task_slots import listener_slots
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
+from commitlake.pipelines.messaging.consume.fetching.tail import LogTail
 from commitlake.pipelines.messaging.consume.long_running import LongRunningConsumer, snapshot_for_polls
 from commitlake.pipelines.messaging.consume.offsets.shared import SharedCommits
 from commitlake.pipelines.messaging.consume.outcomes import ConsumeCounts
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.messaging.consume.run import PollLimits
 from commitlake.pipelines.messaging.consume.statistics import CallStatistics
-from commitlake.pipelines.messaging.consume.tail import LogTail
 from commitlake.pipelines.monitoring.execution.step_context import StepContext
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.threads import spark_thread_pool

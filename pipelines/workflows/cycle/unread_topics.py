@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
-from commitlake.pipelines.messaging.consume.subscriptions import read_subscriptions
+from commitlake.pipelines.messaging.consume.subscriptions.stored import read_subscriptions
 from commitlake.pipelines.messaging.inbox.result import InboxResult
 from commitlake.pipelines.storage.rocketmq.names import group_of_retry_topic
 from commitlake.pipelines.storage.store.context import JobContext

@@ -3,12 +3,13 @@
 import math
 
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.messaging.consume import long_running, pacing
+from commitlake.pipelines.messaging.consume import long_running
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
+from commitlake.pipelines.messaging.consume.fetching import pacing
+from commitlake.pipelines.messaging.consume.fetching.tail import LogTail
 from commitlake.pipelines.messaging.consume.long_running import LongRunningConsumer
 from commitlake.pipelines.messaging.consume.queues import held, instances
 from commitlake.pipelines.messaging.consume.run import PollLimits
-from commitlake.pipelines.messaging.consume.tail import LogTail
 from commitlake.pipelines.storage.store import leases
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
 

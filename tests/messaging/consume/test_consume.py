@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 from pyspark.sql import Row
 
-from commitlake.pipelines.messaging.consume import pacing, task_reader
 from commitlake.pipelines.messaging.consume import run as consumer_run
+from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.listeners.delivery import ListenerDelivery
+from commitlake.pipelines.messaging.consume.tasks import reader as task_reader
 from commitlake.schemas import CONSUMER_OFFSETS
 from tests.harness import SCHEDULE, START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners

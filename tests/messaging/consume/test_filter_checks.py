@@ -2,9 +2,9 @@
 
 import pytest
 
-from commitlake.pipelines.messaging.consume import filter_checks, stored_tags
-from commitlake.pipelines.messaging.consume.filter_checks import filter_warnings
-from commitlake.pipelines.messaging.consume.subscriptions import TAG, Subscription
+from commitlake.pipelines.messaging.consume.subscriptions import filter_checks, stored_tags
+from commitlake.pipelines.messaging.consume.subscriptions.filter_checks import filter_warnings
+from commitlake.pipelines.messaging.consume.subscriptions.stored import TAG, Subscription
 from tests.harness import START_MS
 from tests.messaging.consume.test_rebalancing import group  # noqa: F401
 

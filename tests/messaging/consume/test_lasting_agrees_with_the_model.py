@@ -6,12 +6,13 @@ import pytest
 
 from commitlake import StoreError
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.messaging.consume import long_running, pacing
+from commitlake.pipelines.messaging.consume import long_running
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
+from commitlake.pipelines.messaging.consume.fetching import pacing
+from commitlake.pipelines.messaging.consume.fetching.tail import LogTail
 from commitlake.pipelines.messaging.consume.long_running import LongRunningConsumer
 from commitlake.pipelines.messaging.consume.offsets.committed import read_offsets
 from commitlake.pipelines.messaging.consume.run import PollLimits
-from commitlake.pipelines.messaging.consume.tail import LogTail
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
 from tests.messaging.consume.instances import RunningInstances, settle
 from tests.messaging.consume.listeners import Listeners

@@ -19,7 +19,7 @@ from commitlake.pipelines.engine.plugins.isolation import IsolatedCode
 from commitlake.pipelines.engine.plugins.signatures import find_slot
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume import ConsumeStatus, Message
-from commitlake.pipelines.messaging.consume.fetch import QueueRange
+from commitlake.pipelines.messaging.consume.fetching.batches import QueueRange
 from commitlake.pipelines.messaging.consume.listeners.calls import CONTEXT, Listener
 from commitlake.pipelines.messaging.consume.listeners.plan import QUEUE_COLUMNS, MessageSource
 from commitlake.pipelines.messaging.consume.listeners.task import ListenerTask

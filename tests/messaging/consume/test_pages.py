@@ -5,7 +5,7 @@ import pyarrow as pa
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.messaging.consume.fetch import (
+from commitlake.pipelines.messaging.consume.fetching.batches import (
     POSITIONS,
     FetchBatch,
     QueueRange,
@@ -13,14 +13,14 @@ from commitlake.pipelines.messaging.consume.fetch import (
     limit_ranges,
     next_ranges,
 )
-from commitlake.pipelines.messaging.consume.pacing import (
+from commitlake.pipelines.messaging.consume.fetching.pacing import (
     FIRST_DIRECT_BYTES,
     FIRST_ENTRIES,
     MAX_ENTRIES,
     MAX_SORTED_BYTES,
     Pace,
 )
-from commitlake.pipelines.messaging.consume.subscriptions import Selection, Subscription
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection, Subscription
 from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.store import StoreTables

@@ -15,7 +15,7 @@ import pytest
 
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.engine.spark_internals.process import is_gone, process_of
-from commitlake.pipelines.messaging.consume import pacing
+from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.offsets.committed import (
     OffsetAdvance,
     plan_commit,

@@ -10,13 +10,13 @@ from importlib import import_module
 import pytest
 
 from commitlake import BadInput, Runner, Store
-from commitlake.pipelines.messaging.consume import absent_clients, allocate
+from commitlake.pipelines.messaging.consume import allocate
 from commitlake.pipelines.messaging.consume.offsets.committed import read_offsets
 from commitlake.pipelines.messaging.consume.options import ClientOptions
-from commitlake.pipelines.messaging.consume.queues import rebalancing
+from commitlake.pipelines.messaging.consume.queues import absent_clients, rebalancing
 from commitlake.pipelines.messaging.consume.queues.instances import blocking_holders, filter_hash
 from commitlake.pipelines.messaging.consume.queues.rebalancing import allocation_options
-from commitlake.pipelines.messaging.consume.subscriptions import Subscription
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription
 from commitlake.pipelines.storage.store import leases
 from commitlake.pipelines.storage.store.consumer_leases import GroupInstance
 from commitlake.pipelines.storage.store.leases import QueueLock, read_locks

@@ -7,13 +7,13 @@ import pytest
 
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import CommitConflictError
-from commitlake.pipelines.messaging.consume import pacing
+from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.offsets.committed import plan_reset, read_offsets
 from commitlake.pipelines.messaging.consume.offsets.position import ClientQueues
 from commitlake.pipelines.messaging.consume.offsets.shared import SharedCommits
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import From, StartOptions
-from commitlake.pipelines.messaging.consume.subscriptions import Selection, Subscription
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection, Subscription
 from commitlake.pipelines.storage.store import local_files
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan

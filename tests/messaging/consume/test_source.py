@@ -10,8 +10,12 @@ import pytest
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.messaging.consume import source
-from commitlake.pipelines.messaging.consume.source import ConsumerStores, consumer_stores, position_of
+from commitlake.pipelines.messaging.consume.fetching import source
+from commitlake.pipelines.messaging.consume.fetching.source import (
+    ConsumerStores,
+    consumer_stores,
+    position_of,
+)
 from commitlake.pipelines.reading.query.replicas import replica_to_query
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import MadeOnce, run_job

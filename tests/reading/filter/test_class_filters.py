@@ -8,7 +8,10 @@ import pytest
 from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.messaging.consume.class_filtering import find_class_filter, plan_upload
+from commitlake.pipelines.messaging.consume.subscriptions.class_filtering import (
+    find_class_filter,
+    plan_upload,
+)
 from commitlake.pipelines.reading.filter.class_filters import (
     UploadedClass,
     expect_uploads,

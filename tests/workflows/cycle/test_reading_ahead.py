@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from commitlake import Producer, Store
-from commitlake.pipelines.messaging.consume import long_running, pacing, tail
+from commitlake.pipelines.messaging.consume import long_running
+from commitlake.pipelines.messaging.consume.fetching import pacing, tail
 from commitlake.pipelines.messaging.consume.offsets.committed import read_offsets
 from commitlake.pipelines.messaging.consume.push import reader
 from commitlake.pipelines.messaging.consume.retries import failures

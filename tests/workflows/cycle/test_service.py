@@ -9,7 +9,9 @@ import pytest
 
 from commitlake import BadInput, PartialFailureError, Producer, Store
 from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
-from commitlake.pipelines.messaging.consume import fetch, long_running, pacing
+from commitlake.pipelines.messaging.consume import long_running
+from commitlake.pipelines.messaging.consume.fetching import batches as fetch
+from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.offsets.committed import read_offsets
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.push import buffer, reader

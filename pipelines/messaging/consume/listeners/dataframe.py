@@ -11,11 +11,11 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.messaging.consume.fetch import POSITIONS, FetchBatch
+from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS, FetchBatch
 from commitlake.pipelines.messaging.consume.outcomes import FAILED, BatchOutcome
 from commitlake.pipelines.messaging.consume.statistics import CallDurations
 from commitlake.pipelines.messaging.consume.status import ConsumeStatus
-from commitlake.pipelines.messaging.consume.subscriptions import Selection
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
 from commitlake.pipelines.storage.rocketmq.limits import ERROR_CHARS
 from commitlake.pipelines.storage.store.sql_text import text_literal
 from commitlake.pipelines.storage.views.bodies import is_compressed, with_decompressed_text

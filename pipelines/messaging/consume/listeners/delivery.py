@@ -18,7 +18,8 @@ from commitlake.pipelines.engine.runtime.query_size import has_one_partition, no
 from commitlake.pipelines.engine.spark_internals.arrow import row_limited_batches
 from commitlake.pipelines.engine.spark_internals.partitioning import repartition_by_id
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.messaging.consume.fetch import FetchBatch
+from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch
+from commitlake.pipelines.messaging.consume.fetching.pacing import OVERRUN_SECONDS
 from commitlake.pipelines.messaging.consume.listeners.calls import CONTEXT, Listener, takes_a_dataframe
 from commitlake.pipelines.messaging.consume.listeners.dataframe import deliver_dataframe
 from commitlake.pipelines.messaging.consume.listeners.plan import QUEUE_COLUMNS, MessageSource
@@ -26,9 +27,8 @@ from commitlake.pipelines.messaging.consume.listeners.task import ListenerTask
 from commitlake.pipelines.messaging.consume.offsets.committed import BlockingMessages
 from commitlake.pipelines.messaging.consume.options import CallOptions, conflict
 from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome
-from commitlake.pipelines.messaging.consume.pacing import OVERRUN_SECONDS
 from commitlake.pipelines.messaging.consume.queues import Queue
-from commitlake.pipelines.messaging.consume.subscriptions import Selection
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
 from commitlake.pipelines.storage.log.message_columns import message_columns
 from commitlake.pipelines.storage.store.context import JobContext
 

@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from commitlake.pipelines.engine.plugins.call_runner import Bind, CallFailure
 from commitlake.pipelines.engine.plugins.journal import CallResults
-from commitlake.pipelines.messaging.consume.fetch import POSITIONS
+from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS
 from commitlake.pipelines.messaging.consume.listeners.calls import ListenerOutcome
 from commitlake.pipelines.messaging.consume.listeners.plan import CallPlan
 from commitlake.pipelines.messaging.consume.outcomes import FAILED, BatchOutcome

@@ -15,7 +15,7 @@ from pyspark import TaskContext
 from commitlake.pipelines.engine.plugins.isolation import IsolatedCode
 from commitlake.pipelines.engine.plugins.journal import NOT_CALLED
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.messaging.consume.fetch import POSITIONS
+from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS
 from commitlake.pipelines.messaging.consume.listeners.plan import CallPlan, MessageSource
 from commitlake.pipelines.messaging.consume.listeners.results import (
     MAX_ERROR_CHARS,

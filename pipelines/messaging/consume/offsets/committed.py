@@ -19,7 +19,7 @@ from commitlake.pipelines.messaging.consume.offsets.retry_positions import (
     retry_positions,
 )
 from commitlake.pipelines.messaging.consume.queues import Queue
-from commitlake.pipelines.messaging.consume.subscriptions import read_subscriptions
+from commitlake.pipelines.messaging.consume.subscriptions.stored import read_subscriptions
 from commitlake.pipelines.messaging.retry.send_back import claim_prefix
 from commitlake.pipelines.storage.log.claims import claims_taken
 from commitlake.pipelines.storage.metadata.topics import read_topics

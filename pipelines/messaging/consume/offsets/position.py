@@ -15,7 +15,7 @@ from commitlake.pipelines.messaging.consume.offsets.retry_positions import Retry
 from commitlake.pipelines.messaging.consume.offsets.start import start_offset
 from commitlake.pipelines.messaging.consume.options import MAX_SUSPEND_MS, StartOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
-from commitlake.pipelines.messaging.consume.subscriptions import Selection
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
 from commitlake.pipelines.reading.query.queues import QueueState, can_read_ahead, read_queues
 from commitlake.pipelines.reading.query.replicas import expect_follows
 from commitlake.pipelines.storage.rocketmq.names import retry_topic

@@ -13,7 +13,7 @@ from commitlake.pipelines.messaging.consume.offsets.committed import Offset, cla
 from commitlake.pipelines.messaging.consume.options import From, StartOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.assignment import all_queues_of, queues_of
-from commitlake.pipelines.messaging.consume.subscriptions import Selection
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
 from commitlake.pipelines.reading.query.offset_by_time import offset_by_time
 from commitlake.pipelines.reading.query.queues import QueueState
 from commitlake.pipelines.storage.rocketmq.names import retry_topic

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.messaging.consume import pacing
+from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.offsets.committed import (
     BlockingMessages,
     CommittedOffsets,

@@ -18,9 +18,9 @@ from commitlake.pipelines.engine.plugins.policy import imports_named_code
 from commitlake.pipelines.engine.spark_internals.outside_tasks import WorkerState
 from commitlake.pipelines.engine.spark_internals.sessions import is_local
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.messaging.consume import pacing
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.delivery import Delivery, Handover, JobSchedule
+from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.listeners.results import MAX_ERROR_CHARS
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import CallOptions, RunLimits
@@ -31,7 +31,7 @@ from commitlake.pipelines.messaging.consume.push.processes import GroupProcesses
 from commitlake.pipelines.messaging.consume.push.reader import BufferedReader
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.run import ConsumerRun, Tally
-from commitlake.pipelines.messaging.consume.subscriptions import Subscription
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets

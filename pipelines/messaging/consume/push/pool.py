@@ -17,12 +17,12 @@ import pyarrow as pa
 from commitlake.pipelines.engine.plugins.call_runner import Bind
 from commitlake.pipelines.engine.plugins.journal import Journal
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.messaging.consume import pacing
-from commitlake.pipelines.messaging.consume.call_gate import GATE
+from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.listeners.results import MAX_ERROR_CHARS, error_chars
 from commitlake.pipelines.messaging.consume.options import CallOptions
 from commitlake.pipelines.messaging.consume.push.assignment import Capacity, ProcessLoad, assign
 from commitlake.pipelines.messaging.consume.push.buffer import BufferLimits, QueueBuffer
+from commitlake.pipelines.messaging.consume.push.call_gate import GATE
 from commitlake.pipelines.messaging.consume.push.suspects import CalledRange, Suspects
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.run import Tally

@@ -13,8 +13,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.messaging.consume import pacing
-from commitlake.pipelines.messaging.consume.fetch import (
+from commitlake.pipelines.messaging.consume.fetching import pacing
+from commitlake.pipelines.messaging.consume.fetching.batches import (
     BLOCK_ENTRIES,
     POSITIONS,
     BacklogMap,
@@ -23,6 +23,7 @@ from commitlake.pipelines.messaging.consume.fetch import (
     fetch_batch,
     next_ranges,
 )
+from commitlake.pipelines.messaging.consume.fetching.tail import PulledRange
 from commitlake.pipelines.messaging.consume.listeners.delivery import message_rows, tries_of
 from commitlake.pipelines.messaging.consume.listeners.results import MAX_ERROR_CHARS
 from commitlake.pipelines.messaging.consume.offsets.committed import Offset, read_offsets
@@ -36,8 +37,7 @@ from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.reader import ClientReader, lost_queue_warning
 from commitlake.pipelines.messaging.consume.retries.failures import SEND_BACK_SECONDS, may_wait
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
-from commitlake.pipelines.messaging.consume.subscriptions import Subscription, read_subscriptions
-from commitlake.pipelines.messaging.consume.tail import PulledRange
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription, read_subscriptions
 from commitlake.pipelines.messaging.consume.tracing import trace_deliveries
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
 from commitlake.pipelines.storage.log.redactions import after_redactions, last_redaction

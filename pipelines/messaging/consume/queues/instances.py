@@ -11,7 +11,7 @@ from commitlake.pipelines.errors import Command
 from commitlake.pipelines.messaging.consume.options import ClientOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.held import HeldQueues
-from commitlake.pipelines.messaging.consume.subscriptions import Subscription, stored_subscription
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription, stored_subscription
 from commitlake.pipelines.storage.store.consumer_leases import (
     PAUSED,
     GroupInstance,

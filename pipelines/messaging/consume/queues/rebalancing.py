@@ -14,7 +14,7 @@ from commitlake.pipelines.messaging.consume.options import ClientOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.assignment import assign_queues
 from commitlake.pipelines.messaging.consume.queues.instances import GroupInstances
-from commitlake.pipelines.messaging.consume.subscriptions import Selection
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
 from commitlake.pipelines.storage.store.consumer_leases import GroupInstance, instances_in
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.snapshot import Snapshot

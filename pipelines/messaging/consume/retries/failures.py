@@ -8,7 +8,7 @@ import pyarrow.compute as pc
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.messaging.consume.fetch import QueueRange
+from commitlake.pipelines.messaging.consume.fetching.batches import QueueRange
 from commitlake.pipelines.messaging.consume.offsets.committed import has_unsubscribed, read_offsets
 from commitlake.pipelines.messaging.retry.operation import commit_send_backs
 from commitlake.pipelines.messaging.retry.send_back import FIRST_RETRY_LEVEL, decide_retries

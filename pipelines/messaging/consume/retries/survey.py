@@ -10,7 +10,8 @@ from typing import TypedDict
 
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.messaging.consume.fetch import QueueRange, fetch_batch, with_origin
+from commitlake.pipelines.messaging.consume.fetching.batches import QueueRange, fetch_batch, with_origin
+from commitlake.pipelines.messaging.consume.fetching.tail import LogTail
 from commitlake.pipelines.messaging.consume.offsets.committed import (
     plan_retry_positions,
     read_offsets,
@@ -22,8 +23,11 @@ from commitlake.pipelines.messaging.consume.offsets.start import first_retry_off
 from commitlake.pipelines.messaging.consume.options import StartOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.assignment import all_queues_of
-from commitlake.pipelines.messaging.consume.subscriptions import Selection, Subscription, read_subscriptions
-from commitlake.pipelines.messaging.consume.tail import LogTail
+from commitlake.pipelines.messaging.consume.subscriptions.stored import (
+    Selection,
+    Subscription,
+    read_subscriptions,
+)
 from commitlake.pipelines.reading.query.queues import can_read_ahead, read_queues
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.names import belongs_to_group, retry_topic

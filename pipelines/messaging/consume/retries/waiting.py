@@ -8,7 +8,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.messaging.consume.fetch import with_origin
+from commitlake.pipelines.messaging.consume.fetching.batches import with_origin
 from commitlake.pipelines.messaging.consume.offsets.committed import (
     Offset,
     OffsetAdvance,

@@ -14,7 +14,7 @@ from commitlake.pipelines.engine.plugins import supervisor
 from commitlake.pipelines.engine.plugins.own_process import Interpreter
 from commitlake.pipelines.engine.spark_internals.outside_tasks import WorkerState
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.messaging.consume import pacing
+from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.options import CallOptions
 from commitlake.pipelines.messaging.consume.push import chunk_calls, pool, processes
 from commitlake.pipelines.messaging.consume.push.buffer import QueueBuffer

@@ -4,8 +4,8 @@ import sys
 
 import pytest
 
-from commitlake.pipelines.messaging.consume import call_gate
-from commitlake.pipelines.messaging.consume.call_gate import CallGate
+from commitlake.pipelines.messaging.consume.push import call_gate
+from commitlake.pipelines.messaging.consume.push.call_gate import CallGate
 from commitlake.pipelines.messaging.consume.push.suspects import CalledRange, CallRecord, find_suspects
 
 QUEUE, OTHER = ("T", 0), ("%RETRY%g/T", 0)

@@ -18,7 +18,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.catalyst import number_at, search
 from commitlake.pipelines.messaging.consume.queues import Queue
-from commitlake.pipelines.messaging.consume.subscriptions import Selection
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
 from commitlake.pipelines.messaging.retry.send_back import claim_of, claim_prefix
 from commitlake.pipelines.reading.query.queues import coverage_if_behind
 from commitlake.pipelines.storage.dispatch.entries import consume_queue_entries, has_queue_entry

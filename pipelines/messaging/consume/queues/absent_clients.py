@@ -10,7 +10,7 @@ from commitlake.pipelines.messaging.consume.offsets.committed import Offset, rea
 from commitlake.pipelines.messaging.consume.options import ClientOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.assignment import assign_queues
-from commitlake.pipelines.messaging.consume.subscriptions import Selection
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
 from commitlake.pipelines.reading.query.queues import read_queues
 from commitlake.pipelines.storage.store.consumer_leases import instances_in
 from commitlake.pipelines.storage.store.context import JobContext

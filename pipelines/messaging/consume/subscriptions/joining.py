@@ -6,10 +6,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.messaging.consume.class_filtering import find_class_filter
-from commitlake.pipelines.messaging.consume.filter_checks import expect_tags
 from commitlake.pipelines.messaging.consume.options import SubscriptionOptions
-from commitlake.pipelines.messaging.consume.subscriptions import (
+from commitlake.pipelines.messaging.consume.subscriptions.class_filtering import find_class_filter
+from commitlake.pipelines.messaging.consume.subscriptions.filter_checks import expect_tags
+from commitlake.pipelines.messaging.consume.subscriptions.stored import (
     CLASS,
     TAG,
     Subscription,

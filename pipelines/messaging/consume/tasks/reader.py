@@ -8,9 +8,8 @@ import numpy as np
 
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.messaging.consume import pacing
-from commitlake.pipelines.messaging.consume.call_gate import GATE
-from commitlake.pipelines.messaging.consume.fetch import (
+from commitlake.pipelines.messaging.consume.fetching import pacing
+from commitlake.pipelines.messaging.consume.fetching.batches import (
     FetchBatch,
     QueueRange,
     next_ranges,
@@ -18,6 +17,7 @@ from commitlake.pipelines.messaging.consume.fetch import (
 from commitlake.pipelines.messaging.consume.listeners.delivery import ListenerDelivery
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome, uncommitted
+from commitlake.pipelines.messaging.consume.push.call_gate import GATE
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.reader import ClientReader, invalid_result, lost_queue_warning
 from commitlake.pipelines.messaging.consume.run import ConsumerRun

@@ -8,8 +8,8 @@ from dataclasses import replace
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput, Command
-from commitlake.pipelines.messaging.consume.stored_tags import StoredTags
-from commitlake.pipelines.messaging.consume.subscriptions import TAG, Subscription
+from commitlake.pipelines.messaging.consume.subscriptions.stored import TAG, Subscription
+from commitlake.pipelines.messaging.consume.subscriptions.stored_tags import StoredTags
 from commitlake.pipelines.reading.filter.tags import TagFilter
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.store.context import JobContext

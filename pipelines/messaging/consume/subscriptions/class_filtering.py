@@ -13,7 +13,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.plugins.isolation import DEFAULT_LIMIT_SECONDS
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.messaging.consume.fetch import FetchBatch, QueueRange
+from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch, QueueRange
 from commitlake.pipelines.reading.filter.class_filters import (
     ClassFilter,
     UploadedClass,
