@@ -7,7 +7,7 @@ from typing import Self
 from pyspark.sql import Row
 
 from commitlake.pipelines.messaging.consume.offsets.retry_positions import RetryPositions, retry_positions
-from commitlake.pipelines.messaging.consume.subscriptions import Subscription, read_subscriptions
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription, read_subscriptions
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX, dead_letter_topic, original_topic

@@ -7,7 +7,7 @@ from pyspark.sql import Column, DataFrame, Row
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
-from commitlake.pipelines.messaging.consume.subscriptions import SQL92, TAG, Selection, Subscription
+from commitlake.pipelines.messaging.consume.subscriptions.stored import SQL92, TAG, Selection, Subscription
 from commitlake.pipelines.monitoring.ui.history import MessageHistory, group_by_message
 from commitlake.pipelines.monitoring.ui.order import BY_OFFSET, ResultOrder
 from commitlake.pipelines.monitoring.ui.positions import ReadPositions

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from pyspark.sql import Row
 
-from commitlake.pipelines.messaging.consume.subscriptions import Subscription
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription
 from commitlake.pipelines.monitoring.ui.history import MessageHistory, group_by_message
 from commitlake.pipelines.monitoring.ui.positions import ReadPositions
 from commitlake.pipelines.monitoring.ui.states import (
