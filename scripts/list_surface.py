@@ -1,4 +1,4 @@
-"""Print every option, public Python name and error code, for a release's fixture. Run it at the release's commit."""
+"""Print the options, Python names and error codes of the reference. Run it at a release's commit, for its fixture."""
 
 import dataclasses
 import inspect
@@ -10,7 +10,7 @@ from pathlib import Path
 import commitlake
 from commitlake.jobs.launch.cli import COMMAND_GROUPS, load_command
 
-ERRORS_PAGE = Path(__file__).resolve().parent.parent / "docs" / "reference" / "errors.md"
+REFERENCE = Path(__file__).resolve().parent.parent / "docs" / "reference"
 
 
 def options() -> Iterator[str]:
@@ -42,9 +42,23 @@ def python_names() -> Iterator[str]:
 
 
 def error_codes() -> list[str]:
-    return re.findall(r"(?m)^\| `([A-Z][A-Z0-9_]+)`", ERRORS_PAGE.read_text())
+    return re.findall(r"(?m)^\| `([A-Z][A-Z0-9_]+)`", (REFERENCE / "errors.md").read_text(encoding="utf-8"))
+
+
+def last_word(entry: str) -> str:
+    """Return the name that an entry adds to its command, class or method."""
+    return re.findall(r"[\w-]+", entry)[-1]
+
+
+def surface() -> list[str]:
+    """Return all entries, also the members of public classes that the reference leaves out."""
+    kinds = {"cli": options(), "error": error_codes(), "python": python_names()}
+    return sorted({f"{kind} {name}" for kind, names in kinds.items() for name in names})
 
 
 if __name__ == "__main__":
-    for kind, names in (("cli", options()), ("error", error_codes()), ("python", python_names())):
-        print("\n".join(f"{kind} {name}" for name in sorted({*names})))
+    pages = " ".join(page.read_text(encoding="utf-8") for page in REFERENCE.glob("*.md"))
+    documented = set(re.findall(r"\w+", pages)) - {"self"}
+    for entry in surface():
+        if not entry.startswith("python ") or set(re.findall(r"\w+", entry)[1:]) <= documented:
+            print(entry)

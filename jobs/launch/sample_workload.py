@@ -16,7 +16,7 @@ MESSAGES = ({"topic": "T", "body": "now", "keys": "k"}, {"topic": "T", "body": "
 def main(class_path: str) -> None:
     settings = {"spark.master": "local[2]", "spark.driver.memory": "1g", CLASS_PATH: class_path}
     spark = session(
-        "commitlake class archive", True, True, False, has_many_queries=False, keeps_running=False, **settings
+        "commitlake class archive", True, True, has_many_queries=False, keeps_running=False, **settings
     )
     with tempfile.TemporaryDirectory() as directory:
         store, source = f"{directory}/store", Path(directory, "messages.jsonl")

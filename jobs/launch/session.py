@@ -43,7 +43,6 @@ def session(
     app_name: str,
     is_small: bool = False,
     is_short: bool = False,
-    runs_users_code: object = True,
     *,
     has_many_queries: bool = False,
     keeps_running: bool = False,
@@ -55,7 +54,6 @@ def session(
         app_name: The name of a new Spark application.
         is_small: Planning and task overhead will outweigh row processing, so apply small.conf.
         is_short: The session will end before the optimizing JIT compiler pays off.
-        runs_users_code: Accepted for compatibility; it has no effect.
         has_many_queries: The optimizing compiler is needed, but would spend most of its time on the planner.
         keeps_running: The command repeats its work, so its memory should stay small.
         more: Spark settings to apply in every case.
@@ -92,10 +90,6 @@ def session(
     for name in QUERY_LOGGERS:
         PySparkLogger.getLogger(name).disabled = True
     return spark
-
-
-# The same function under its other released name.
-tuned_session = session
 
 
 def _startup_settings(is_small: bool, is_short: bool, has_many_queries: bool) -> dict[str, str]:

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from tests.conftest import PROJECT
-from tests.engine.runtime.test_legacy_imports import CHECK_IMPORTS
 from tests.engine.runtime.test_spark_submit import follow_the_page
 from tests.install.bare_producer import send_without_dependencies
 from tests.install.conftest import Installation, users_environment
@@ -24,7 +23,7 @@ NEEDS_SPARK_4_2 = "commitlake.pipelines.brokers.remoting.source_limit"
 COMMANDS = """
 put_messages --input orders.jsonl --selector pipelines.orders:select --compress-over 4
 settings set filterSupportUpload=true
-subscribe --group g --topic Installed --filter-class old_filter.py:NotSkipped
+subscribe --group g --topic Installed --filter-class uploaded_filter.py:NotSkipped
 dispatch
 deliver
 dispatch
@@ -65,9 +64,6 @@ class EveryEngine:
             "spark": installation.engine.spark,
             "java": installation.engine.java,
         }
-
-    def test_released_imports_work(self, installation: Installation, tmp_path: Path) -> None:
-        assert installation.run("python", CHECK_IMPORTS, cwd=tmp_path) == [{"broken": []}]
 
     def test_every_module_imports(self, installation: Installation) -> None:
         sources = [

@@ -16,8 +16,6 @@ from importlib.util import module_from_spec, resolve_name
 from pathlib import Path
 from types import CodeType, ModuleType
 
-from commitlake.pipelines.engine.runtime.legacy_imports import compile_stored_source
-
 # Top-level packages that every worker already has.
 RUNTIME_PACKAGES = sys.stdlib_module_names | {"__main__", "commitlake", "delta", "py4j", "pyspark"}
 
@@ -27,12 +25,12 @@ class ModuleSource:
     """The source of one module.
 
     Attributes:
-        code: Contents of the source file; empty for a namespace package.
+        code: Contents of the source file, or decoded text, whose coding line does not apply. Empty for a namespace package.
         path: The file on the driver; None for a namespace package.
         directories: The `__path__` of a package; None for a plain module.
     """
 
-    code: bytes
+    code: bytes | str
     path: str | None
     directories: tuple[str, ...] | None = None
 
@@ -90,7 +88,7 @@ def _is_installed(top_level_path: str) -> bool:
     return root != Path.cwd() and any(root.glob("*.dist-info"))  # pip install --target
 
 
-def _imports(code: bytes, package: str) -> Iterator[str]:
+def _imports(code: bytes | str, package: str) -> Iterator[str]:
     """Yield every name that the import statements of a module may load, including those inside functions."""
     try:
         tree = ast.parse(code)
@@ -107,7 +105,7 @@ def _imports(code: bytes, package: str) -> Iterator[str]:
 
 def import_source(name: str, text: str, label: str) -> ModuleType:
     """Import source text as a module that can be sent to Spark's workers. Tracebacks show `<label>` as its file."""
-    loader = _MemoryLoader(name, f"<{label}>", text.encode())
+    loader = _MemoryLoader(name, f"<{label}>", text)
     module = sys.modules[name] = module_from_spec(ModuleSpec(name, loader, origin=loader.path))
     loader.exec_module(module)
     return module
@@ -140,13 +138,11 @@ def _is_outdated(name: str, source: ModuleSource) -> bool:
 
 
 class _MemoryLoader(SourceFileLoader):
-    def __init__(self, name: str, path: str, code: bytes) -> None:
+    def __init__(self, name: str, path: str, code: bytes | str) -> None:
         super().__init__(name, path)
         self.code = code
 
     def get_code(self, fullname: str) -> CodeType:
-        if self.path.startswith("<"):  # from `import_source`
-            return compile_stored_source(self.code.decode(), self.path)
         return compile(self.code, self.path, "exec", dont_inherit=True)
 
 

@@ -86,18 +86,15 @@ def _direct_requirements() -> list[str]:
 
 
 def write_code(path: Path) -> None:
-    """Zip commitlake's code for `spark.submit.pyFiles`, with the modules that keep version 0.1 imports working."""
-    root = PACKAGE.parent
+    """Zip commitlake's code for `spark.submit.pyFiles`."""
     with (
         _atomic(path) as partial,
         zipfile.ZipFile(partial, "w", zipfile.ZIP_DEFLATED, strict_timestamps=False) as archive,
     ):
-        for package in ("commitlake", "jobs", "pipelines"):
-            for directory, children, names in os.walk(root / package, followlinks=True):
-                children[:] = sorted(set(children) - {"__pycache__", "sample"})
-                # zipimport finds a namespace package only if its directory has an entry.
-                for entry in (Path(directory), *(Path(directory, name) for name in sorted(names))):
-                    archive.write(entry, entry.relative_to(root))
+        for directory, children, names in os.walk(PACKAGE, followlinks=True):
+            children[:] = sorted(set(children) - {"__pycache__", "sample"})
+            for entry in (Path(directory), *(Path(directory, name) for name in sorted(names))):
+                archive.write(entry, entry.relative_to(PACKAGE.parent))
         if not (PACKAGE / BUNDLED_JAR).exists() and (jar := log_store_jar()):
             archive.write(jar, f"commitlake/{BUNDLED_JAR}")
 

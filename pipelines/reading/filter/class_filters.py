@@ -29,6 +29,9 @@ from commitlake.pipelines.storage.rocketmq.decompression import BodyTooLarge
 from commitlake.pipelines.storage.rocketmq.settings import MAX_UNPACKED_BYTES, Settings
 
 ERROR_CHARS = 300
+# The start of an uploaded class's module name. Its CRC follows, which keeps different sources in different modules.
+_UPLOADED = "uploaded_class_filter_"
+_UPLOAD_AGAIN = "Fix the source, and upload it again with `commitlake subscribe --filter-class FILE:CLASS`."
 
 
 @dataclass(frozen=True)
@@ -81,14 +84,11 @@ class UploadedClass:
 
     def _class(self) -> type:
         try:
-            # The CRC in the name keeps different sources in different modules.
-            module = import_source(
-                f"uploaded_class_filter_{self.crc}", self.source, f"class filter {self.class_name}"
-            )
+            module = import_source(f"{_UPLOADED}{self.crc}", self.source, f"class filter {self.class_name}")
         except Exception as failure:
             raise BadInput(
                 f"The source of class filter {self.class_name} cannot be imported ({describe_exception(failure)}). "
-                "Fix it and upload it again.",
+                + _remedy_for(failure),
                 code="USER_CODE_IMPORT_FAILED",
             ) from failure
         found = getattr(module, self.class_name, None)
@@ -98,6 +98,12 @@ class UploadedClass:
                 code="USER_CODE_NOT_FOUND",
             )
         return found
+
+
+def _remedy_for(failure: Exception) -> str:
+    if isinstance(failure, ImportError) and "pipelines" in (failure.name or "").split("."):
+        return f"Import commitlake's names as in `from commitlake import Message`. {_UPLOAD_AGAIN}"
+    return _UPLOAD_AGAIN
 
 
 def load_class_filter(option: str, target: str | type) -> ClassFilter:
@@ -175,6 +181,10 @@ def _bind(
             matches = runner.invoke(match, StoredMessage.of(columns, row), context)
         except BodyTooLarge:
             return 1
+        except ImportError as failure:
+            if not type(class_filter).__module__.startswith(_UPLOADED):
+                raise
+            return CallFailure(f"{describe_exception(failure)}. {_remedy_for(failure)}")
         if not isinstance(matches, bool):
             # Usually a missing return statement. Treating it as False would skip messages.
             return CallFailure(f"match returned {matches!r}; expected True or False")

@@ -46,7 +46,7 @@ SMALL_CLUSTER = (
 )
 LISTENER = """
 import sys
-from pipelines.consume import ConsumeStatus
+from commitlake import ConsumeStatus
 
 def listen(message):
     with open({calls!r}, "a") as calls:

@@ -69,3 +69,12 @@ def test_readme_takes_a_delayed_message_to_a_listener_and_to_sql(tmp_path, envir
     service = service.replace("commitlake run_cycle", "exec commitlake run_cycle")
     assert_printed(by_service, run(jobs + service, stop_at=by_service))
     assert_printed(by_query, run(query))
+
+
+@pytest.mark.slow
+def test_spark_submit_runs_a_job_file_of_the_checkout(store):
+    command = [".venv/bin/spark-submit", "--properties-file", "spark-conf/local.conf", "jobs/dispatch.py"]
+    ran = subprocess.run([*command, "--store", store.uri], cwd=PROJECT, capture_output=True, text=True)
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    result = json.loads(ran.stdout.splitlines()[-1])
+    assert (result["status"], result["queue_entries"]) == ("ok", 0)

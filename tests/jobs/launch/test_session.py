@@ -27,7 +27,7 @@ print(*(spark.conf.get("spark.sql." + name) for name in names), "-XX:TieredStopA
     [
         pytest.param({}, "FALLBACK true 4 False", marks=pytest.mark.nightly),
         pytest.param({"is_small": True}, "NO_CODEGEN false 1 False", marks=pytest.mark.nightly),
-        ({"is_small": True, "is_short": True, "runs_users_code": False}, "NO_CODEGEN false 1 True"),
+        ({"is_small": True, "is_short": True}, "NO_CODEGEN false 1 True"),
     ],
 )
 def test_session_is_tuned_for_the_workload(options: dict[str, bool], said: str) -> None:

@@ -1,6 +1,6 @@
-"""A filter class as version 0.1 stored it."""
+"""A filter class that is uploaded to the store."""
 
-from pipelines.consume import Message
+from commitlake import Message
 
 
 class NotSkipped:

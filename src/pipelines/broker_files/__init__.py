@@ -1,1 +1,0 @@
-"""Version 0.1 import paths."""
