@@ -180,9 +180,7 @@ def test_unsafe_storage_needs_single_writer_declaration(
     assert on_s3.job(*change).result["changed"] == 1
 
 
-def test_default_log_store_is_rejected_but_earlier_formats_only_warn(
-    on_s3: StoreHarness, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_default_log_store_is_rejected_in_every_format(on_s3: StoreHarness) -> None:
     store = on_s3.store
     with two_drivers(store.spark, store.uri, DEFAULT_LOG_STORE) as (uri, _):
         change = ("settings", "set", "fileReservedTime=1", "--store", uri)
@@ -192,6 +190,4 @@ def test_default_log_store_is_rejected_but_earlier_formats_only_warn(
         )
         settings = delta_table(store.path(STORE_SETTINGS))
         store.spark.sql(f"ALTER TABLE {settings} UNSET TBLPROPERTIES ('{FORMAT_PROPERTY}')")
-        caplog.clear()
-        assert on_s3.commitlake(*change).result["changed"] == 1
-    assert DEFAULT_LOG_STORE in caplog.text
+        assert on_s3.commitlake(*change).result["error_code"] == "UNSAFE_COMMITS"

@@ -64,8 +64,6 @@ from commitlake.pipelines.storage.rocketmq.names import (
 )
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.context import JobContext, resolve_time
-from commitlake.pipelines.storage.store.format_upgrade import require_format
-from commitlake.pipelines.storage.store.format_version import EXTENDED_FORMAT
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_unverified_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, SUMMED, OperationResult
@@ -359,7 +357,6 @@ class _ArchiveRun:
         changed = {queue: state for queue, state in survey.states.items() if state.position != state.seen}
         if not changed or (is_appending and not any(state.has_jumped for state in changed.values())):
             return
-        require_format(self._context.store, EXTENDED_FORMAT)
         result = self._context.commit(
             partial(plan_positions, states=changed, now_ms=self._context.now_ms)
         ).result

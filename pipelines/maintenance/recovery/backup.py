@@ -7,6 +7,8 @@ local store is pinned under its lock, which gives a single point in time.
 
 Data files are copied first, and the Delta logs that refer to them are staged. Neither changes the previous backup, which
 `backup_switch` then replaces. That switch drops the files of earlier runs that are no longer needed.
+
+A backup only reads the store, so a store of an earlier format keeps it. The backup gets this release's format.
 """
 
 import json
@@ -37,6 +39,8 @@ from commitlake.pipelines.storage.store.backup_switch import (
     switch_backup,
 )
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.format_raise import is_raised_after, raise_format
+from commitlake.pipelines.storage.store.format_version import FORMAT_VERSION
 from commitlake.pipelines.storage.store.history import HISTORY_SETTING
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
@@ -62,6 +66,7 @@ from commitlake.schemas import (
     QUEUE_BOUNDS,
     REJECTED_MESSAGES,
     REMAINDERS,
+    STORE_SETTINGS,
     TABLES,
     TABLES_BY_NAME,
     Table,
@@ -191,6 +196,8 @@ class Backup:
             self._redacted_tables() if has_erasures else {},
         )
         switch_backup(spark, self.to, switch)
+        if self._snapshot.format_version < FORMAT_VERSION:
+            raise_format(spark, self.to)
         return copied
 
     def _is_needed(self, log_file: BackupFile) -> bool:
@@ -359,8 +366,10 @@ class Backup:
         if before is None:
             # Opening an older backup as a store may have created the table there, under a different id.
             return has_commit(self.store.spark, target, 0)
-        if self.tables[table.name].version < before.version or has_commit(
-            self.store.spark, target, before.version + 1
+        if self.tables[table.name].version < before.version:
+            return True
+        if has_commit(self.store.spark, target, before.version + 1) and not (
+            table is STORE_SETTINGS and is_raised_after(self.store.spark, self.to, before.version)
         ):
             return True
         if (commit_id := self._snapshot.commit_id(table, before.version)) is not None:

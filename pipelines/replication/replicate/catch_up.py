@@ -11,7 +11,6 @@ from commitlake.pipelines.replication.replicate.master import Master
 from commitlake.pipelines.storage.rocketmq.names import RESERVED_GROUP_PREFIX
 from commitlake.pipelines.storage.store.consumer_leases import running_groups
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.format_upgrade import follow_format
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.role import follows, settings_now
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -50,7 +49,6 @@ def _copy_rest(context: JobContext, old: StoreTables) -> bool:
     # A master that was restored from a backup has older topics and offsets too.
     if master.end < log_end or expect_joins(snapshot, master) < log_end:
         return False
-    follow_format(context.store, old)
     copied = copy_master(context, master, from_last_file=False)
     if copied["copied"]:
         context.info(f"copied the last {plural(copied['copied'], 'message')} from the old master")

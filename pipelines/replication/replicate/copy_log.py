@@ -22,7 +22,7 @@ from commitlake.pipelines.replication.replicate.master import Master
 from commitlake.pipelines.storage.log.append import append_columns, log_offsets_after
 from commitlake.pipelines.storage.log.copies import record_bytes
 from commitlake.pipelines.storage.log.one_row import last_row
-from commitlake.pipelines.storage.log.redactions import may_have_redactions
+from commitlake.pipelines.storage.log.redactions import last_redaction, may_have_redactions
 from commitlake.pipelines.storage.rocketmq.flags import INNER_BATCH
 from commitlake.pipelines.storage.rocketmq.queue_slots import has_queue_slot
 from commitlake.pipelines.storage.rocketmq.record import body_crc
@@ -382,7 +382,8 @@ def _with_master_bounds(snapshot: Snapshot, log_offsets: LogOffsets, master: Mas
         for queue, next_offset in next_offsets.items()
     }
     # Each replica expires single topics itself, as it does segments.
-    if log_offsets.min_offset == masters.min_offset and not may_have_redactions(snapshot):
+    may_differ = may_have_redactions(snapshot) or last_redaction(master.store.snapshot()) >= 0
+    if log_offsets.min_offset == masters.min_offset and not may_differ:
         least = {**least, **masters.min_queue_offsets}
     return replace(
         log_offsets,

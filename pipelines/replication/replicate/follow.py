@@ -43,7 +43,6 @@ from commitlake.pipelines.storage.provisioning.create import make_store, make_ta
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.commit_in_parts import commit_in_parts
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.format_upgrade import follow_format
 from commitlake.pipelines.storage.store.holes import holes_of_log, joined
 from commitlake.pipelines.storage.store.log_id import follow_log_id
 from commitlake.pipelines.storage.store.log_offsets import has_begun, read_unverified_log_offsets
@@ -152,7 +151,6 @@ def follow(context: JobContext, joined: ReplicationLink, from_last_file: bool) -
     """Copy everything in the master's snapshot and acknowledge it. Returns the fields of ReplicateResult."""
     slave = context.store
     master = joined.master.reaching(read_unverified_log_offsets(slave.snapshot()).next_offset)
-    follow_format(slave, master.store)
     truncated_from = _truncate_to_master(context, master, joined.truncated_from)
     result = copy_master(context, master, from_last_file)
     acknowledge(context, master, joined.replica_id, result["reached"])

@@ -11,11 +11,17 @@ from commitlake.pipelines.storage.rocketmq.names import (
     SCHEDULE_TOPIC,
     TIMER_TOPIC,
 )
-from commitlake.pipelines.storage.rocketmq.redaction import is_erased, is_redacted
+from commitlake.pipelines.storage.rocketmq.redaction import (
+    ERASED_MARK,
+    EXPIRED_MARK,
+    ROCKETMQ_BITS,
+    is_erased,
+    is_redacted,
+)
 from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX, Settings
-from commitlake.pipelines.storage.store.format_version import EXTENDED_FORMAT
 from commitlake.pipelines.storage.store.old_files import REDACTION_APP_ID
 from commitlake.pipelines.storage.store.progress import last_derived_append
+from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.times import format_time
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, CUTS, ERASURES
@@ -62,7 +68,7 @@ def without_erased(rows: DataFrame, listed: DataFrame) -> DataFrame:
 
 def may_have_redactions(snapshot: Snapshot) -> bool:
     """Return whether the log can have redacted rows, including replicated and imported ones. Reads only metadata."""
-    return snapshot.format_version >= EXTENDED_FORMAT
+    return snapshot.may_have(COMMITLOG, between("sys_flag", EXPIRED_MARK, ERASED_MARK | ROCKETMQ_BITS))
 
 
 def describe_redaction(snapshot: Snapshot, condition: Column) -> str | None:

@@ -29,12 +29,23 @@ from commitlake.pipelines.storage.store.transaction_versions import expect_no_re
 from commitlake.pipelines.storage.store.turns import Turn, retry_in_turn
 from commitlake.pipelines.storage.store.write_files import write_files
 from commitlake.pipelines.storage.store.written_tables import note_write
-from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, DERIVED, FAILURES, PROGRESS, QUEUE_BOUNDS
+from commitlake.schemas import (
+    COMMITLOG,
+    CONSUMER_OFFSETS,
+    DERIVED,
+    FAILURES,
+    JOB_RUNS,
+    PROGRESS,
+    QUEUE_BOUNDS,
+    VALIDATIONS,
+)
 
 log = logging.getLogger(__name__)
 
 # A service commits to these in every cycle. Compare-and-swap orders those commits, never a later read of another table.
 _STEADY_TABLES = (COMMITLOG, CONSUMER_OFFSETS, FAILURES, PROGRESS, QUEUE_BOUNDS, *DERIVED)
+# A job that only reads also appends to these, which leaves the store's format as it is.
+_RECORDS_OF_RUNS = (JOB_RUNS, VALIDATIONS)
 
 
 @dataclass
@@ -116,7 +127,10 @@ def _is_unmodified_import(snapshot: Snapshot) -> bool:
 
 def _write(store: StoreTables, writes: Sequence[Write], committed: CommitResult) -> None:
     """Perform the writes concurrently. A failure is raised after all of them have finished."""
-    store.expect_writable()
+    if all(write.table in _RECORDS_OF_RUNS for write in writes):
+        store.expect_can_commit()
+    else:
+        store.expect_writable()
     if all(write.only_compacts for write in writes):
         outcomes = _outcomes(store, writes)
     else:

@@ -3,7 +3,6 @@
 from commitlake.pipelines.storage.store.commit_safety import expect_safe_commits
 from commitlake.pipelines.storage.store.format_version import (
     FORMAT_PROPERTY,
-    FORMAT_VERSION,
     supported_format,
 )
 from commitlake.pipelines.storage.store.store import StoreTables
@@ -38,13 +37,3 @@ def require_format(store: StoreTables, version: int) -> bool:
     )
     vars(store).pop("format_version", None)
     return True
-
-
-def follow_format(slave: StoreTables, master: StoreTables) -> None:
-    """Give a slave its master's format, if the master uses a feature that needs more than a new store's.
-
-    Call it after pinning the master's tables and before copying from them.
-    """
-    version = current_format(master)
-    if version > FORMAT_VERSION:
-        require_format(slave, version)

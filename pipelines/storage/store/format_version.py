@@ -4,9 +4,8 @@ from commitlake.pipelines.errors import StoreError
 
 # Table property of store_settings.
 FORMAT_PROPERTY = "commitlake.formatVersion"
-# The format of a new store, which version 0.2 also reads and writes.
-FORMAT_VERSION = 3
-# The format of a store that uses a feature that version 0.2 would misread, such as erasure. See format_upgrade.py.
+# The format of every store that this release has created or written to. Reading leaves an earlier format as it is.
+FORMAT_VERSION = 5
 EXTENDED_FORMAT = 4
 # Formats 1 and 2 recorded no version. They are handled alike.
 UNVERSIONED_FORMAT = 2
@@ -20,10 +19,10 @@ def supported_format(uri: str, recorded: str | None) -> int:
     """
     if recorded is None:
         return UNVERSIONED_FORMAT
-    if not recorded.isdecimal() or int(recorded) > EXTENDED_FORMAT:
+    if not recorded.isdecimal() or int(recorded) > FORMAT_VERSION:
         raise StoreError(
             f"The store at {uri} has format version {recorded}, but this release of commitlake supports versions up to "
-            f"{EXTENDED_FORMAT}. Upgrade commitlake to use this store.",
+            f"{FORMAT_VERSION}. Upgrade commitlake to use this store.",
             code="STORE_FORMAT_UNSUPPORTED",
         )
     return int(recorded)

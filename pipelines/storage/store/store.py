@@ -22,6 +22,7 @@ from commitlake.pipelines.storage.store.backup_switch import BACKUP_FILE, finish
 from commitlake.pipelines.storage.store.cache import StoreCache
 from commitlake.pipelines.storage.store.commit_safety import expect_safe_commits
 from commitlake.pipelines.storage.store.connect import ConnectTable, is_connect
+from commitlake.pipelines.storage.store.format_raise import raise_format
 from commitlake.pipelines.storage.store.format_version import (
     FORMAT_PROPERTY,
     FORMAT_VERSION,
@@ -156,10 +157,21 @@ class StoreTables:
             )
 
     def expect_writable(self) -> None:
-        """Raise StoreError if the store is read-only, has a newer format, or is on storage without atomic commits."""
+        """Check that the store can be written, and raise an earlier format to this release's. Call it before a write.
+
+        Raises:
+            StoreError: If the store is read-only, has a newer format, or is on storage without atomic commits.
+        """
+        self.expect_can_commit()
+        if self._format_if_readable() < FORMAT_VERSION and raise_format(self.spark, self.uri):
+            self.format_version = FORMAT_VERSION
+
+    def expect_can_commit(self) -> None:
+        """Like `expect_writable`, but keep the format. That suits the record of a job which only read the store."""
         self.expect_now()
         if not self._is_checked_for_writing:
-            expect_safe_commits(self.spark, self.uri, self._format_if_readable())
+            self._format_if_readable()  # rejects a newer format
+            expect_safe_commits(self.spark, self.uri, FORMAT_VERSION)
             self._is_checked_for_writing = True
 
     def _format_if_readable(self) -> int:

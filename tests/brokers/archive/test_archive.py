@@ -10,7 +10,6 @@ from commitlake.pipelines.brokers.archive import appending, checkpoints, operati
 from commitlake.pipelines.brokers.remoting import errors
 from commitlake.pipelines.monitoring.ui.request import SearchRequest
 from commitlake.pipelines.monitoring.ui.results import find_messages
-from commitlake.pipelines.storage.store.format_upgrade import current_format
 from commitlake.schemas import ARCHIVE_POSITIONS, COMMITLOG
 from tests.brokers.remoting.fake_cluster import STORED_MS
 from tests.harness import START_MS, raw
@@ -52,7 +51,7 @@ def test_archived_messages_work_like_any_others(cluster, open_store, commitlake)
     assert not store.archive(cluster.address, "T").archived
     assert bodies(store) == {"a0": numbers(0, 70), "b1": ["delivered"]}
     assert (cluster.a.group_offsets["g", "T", 0], cluster.b.group_offsets["g", "T", 1]) == (70, 1)
-    assert (current_format(store), store.commitlog.columns) == (4, COMMITLOG.names)
+    assert store.commitlog.columns == COMMITLOG.names
     assert store.archived_messages.columns == [*store.messages.columns, "upstream"]
 
     (row,) = store.commitlog.where("flag = 7").collect()
@@ -233,7 +232,7 @@ def test_bad_input_writes_nothing(cluster, store, commitlake):
     ):
         run = commitlake("archive", "--store", store.uri, "--namesrv", cluster.address, *more)
         assert (run.exit_status, run.result["error_code"]) == (2, code)
-    assert (current_format(store), store.archive_positions.count()) == (3, 0)
+    assert store.archive_positions.count() == 0
 
 
 def test_outage_is_recorded_although_nothing_was_written(cluster, open_store, commitlake, monkeypatch):

@@ -19,10 +19,9 @@ from commitlake.pipelines.messaging.inbox.kept import list_kept
 from commitlake.pipelines.messaging.inbox.ownership import read_owner
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED
 from commitlake.pipelines.storage.store import tickets
-from commitlake.pipelines.storage.store.format_upgrade import require_format
-from commitlake.pipelines.storage.store.format_version import EXTENDED_FORMAT, FORMAT_PROPERTY
-from commitlake.pipelines.storage.store.sql_text import delta_table
+from commitlake.pipelines.storage.store.format_version import FORMAT_PROPERTY
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.storage.store.table_commit import set_properties
 from commitlake.schemas import STORE_SETTINGS
 from tests.brokers.gateway.serving import serving, wait_until
 from tests.brokers.gateway.test_sends import waiting_bodies
@@ -34,31 +33,61 @@ from tests.paths import DATA
 RELEASED = DATA / "released"
 
 
-def test_new_store_has_format_3(store: StoreTables) -> None:
-    assert store.format_version == 3
+def recorded_format(spark: SparkSession, uri: str | Path) -> int:
+    return StoreTables(spark, str(uri)).format_version
+
+
+def record_format(store: StoreTables, version: int | None) -> None:
+    """Mark a store as another release does. Formats 1 and 2 record no version."""
+    text = None if version is None else str(version)
+    set_properties(store.spark, store.uri, store.path(STORE_SETTINGS), {FORMAT_PROPERTY: text})
+
+
+def test_new_store_has_format_5(store: StoreTables) -> None:
+    assert store.format_version == 5
+
+
+@pytest.mark.parametrize("earlier", [None, 3, 4])
+def test_first_write_raises_the_format(
+    store: StoreTables, commitlake: Commitlake, earlier: int | None
+) -> None:
+    record_format(store, earlier)
+    assert commitlake("topics", "create", "orders", "--store", store.uri).exit_status == 0
+    assert recorded_format(store.spark, store.uri) == 5
 
 
 @pytest.mark.slow
-def test_raised_format_reaches_slave_and_backup(harness, tmp_path: Path) -> None:
+def test_reading_keeps_the_format(store: StoreTables, commitlake: Commitlake) -> None:
+    record_format(store, 3)
+    for command in (["topics", "list"], ["validate"], ["sql", "SELECT count(*) FROM messages"]):
+        assert commitlake(*command, "--store", store.uri).exit_status == 0
+    assert commitlake("sql", "SELECT absent FROM messages", "--store", store.uri).exit_status != 0
+    assert store.job_runs.count() > 0
+    assert recorded_format(store.spark, store.uri) == 3
+
+
+@pytest.mark.slow
+def test_slave_and_backup_get_the_format(harness, tmp_path: Path) -> None:
     master = harness()
     master.put(START_MS, {"topic": "T"})
-    slave, backup = tmp_path / "slave", tmp_path / "backup"
-
-    def formats_of_copies() -> list[int]:
-        assert master.commitlake("replicate", "--store", slave, "--master", master.store.uri).exit_status == 0
+    spark, slave, backup = master.store.spark, tmp_path / "slave", tmp_path / "backup"
+    record_format(master.store, 3)
+    for _ in range(2):
         master.job("backup", START_MS, "--to", backup)
-        return [StoreTables(master.store.spark, str(path)).format_version for path in (slave, backup)]
+        assert [recorded_format(spark, uri) for uri in (master.store.uri, backup)] == [3, 5]
 
-    assert formats_of_copies() == [3, 3]
-    assert [require_format(master.store, EXTENDED_FORMAT) for _ in range(2)] == [True, False]
-    master.job("settings", START_MS, "set", "fileReservedTime=1")
-    assert master.store.format_version == 4
-    assert formats_of_copies() == [4, 4]
+    assert master.commitlake("replicate", "--store", slave, "--master", master.store.uri).exit_status == 0
+    master.job("backup", START_MS, "--to", backup)
+    assert [recorded_format(spark, uri) for uri in (master.store.uri, slave, backup)] == [5, 5, 5]
+    assert master.commitlake("settings", "set", "fileReservedTime=1", "--store", backup).exit_status == 0
+    assert (
+        master.job("backup", START_MS, "--to", backup, exit_status=2).result["error_code"]
+        == "BACKUP_DIVERGED"
+    )
 
 
 def test_newer_format_is_rejected(store: StoreTables, commitlake: Commitlake) -> None:
-    settings = delta_table(store.path(STORE_SETTINGS))
-    store.spark.sql(f"ALTER TABLE {settings} SET TBLPROPERTIES ('{FORMAT_PROPERTY}' = '5')")
+    record_format(store, 6)
     files = set(Path(store.uri).rglob("*.json"))
     with pytest.raises(StoreError) as raised:
         store.messages.count()
