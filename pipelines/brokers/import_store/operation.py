@@ -7,7 +7,7 @@ from commitlake.pipelines.brokers.broker_files import losses
 from commitlake.pipelines.brokers.broker_files.broker_config import BrokerConfig
 from commitlake.pipelines.brokers.broker_files.broker_log import BrokerLog
 from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
-from commitlake.pipelines.brokers.broker_files.export_note import NOTE, SETTINGS_FILE, read_export_note
+from commitlake.pipelines.brokers.broker_files.export_note import SETTINGS_FILE, read_export_note
 from commitlake.pipelines.brokers.broker_files.import_log import (
     APPEND_BYTES,
     BrokerStore,
@@ -164,7 +164,7 @@ class BrokerImport:
             self._warn(losses.unclean_stop(self.directory, valid))
         topics = read_topics(context.store.snapshot())
         messages, segments = self._import(broker)
-        record_imported(context, is_export=self.directory.exists(NOTE))
+        record_imported(context)
         self._warn(losses.log_warnings(broker, context.store.settings, invalid_names))
         self._warn(change_warnings(context.store.snapshot(), topics))
         if self._needs_dispatch:

@@ -10,7 +10,6 @@ from commitlake.pipelines.lake.feeds.model.retained_log import RetainedLog
 from commitlake.pipelines.lake.feeds.model.units import NEVER, Offset
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.position import for_topic, retained_from
-from commitlake.pipelines.storage.log.redactions import may_have_redactions
 from commitlake.pipelines.storage.store.holes import holes_of_log
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -42,7 +41,7 @@ class FeedLog(RetainedLog):
     @cached_property
     def last_erased(self) -> Offset | None:
         """The greatest offset of the feed's erased messages, or NEVER if they have none. None without erasures."""
-        if not may_have_redactions(self.snapshot) or self.snapshot.is_empty(ERASURES):
+        if self.snapshot.is_empty(ERASURES):
             return None
         own = self.snapshot.read(ERASURES).where(F.col("topic").isin(*self.definition.topics))
         last = (

@@ -37,7 +37,6 @@ from commitlake.pipelines.lake.targets.replaced import (
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.storage.store.commit_safety import expect_safe_commits
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.format_version import FORMAT_VERSION
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.old_files import delete_files
 from commitlake.pipelines.storage.store.table_commit import commit_change
@@ -184,7 +183,7 @@ def _record(table: Target, history: History, fixed_hours: int | None, now_ms: in
             )
     if (metadata is None and not history.released) or table.log.has_lost_commit(base.version):
         return
-    expect_safe_commits(table.spark, table.uri, FORMAT_VERSION)
+    expect_safe_commits(table.spark, table.uri)
     operation: Operation = "refresh" if metadata is None else "configure"
     change = TableChange(base, operation, versions=history.versions, metadata=metadata)
     under_lock(table.spark, table.uri, lambda: commit_change(table.log, change))

@@ -55,7 +55,6 @@ from commitlake.pipelines.lake.targets.position import Position
 from commitlake.pipelines.lake.targets.replaced import Replaced, displaced_bytes
 from commitlake.pipelines.lake.targets.sessions import target_session
 from commitlake.pipelines.storage.store.commit_safety import expect_safe_commits
-from commitlake.pipelines.storage.store.format_version import FORMAT_VERSION
 from commitlake.pipelines.storage.store.lock import is_same_directory, under_lock
 from commitlake.pipelines.storage.store.old_files import delete_files
 from commitlake.pipelines.storage.store.retries import retry_conflicts
@@ -316,7 +315,7 @@ class TargetChange:
         target = self.target
         if target.version.exists:
             expect_no_retention(target.uri, target.version)
-        expect_safe_commits(self.spark, target.uri, FORMAT_VERSION)
+        expect_safe_commits(self.spark, target.uri)
         change_data = None if operation == "compact" else self._write_change_data()
         now_ms = self.committed_ms = time.time_ns() // 1_000_000
         versions = self.versions | {SEQUENCE: target.version.transaction_version(SEQUENCE) + 1}
@@ -395,7 +394,7 @@ def _open_for_change(spark: SparkSession, uri: str) -> Target:
     def record_loss() -> None:
         current = Target(spark, uri)
         if (lost := lost_version(current)) is not None:
-            expect_safe_commits(spark, uri, FORMAT_VERSION)
+            expect_safe_commits(spark, uri)
             record_lost_commit(current.log, current.version, lost)
 
     target = Target(spark, uri)
@@ -417,7 +416,7 @@ def _repaired(target: Target) -> tuple[Target, list[str]]:
     if target.definition is None or (repair := find_repair(target.log, target.version)) is None:
         return target, []
     spark, uri = target.spark, target.uri
-    expect_safe_commits(spark, uri, FORMAT_VERSION)
+    expect_safe_commits(spark, uri)
     lost = under_lock(spark, uri, lambda: commit_repair(target.log, target.version, repair))
     return (target if lost else Target(spark, uri)), lost
 

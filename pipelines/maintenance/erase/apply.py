@@ -47,8 +47,6 @@ from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.epochs import read_epochs
-from commitlake.pipelines.storage.store.format_upgrade import require_format
-from commitlake.pipelines.storage.store.format_version import EXTENDED_FORMAT
 from commitlake.pipelines.storage.store.former_replicas import other_directories, read_former_replicas
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.progress import followed_by
@@ -102,7 +100,6 @@ def advance_erasures(
         progress.still_readable += delete_from_targets(store)
         progress.obstacles += progress.still_readable
         return progress
-    require_format(store, EXTENDED_FORMAT)
     progress.applied = sum(each.state == RECORDED for each in due)
     erased = _redact_log(store, due, now_ms, progress)
     advance(1)
@@ -148,7 +145,6 @@ def copy_erasures(store: StoreTables, source: StoreTables) -> bool:
     theirs = {each.erasure_id: each for each in read_erasures(source.snapshot()) if each.state != RECORDED}
     if not theirs:
         return False
-    require_format(store, EXTENDED_FORMAT)
     is_new = commit(store, lambda at: journal.plan_copy(at, source.snapshot())).wrote
     purge_ms = {name: each.purge_ms for name, each in theirs.items()}
     return commit(store, partial(journal.plan_purge_by, purge_ms=purge_ms)).wrote or is_new

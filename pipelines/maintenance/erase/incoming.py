@@ -12,14 +12,11 @@ from commitlake.pipelines.storage.log.archive_positions import read_archive_posi
 from commitlake.pipelines.storage.log.redactions import IDENTITY, may_have_redactions
 from commitlake.pipelines.storage.rocketmq.redaction import (
     ERASED_MARK,
-    EXPIRED_MARK,
     ROCKETMQ_BITS,
     is_redacted,
 )
 from commitlake.pipelines.storage.rocketmq.upstream import is_archived
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.format_upgrade import require_format
-from commitlake.pipelines.storage.store.format_version import EXTENDED_FORMAT
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.row_filter import between, equal_to
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -46,16 +43,14 @@ def redact_copies(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
     return with_content_removed(copies.with_hits(rows), ERASED_MARK) if copies.count else rows
 
 
-def record_imported(context: JobContext, is_export: bool) -> None:
-    """List the rows that an import stored already redacted, and raise the format for them."""
+def record_imported(context: JobContext) -> None:
+    """List the rows that an import stored already redacted."""
     snapshot = context.store.snapshot()
-    greatest = snapshot.greatest_by_statistics(COMMITLOG, "sys_flag")
-    is_likely = is_export or may_have_redactions(snapshot) if greatest is None else greatest >= EXPIRED_MARK
-    redacted = snapshot.read(COMMITLOG).where(is_redacted())
-    if not is_likely or redacted.isEmpty():
+    if not may_have_redactions(snapshot):
         return
-    require_format(context.store, EXTENDED_FORMAT)
-    _record_unlisted(context, snapshot, redacted, 0)
+    redacted = snapshot.read(COMMITLOG).where(is_redacted())
+    if not redacted.isEmpty():
+        _record_unlisted(context, snapshot, redacted, 0)
 
 
 def record_archived(context: JobContext, since: int | None) -> int | None:

@@ -28,8 +28,6 @@ from commitlake.pipelines.maintenance.erase.selection import Selection, select, 
 from commitlake.pipelines.reading.query.predicate_warnings import warn_of_misses
 from commitlake.pipelines.storage.provisioning.create import make_tables
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.format_upgrade import require_format
-from commitlake.pipelines.storage.store.format_version import EXTENDED_FORMAT
 from commitlake.pipelines.storage.store.former_replicas import other_directories, read_former_replicas
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.replicas import has_followed, read_slaves
@@ -140,7 +138,6 @@ def erase(
     # The person's messages may have expired, and still be in replaced files and backups.
     if has_matches or has_expired_messages(snapshot) or has_unsearched_files(store):
         make_tables(store)  # a store of an earlier format lacks some
-        require_format(store, EXTENDED_FORMAT)
         for matching in selection.single_rows:
             matching.delete()
         erasure = Erasure.new(context.run_id, reason, now_ms, now_ms + (0 if purge else GRACE_MS), log_end)

@@ -37,7 +37,6 @@ from commitlake.pipelines.maintenance.maintain.upkeep import (
 )
 from commitlake.pipelines.storage.store.commit_safety import expect_safe_commits
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.format_version import FORMAT_VERSION
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.table_commit import set_properties
 from commitlake.schemas import Table
@@ -55,7 +54,7 @@ class TargetDirectory(StoreTables):
         return self.uri
 
     def expect_writable(self) -> None:
-        expect_safe_commits(self.spark, self.uri, FORMAT_VERSION)
+        expect_safe_commits(self.spark, self.uri)
 
 
 def maintain_targets(context: JobContext, dry_run: bool, *, only_compact: bool = False) -> tuple[int, int]:

@@ -24,8 +24,6 @@ from commitlake.pipelines.storage.log.redactions import expiring_topic_hours
 from commitlake.pipelines.storage.rocketmq.redaction import EXPIRED_MARK, has_content
 from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.format_upgrade import require_format
-from commitlake.pipelines.storage.store.format_version import EXTENDED_FORMAT
 from commitlake.pipelines.storage.store.log_offsets import Queue, bounds_write, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import followed_by, followed_rows
@@ -118,7 +116,6 @@ def expire_topics(context: JobContext, dry_run: bool, log_start: int = 0) -> Top
     if starts:
         scrubs += [log_scrub(expired, EXPIRED_MARK), queue_scrub(expired), key_scrub(expired, MESSAGE_INDEX)]
     for scrub in scrubs:
-        require_format(store, EXTENDED_FORMAT)
         expect_intact_log(store.spark, store.path(scrub.table))
         apply_scrub(store, scrub)
         context.wrote = True

@@ -214,9 +214,7 @@ def _commit_safety(store: StoreTables) -> Check:
         return ok("writing", "commits are atomic")
     if declares_single_writer(store.spark):
         return ok("writing", f"a single writer is declared; {reason}")
-    # Stores created before format 3 still accept unsafe writes, with a warning.
-    verdict = warn if store.format_version < 3 else bad
-    return verdict("writing", f"concurrent writers can lose commits: {reason}", REMEDY)
+    return bad("writing", f"concurrent writers can lose commits: {reason}", REMEDY)
 
 
 def dispatch(store: StoreTables) -> Check:

@@ -4,7 +4,6 @@ Delta's conflict detection requires an atomic put-if-absent. Without one, two wr
 both report success, and one commit is lost without a trace.
 """
 
-import logging
 import os
 
 from pyspark.sql import SparkSession
@@ -14,12 +13,9 @@ from commitlake.pipelines.engine.spark_internals.delta_log_stores import (
     CONDITIONAL_LOG_STORE,
     SessionLogStore,
 )
-from commitlake.pipelines.errors import StoreError, capitalized
-from commitlake.pipelines.storage.store.format_version import UNVERSIONED_FORMAT
+from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.store.s3 import AUTO_CONFIGURE
 from commitlake.pipelines.uris import S3_SCHEMES, scheme_of
-
-log = logging.getLogger(__name__)
 
 SINGLE_WRITER_SETTING = "spark.commitlake.singleWriter"
 SINGLE_WRITER_VARIABLE = "COMMITLAKE_SINGLE_WRITER"
@@ -85,13 +81,13 @@ def declares_single_writer(spark: SparkSession) -> bool:
     return declared.lower() in ("true", "1")
 
 
-def expect_safe_commits(spark: SparkSession, uri: str, format_version: int) -> None:
-    """Raise StoreError if commits are unsafe. Stores that predate this check only get a warning, so they keep working."""
+def expect_safe_commits(spark: SparkSession, uri: str) -> None:
+    """Raise StoreError if concurrent commits are unsafe, unless the user has declared a single writer."""
     # Probe even for a single writer: the LogStore must learn if the server rejects conditional writes.
     reason = unsafe_commit_reason(spark, uri)
-    if reason is None or declares_single_writer(spark):
-        return
-    problem = f"concurrent writers can silently lose acknowledged messages in {uri}: {reason}"
-    if format_version > UNVERSIONED_FORMAT:
-        raise StoreError(f"{capitalized(problem)}. Nothing was committed. {REMEDY}.", code="UNSAFE_COMMITS")
-    log.warning("warning: %s. %s", problem, REMEDY)
+    if reason is not None and not declares_single_writer(spark):
+        raise StoreError(
+            f"Concurrent writers can silently lose acknowledged messages in {uri}: {reason}. Nothing was committed. "
+            f"{REMEDY}.",
+            code="UNSAFE_COMMITS",
+        )

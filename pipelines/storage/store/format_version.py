@@ -6,7 +6,6 @@ from commitlake.pipelines.errors import StoreError
 FORMAT_PROPERTY = "commitlake.formatVersion"
 # The format of every store that this release has created or written to. Reading leaves an earlier format as it is.
 FORMAT_VERSION = 5
-EXTENDED_FORMAT = 4
 # Formats 1 and 2 recorded no version. They are handled alike.
 UNVERSIONED_FORMAT = 2
 

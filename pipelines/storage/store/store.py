@@ -171,7 +171,7 @@ class StoreTables:
         self.expect_now()
         if not self._is_checked_for_writing:
             self._format_if_readable()  # rejects a newer format
-            expect_safe_commits(self.spark, self.uri, FORMAT_VERSION)
+            expect_safe_commits(self.spark, self.uri)
             self._is_checked_for_writing = True
 
     def _format_if_readable(self) -> int:

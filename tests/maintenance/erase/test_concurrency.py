@@ -204,4 +204,4 @@ def test_typed_predicate_and_bad_requests(harness) -> None:
         with pytest.raises(BadInput) as raised:
             store.erase(where, reason, **options)
         assert raised.value.code == code
-    assert (store.erase("topic = 'none'", "r", purge=True).state, store.format_version) == (None, 3)
+    assert (store.erase("topic = 'none'", "r", purge=True).state, store.erasures.count()) == (None, 0)

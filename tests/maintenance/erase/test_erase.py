@@ -233,7 +233,6 @@ def test_no_file_holds_the_marker_once_complete(run) -> None:
     assert run.marked_at_end == {"store": [], "slave": [], "backup": [], "export": []}
     for name in ("store", "slave", "backup"):
         store = StoreTables(run.one.store.spark, str(run.root / name))
-        assert store.format_version == 4
         assert {row.state for row in store.erasures.collect()} == {"complete"}
         # The table is still readable without its old commits. It is not replicated.
         assert store.rejected_messages.count() == (0 if name == "slave" else 11)

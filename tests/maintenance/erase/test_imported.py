@@ -117,7 +117,7 @@ def test_broker_opens_an_export_with_erasures(harness, commitlake, tmp_path) -> 
 
     imported = StoreTables(one.store.spark, str(tmp_path / "imported"))
     assert commitlake("import_store", "--store", imported.uri, "--from", export).exit_status == 0
-    assert (imported.format_version, imported.messages.count(), imported.erasures.count()) == (4, 2, 4)
+    assert (imported.messages.count(), imported.erasures.count()) == (2, 4)
 
     # Without a checkpoint, the broker verifies every record, as after a crash.
     (export / "checkpoint").unlink()

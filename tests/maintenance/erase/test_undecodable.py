@@ -46,7 +46,7 @@ def test_undecodable_bodies_need_a_decision(harness) -> None:
         with pytest.raises(StoreError, match="at least 2 messages") as raised:
             store.erase(where, "ticket 1", topic=topic)
         assert raised.value.code == "BODIES_NOT_SEARCHED"
-    assert store.format_version == 3
+    assert store.erasures.count() == 0
 
     assert matched("coalesce(name = 'alice', contains(message.body, binary('alice')))", "T") == 2
     assert matched("name = 'alice' AND body_error IS NULL", "T") == 1

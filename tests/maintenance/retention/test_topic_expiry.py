@@ -3,7 +3,7 @@
 import pytest
 
 from commitlake.pipelines.maintenance.retention import topics
-from commitlake.pipelines.storage.log.redactions import expiring_topic_hours
+from commitlake.pipelines.storage.log.redactions import expiring_topic_hours, may_have_redactions
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import HALF, SCHEDULE, START_MS, StoreHarness
@@ -42,7 +42,7 @@ def test_old_messages_expire_and_pending_ones_stay(harness, monkeypatch, tmp_pat
 
     planned = one.job(*MAINTAIN, "--dry-run").result
     assert (planned["messages_expired"], planned["group_losses"]["g"]["unread"]) == (4, 3)
-    assert StoreTables(one.store.spark, one.store.uri).format_version == 3
+    assert not may_have_redactions(one.store.snapshot())
     with killed_at(monkeypatch, topics, "_plan_starts"):
         assert "3 unread messages of group g" in one.job(*MAINTAIN, exit_status=9).stderr
     assert "group_losses" not in one.job(*MAINTAIN).result
