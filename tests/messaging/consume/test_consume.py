@@ -393,7 +393,8 @@ def test_bad_options_are_rejected(
 ) -> None:
     store = harness()
     store.job("topics", START_MS, "create", "T")
-    given = ("--group", "g", "--topic", "T", "--listener", listeners.name("accept"))
+    topic = () if "--topic" in arguments else ("--topic", "T")
+    given = ("--group", "g", *topic, "--listener", listeners.name("accept"))
     run = store.job("consume", START_MS, *given, *arguments, exit_status=2)
     assert said in run.stderr
 
