@@ -2,7 +2,6 @@
 
 import fcntl
 import os
-import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -65,15 +64,14 @@ def drain_inbox(context: JobContext, inbox: str) -> InboxResult:
         StoreError: If the inbox cannot be read or changed, or a later master of the store's log has drained it.
     """
     path = inbox_path(inbox)
-    return with_mark(context, path, lambda: _drain_if_needed(context, inbox, path))
+    return with_mark(context, path, lambda: _drain_if_needed(context, path))
 
 
-def _drain_if_needed(context: JobContext, inbox: str, path: Path) -> InboxResult:
+def _drain_if_needed(context: JobContext, path: Path) -> InboxResult:
     with reporting_file_errors(path, "Its messages stay there."):
         create_directory(path)
         names = os.listdir(path)
         tidy_other_files(path, names, context.warn_once)
-        _warn_of_literal_tilde(context, os.fspath(inbox), path)
         if release_abandoned(path, names, context.warn_once):
             names = os.listdir(path)
         has_work = any(name in (BATCH, DONE, KEPT) or is_message_file(name) for name in names)
@@ -90,18 +88,6 @@ def _drain_if_needed(context: JobContext, inbox: str, path: Path) -> InboxResult
 def _has_stale_rules(context: JobContext, inbox: Path, names: Sequence[str]) -> bool:
     """A gateway that refuses a missing topic writes nothing, so it must learn of a new one while its inbox is empty."""
     return GATEWAY_LOCK_FILE in names and not are_published(context.store.snapshot(), inbox)
-
-
-def _warn_of_literal_tilde(context: JobContext, given: str, path: Path) -> None:
-    """Version 0.7 took `~` for a directory's name, so its producers may still send there."""
-    literal = Path(os.path.abspath(given))
-    if not given.startswith("~") or literal == path or not literal.is_dir():
-        return
-    if any(name == BATCH or is_message_file(name) for name in os.listdir(literal)):
-        context.warn_once(
-            f"Messages wait in {literal}, but the inbox is {path}. Upgrade the producers that send there, and drain "
-            f"that directory with --inbox {shlex.quote(str(literal))}."
-        )
 
 
 def first_batch(files: Iterable[InboxFile]) -> tuple[list[InboxFile], bool]:

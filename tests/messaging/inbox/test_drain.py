@@ -267,15 +267,3 @@ def test_producer_cancels_a_send_of_the_same_or_an_earlier_drain(opened, tmp_pat
     assert store.drain(inbox) == InboxResult(appended=4, files=5, rejected=1)
     assert store.deliver(now_ms=time.time_ns() // 1_000_000 + 2 * HOUR_MS).delivered == 1
     assert (bodies(store)[-1], log_records(store)[-1].queue_id) == ("kept", 3)
-
-
-def test_drain_names_the_directory_to_which_an_old_producer_sends(opened, tmp_path, monkeypatch, caplog):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("HOME", str(tmp_path / "home"))
-    Producer(tmp_path / "~" / "inbox").send("T", "b")
-    caplog.clear()
-    assert opened().drain("~/inbox") == InboxResult()
-    assert (str(tmp_path / "~" / "inbox") in caplog.text, (tmp_path / "home" / "inbox").is_dir()) == (
-        True,
-        True,
-    )
