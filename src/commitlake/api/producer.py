@@ -32,7 +32,6 @@ from commitlake.pipelines.messaging.transaction.state import TransactionState
 from commitlake.pipelines.storage.log.message import Message
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.times import parse_time
-from commitlake.pipelines.uris import local_path
 
 if TYPE_CHECKING:
     from commitlake.api.gateway_sender import GatewaySender
@@ -306,13 +305,11 @@ class _InboxSender:
 
 def _sender_for(inbox: Any, max_message_bytes: int) -> "_InboxSender | GatewaySender":
     if isinstance(inbox, str) and re.fullmatch(r"[\w.-]+:[0-9]{1,5}", inbox) and not os.path.isdir(inbox):
-        advice = (
+        raise BadInput(
             f"The inbox is {inbox!r}, which looks like an address. For a gateway, pass '{_GATEWAY_SCHEME}{inbox}'; for a "
-            f"directory, pass './{inbox}'."
+            f"directory, pass './{inbox}'.",
+            code="INVALID_PATH",
         )
-        if not local_path(inbox):
-            raise BadInput(advice, code="INVALID_PATH")
-        log.warning("%s", advice)  # earlier releases take it for a directory
     is_url = isinstance(inbox, str) and inbox.lower().startswith(_GATEWAY_SCHEME)
     if not is_url and not hasattr(inbox, "namesrv"):
         return _InboxSender(inbox)

@@ -197,12 +197,11 @@ def test_untrusted_certificate_names_the_python_argument(inbox, tmp_path):
     )
 
 
-def test_address_without_a_scheme_gets_advice(tmp_path, monkeypatch, caplog):
+@pytest.mark.parametrize("address", ["localhost:9876", "127.0.0.1:9876"])
+def test_address_without_a_scheme_is_refused(tmp_path, monkeypatch, address):
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(BadInput, match="rocketmq://localhost:9876"):
-        Producer("localhost:9876")
-    Producer("127.0.0.1:9876")
-    assert "rocketmq://127.0.0.1:9876" in caplog.text
+    with pytest.raises(BadInput, match=f"rocketmq://{address}"):
+        Producer(address)
 
 
 def test_lost_reply_is_an_unknown_outcome_and_is_not_repeated(producer, inbox, monkeypatch):
