@@ -54,9 +54,6 @@ from commitlake.pipelines.lake.targets.position import (
     fingerprint_before,
 )
 from commitlake.pipelines.lake.targets.registry import Registration, own_registrations, plan_register
-from commitlake.pipelines.lake.targets.result import (
-    FeedTable as FeedTable,  # released under this module's name
-)
 from commitlake.pipelines.lake.targets.result import MaterializeResult
 from commitlake.pipelines.lake.targets.resumption import (
     decide,

@@ -296,6 +296,3 @@ def absolute(spark: SparkSession, uri: str) -> str:
     path = os.path.abspath(local)
     # A local path needs its scheme if the default file system is remote or, over Connect, unknown.
     return path if not is_connect(spark) and default_scheme(spark) == "file" else f"file:{path}"
-
-
-Store = StoreTables  # its name in version 0.2
