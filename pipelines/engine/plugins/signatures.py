@@ -314,3 +314,14 @@ def _annotated_types(parameter: Parameter) -> set[str]:
     if parameter.annotation is Parameter.empty:
         return set()
     return set(re.findall(r"\w+", str(parameter.annotation))) - _UNTYPED_WORDS
+
+
+def _may_take_sharding_key(parameter: Parameter, _: object) -> bool | None:
+    if parameter.default is None or re.fullmatch(r"_*(arg|argument|key|shard_key)?", parameter.name):
+        return True
+    return False if isinstance(parameter.default, bool) else None
+
+
+SHARDING_KEY = OptionalArgument(
+    2, "sharding_key", lambda each: each.name == "sharding_key", _may_take_sharding_key
+)
