@@ -5,7 +5,7 @@ import shlex
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import cached_property
 
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.delivery import Delivery
@@ -17,6 +17,7 @@ from commitlake.pipelines.messaging.consume.offsets.position import ClientQueues
 from commitlake.pipelines.messaging.consume.offsets.shared import SharedCommits
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import From, RunLimits, StartOptions, SubscriptionOptions
+from commitlake.pipelines.messaging.consume.push.delivery import PushDelivery
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.absent_clients import AbsentClients
 from commitlake.pipelines.messaging.consume.queues.assignment import assign_queues, retry_topics_of
@@ -119,6 +120,11 @@ class Consumer:
         return self._choose_delivery(self.tally)
 
     @property
+    def push(self) -> PushDelivery | None:
+        """The delivery if it has its own processes, whose calls continue between polls."""
+        return self.delivery if isinstance(self.delivery, PushDelivery) else None
+
+    @property
     def has_due_commit(self) -> bool:
         """Whether the next poll commits offsets that an earlier one has deferred."""
         return any(tracker.has_due_commit for tracker in self._trackers)
@@ -170,7 +176,8 @@ class Consumer:
         """Finish the calls, commit the offsets, release the locks and end the processes. Return the unreported counts."""
         try:
             self._is_stopping = True
-            self.delivery.finish(self)
+            if self.push is not None:
+                self.push.finish(self)
         except BaseException as failure:
             if not self._context.is_interruption(failure):
                 self.pause(is_last=True)
@@ -185,13 +192,14 @@ class Consumer:
 
     def abandon(self) -> None:
         """End the processes and let the locks expire, without writing anything."""
-        self.delivery.close()
+        if self.push is not None:
+            self.push.close()
         self._locks.stop_renewing()
 
     def pause(self, is_last: bool = False) -> None:
         """After a failure, commit what has succeeded and release the queues. A call that still runs keeps them locked."""
         try:
-            if self.delivery.halt(_PAUSE_WAIT_SECONDS):
+            if self.push is None or self.push.halt(_PAUSE_WAIT_SECONDS):
                 self._release(is_pause=self._is_long_running and not is_last)
         except Exception:  # the poll's failure is the one to report
             self._context.warn(
@@ -239,7 +247,8 @@ class Consumer:
         source, delivery = self._choose_replica(), self.delivery
         if self._rebalancer is not None:
             limits = replace(limits, must_end=self._rebalancer.ending_for_handovers(limits.must_end))
-        delivery.settle(limits.next_in_seconds)
+        if self.push is not None:
+            self.push.settle(limits.next_in_seconds)
         snapshot = context.store.snapshot()
         if arguments.trace:
             expect_trace_topic(snapshot)
@@ -247,7 +256,7 @@ class Consumer:
         subscription = SubscriptionOptions(arguments.topic) if self.has_joined else self.subscription
         membership = join(snapshot, arguments.group, subscription, client.is_broadcasting, context.now_ms)
         start, calls = self.start_options(membership.group), arguments.call_options(membership.group)
-        delivery.expect_suitable(calls)
+        hook = delivery.prepare(calls)
         # Locks also keep a second instance of a long-running consumer waiting.
         locks = self._locks if self._is_long_running or client.needs_locks(calls.orderly) else None
         sends_back = not client.is_broadcasting
@@ -255,7 +264,7 @@ class Consumer:
             context,
             membership.group,
             calls,
-            delivery.hook,
+            hook,
             self.tally,
             self._limits,
             sends_back,
@@ -272,9 +281,10 @@ class Consumer:
             )
             for selection, queues in self._assign(snapshot, membership, selections)
         ]
-        if assigned != self._assigned:
-            delivery.settle()  # no failure may wait, because a new filter or queue replaces the trackers
-        self._assigned, trackers = assigned, [*map(self._tracker_of, assigned)]
+        if self.push is not None and assigned != self._assigned:
+            self.push.settle()  # no failure may wait, because a new filter or queue replaces the trackers
+        self._assigned = assigned
+        trackers = [*map(self._tracker_of, assigned)]
         # Locating raises if a start position is invalid, so it precedes the first write.
         snapshot = context.store.snapshot()
         unread = _unread(snapshot, trackers)
@@ -298,11 +308,13 @@ class Consumer:
         needs_entries = (self._is_long_running or membership.changes_filter) and not self._is_stopping
         self.instances.look(snapshot, [each.topic for each in membership.subscriptions], needs_entries)
         if self._rebalancer is not None:
-            drain_others = partial(self.delivery.drain_others, held=self._locks.held)
-            return self._rebalancer.assign(snapshot, selections, drain_others)
+            return self._rebalancer.assign(snapshot, selections, self._drain_others)
         return [
             (each, queues) for each in selections for queues in assign_queues(snapshot, self.client, each)
         ]
+
+    def _drain_others(self, kept: Collection[Queue]) -> Collection[Queue]:
+        return () if self.push is None else self.push.drain_others(kept, self._locks.held)
 
     def _join(
         self, snapshot: Snapshot, membership: GroupMembership, trackers: Sequence[OffsetTracker]
@@ -320,10 +332,8 @@ class Consumer:
                 membership.commit(context)
                 self.has_joined = not is_slave(snapshot)
         if self.warns_of_stored_filter and self.arguments.topic is not None:
-            (used,), wanted = (
-                membership.subscriptions,
-                requested_subscription(self.arguments.group, self.subscription),
-            )
+            (used,) = membership.subscriptions
+            wanted = requested_subscription(self.arguments.group, self.subscription)
             if not used.has_filter_of(wanted):
                 context.warn_once(
                     other_filter_warning(context.store.uri, used, wanted), key=f"{used} {wanted}"
@@ -408,7 +418,8 @@ class Consumer:
                 self.delivery.forget()
             if stores.source is not stores.home:
                 context.info(f"Reading messages from the replica at {stores.source.uri}")
-        self._stores, context.store = stores, stores.home
+        self._stores = stores
+        context.store = stores.home
         return stores.source
 
     def _selections(

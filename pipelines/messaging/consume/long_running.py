@@ -8,12 +8,12 @@ from functools import partial
 from commitlake.pipelines.errors import BadInput, Command, StoreError, TableMissingError
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.consumer import Consumer
-from commitlake.pipelines.messaging.consume.delivery import Delivery, JobSchedule
+from commitlake.pipelines.messaging.consume.delivery import Delivery
 from commitlake.pipelines.messaging.consume.fetching.tail import LogTail
 from commitlake.pipelines.messaging.consume.offsets.shared import SharedCommits
 from commitlake.pipelines.messaging.consume.options import conflict
 from commitlake.pipelines.messaging.consume.outcomes import ConsumeCounts
-from commitlake.pipelines.messaging.consume.push.delivery import PushDelivery
+from commitlake.pipelines.messaging.consume.push.delivery import JobSchedule, PushDelivery
 from commitlake.pipelines.messaging.consume.queues.assignment import assign_queues
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.messaging.consume.run import PollLimits, Tally
@@ -68,7 +68,7 @@ class LongRunningConsumer:
         cycle_hash: See `GroupInstance`.
 
     Attributes:
-        delivery: The group's own processes if the listener can run there, and otherwise Spark tasks.
+        push: The group's own processes, if the listener can run there. Otherwise it runs in Spark tasks.
 
     Raises:
         BadInput: If an argument is invalid. A state that an operator can change, such as a permission, fails a poll instead.
@@ -121,8 +121,8 @@ class LongRunningConsumer:
             assign_queues(snapshot, consumer.client, Selection(subscription))
             # Only a poll warns, because the job's first cycle may create the topic.
             self._precedes_topic = self._awaits_topic(snapshot, warns=False)
-        self.delivery = consumer.delivery
-        self.delivery.expect_suitable(calls)
+        self.push = consumer.push
+        consumer.delivery.prepare(calls)
 
     @property
     def statistics(self) -> CallStatistics:
@@ -143,9 +143,9 @@ class LongRunningConsumer:
 
     def drop_outdated(self, snapshot: Snapshot) -> None:
         """Drop the buffered messages that a change in the store affects. Any thread may call this."""
-        if self.delivery.is_busy:
+        if self.push is not None and self.push.is_busy:
             store = self._context.store
-            self.delivery.drop_outdated(snapshot if snapshot.store.uri == store.uri else store.snapshot())
+            self.push.drop_outdated(snapshot if snapshot.store.uri == store.uri else store.snapshot())
 
     def may_have_work(self, snapshot: Snapshot) -> bool:
         """Return False if a poll would find nothing to do. The consumers of a job can share the snapshot."""
@@ -158,7 +158,7 @@ class LongRunningConsumer:
             or self.is_idle_poll_due
             or self._versions_in(snapshot) != self._versions
             or self._consumer.needs_poll_for_others(snapshot)
-            or self.delivery.needs_poll(snapshot)
+            or self._consumer.delivery.needs_poll(snapshot)
         )
 
     def has_due_handover(self) -> bool:
@@ -171,7 +171,9 @@ class LongRunningConsumer:
         """Deliver the messages that are readable now. See `Consumer.poll`."""
         store = self._context.store
         store.read_settings_again()
-        self._versions, self._poll_at, snapshot = None, time.monotonic(), store.snapshot()
+        self._versions = None
+        self._poll_at = time.monotonic()
+        snapshot = store.snapshot()
         # Read before the poll, so that a concurrent reset is not missed. The poll's own commit costs an idle poll.
         versions = self._versions_in(snapshot)
         if self._consumer.has_joined:

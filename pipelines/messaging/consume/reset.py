@@ -127,7 +127,7 @@ def reset_offsets(
         if not dry_run:
             context.commit(lambda snapshot: plan_reset(snapshot, group, targets, context.now_ms))
         topics = sorted({name for name, _ in targets}) if topic is None else [topic]
-        if clone_from is not None:
+        if clone_from is not None and clone_from != group:
             _warn_of_uncopied(context, snapshot, clone_from, group, topics)
         if dead_letter_retries:
             return ResetOffsetsResult(
@@ -189,7 +189,7 @@ def _warn_of_uncopied(
     context: JobContext, snapshot: Snapshot, source: str, group: str, topics: Collection[str]
 ) -> None:
     """Warn of the messages that a clone never receives, because its source has passed them but still retries them."""
-    for topic, retries in count_waiting(snapshot, source, topics).items() if source != group else ():
+    for topic, retries in count_waiting(snapshot, source, topics).items():
         where = waiting_predicate(snapshot, source, topic, retries.origins)
         redrive = _command(context, "redrive", "--to-topic", retry_topic(group))
         context.warn(

@@ -27,14 +27,17 @@ class Tally:
     Attributes:
         counts: What has happened since the last `take_result`. Change it under `lock`.
         statistics: The calls since the consumer started.
+        sent_back_at: The `time.monotonic` at which buffered failures were last settled.
     """
 
     def __init__(self, context: JobContext, group: str) -> None:
-        self._context, self._group = context, group
+        self._context = context
+        self.group = group
         self.log = FailureLog(context, group)
         self.lock = threading.Lock()
         self.counts = ConsumeCounts()
         self.statistics = CallStatistics()
+        self.sent_back_at = -math.inf
         self._warned_at: dict[str, float] = {}
 
     def add_calls(self, outcome: BatchOutcome) -> None:
@@ -50,9 +53,9 @@ class Tally:
         for cause, warning in counts.warnings().items():
             if now - self._warned_at.get(cause, -math.inf) >= WINDOW_SECONDS:
                 self._warned_at[cause] = now
-                self._context.warn(f"Group {self._group}: {warning}")
+                self._context.warn(f"Group {self.group}: {warning}")
         self.log.flush()
-        return ConsumeResult.of(self._group, counts, queues_left, awaiting_dispatch)
+        return ConsumeResult.of(self.group, counts, queues_left, awaiting_dispatch)
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.views.read import as_messages
 from commitlake.schemas import ERASURES
 
-# Makes each append's id unique, also across the turns of a consumer that keeps running.
+# Makes each append's id unique, also across the polls of a consumer that keeps running.
 _sequence = count(1)
 
 

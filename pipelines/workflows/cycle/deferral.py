@@ -87,4 +87,5 @@ class Deferral:
         )
 
     def note_dispatch(self, dispatched_to: int) -> None:
-        self._dispatched_at, self.dispatched_to = time.monotonic(), dispatched_to
+        self._dispatched_at = time.monotonic()
+        self.dispatched_to = dispatched_to

@@ -17,6 +17,7 @@ from commitlake.pipelines.messaging.consume.fetching.tail import LogTail
 from commitlake.pipelines.messaging.consume.long_running import LongRunningConsumer, snapshot_for_polls
 from commitlake.pipelines.messaging.consume.offsets.shared import SharedCommits
 from commitlake.pipelines.messaging.consume.outcomes import ConsumeCounts
+from commitlake.pipelines.messaging.consume.push.delivery import PushDelivery
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.messaging.consume.run import PollLimits
 from commitlake.pipelines.messaging.consume.statistics import CallStatistics
@@ -56,7 +57,7 @@ class _Member:
 
     @property
     def needs_slot(self) -> bool:
-        return self.consumer.delivery.needs_task_slots
+        return self.consumer.push is None
 
     def close(self) -> ConsumeResult:
         """Close the consumer, or return the outcome of having done so."""
@@ -147,22 +148,24 @@ class Groups:
                 finally:
                     has_ended.set()
                     # First, because the steps may be waiting for calls.
-                    for member in self._members:
-                        member.consumer.delivery.kill()
+                    for _, push in self._pushes():
+                        push.kill()
         finally:
             self._abandon()
 
     @property
     def is_idle(self) -> bool:
         """Whether no step and no call is running."""
-        return self._steps.is_idle and not any(member.consumer.delivery.is_busy for member in self._members)
+        return self._steps.is_idle and not any(push.is_busy for _, push in self._pushes())
 
     @property
     def send_back_error(self) -> StoreError | None:
         """An error that names a group whose failed send-back holds some of its queues."""
-        for member in self._members:
-            if (error := member.consumer.delivery.send_back_error) is not None:
-                text = f"Some queues of {member.name} wait, because their failed messages cannot be sent back. {error}"
+        for name, push in self._pushes():
+            if (error := push.send_back_error) is not None:
+                text = (
+                    f"Some queues of {name} wait, because their failed messages cannot be sent back. {error}"
+                )
                 return StoreError(text, code=error.code, remedy=error.remedy)
         return None
 
@@ -170,17 +173,18 @@ class Groups:
         """Start a poll of each consumer that may have work, and is neither running nor paused."""
         self._steps.collect_ended()
         snapshot = snapshot_for_polls(self._context.store)
-        running, self._waiting = self._steps.uncollected, []
+        running = self._steps.uncollected
+        self._waiting = []
         for member in sorted(self._members, key=lambda each: each.started_at):
             member.consumer.drop_outdated(snapshot)
             if member.name in running:
                 self._warn_if_slow(member)
-            elif not self._steps.can_start(member.name) or self._has_used_its_limit(member):
-                continue
-            elif (
-                has_work := self._ask(member, partial(member.consumer.may_have_work, snapshot))
-            ) is not None:
-                self._waiting.append(member) if has_work else self._note_success(member)
+            elif self._steps.can_start(member.name) and not self._has_used_its_limit(member):
+                has_work = self._ask(member, partial(member.consumer.may_have_work, snapshot))
+                if has_work:
+                    self._waiting.append(member)
+                elif has_work is not None:
+                    self._note_success(member)
         self._start_waiting()
 
     def stand_by(self) -> bool:
@@ -258,6 +262,10 @@ class Groups:
         with member.in_use:
             return question() if member.closed is None else None
 
+    def _pushes(self) -> list[tuple[str, PushDelivery]]:
+        """Return the names and deliveries of the groups that have their own processes."""
+        return [(each.name, each.consumer.push) for each in self._members if each.consumer.push is not None]
+
     def _abandon(self) -> None:
         for member in self._members:
             member.consumer.abandon()
@@ -300,7 +308,8 @@ class Groups:
             self._start_poll(member, None if slots == math.inf else max(int(slots) // count, 1))
 
     def _start_poll(self, member: _Member, max_tasks: int | None) -> None:
-        member.started_at, member.is_reported_slow = time.monotonic(), False
+        member.started_at = time.monotonic()
+        member.is_reported_slow = False
         ends_at = math.inf if self._schedule.every is None else member.started_at + POLL_SECONDS
         poll = partial(_poll, member, max_tasks, self._schedule, ends_at)
         self._steps.start(member.name, poll, partial(self._apply, member))
@@ -325,9 +334,10 @@ class Groups:
 
     def _note_success(self, member: _Member) -> None:
         """A group's last success is no later than the start of its oldest running call."""
-        if member.consumer.delivery.send_back_error is not None:
-            return
-        member.succeeded_ms = self._context.now_ms - int(member.consumer.delivery.oldest_call_seconds * 1_000)
+        if (push := member.consumer.push) is None:
+            member.succeeded_ms = self._context.now_ms
+        elif push.send_back_error is None:
+            member.succeeded_ms = self._context.now_ms - int(push.oldest_call_seconds * 1_000)
 
     def _warn_if_slow(self, member: _Member) -> None:
         is_slow = time.monotonic() - member.started_at >= SLOW_SECONDS

@@ -52,7 +52,8 @@ class TrafficLog:
             self._context.info(
                 f"{format_time(self._context.now_ms)} last {seconds:.0f} s; {'; '.join(parts)}"
             )
-        self._since, self._counts = time.monotonic(), {}
+        self._since = time.monotonic()
+        self._counts = {}
 
     def _add(self, subject: str, counts: Mapping[str, int]) -> None:
         self._counts.setdefault(subject, Counter()).update(counts)

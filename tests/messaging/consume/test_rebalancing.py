@@ -163,7 +163,7 @@ def test_queues_move_as_instances_join_stop_and_die(group, in_tasks):
     if in_tasks:
         import_module(group.module)
     a, b = group.instance("a"), group.instance("b")
-    assert b.consumer.delivery.needs_task_slots == in_tasks
+    assert (b.consumer.push is None) == in_tasks
     group.put((0, "first"))
     settle(b)
     group.put((0, "deferred"), (1, "deferred"), dispatch=False)

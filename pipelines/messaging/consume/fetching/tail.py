@@ -172,7 +172,9 @@ class LogTail:
                 or end.append_seq - self._end.append_seq > MAX_DIRECT_FILES
             ):
                 self._query = _Query.of(self._selections.values())
-                self._history, self._pulls, self._end = history, deque(), end
+                self._history = history
+                self._pulls = deque()
+                self._end = end
                 return None
             start = self._pulls[0].before if self._pulls else self._end
             if any(each.from_offset < start.next_of(*each.queue) for each in ranges):

@@ -102,8 +102,9 @@ def listener_call(
             hook_context = ConsumeMessageContext(group, first.topic, first.queue_id or 0, list(messages))
             runner.notify(before, hook_context)
             now_ms = start_ms()
-            for message in () if is_orderly else messages:
-                message.start_consuming(now_ms)
+            if not is_orderly:
+                for message in messages:
+                    message.start_consuming(now_ms)
         outcome: ListenerOutcome | int
         try:
             argument = list(messages) if takes_list else first
@@ -125,7 +126,8 @@ def listener_call(
         if after is not None:
             runner.record(number, outcome)  # a hook that crashes must not fail the messages
             return_type = outcome.return_type if isinstance(outcome, ListenerOutcome) else "SUCCESS"
-            hook_context.return_type, hook_context.success = return_type, return_type == "SUCCESS"
+            hook_context.return_type = return_type
+            hook_context.success = return_type == "SUCCESS"
             if status is not None and return_type in ("SUCCESS", "FAILED"):
                 hook_context.status = status.value
             runner.notify(after, hook_context)

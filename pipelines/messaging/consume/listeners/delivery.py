@@ -91,9 +91,13 @@ class ListenerDelivery:
         options: CallOptions,
         max_tasks: int | None = None,
     ) -> None:
-        self._context, self.options, self._max_tasks = context, options, max_tasks
-        self._function, self._context_slot = listener.function, listener.context_slot
-        self.is_dataframe, self._hook = listener.is_dataframe, listener.hook
+        self._context = context
+        self.options = options
+        self._max_tasks = max_tasks
+        self._function = listener.function
+        self._context_slot = listener.context_slot
+        self.is_dataframe = listener.is_dataframe
+        self._hook = listener.hook
 
     def deliver(
         self,

@@ -29,7 +29,8 @@ class FailureLog:
     """Names some failed messages of each kind, and counts the others. Any thread may use it."""
 
     def __init__(self, context: JobContext, group: str) -> None:
-        self._context, self._group = context, group
+        self._context = context
+        self._group = group
         self._lock = threading.Lock()
         self._window_ends = -math.inf
         self._named = Counter[str]()
@@ -92,7 +93,9 @@ class FailureLog:
                 f"Group {self._group} has had {plural(self._unnamed, 'more failure')}, which this log does not list. "
                 "The table `failures` has the errors of sent-back messages."
             )
-        self._window_ends, self._named, self._unnamed = now + WINDOW_SECONDS, Counter(), 0
+        self._window_ends = now + WINDOW_SECONDS
+        self._named = Counter()
+        self._unnamed = 0
         self._printed_at = {key: at for key, at in self._printed_at.items() if now - at < TRACEBACK_SECONDS}
 
     def _chosen(self, failed: pa.Table) -> Iterator[tuple[Mapping[str, Any], str | None]]:

@@ -76,7 +76,8 @@ class _CallScheduler:
     """Has the listener called for a task's rows until the deadline, and collects the results."""
 
     def __init__(self, task: ListenerTask) -> None:
-        self._task, self._options = task, task.options
+        self._task = task
+        self._options = task.options
         task.listener.load()
         self._deadline = time.monotonic() + min(task.seconds, task.stop_time - time.time())
         # The calls that are made whatever the time.

@@ -106,7 +106,8 @@ class OffsetTracker:
             return self._start(queues)
 
     def _start(self, queues: Sequence[Queue]) -> ConsumerPosition:
-        options, self._beyond_end = self.client.start, set()
+        options = self.client.start
+        self._beyond_end = set()
         if self._deferred:
             self._expect_not_truncated(self._context.store.snapshot())
         snapshot = self._context.store.snapshot()
@@ -160,7 +161,8 @@ class OffsetTracker:
                 return set(by_queue)
             has_progress = bool(by_queue or self._deferred)
             advances = list((self._deferred | self._uncommitted | by_queue).values())
-            self._deferred, self._uncommitted = {}, {}
+            self._deferred = {}
+            self._uncommitted = {}
             if self._file is not None:
                 self._expect_not_truncated(self._context.store.snapshot())
                 offsets = {each.queue: each.next_offset for each in advances}

@@ -79,7 +79,9 @@ def _assign_queues(
     load = {index: processes[index].demand for index in free}
     share = math.ceil((len(waiting) + sum(each.demand for each in processes)) / max(len(processes), 1))
     queues: dict[int, list[int]] = {}
-    for queue in waiting if load else ():
+    if not load:
+        return {}
+    for queue in waiting:
         index = min(load, key=load.__getitem__)
         if load[index] >= max(capacity.threads, share):
             break

@@ -203,7 +203,8 @@ class QueueBuffer:
         """Drop the waiting messages, so that they are pulled again, at the latest from `offset`."""
         first = self._first_waiting()
         self.pulled_to = first if offset is None else min(first, offset)
-        self._waiting, self._suspects = [], []
+        self._waiting = []
+        self._suspects = []
         self.waiting_messages = self._waiting_bytes = 0
         self.epoch += 1
 

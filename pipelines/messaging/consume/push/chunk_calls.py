@@ -15,12 +15,14 @@ from commitlake.pipelines.engine.plugins.supervisor import ChildProcess
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.listeners.calls import bind_refusal
 from commitlake.pipelines.messaging.consume.listeners.plan import CallPlan, MessageSource
-from commitlake.pipelines.messaging.consume.listeners.results import FinishedCalls, error_chars
-from commitlake.pipelines.messaging.consume.push.pool import Chunk, MessagePool
+from commitlake.pipelines.messaging.consume.listeners.results import FinishedCalls
+from commitlake.pipelines.messaging.consume.push.pool import MessagePool
 from commitlake.pipelines.messaging.consume.push.suspects import is_fatal
+from commitlake.pipelines.messaging.consume.push.work import Chunk, ChunkReport
 from commitlake.pipelines.messaging.consume.reader import invalid_result
+from commitlake.pipelines.messaging.consume.run import Tally
 
-# The messages whose calls have not started after this long return to their buffers, so that other queues get a turn.
+# The messages whose calls have not started after this long return to their buffers, so that other queues are served.
 SERIES_SECONDS = 1.0
 # A call that lasts this long is reported.
 SLOW_SECONDS = 60.0
@@ -34,11 +36,13 @@ class ChunkCalls:
         finished_at: When a call was last seen to have ended.
     """
 
-    def __init__(self, pool: MessagePool, chunk: Chunk, process: ChildProcess) -> None:
-        self._pool, self.chunk = pool, chunk
+    def __init__(self, pool: MessagePool, tally: Tally, chunk: Chunk, process: ChildProcess) -> None:
+        self._pool = pool
+        self._tally = tally
+        self.chunk = chunk
         options, batch = chunk.options, _joined(chunk)
         source = MessageSource(
-            pool.group,
+            tally.group,
             [each.queue for each in chunk.queues],
             sorted({topic for each in chunk.queues for topic in each.retry_topics}),
             pool.settings.max_unpacked_bytes,
@@ -56,21 +60,19 @@ class ChunkCalls:
         stop_at = min(self.began + SERIES_SECONDS, pool.calls_until)
         series = self._plan.series(threads, stop_at, int(not chunk.is_early))
         self.run = process.submit(series if refusal is None else replace(series, bind=refusal), chunk.stop_at)
-        with pool.changed:
-            chunk.journal = self.run.journal
-            if chunk.stop_at < time.monotonic():  # it was stopped meanwhile
-                chunk.stop()
+        pool.note_start(chunk, self.run.journal)
 
     def collect(self, tells_hook: bool) -> None:
         """Pass on the calls that have ended, and return the messages whose calls will not start."""
-        pool, run = self._pool, self.run
+        run = self.run
         run.close_if_overdue()
         results = run.results()
         is_running, is_uncalled = results.states == RUNNING, results.states == NOT_CALLED
         self.has_called = not is_uncalled.all()
-        for number, result in () if run.has_ended else results.reported.items():
-            # Its thread runs until the process is killed, so an orderly queue must not continue yet.
-            is_running[number] |= isinstance(result, CallFailure)
+        if not run.has_ended:
+            for number, result in results.reported.items():
+                # Its thread runs until the process is killed, so an orderly queue must not continue yet.
+                is_running[number] |= isinstance(result, CallFailure)
         self._watch(np.flatnonzero(is_running).tolist())
         is_finished = self._is_pending & ~is_running & ~is_uncalled
         is_returned = self._is_pending & is_uncalled & run.is_closed
@@ -80,19 +82,21 @@ class ChunkCalls:
         finished = FinishedCalls.of(self._plan, results, is_finished)
         outcome = finished.outcome
         follows_crash = self.chunk.are_suspects and self.chunk.alone is None
-        pool.tally.add_calls(replace(outcome, isolated=len(finished.rows)) if follows_crash else outcome)
-        with pool.changed:
-            self._finish(finished)
-            self._give_back(self._plan.rows_of(is_returned), self.chunk.are_suspects)
-            self._give_back(finished.suspects, are_suspects=True)
-            if finished.ended and tells_hook:
-                pool.hook_calls.append((finished.tell_hook, range(finished.ended)))
-            if run.has_ended:
-                pool.chunks.remove(self.chunk)
-            if outcome.invalid_result is not None:
-                pool.halt(invalid_result(outcome.invalid_result))
-            pool.note_calls(len(finished.rows), outcome.durations.total_seconds)
-            pool.changed.notify_all()
+        self._tally.add_calls(replace(outcome, isolated=len(finished.rows)) if follows_crash else outcome)
+        indexes, offsets = (column.to_numpy() for column in outcome.delivered.columns)
+        report = ChunkReport(
+            finished={index: offsets[indexes == index] for index in np.unique(indexes).tolist()},
+            failed=finished.failed,
+            seconds=outcome.durations.total_seconds,
+            uncalled=self._by_queue(self._plan.rows_of(is_returned)),
+            suspects=self._by_queue(finished.suspects),
+            hook_calls=(finished.tell_hook, range(finished.ended)) if finished.ended and tells_hook else None,
+            failure=None if outcome.invalid_result is None else invalid_result(outcome.invalid_result),
+            has_ended=run.has_ended,
+        )
+        self._pool.report(self.chunk, report)
+        if report.finished:
+            self.finished_at = time.monotonic()
 
     def _prepare_alone(self, physical_offset: int) -> Bind | None:
         """Count a suspect's deaths as attempts, and log its call. If it has none left, return what fails it instead."""
@@ -104,27 +108,15 @@ class ChunkCalls:
         tries = {0: {offset: queue.tries.get(offset, 0) + deaths - is_refused}}
         self._plan = replace(plan, source=replace(plan.source, tries=tries))
         if not is_refused:
-            self._pool.tally.log.alone(message.unique_key, physical_offset, deaths)
+            self._tally.log.alone(message.unique_key, physical_offset, deaths)
             return None
         self._plan = replace(self._plan, options=replace(plan.options, max_reconsume_times=0))
         return partial(bind_refusal, f"the whole job was killed during its call, {plural(deaths, 'time')}")
 
-    def _finish(self, finished: FinishedCalls) -> None:
-        indexes, offsets = (column.to_numpy() for column in finished.outcome.delivered.columns)
-        seconds = finished.outcome.durations.total_seconds / max(len(offsets), 1)
-        self._pool.error_chars += error_chars(finished.failed)
-        for index in np.unique(indexes).tolist():
-            queue, own = self.chunk.queues[index], offsets[indexes == index]
-            failed = [each for each in finished.failed if each["queue"] == index]
-            queue.buffer.finish(self.chunk, own, failed, seconds * len(own))
-            queue.served_at = self.finished_at = time.monotonic()
-
-    def _give_back(self, rows: np.ndarray, are_suspects: bool) -> None:
+    def _by_queue(self, rows: np.ndarray) -> dict[int, pa.RecordBatch]:
         batch = self._plan.batch.drop_columns("queue")
         indexes = self._plan.batch.column("queue").to_numpy()[rows]
-        for index in np.unique(indexes).tolist():
-            buffer, epoch = self.chunk.queues[index].buffer, self.chunk.epochs[index]
-            buffer.give_back(self.chunk, batch.take(rows[indexes == index]), epoch, are_suspects)
+        return {index: batch.take(rows[indexes == index]) for index in np.unique(indexes).tolist()}
 
     def _watch(self, running: list[int]) -> None:
         now = time.monotonic()
@@ -133,7 +125,7 @@ class ChunkCalls:
             if now - since >= SLOW_SECONDS and number not in self._reported_slow:
                 self._reported_slow.add(number)
                 message = self._plan.message_reader()(number, None)[0]
-                self._pool.tally.log.slow(message.unique_key, message.physical_offset or 0, now - since)
+                self._tally.log.slow(message.unique_key, message.physical_offset or 0, now - since)
 
 
 def _joined(chunk: Chunk) -> pa.RecordBatch:

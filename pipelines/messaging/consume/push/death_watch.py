@@ -17,7 +17,7 @@ from commitlake.pipelines.engine.spark_internals.files import names_in, read_byt
 from commitlake.pipelines.engine.spark_internals.process import boot_id
 from commitlake.pipelines.errors import describe_failure
 from commitlake.pipelines.messaging.consume.push.pool import MessagePool
-from commitlake.pipelines.messaging.consume.push.suspects import CallRecord, Suspects, find_suspects
+from commitlake.pipelines.messaging.consume.push.suspects import CallRecord, find_suspects
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.held import HeldQueues
 from commitlake.pipelines.storage.store.context import JobContext
@@ -30,8 +30,9 @@ WATCH_SECONDS = 30.0
 class DeathWatch:
     """Reads the records of a group's killed runs, and keeps this run's own. Any thread may call `record`."""
 
-    def __init__(self, context: JobContext, pool: MessagePool) -> None:
+    def __init__(self, context: JobContext, group: str, pool: MessagePool) -> None:
         self._context = context
+        self._group = group
         self._pool = pool
         self._own_name = f"{context.run_id}.json"
         self._boot_id = boot_id()
@@ -41,6 +42,7 @@ class DeathWatch:
         # For each queue that is watched, its first offset and its end when the watch began.
         self._watched: dict[Queue, tuple[int, int]] = {}
         self._began = 0.0
+        self._is_recording = False
         self._writing = threading.Lock()
         self._written: CallRecord | None = None
 
@@ -54,41 +56,41 @@ class DeathWatch:
         elif not (self._records or self._watched):
             self._seen = locks.held, takeovers
             return
-        with pool.changed:
-            spans = {name: (each.buffer.settled_to, each.end) for name, each in pool.queues.items()}
+        spans = {name: (each.buffer.settled_to, each.end) for name, each in pool.queues().items()}
         offsets = {name: offset for name, (offset, _) in spans.items()}
         self._forget_settled(offsets)
         if locks.takeovers != takeovers:
-            self._watched, self._began = spans, time.monotonic()
+            self._watched = spans
+            self._began = time.monotonic()
         is_late = time.monotonic() - self._began >= WATCH_SECONDS
         self._watched = {
             name: (first, end)
             for name, (first, end) in self._watched.items()
             if name in offsets and offsets[name] < end and not (is_late and offsets[name] > first)
         }
-        suspects = find_suspects(self._records.values(), self._boot_id)
-        with pool.changed:
-            pool.is_recorded = bool(self._watched or self._records)
-            for name, each in pool.queues.items():
-                each.suspects = suspects.get(name, Suspects())
+        self._is_recording = bool(self._watched or self._records)
+        pool.mark_suspects(find_suspects(self._records.values(), self._boot_id), self._is_recording)
         self._seen = locks.held, locks.takeovers
         self.record()
 
     def record(self) -> None:
-        """Bring this run's file up to date with the messages that its processes have. Do not hold the pool's lock."""
+        """Bring this run's file up to date with the messages that its processes have."""
         pool = self._pool
-        if not pool.is_recorded and self._written is None:
+        if not self._is_recording and self._written is None:
             return
         with self._writing:
-            with pool.changed:
-                chunks = list(pool.chunks) if pool.is_recorded and not pool.is_stopping else []
-                continues = pool.is_recorded and not pool.is_stopping and pool.has_calls_left
+            is_recording = self._is_recording and not pool.is_stopping
+            chunks = pool.chunks() if is_recording else []
+            continues = is_recording and pool.has_calls_left
             ranges = frozenset(each for chunk in chunks for each in chunk.ranges)
             record = CallRecord(self._boot_id, ranges, chunks[0].alone if chunks else None)
             written = self._written
             # A range whose calls have ended may stay until the next write, because it blames no message.
             is_covered = (
-                written is not None and written.alone is record.alone is None and ranges <= written.ranges
+                written is not None
+                and written.alone is None
+                and record.alone is None
+                and ranges <= written.ranges
             )
             if not (continues and is_covered):
                 self._write_own(record if ranges else None)
@@ -96,12 +98,12 @@ class DeathWatch:
     def close(self) -> None:
         """Delete this run's file, because its calls are ended on purpose."""
         with self._writing:
-            self._pool.is_recorded = False
+            self._is_recording = False
             self._write_own(None)
 
     @property
     def _directory(self) -> str:
-        name = hashlib.sha256(self._pool.group.encode()).hexdigest()[:16]
+        name = hashlib.sha256(self._group.encode()).hexdigest()[:16]
         return f"{self._context.store.path_of(RENEWALS)}/calls-{name}"
 
     def _read_records(self, held: frozenset[Queue]) -> dict[str, CallRecord]:
@@ -139,9 +141,9 @@ class DeathWatch:
                 write_bytes(self._context.spark, path, record.as_json().encode())
         except Exception as failure:
             self._context.warn_once(
-                f"Group {self._pool.group} cannot record its running calls, so it may not find a message that gets the "
+                f"Group {self._group} cannot record its running calls, so it may not find a message that gets the "
                 f"job killed. {describe_failure(failure)}",
-                key=f"call record of {self._pool.group}",
+                key=f"call record of {self._group}",
             )
             return False
         return True

@@ -6,6 +6,7 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import Protocol
 
 from pyspark import SparkFiles
 
@@ -19,16 +20,16 @@ from commitlake.pipelines.engine.spark_internals.outside_tasks import WorkerStat
 from commitlake.pipelines.engine.spark_internals.sessions import is_local
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
-from commitlake.pipelines.messaging.consume.delivery import Delivery, Handover, JobSchedule
+from commitlake.pipelines.messaging.consume.delivery import Delivery
 from commitlake.pipelines.messaging.consume.fetching import pacing
-from commitlake.pipelines.messaging.consume.listeners.results import MAX_ERROR_CHARS
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import CallOptions, RunLimits
 from commitlake.pipelines.messaging.consume.push.death_watch import DeathWatch
 from commitlake.pipelines.messaging.consume.push.listener import NamedListener, bind_hook
-from commitlake.pipelines.messaging.consume.push.pool import CallSettings, MessagePool
+from commitlake.pipelines.messaging.consume.push.pool import MessagePool
 from commitlake.pipelines.messaging.consume.push.processes import GroupProcesses, Launcher
 from commitlake.pipelines.messaging.consume.push.reader import BufferedReader
+from commitlake.pipelines.messaging.consume.push.work import CallSettings
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.run import ConsumerRun, Tally
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription
@@ -41,10 +42,34 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 WATCH_SECONDS = 1.0
 
 
-class PushDelivery(Delivery):
-    """Buffers the pulled messages, and has the group's processes call them."""
+class JobSchedule(Protocol):
+    """The schedule of the job that polls a consumer. Any thread may use it.
 
-    needs_task_slots = False
+    Attributes:
+        stopped_at: The `time.monotonic` at which the job was told to stop, or infinity.
+    """
+
+    stopped_at: float
+
+    def wake(self) -> None:
+        """Poll before the next interval."""
+
+
+class Handover(Protocol):
+    """How a stopping consumer gives up its queues while some still have calls."""
+
+    def poll_for_handover(self) -> bool:
+        """Release the drained queues if the consumer rebalances. Return False if it does not, or has none left."""
+
+    def release_others(self, busy: Collection[Queue]) -> None:
+        """Commit all offsets, and release the queues whose lock names are not `busy`."""
+
+
+class PushDelivery(Delivery):
+    """Buffers the pulled messages, and has the group's processes call them.
+
+    One thread at a time may poll and close it. Any thread may use its properties, and the methods that say so.
+    """
 
     def __init__(
         self, context: JobContext, processes: GroupProcesses, watch: DeathWatch, schedule: JobSchedule
@@ -54,8 +79,6 @@ class PushDelivery(Delivery):
         self._pool = processes.pool
         self._watch = watch
         self._schedule = schedule
-        self._finishing_since = math.inf
-        self._pool.stopping_since = lambda: min(schedule.stopped_at, self._finishing_since)
         self._readers: list[BufferedReader] = []
 
     @classmethod
@@ -88,74 +111,67 @@ class PushDelivery(Delivery):
         for warning in facts.warnings:
             warn_once(warning)
         cores = min(spark.sparkContext.defaultParallelism, os.cpu_count() or 1)
-        pool = MessagePool(arguments.group, settings, tally)
-        watch = DeathWatch(context, pool)
-        processes = GroupProcesses(pool, launcher, process, facts, cores, context.warn, watch.record)
+        pool = MessagePool(settings, lambda: schedule.stopped_at)
+        watch = DeathWatch(context, arguments.group, pool)
+        processes = GroupProcesses(pool, tally, launcher, process, facts, cores, context.warn, watch.record)
         return cls(context, processes, watch, schedule)
 
     @property
-    def hook(self) -> RunningHook:
-        return RunningHook(self._processes.facts.hook_methods, self._call_hook_later)
-
-    @property
     def is_busy(self) -> bool:
-        with self._pool.changed:
-            return self._processes.is_busy
+        """Whether a call is running outside a poll, or will start without one."""
+        return self._processes.is_busy
 
     @property
     def oldest_call_seconds(self) -> float:
-        with self._pool.changed:
-            return self._processes.oldest_call_seconds()
+        """How long the oldest running call has lasted, or 0."""
+        return self._processes.oldest_call_seconds()
 
     @property
     def send_back_error(self) -> StoreError | None:
-        with self._pool.changed:
-            return next(filter(None, (each.send_back_error for each in self._pool.queues.values())), None)
+        """The failure that holds some queues, while the others continue."""
+        return next(filter(None, (each.send_back_error for each in self._pool.queues().values())), None)
+
+    def prepare(self, options: CallOptions) -> RunningHook:
+        return RunningHook(self._processes.facts.hook_methods, self._call_hook_later)
 
     def needs_poll(self, snapshot: Snapshot) -> bool:
         pool, ends = self._pool, read_unverified_log_offsets(snapshot)
-        with pool.changed:
-            limits = pool.limits()
-            return (
-                pool.failure is not None
-                or any(
-                    offset < ends.next_of(*queue)
-                    for each in self._readers
-                    for queue, offset in each.reached.items()
-                )
-                or any(
-                    each.buffer.has_progress
-                    or pool.wants_more(each, ends.next_of(*each.queue), limits)
-                    or (each.buffer.waiting_messages and not self._processes.is_busy)
-                    for each in pool.queues.values()
-                )
-            )
+        reached = (each for reader in self._readers for each in reader.reached.items())
+        return (
+            pool.has_failed
+            or any(offset < ends.next_of(*queue) for queue, offset in reached)
+            or bool(pool.unsettled())
+            or pool.wants_pull({each: ends.next_of(*each.queue) for each in pool.queues().values()})
+            or (any(pool.backlog().values()) and not self.is_busy)
+        )
 
     def drop_outdated(self, snapshot: Snapshot) -> None:
+        """Drop the buffered messages that a change in the store affects. Any thread may call this."""
         try:
             for reader in self._readers:
                 reader.drop_outdated(snapshot)
         except Exception as failure:  # a replica that cannot be read must fail only this group's next poll
             if self._context.is_interruption(failure):
                 raise
-            with self._pool.changed:
-                self._pool.halt(failure)
+            self._pool.halt(failure)
 
     def forget(self) -> None:
-        with self._pool.changed:
-            self._readers = []
-            for queue in list(self._pool.queues.values()):
-                self._pool.discard(queue)
+        self._readers = []
+        self._pool.discard_others(())
 
     def drain_others(self, kept: Collection[Queue], held: Collection[Queue]) -> set[Queue]:
-        with self._pool.changed:
-            if not self._pool.drain_others(kept, held):
-                return set()
+        """See `MessagePool.drain_others`."""
+        if not self._pool.drain_others(kept, held):
+            return set()
         self.settle()
-        with self._pool.changed:
-            return self._pool.drain_others(kept, held)
+        return self._pool.drain_others(kept, held)
 
     def settle(self, next_in_seconds: float = math.inf) -> None:
+        """Send back the failures so far, and commit the offsets that follow from the finished calls.
+
+        Args:
+            next_in_seconds: When the next settlement will come. Failures may wait for it, and their queues' offsets too.
+        """
         failures = []
         for reader in self._readers:
             try:
@@ -190,34 +206,27 @@ class PushDelivery(Delivery):
         except BaseException:
             self.forget()  # some buffers would have no reader
             raise
-        with pool.changed:
-            self._readers, pool.on_room = readers, None
-            read = {queue for reader in readers for queue in reader.queues.values()}
-            for queue in set(pool.queues.values()) - read:
-                pool.discard(queue)
-            pool.settings = _settings(self._context, run.options)
-            run.taken_messages = sum(each.buffer.messages for each in read)
-            run.taken_bytes = sum(each.buffer.size_bytes for each in read)
+        self._readers = readers
+        queues = {queue for reader in readers for queue in reader.queues.values()}
+        run.taken_messages, run.taken_bytes = pool.begin_poll(queues, _settings(self._context, run.options))
         self._watch.update(run.locks)
         self._pull_and_wait(run)
         self.settle(run.poll.next_in_seconds)
         self._watch.update(run.locks)
         for reader in readers:
             reader.flush()
-        with pool.changed:
-            failure, pool.failure = pool.failure, None
-            if run.limits == RunLimits():  # a limit is a rate per interval
-                pool.on_room = self._schedule.wake
-        if failure is not None:
-            raise failure
+        if run.limits == RunLimits():  # a limit is a rate per interval
+            pool.call_on_room(self._schedule.wake)
+        self._raise_failure()
 
     def halt(self, seconds: float) -> bool:
-        with self._pool.changed:
-            self._pool.halt()
-            return self._pool.changed.wait_for(lambda: not self._pool.chunks, seconds)
+        """Start no further call, and wait up to some time for the running ones. Return whether they have ended."""
+        self._pool.halt()
+        return self._pool.wait_for_calls(seconds)
 
     def finish(self, handover: Handover) -> None:
-        self._finishing_since = time.monotonic()
+        """Continue with the buffered messages for a few seconds, wait for the running calls, and settle them."""
+        self._pool.begin_stop()
         try:
             while time.monotonic() < self._pool.last_start and handover.poll_for_handover():
                 pass
@@ -226,18 +235,26 @@ class PushDelivery(Delivery):
             raise
         self._finish_calls(handover)
 
+    def kill(self) -> None:
+        """End the running calls now, and ignore their results. Any thread may call this."""
+        self._processes.kill()
+
+    def close(self) -> None:
+        """End the processes. A call that is still running is killed."""
+        self.kill()
+        self._watch.close()
+        self._processes.close()
+
     def _finish_calls(self, handover: Handover) -> None:
         pool, is_reported = self._pool, False
-        with pool.changed:
-            pool.on_room = None
+        pool.call_on_room(None)
         for _ in range(2):  # a settlement can call the hook
-            while not self._wait_until_idle(WATCH_SECONDS):
+            while not self._processes.wait_until_idle(WATCH_SECONDS):
                 self.drop_outdated(self._context.store.snapshot())
                 with suppress(StoreError):  # the last settlement raises it, once the calls have ended
                     self.settle()
                 if pool.is_winding_down:  # the job may be killed before a slow call ends
-                    with pool.changed:
-                        busy = pool.busy_names()
+                    busy = pool.busy_names()
                     handover.release_others(busy)
                     if busy and not is_reported:
                         is_reported = True
@@ -245,76 +262,56 @@ class PushDelivery(Delivery):
                         self._context.info(f"stopping; waiting for calls in the queues {names}")
             self._expect_not_killed()
             self.settle()
-        with pool.changed:
-            failure, pool.failure = pool.failure, None
-        if failure is not None:
-            raise failure
-
-    def kill(self) -> None:
-        with self._pool.changed:
-            self._processes.kill()
-
-    def close(self) -> None:
-        self.kill()
-        self._watch.close()
-        self._processes.close()
+        self._raise_failure()
 
     def _pull_and_wait(self, run: ConsumerRun) -> None:
         pool, pulling = self._pool, list(self._readers)
         pulled_at = watched_at = settled_at = time.monotonic()
         has_opened = False
-        while pool.failure is None and not run.poll.must_end():
-            with pool.changed:
-                hungry = [each for each in pulling if each.wants_more()]
+        while not pool.has_failed and not run.poll.must_end():
+            hungry = [each for each in pulling if each.wants_more()]
             for reader in hungry:
                 if run.has_reached_limit() or not reader.pull():
                     pulling.remove(reader)
                 pulled_at = time.monotonic()
-                has_opened = has_opened or self._open(run)
-            has_opened = has_opened or self._open(run)
-            with pool.changed:
-                if not any(each.wants_more() for each in pulling):
-                    # Calls continue after the poll, which ends in time for the next cycle's messages.
-                    left = pulled_at + run.poll.next_in_seconds / 2 - time.monotonic()
-                    if left <= 0 or not (self._processes.is_busy or self._is_clogged()):
-                        break
-                    if not self._is_clogged():
-                        pool.changed.wait(min(left, WATCH_SECONDS))
+                if not has_opened:
+                    self._open(run)
+                    has_opened = True
+            if not has_opened:
+                self._open(run)
+                has_opened = True
+            seen = pool.changes
+            # Asked first, because a call that ends makes room for a pull.
+            is_busy = self.is_busy
+            if not any(each.wants_more() for each in pulling):
+                # Calls continue after the poll, which ends in time for the next cycle's messages.
+                left = pulled_at + run.poll.next_in_seconds / 2 - time.monotonic()
+                if left <= 0 or not (is_busy or pool.is_clogged):
+                    break
+                if not pool.is_clogged:
+                    pool.wait_for_change(seen, min(left, WATCH_SECONDS))
             if (now := time.monotonic()) - watched_at >= WATCH_SECONDS and run.poll.is_last_poll:
                 self.drop_outdated(self._context.store.snapshot())  # no cycle follows that would do it
                 watched_at = now
-            if now - settled_at >= max(pacing.COMMIT_SECONDS, WATCH_SECONDS) or self._is_clogged():
+            if now - settled_at >= max(pacing.COMMIT_SECONDS, WATCH_SECONDS) or pool.is_clogged:
                 self.settle(run.poll.next_in_seconds)
                 settled_at = time.monotonic()
         self._expect_not_killed()
 
-    def _open(self, run: ConsumerRun) -> bool:
+    def _open(self, run: ConsumerRun) -> None:
         """Let calls start. `--max-seconds` counts from here, because a slow pull could otherwise use it up."""
-        pool = self._pool
-        with pool.changed:
-            if pool.failure is None:
-                pool.calls_until = time.monotonic() + (
-                    math.inf if run.limits.seconds is None else run.limits.seconds
-                )
-                self._processes.start()
-                pool.changed.notify_all()
-        return True
+        self._processes.start_calls(math.inf if run.limits.seconds is None else run.limits.seconds)
 
-    def _is_clogged(self) -> bool:
-        return self._pool.error_chars > MAX_ERROR_CHARS
-
-    def _wait_until_idle(self, seconds: float) -> bool:
-        with self._pool.changed:
-            return self._pool.changed.wait_for(lambda: not self._processes.is_busy, seconds)
+    def _raise_failure(self) -> None:
+        if (failure := self._pool.take_failure()) is not None:
+            raise failure
 
     def _expect_not_killed(self) -> None:
         if self._processes.is_killed:
             raise KeyboardInterrupt
 
     def _call_hook_later(self, bind: Bind, count: int) -> None:
-        with self._pool.changed:
-            self._pool.hook_calls.append((partial(bind_hook, bind), range(count)))
-            self._pool.changed.notify_all()
+        self._pool.add_hook_calls((partial(bind_hook, bind), range(count)))
 
 
 def _settings(context: JobContext, options: CallOptions) -> CallSettings:

@@ -1,31 +1,36 @@
 """Share a consumer's buffered messages among its processes.
 
-One lock guards all of this state. The thread of a poll fills the buffers and settles their results, and each process has a
-thread (`processes.py`) that takes messages for it.
+The thread of a poll fills the buffers and settles their results. Each process has a thread (`processes.py`) that takes
+messages for it and reports their calls.
 """
 
 import math
-import sys
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from typing import Any
 
-import pyarrow as pa
-
-from commitlake.pipelines.engine.plugins.call_runner import Bind
 from commitlake.pipelines.engine.plugins.journal import Journal
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.listeners.results import MAX_ERROR_CHARS, error_chars
-from commitlake.pipelines.messaging.consume.options import CallOptions
 from commitlake.pipelines.messaging.consume.push.assignment import Capacity, ProcessLoad, assign
-from commitlake.pipelines.messaging.consume.push.buffer import BufferLimits, QueueBuffer
+from commitlake.pipelines.messaging.consume.push.buffer import BufferLimits
 from commitlake.pipelines.messaging.consume.push.call_gate import GATE
 from commitlake.pipelines.messaging.consume.push.suspects import CalledRange, Suspects
+from commitlake.pipelines.messaging.consume.push.work import (
+    BufferedQueue,
+    CallSettings,
+    Chunk,
+    ChunkReport,
+    HookCalls,
+    ProcessState,
+    Pulled,
+    Settlement,
+    Vacancy,
+)
 from commitlake.pipelines.messaging.consume.queues import Queue
-from commitlake.pipelines.messaging.consume.run import Tally
 
 # A process takes messages for about this long, but at most this many.
 CHUNK_SECONDS, MAX_CHUNK_MESSAGES = 0.25, 20_000
@@ -35,191 +40,422 @@ RECALL_SECONDS = 0.15
 MAX_RECORDED_MESSAGES = 2_000
 
 
-@dataclass(eq=False)
-class BufferedQueue:
-    """A queue's buffer, and how its messages are presented to the listener.
-
-    Attributes:
-        name: The queue's lock name, which differs for each topic that shares a retry queue.
-        held_until: Returns the `time.monotonic` from which no call may start.
-        end: The end offset that the last poll has found.
-        tries: Earlier failed attempts of orderly messages, by offset.
-        suspects: The messages that may have got the job killed.
-        served_at: When a call last ended.
-        send_back_error: Why its failed messages could not be sent back. The queue is held until they are.
-    """
-
-    name: Queue
-    queue: Queue
-    buffer: QueueBuffer
-    retry_topics: Sequence[str] = ()
-    held_until: Callable[[], float] = lambda: math.inf
-    end: int = 0
-    tries: Mapping[int, int] = field(default_factory=dict)
-    entries_per_message: float = 1.0
-    suspects: Suspects = field(default_factory=Suspects)
-    served_at: float = -math.inf
-    send_back_error: StoreError | None = None
-
-
-@dataclass(eq=False)
-class Chunk:
-    """The messages that a process has taken for one series of calls.
-
-    Attributes:
-        parts: The rows of each of the `queues`.
-        epochs: The epoch of each queue's buffer when they were taken.
-        are_suspects: One of the messages has ended a process, so they are called one at a time.
-        stop_at: No call may start from this `time.monotonic` on.
-        alone: The physical offset of its only message, if no other call may run in the whole job.
-        is_early: No thread was free for it, so it may end without a call.
-    """
-
-    options: CallOptions
-    queues: Sequence[BufferedQueue]
-    are_suspects: bool
-    stop_at: float
-    is_early: bool = False
-    parts: list[list[pa.RecordBatch]] = field(default_factory=list)
-    ranges: list[CalledRange] = field(default_factory=list)
-    alone: int | None = None
-    epochs: list[int] = field(default_factory=list)
-    journal: Journal | None = None
-    taken_at: float = field(default_factory=time.monotonic)
-
-    @property
-    def demand(self) -> int:
-        """See `ProcessLoad`."""
-        held = [each.buffer.held_by(self) for each in self.queues]
-        if self.are_suspects:
-            return 1
-        if self.options.is_serial:
-            return sum(map(bool, held))
-        return sum(math.ceil(messages / self.options.batch_size) for messages in held)
-
-    def stop(self) -> None:
-        self.stop_at = -math.inf
-        if self.journal is not None:
-            self.journal.stop()
-
-
-@dataclass(frozen=True)
-class CallSettings:
-    """The call settings that each poll may update."""
-
-    options: CallOptions
-    fixed_now_ms: int | None
-    max_unpacked_bytes: int
-
-
 class MessagePool:
-    """The buffers of a consumer's queues. Hold `changed` while using it.
+    """The buffers of a consumer's queues. Any thread may use it, and each method is atomic.
 
-    Attributes:
-        queues: By lock name, the queues that the consumer reads.
-        chunks: The messages that are in a process.
-        hook_calls: Calls of the hook that wait for a process, each as a Bind and call numbers.
-        calls_until: No message is taken from this `time.monotonic` on.
-        stopping_since: Returns the `time.monotonic` at which the consumer began to stop, or infinity.
-        is_recorded: Whether a `DeathWatch` records the chunks.
-        failure: Why the calls have stopped, until a poll raises it.
-        sent_back_at: The `time.monotonic` of the last settlement of failures.
-        on_room: Called once, when a buffer with a backlog has room for a pull.
+    Args:
+        stopped_at: Returns the `time.monotonic` at which the job was told to stop, or infinity.
     """
 
-    def __init__(self, group: str, settings: CallSettings, tally: Tally) -> None:
-        self.group, self.settings, self.tally = group, settings, tally
-        self.changed = threading.Condition()
-        self.queues: dict[Queue, BufferedQueue] = {}
-        self.chunks: set[Chunk] = set()
-        self.hook_calls: deque[tuple[Bind, range]] = deque()
-        self.calls_until = -math.inf
-        self.stopping_since: Callable[[], float] = lambda: math.inf
-        self.is_recorded = False
-        self.failure: BaseException | None = None
-        self.on_room: Callable[[], None] | None = None
-        self.sent_back_at = -math.inf
-        self.processes = 1
-        self.error_chars = 0
+    def __init__(self, settings: CallSettings, stopped_at: Callable[[], float]) -> None:
+        self._settings = settings
+        self._stopped_at = stopped_at
+        self._finishing_since = math.inf
+        self._lock = threading.Condition()
+        self._changes = 0
+        # By lock name.
+        self._queues: dict[Queue, BufferedQueue] = {}
+        self._chunks: set[Chunk] = set()
+        self._hook_calls: deque[HookCalls] = deque()
+        self._calls_until = -math.inf
+        self._is_recorded = False
+        self._failure: BaseException | None = None
+        self._on_room: Callable[[], None] | None = None
+        self._processes = 1
+        self._error_chars = 0
         # Recent calls weigh most in these sums.
         self._messages = self._seconds = 0.0
 
     @property
-    def has_calls_left(self) -> bool:
-        """Whether a call is running, or will start without another poll."""
-        return bool(self.chunks) or any(self.takeable())
+    def settings(self) -> CallSettings:
+        return self._settings
+
+    @property
+    def calls_until(self) -> float:
+        """The `time.monotonic` from which no message is taken."""
+        return self._calls_until
+
+    @property
+    def has_failed(self) -> bool:
+        return self._failure is not None
+
+    @property
+    def is_clogged(self) -> bool:
+        """Whether the errors of the unsettled failures take so much memory that no call starts."""
+        return self._error_chars > MAX_ERROR_CHARS
 
     @property
     def is_stopping(self) -> bool:
-        return self.stopping_since() < math.inf
+        return self._stopping_since() < math.inf
 
     @property
     def last_start(self) -> float:
         """The `time.monotonic` from which no call of a stopping consumer may start."""
-        return self.stopping_since() + pacing.STOP_SECONDS
+        return self._stopping_since() + pacing.STOP_SECONDS
 
     @property
     def is_winding_down(self) -> bool:
         """Whether a stopping consumer only calls the messages that others have overtaken, so that none is repeated."""
-        return time.monotonic() >= self.stopping_since() + pacing.WIND_DOWN_SECONDS
+        return time.monotonic() >= self._stopping_since() + pacing.WIND_DOWN_SECONDS
 
     @property
-    def pace(self) -> float:
-        """The messages per second that one process has recently managed; 0 before its first call."""
-        return self.settings.options.threads * self._messages / max(self._seconds, 1e-9)
+    def has_takeable(self) -> bool:
+        with self._lock:
+            return any(self._takeable())
 
-    def limits(self) -> BufferLimits:
-        options = self.settings.options
+    @property
+    def has_calls_left(self) -> bool:
+        """Whether a call of the listener is running, or will start without another poll."""
+        with self._lock:
+            return bool(self._chunks) or any(self._takeable())
+
+    @property
+    def has_hook_calls(self) -> bool:
+        with self._lock:
+            return bool(self._hook_calls)
+
+    @property
+    def changes(self) -> int:
+        """Counts the changes. Read it before checking a condition, and then pass it to `wait_for_change`."""
+        return self._changes
+
+    def wait_for_change(self, seen: int, seconds: float) -> None:
+        with self._lock:
+            self._lock.wait_for(lambda: self._changes != seen, seconds)
+
+    def notify(self) -> None:
+        """Wake the threads that wait for a change."""
+        with self._lock:
+            self._changes += 1
+            self._lock.notify_all()
+
+    def open(self, seconds: float) -> bool:
+        """Let calls start for some time. Return False instead if a failure has stopped them."""
+        with self._lock:
+            if self._failure is None:
+                self._calls_until = time.monotonic() + seconds
+                self.notify()
+            return self._failure is None
+
+    def halt(self, failure: BaseException | None = None) -> None:
+        """Start no further call until the next `open`."""
+        with self._lock:
+            self._calls_until = -math.inf
+            self._failure = self._failure or failure
+            for queue in self._queues.values():
+                self.rewind(queue)
+            self.notify()
+
+    def wait_for_calls(self, seconds: float) -> bool:
+        """Wait up to some time for the running calls, and return whether they have ended."""
+        with self._lock:
+            return self._lock.wait_for(lambda: not self._chunks, seconds)
+
+    def begin_stop(self) -> None:
+        """Stop as if the job had been told to."""
+        self._finishing_since = time.monotonic()
+
+    def take_failure(self) -> BaseException | None:
+        """Return why the calls have stopped, and allow the next `open`."""
+        with self._lock:
+            failure, self._failure = self._failure, None
+            return failure
+
+    def queues(self) -> dict[Queue, BufferedQueue]:
+        """Return the queues by lock name."""
+        with self._lock:
+            return dict(self._queues)
+
+    def attach(self, new: BufferedQueue) -> BufferedQueue:
+        """Add a queue. If the pool's queue of that name is settled up to the same offset, update and return that one."""
+        with self._lock:
+            earlier = self._queues.get(new.name)
+            if earlier is not None and earlier.buffer.settled_to != new.buffer.settled_to:
+                self.discard(earlier)
+            queue = self._queues.setdefault(new.name, new)
+            queue.retry_topics = new.retry_topics
+            queue.held_until = new.held_until
+            queue.end = new.end
+            return queue
+
+    def begin_poll(self, queues: Collection[BufferedQueue], settings: CallSettings) -> tuple[int, int]:
+        """Discard all other queues. Return the number and the size in bytes of the unfinished messages."""
+        with self._lock:
+            self._settings = settings
+            self._on_room = None
+            self.discard_others(queues)
+            return sum(each.buffer.messages for each in queues), sum(
+                each.buffer.size_bytes for each in queues
+            )
+
+    def rewind(self, queue: BufferedQueue) -> None:
+        """Drop a queue's messages whose calls have not started. They are pulled again."""
+        with self._lock:
+            queue.buffer.rewind()
+            for chunk in self._chunks:
+                if queue in chunk.queues:
+                    chunk.stop()
+            self.notify()
+
+    def discard(self, queue: BufferedQueue) -> None:
+        """Forget a queue. Its running calls continue, but their results move no offset and send nothing back."""
+        with self._lock:
+            self.rewind(queue)
+            if self._has(queue):
+                del self._queues[queue.name]
+
+    def discard_others(self, kept: Collection[BufferedQueue]) -> None:
+        with self._lock:
+            for queue in set(self._queues.values()).difference(kept):
+                self.discard(queue)
+
+    def drain_others(self, kept: Collection[Queue], held: Collection[Queue]) -> set[Queue]:
+        """Drain all queues except `kept` for a handover. Return those that are not drained yet, if their lock is `held`."""
+        with self._lock:
+            for each in self._queues.values():
+                was_draining, each.buffer.is_draining = each.buffer.is_draining, each.queue not in kept
+                if each.buffer.is_draining and not was_draining:
+                    self.rewind(each)
+            busy = [*self._in_use(), *(each for each in self._queues.values() if not each.buffer.is_drained)]
+            return {each.queue for each in busy if each.queue not in kept and each.name in held}
+
+    def busy_names(self) -> set[Queue]:
+        """Return the lock names of the queues that have calls to make, running calls or unsettled results."""
+        with self._lock:
+            return {each.name for each in (*self._takeable(), *self._in_use(), *self.unsettled())}
+
+    def next_offset(self, queue: BufferedQueue) -> int:
+        """Return a queue's lowest unfinished offset."""
+        with self._lock:
+            return queue.buffer.next_offset
+
+    def backlog(self) -> dict[BufferedQueue, int]:
+        """Return the number of waiting messages of each queue that has unfinished ones."""
+        with self._lock:
+            return {
+                each: each.buffer.waiting_messages for each in self._queues.values() if each.buffer.messages
+            }
+
+    def wants_pull(self, ends: Mapping[BufferedQueue, int]) -> bool:
+        """Return whether a pull up to these offsets is worth its fixed cost: all messages fit, or half of a full buffer."""
+        with self._lock:
+            limits = self._limits()
+            for queue, end in ends.items():
+                buffer, entries = queue.buffer, queue.entries_per_message
+                wanted = min(min(end, buffer.pull_limit) - buffer.pulled_to, limits.messages // 2 * entries)
+                if self._has(queue) and 0 < wanted <= buffer.room(limits, entries):
+                    return True
+            return False
+
+    def call_on_room(self, callback: Callable[[], None] | None) -> None:
+        """Call a function once, when a buffer with a backlog has room for a pull."""
+        with self._lock:
+            self._on_room = callback
+
+    def vacancies(self, ends: Mapping[BufferedQueue, int]) -> tuple[dict[Queue, Vacancy], BufferLimits]:
+        """Return the room of the buffers that have some below these offsets, and the limits of one buffer."""
+        with self._lock:
+            limits, found = self._limits(), {}
+            for each, end in ends.items():
+                buffer, start = each.buffer, each.buffer.pulled_to
+                end = min(end, start + buffer.room(limits, each.entries_per_message))
+                if self._has(each) and start < end:
+                    found[each.queue] = Vacancy(start, end, buffer.epoch, buffer.called())
+            return found, limits
+
+    def add(self, pulls: Mapping[BufferedQueue, Pulled]) -> list[Pulled]:
+        """Add the messages of a pull, except those that were dropped meanwhile. Return the added ones."""
+        with self._lock:
+            added = []
+            for queue, each in pulls.items():
+                if self._has(queue) and queue.buffer.epoch == each.vacancy.epoch:
+                    queue.buffer.add(each.rows, each.end, each.already)
+                    queue.tries = each.tries
+                    queue.entries_per_message = each.entries_per_message or queue.entries_per_message
+                    added.append(each)
+            self.notify()
+            return added
+
+    def unsettled(self) -> dict[BufferedQueue, list[dict[str, Any]]]:
+        """Return the queues that have progress to settle, each with its failed messages."""
+        with self._lock:
+            return {
+                each: [*each.buffer.progress.failed]
+                for each in self._queues.values()
+                if each.buffer.has_progress
+            }
+
+    def begin_settlements(self, queues: Sequence[BufferedQueue]) -> list[Settlement]:
+        """Take the results so far. The caller then ends or undoes the settlements."""
+        with self._lock:
+            taken = [(each, *each.buffer.begin_settlement()) for each in queues]
+            self._count_error_chars()
+            return [Settlement(each, progress, each.buffer.settled_to, end) for each, progress, end in taken]
+
+    def end_settlements(self, settlements: Sequence[Settlement], lost: Collection[Queue]) -> dict[Queue, int]:
+        """Note the committed offsets, and discard the `lost` queues. Return how many entries were no message."""
+        with self._lock:
+            skipped = {}
+            for each in settlements:
+                skipped[each.queue.queue] = each.queue.buffer.end_settlement(each.progress, each.end)
+                each.queue.send_back_error = None
+                if each.queue.queue in lost:
+                    self.discard(each.queue)
+            self.notify()
+            return skipped
+
+    def undo_settlements(self, settlements: Sequence[Settlement]) -> None:
+        with self._lock:
+            for each in settlements:
+                each.queue.buffer.undo_settlement(each.progress)
+            self._count_error_chars()
+
+    def hold_unsent(self, queues: Sequence[BufferedQueue], error: StoreError) -> list[BufferedQueue]:
+        """After a failed send-back, block the queues that have a message to send back. Return the others."""
+        with self._lock:
+            others = []
+            for each in queues:
+                if all(row["is_suspended"] for row in each.buffer.progress.failed):
+                    others.append(each)
+                else:
+                    each.buffer.is_blocked = True
+                    each.send_back_error = error
+                    self.rewind(each)
+            return others
+
+    def mark_suspects(self, suspects: Mapping[Queue, Suspects], is_recorded: bool) -> None:
+        """Replace the suspects, by lock name. `is_recorded` means that a `DeathWatch` records the chunks."""
+        with self._lock:
+            self._is_recorded = is_recorded
+            for name, each in self._queues.items():
+                each.suspects = suspects.get(name, Suspects())
+
+    def chunks(self) -> list[Chunk]:
+        """Return the chunks that are in a process."""
+        with self._lock:
+            return list(self._chunks)
+
+    def note_processes(self, count: int) -> None:
+        """Size the buffers for this many processes."""
+        with self._lock:
+            self._processes = max(count, 1)
+
+    def take(self, process: int, states: Sequence[ProcessState]) -> Chunk | None:
+        """Take one process's part of the assignment, given the state of every process."""
+        with self._lock:
+            if (chunk := self._take(process, states)) is not None:
+                self.notify()  # the other processes' parts may have changed
+            return chunk
+
+    def note_start(self, chunk: Chunk, journal: Journal) -> None:
+        """Remember the journal through which a chunk's series can be stopped."""
+        with self._lock:
+            chunk.journal = journal
+            if chunk.stop_at < time.monotonic():  # it was stopped meanwhile
+                chunk.stop()
+
+    def report(self, chunk: Chunk, report: ChunkReport) -> None:
+        """Pass a chunk's results to the buffers, and take back its uncalled messages."""
+        messages = sum(map(len, report.finished.values()))
+        with self._lock:
+            self._error_chars += error_chars(report.failed)
+            for index, offsets in report.finished.items():
+                queue, failed = chunk.queues[index], [row for row in report.failed if row["queue"] == index]
+                queue.buffer.finish(chunk, offsets, failed, report.seconds * len(offsets) / messages)
+                queue.served_at = time.monotonic()
+            for index, rows in report.uncalled.items():
+                chunk.queues[index].buffer.give_back(chunk, rows, chunk.epochs[index], chunk.are_suspects)
+            for index, rows in report.suspects.items():
+                chunk.queues[index].buffer.give_back(chunk, rows, chunk.epochs[index], are_suspects=True)
+            if report.hook_calls is not None:
+                self._hook_calls.append(report.hook_calls)
+            if report.has_ended:
+                self._chunks.remove(chunk)
+            if report.failure is not None:
+                self.halt(report.failure)
+            self._note_calls(messages, report.seconds)
+            self.notify()
+
+    def abandon(self, chunks: Collection[Chunk]) -> None:
+        """Drop the unfinished chunks of a process with their queues, because some of their results may be missing."""
+        with self._lock:
+            for chunk in self._chunks.intersection(chunks):
+                self._chunks.remove(chunk)
+                for queue in chunk.queues:
+                    self.discard(queue)
+
+    def add_hook_calls(self, calls: HookCalls, is_first: bool = False) -> None:
+        with self._lock:
+            self._hook_calls.insert(0 if is_first else len(self._hook_calls), calls)
+            self.notify()
+
+    def take_hook_calls(self) -> HookCalls | None:
+        with self._lock:
+            return self._hook_calls.popleft() if self._hook_calls else None
+
+    @property
+    def _pace(self) -> float:
+        """The messages per second that one process has recently managed; 0 before its first call."""
+        return self._settings.options.threads * self._messages / max(self._seconds, 1e-9)
+
+    def _stopping_since(self) -> float:
+        return min(self._stopped_at(), self._finishing_since)
+
+    def _has(self, queue: BufferedQueue) -> bool:
+        return self._queues.get(queue.name) is queue
+
+    def _in_use(self) -> list[BufferedQueue]:
+        """Return the queues that have messages in a process, including those that were discarded meanwhile."""
+        return [each for chunk in self._chunks for each in chunk.queues if each.buffer.is_in_use]
+
+    def _limits(self) -> BufferLimits:
+        options = self._settings.options
         active = sum(
-            bool(each.buffer.messages) or each.buffer.pulled_to < each.end for each in self.queues.values()
+            bool(each.buffer.messages) or each.buffer.pulled_to < each.end for each in self._queues.values()
         )
         return BufferLimits.of(
-            self.pace * self.processes, max(active, 1), options.batch_size * options.threads
+            self._pace * self._processes, max(active, 1), options.batch_size * options.threads
         )
 
-    def wants_more(self, queue: BufferedQueue, end: int, limits: BufferLimits) -> bool:
-        """Return whether a pull up to `end` is worth its fixed cost: all messages fit, or half of a full buffer."""
-        end = min(end, queue.buffer.pull_limit)
-        wanted = min(end - queue.buffer.pulled_to, limits.messages // 2 * queue.entries_per_message)
-        return 0 < wanted <= queue.buffer.room(limits, queue.entries_per_message)
-
-    def takeable(self) -> Iterator[BufferedQueue]:
+    def _takeable(self) -> Iterator[BufferedQueue]:
         """Yield the queues whose waiting messages a process may take now."""
-        now, options = time.monotonic(), self.settings.options
-        if now >= min(self.calls_until, self.last_start) or self.error_chars > MAX_ERROR_CHARS:
+        now = time.monotonic()
+        if now >= min(self._calls_until, self.last_start) or self.is_clogged:
             return
-        # This includes a call from before a reset, whose buffer is gone.
-        busy = {each.name for chunk in self.chunks for each in chunk.queues if each.buffer.is_in_use}
-        for each in self.queues.values():
+        busy = {each.name for each in self._in_use()}
+        for each in self._queues.values():
             if (
                 each.buffer.waiting_messages
-                and not (options.is_serial and each.name in busy)
+                and not (self._settings.options.is_serial and each.name in busy)
                 and now < each.held_until()
-                and each.buffer.waiting_below(self._limit_of(each))
+                and each.buffer.waiting_below(each.limit(self.is_winding_down))
             ):
                 yield each
 
-    def take(
-        self, process: int, loads: Sequence[ProcessLoad], chunks: Sequence[Sequence[Chunk]]
-    ) -> Chunk | None:
-        """Take one process's part of the assignment, given the load and the chunks of every process."""
-        options, ready = self.settings.options, sorted(self.takeable(), key=lambda each: each.served_at)
-        is_idle = loads[process].accepts_more and not chunks[process]
-        if isolated := next(filter(_is_isolated, ready), None):
+    def _take(self, process: int, states: Sequence[ProcessState]) -> Chunk | None:
+        options, ready = self._settings.options, sorted(self._takeable(), key=lambda each: each.served_at)
+        loads = [
+            ProcessLoad(sum(chunk.demand for chunk in each.chunks), each.accepts_more, each.is_advancing)
+            for each in states
+        ]
+        is_idle = states[process].accepts_more and not states[process].chunks
+        if isolated := next((each for each in ready if each.is_isolated), None):
             GATE.reserve()
             return self._chunk_of({isolated: 1}, are_suspects=True, is_alone=True) if is_idle else None
-        most = MAX_RECORDED_MESSAGES if self.is_recorded else MAX_CHUNK_MESSAGES
+        most = MAX_RECORDED_MESSAGES if self._is_recorded else MAX_CHUNK_MESSAGES
         if suspects := [each for each in ready if each.buffer.has_suspects]:
             ready = [each for each in ready if not each.buffer.has_suspects]
             if is_idle:
                 return self._chunk_of(dict.fromkeys(suspects, most), are_suspects=True)
         size = options.batch_size
-        waiting = [math.ceil(each.buffer.waiting_below(self._limit_of(each)) / size) for each in ready]
-        series_calls = math.ceil(max(min(self.pace * CHUNK_SECONDS, most) / size, options.threads))
+        waiting = [
+            math.ceil(each.buffer.waiting_below(each.limit(self.is_winding_down)) / size) for each in ready
+        ]
+        series_calls = math.ceil(max(min(self._pace * CHUNK_SECONDS, most) / size, options.threads))
         assignment = assign(loads, waiting, Capacity(options.threads, options.is_serial, series_calls))
         # Recalled messages would stay uncalled if no call may be taken any more.
-        if (now := time.monotonic()) < self.calls_until and not self.is_winding_down:
-            for chunk in (chunk for index in assignment.recalled for chunk in chunks[index]):
+        if (now := time.monotonic()) < self._calls_until and not self.is_winding_down:
+            for chunk in (chunk for index in assignment.recalled for chunk in states[index].chunks):
                 # A fast listener ends its series sooner than the messages could move to another process.
                 if now - chunk.taken_at >= RECALL_SECONDS:
                     chunk.stop()
@@ -230,84 +466,31 @@ class MessagePool:
             taken.is_early = loads[process].demand >= options.threads
         return taken
 
-    def note_calls(self, messages: int, seconds: float) -> None:
+    def _note_calls(self, messages: int, seconds: float) -> None:
         """Learn the listener's pace from calls that have ended, and ask for a pull if they have made room."""
-        kept = math.exp(-seconds / self.settings.options.threads)
-        self._messages, self._seconds = self._messages * kept + messages, self._seconds * kept + seconds
-        if self.on_room is not None:
-            limits = self.limits()
-            if any(self.wants_more(each, each.end, limits) for each in self.queues.values()):
-                notify, self.on_room = self.on_room, None
-                notify()
+        kept = math.exp(-seconds / self._settings.options.threads)
+        self._messages = self._messages * kept + messages
+        self._seconds = self._seconds * kept + seconds
+        if self._on_room is not None and self.wants_pull({each: each.end for each in self._queues.values()}):
+            callback, self._on_room = self._on_room, None
+            callback()
 
-    def count_error_chars(self) -> None:
-        self.error_chars = sum(error_chars(each.buffer.progress.failed) for each in self.queues.values())
-
-    def rewind(self, queue: BufferedQueue) -> None:
-        """Drop a queue's messages whose calls have not started. They are pulled again."""
-        queue.buffer.rewind()
-        for chunk in self.chunks:
-            if queue in chunk.queues:
-                chunk.stop()
-        self.changed.notify_all()
-
-    def drain_others(self, kept: Collection[Queue], held: Collection[Queue]) -> set[Queue]:
-        """See `Delivery.drain_others`."""
-        for each in self.queues.values():
-            was_draining, each.buffer.is_draining = each.buffer.is_draining, each.queue not in kept
-            if each.buffer.is_draining and not was_draining:
-                self.rewind(each)
-        # This includes a call from before a reset, whose buffer is gone.
-        busy = [each for chunk in self.chunks for each in chunk.queues if each.buffer.is_in_use]
-        busy += [each for each in self.queues.values() if not each.buffer.is_drained]
-        return {each.queue for each in busy if each.queue not in kept and each.name in held}
-
-    def busy_names(self) -> set[Queue]:
-        """Return the lock names of the queues that have calls to make, running calls or unsettled results."""
-        running = [each for chunk in self.chunks for each in chunk.queues if each.buffer.is_in_use]
-        unsettled = [each for each in self.queues.values() if each.buffer.has_progress]
-        return {each.name for each in (*self.takeable(), *running, *unsettled)}
-
-    def discard(self, queue: BufferedQueue) -> None:
-        """Forget a queue. Its running calls continue, but their results move no offset and send nothing back."""
-        self.rewind(queue)
-        if self.queues.get(queue.name) is queue:
-            del self.queues[queue.name]
-
-    def halt(self, failure: BaseException | None = None) -> None:
-        """Start no further call, until a poll sets `calls_until` again."""
-        self.calls_until, self.failure = -math.inf, self.failure or failure
-        for queue in self.queues.values():
-            self.rewind(queue)
-        self.changed.notify_all()
-
-    def _limit_of(self, queue: BufferedQueue) -> int:
-        """Return the offset from which a queue's messages may not be taken now."""
-        limit = queue.buffer.started_to if self.is_winding_down else sys.maxsize
-        if not queue.suspects.ranges:
-            return limit
-        first = queue.buffer.next_waiting
-        return min(limit, max(queue.suspects.first_from(first), first + 1))
+    def _count_error_chars(self) -> None:
+        self._error_chars = sum(error_chars(each.buffer.progress.failed) for each in self._queues.values())
 
     def _chunk_of(
         self, messages: Mapping[BufferedQueue, int], are_suspects: bool = False, is_alone: bool = False
     ) -> Chunk | None:
         """Take messages from the buffers, unless another call must run alone. The caller leaves the GATE afterwards."""
         stop_at = min(self.last_start, *(each.held_until() for each in messages))
-        chunk = Chunk(self.settings.options, list(messages), are_suspects, stop_at)
+        chunk = Chunk(self._settings.options, list(messages), are_suspects, stop_at)
         if not GATE.enter(chunk, is_alone):
             return None
         for each, count in messages.items():
-            chunk.parts.append(each.buffer.take(chunk, count, self._limit_of(each)))
+            chunk.parts.append(each.buffer.take(chunk, count, each.limit(self.is_winding_down)))
             chunk.epochs.append(each.buffer.epoch)
             chunk.ranges.append(CalledRange(each.name, *each.buffer.span_of(chunk)))
         if is_alone:
             chunk.alone = chunk.parts[0][0].column("physical_offset")[0].as_py()
-        self.chunks.add(chunk)
+        self._chunks.add(chunk)
         return chunk
-
-
-def _is_isolated(queue: BufferedQueue) -> bool:
-    """Return whether a queue's next message must be called alone."""
-    first = queue.buffer.next_waiting if queue.suspects.ranges else -1
-    return queue.suspects.first_from(first) == first

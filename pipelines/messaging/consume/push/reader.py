@@ -1,6 +1,7 @@
 """Pull one client's queues into their buffers, and settle the results of their calls."""
 
 import math
+import threading
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -25,14 +26,14 @@ from commitlake.pipelines.messaging.consume.fetching.batches import (
 )
 from commitlake.pipelines.messaging.consume.fetching.tail import PulledRange
 from commitlake.pipelines.messaging.consume.listeners.delivery import message_rows, tries_of
-from commitlake.pipelines.messaging.consume.listeners.results import MAX_ERROR_CHARS
 from commitlake.pipelines.messaging.consume.offsets.committed import Offset, read_offsets
 from commitlake.pipelines.messaging.consume.offsets.position import ClientQueues
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.offsets.truncations import KnownTruncations
 from commitlake.pipelines.messaging.consume.outcomes import FAILED, BatchOutcome
 from commitlake.pipelines.messaging.consume.push.buffer import Progress, QueueBuffer
-from commitlake.pipelines.messaging.consume.push.pool import BufferedQueue, MessagePool
+from commitlake.pipelines.messaging.consume.push.pool import MessagePool
+from commitlake.pipelines.messaging.consume.push.work import BufferedQueue, Pulled, Vacancy
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.reader import ClientReader, lost_queue_warning
 from commitlake.pipelines.messaging.consume.retries.failures import SEND_BACK_SECONDS, may_wait
@@ -93,116 +94,100 @@ class BufferedReader(ClientReader):
     ) -> None:
         super().__init__(run, offsets, class_filter)
         self._pool = pool
+        # Keeps `drop_outdated` from changing the ends while a pull is planned. Its holder may call the pool.
+        self._lock = threading.Lock()
         self._map: BacklogMap | None = None
         self.queues: dict[Queue, BufferedQueue] = {}
         self._bases: dict[BufferedQueue, _Basis] = {}
         self._bytes_per_entry: float = max((each._bytes_per_entry for each in earlier), default=0.0)
         known = {queue: basis for each in earlier for queue, basis in each._bases.items()}
         lease, redaction = run.locks and run.locks.lease, last_redaction(self._position.source)
-        with pool.changed:
-            for queue in self._owned:
-                stored = self._position.committed.get(queue, Offset(0))
-                basis = _Basis(offsets.client, stored, offsets.truncations.rows, lease, redaction)
-                self._attach(queue, basis, known)
+        buffered = pool.queues()
+        for queue in self._owned:
+            stored = self._position.committed.get(queue, Offset(0))
+            basis = _Basis(offsets.client, stored, offsets.truncations.rows, lease, redaction)
+            if (each := buffered.get(self._lock_name(queue))) is not None:
+                self._drop_if_changed(each, known[each], basis)
+            self._attach(queue, basis)
 
     @property
     def reached(self) -> dict[Queue, int]:
         """The next offset to pull from each of the client's queues that has no buffer."""
-        return {queue: start for queue, start in self._position.starts.items() if not self._is_live(queue)}
+        live = {each.queue for each in self._pool.queues().values() if each in self._bases}
+        return {queue: start for queue, start in self._position.starts.items() if queue not in live}
 
     def wants_more(self) -> bool:
-        """Return whether a pull is due. Hold the pool's lock."""
-        pool, limits = self._pool, self._pool.limits()
-        return any(pool.wants_more(each, self._ends[queue], limits) for queue, each in self._live().items())
+        """Return whether a pull is due."""
+        return self._pool.wants_pull(self._buffer_ends())
 
     def pull(self) -> bool:
         """Fill the buffers that have room. Return False if the run's limits allow no further message."""
-        pool = self._pool
-        with pool.changed:
-            limits, live = pool.limits(), self._live()
-            starts = {queue: each.buffer.pulled_to for queue, each in live.items()}
-            ends = {
-                queue: min(
-                    self._ends[queue], starts[queue] + each.buffer.room(limits, each.entries_per_message)
-                )
-                for queue, each in live.items()
-            }
-            starts = {queue: start for queue, start in starts.items() if start < ends[queue]}
-            epochs = {queue: live[queue].buffer.epoch for queue in starts}
-            called = {queue: live[queue].buffer.called() for queue in starts}
-        if not starts:
+        with self._lock:
+            vacancies, limits = self._pool.vacancies(self._buffer_ends())
+        if not vacancies:
             return True
+        starts = {queue: each.start for queue, each in vacancies.items()}
+        ends = {queue: each.end for queue, each in vacancies.items()}
+        called = {queue: each.called for queue, each in vacancies.items()}
         max_bytes = min(MAX_PULL_BYTES, limits.size_bytes // 2 * len(starts))
         entries = min(pacing.MAX_ENTRIES, max(int(0.9 * max_bytes / max(self._bytes_per_entry, 1)), 1))
-        pulled = self._read_tail(next_ranges(starts, ends, self._generations, entries), max_bytes, called)
-        if pulled is None and (pulled := self._read_log(starts, ends, entries, max_bytes, called)) is None:
+        found = self._read_tail(next_ranges(starts, ends, self._generations, entries), max_bytes, called)
+        if found is None and (found := self._read_log(starts, ends, entries, max_bytes, called)) is None:
             return False
-        with pool.changed:
-            for each, found in pulled.items():
-                if self._is_live(each.queue) and live[each.queue].buffer.epoch == epochs[each.queue]:
-                    self._add(each, found.rows, np.setdiff1d(found.already, called[each.queue]))
-            pool.changed.notify_all()
+        pulls = {
+            self.queues[each.queue]: self._pulled(each, vacancies[each.queue], found[each]) for each in found
+        }
+        for added in self._pool.add(pulls):
+            if added.rows is not None:
+                self._run.taken_messages += added.rows.num_rows
+                self._run.taken_bytes += pc.sum(added.rows.column("size_bytes")).as_py()
         return True
 
     def settle(self, next_in_seconds: float = math.inf) -> None:
-        """See `Delivery.settle`. If a send-back fails, its queues are held until a later settlement, or else it raises."""
-        pool = self._pool
-        with pool.changed:
-            queues = [each for each in self._live().values() if each.buffer.has_progress]
-            if failed := [row for each in queues for row in each.buffer.progress.failed]:
-                if self._may_hold(failed, next_in_seconds):
-                    queues = [each for each in queues if not each.buffer.progress.failed]
-                elif time.monotonic() + next_in_seconds < pool.sent_back_at + SEND_BACK_SECONDS:
-                    queues = [each for each in queues if each.send_back_error is None]
-                if any(each.buffer.progress.failed for each in queues):
-                    pool.sent_back_at = time.monotonic()
+        """See `PushDelivery.settle`. A failed send-back holds its queues until a later settlement, or else raises."""
+        pool, tally = self._pool, self._run.tally
+        unsettled = pool.unsettled()
+        queues = [each for each in self.queues.values() if each in unsettled]
+        if failed := [row for each in queues for row in unsettled[each]]:
+            if self._may_hold(failed, next_in_seconds):
+                queues = [each for each in queues if not unsettled[each]]
+            elif time.monotonic() + next_in_seconds < tally.sent_back_at + SEND_BACK_SECONDS:
+                queues = [each for each in queues if each.send_back_error is None]
+            if any(unsettled[each] for each in queues):
+                tally.sent_back_at = time.monotonic()
         try:
             self._settle(queues)
         except _SendBackError as failure:
-            with pool.changed:
-                held = [each for each in queues if _needs_send_back(each.buffer.progress)]
-                for each in held:
-                    each.buffer.is_blocked, each.send_back_error = True, failure.error
-                    pool.rewind(each)
             with suppress(_SendBackError):  # a call that has failed meanwhile is left to the next settlement
-                self._settle([each for each in queues if each not in held])
-            if next_in_seconds == math.inf or pool.error_chars > MAX_ERROR_CHARS:
+                self._settle(pool.hold_unsent(queues, failure.error))
+            if next_in_seconds == math.inf or pool.is_clogged:
                 raise failure.error from failure.error.__cause__
 
     def _settle(self, queues: Sequence[BufferedQueue]) -> None:
-        pool = self._pool
-        with pool.changed:
-            taken = [each.buffer.begin_settlement() for each in queues]
-            pool.count_error_chars()
-        if not queues:
+        pool, run = self._pool, self._run
+        if not (settlements := pool.begin_settlements(queues)):
             return
         ranges = [
-            QueueRange(each.queue, each.buffer.settled_to, offset, self._bases[each].stored.generation)
-            for each, (_, offset) in zip(queues, taken, strict=True)
+            QueueRange(each.queue.queue, each.start, each.end, self._bases[each.queue].stored.generation)
+            for each in settlements
         ]
-        outcome = _outcome_of([progress for progress, _ in taken])
+        outcome = _outcome_of([each.progress for each in settlements])
         try:
-            self._offsets.truncations.expect_no_other(self._run.context.store.snapshot(), pool.group)
+            self._offsets.truncations.expect_no_other(run.context.store.snapshot(), run.group.group)
             try:
                 self._send_back(ranges, outcome)
             except StoreError as error:
                 raise _SendBackError(error) from error
-            if self._run.trace:
+            if run.trace:
                 self._trace(ranges, outcome)
             lost = self._commit(ranges, outcome, {each.queue: each.to_offset for each in ranges})
         except BaseException:
-            with pool.changed:
-                for each, (progress, _) in zip(queues, taken, strict=True):
-                    each.buffer.undo_settlement(progress)
-                pool.count_error_chars()
+            pool.undo_settlements(settlements)
             raise
-        with pool.changed:
-            for each, (progress, offset) in zip(queues, taken, strict=True):
-                skipped, each.send_back_error = each.buffer.end_settlement(progress, offset), None
-                self._run.tally.counts.filtered += 0 if each.queue in self._shared else skipped
-                if each.queue in lost:
-                    self._discard(each)
-            pool.changed.notify_all()
+        for queue, skipped in pool.end_settlements(settlements, lost).items():
+            run.tally.counts.filtered += 0 if queue in self._shared else skipped
+            if queue in lost:
+                run.context.warn(lost_queue_warning(queue))
 
     def flush(self) -> None:
         self._offsets.flush()
@@ -211,8 +196,7 @@ class BufferedReader(ClientReader):
         """Drop the buffered messages that a change in the store affects. Any thread may call this."""
         follows_filter = self._run.follows_filter
         pool, client = self._pool, self._offsets.client
-        with pool.changed:
-            live = {queue: each for queue, each in self._live().items() if each.buffer.messages}
+        live = [each for each in pool.backlog() if each in self._bases]
         if not live:
             return
         own = client.selection.subscription
@@ -230,32 +214,28 @@ class BufferedReader(ClientReader):
         redaction = last_redaction(
             snapshot if client.source.uri == snapshot.store.uri else client.source.snapshot()
         )
-        with pool.changed:
+        with self._lock:
             if is_refiltered:
                 self._ends = dict.fromkeys(self._ends, 0)  # the next poll has the new filter
-            for queue, each in live.items():
-                basis = self._bases[each]
+            for each in live:
+                queue, basis = each.queue, self._bases[each]
                 now = stored.get(queue, basis.stored) if self._offsets.is_in_store else basis.stored
-                is_moved = now.next_offset > max(each.buffer.next_offset, basis.stored.next_offset)
+                is_moved = now.next_offset > max(pool.next_offset(each), basis.stored.next_offset)
                 if is_void or is_moved or now.generation > basis.stored.generation:
-                    self._discard(each)
+                    pool.discard(each)
+                    self._run.context.warn(lost_queue_warning(queue))
                 elif is_refiltered or redaction > basis.redaction or not self._owns(queue):
                     self._bases[each] = replace(basis, redaction=max(redaction, basis.redaction))
                     pool.rewind(each)
 
     def _may_hold(self, failed: Sequence[Mapping[str, Any]], seconds: float) -> bool:
         run = self._run
-        if (
-            not run.sends_back
-            or run.context.fixed_now_ms is not None
-            or self._pool.error_chars > MAX_ERROR_CHARS
-        ):
+        if not run.sends_back or run.context.fixed_now_ms is not None or self._pool.is_clogged:
             return False
-        levels_ms, since = (
-            run.context.store.settings.retry_levels_ms,
-            time.monotonic() - self._pool.sent_back_at,
+        since = time.monotonic() - run.tally.sent_back_at
+        return may_wait(
+            failed, run.context.store.settings.retry_levels_ms, run.context.now_ms, since, seconds
         )
-        return may_wait(failed, levels_ms, run.context.now_ms, since, seconds)
 
     def _read_tail(
         self, ranges: Sequence[QueueRange], max_bytes: int, called: Mapping[Queue, np.ndarray]
@@ -318,53 +298,37 @@ class BufferedReader(ClientReader):
                 extent = self._map.extent_of(ranges)
         return extent if extent is not None and extent.size_bytes <= max_bytes else None
 
-    def _attach(self, queue: Queue, basis: _Basis, known: Mapping[BufferedQueue, _Basis]) -> None:
-        pool, locks, name, start = (
-            self._pool,
-            self._run.locks,
-            self._lock_name(queue),
-            self._position.starts[queue],
+    def _drop_if_changed(self, queue: BufferedQueue, before: _Basis, basis: _Basis) -> None:
+        if before.stored.generation != basis.stored.generation or before.truncations != basis.truncations:
+            self._pool.discard(queue)
+        elif (
+            before.client != basis.client
+            or before.lease is not basis.lease
+            or before.redaction < basis.redaction
+        ):
+            self._pool.rewind(queue)
+
+    def _attach(self, queue: Queue, basis: _Basis) -> None:
+        locks, name = self._run.locks, self._lock_name(queue)
+        held_until = (lambda: math.inf) if locks is None else partial(locks.held_until, name, basis.lease)
+        buffer = QueueBuffer(self._position.starts[queue])
+        attached = self._pool.attach(
+            BufferedQueue(name, queue, buffer, self._selection.retry_topics, held_until, self._ends[queue])
         )
-        each = pool.queues.get(name)
-        if each is not None:
-            before = known[each]
-            is_same_log = (before.stored.generation, before.truncations) == (
-                basis.stored.generation,
-                basis.truncations,
-            )
-            if not is_same_log or each.buffer.settled_to != start:
-                pool.discard(each)
-            elif (
-                before.client != basis.client
-                or before.lease is not basis.lease
-                or before.redaction < basis.redaction
-            ):
-                pool.rewind(each)
-        each = pool.queues.setdefault(name, BufferedQueue(name, queue, QueueBuffer(start)))
-        each.retry_topics, each.end = self._selection.retry_topics, self._ends[queue]
-        each.held_until = (
-            (lambda: math.inf) if locks is None else partial(locks.held_until, name, basis.lease)
-        )
-        self.queues[queue], self._bases[each] = each, basis
+        self.queues[queue] = attached
+        self._bases[attached] = basis
 
-    def _add(self, pulled: QueueRange, rows: pa.RecordBatch | None, already: np.ndarray) -> None:
-        each, messages = self.queues[pulled.queue], 0 if rows is None else rows.num_rows
-        each.buffer.add(rows, pulled.to_offset, already)
-        each.tries = tries_of(self._position.in_flight.get(pulled.queue, ()))
-        if not self._selection.is_all or pulled.queue in self._shared:
-            each.entries_per_message = max(pulled.messages / max(messages, _MIN_SAMPLE), 1)
-        self._run.taken_messages += messages
-        self._run.taken_bytes += 0 if rows is None else pc.sum(rows.column("size_bytes")).as_py()
+    def _buffer_ends(self) -> dict[BufferedQueue, int]:
+        return {each: self._ends[queue] for queue, each in self.queues.items()}
 
-    def _is_live(self, queue: Queue) -> bool:
-        return queue in self.queues and self._pool.queues.get(self.queues[queue].name) is self.queues[queue]
-
-    def _live(self) -> dict[Queue, BufferedQueue]:
-        return {queue: each for queue, each in self.queues.items() if self._is_live(queue)}
-
-    def _discard(self, queue: BufferedQueue) -> None:
-        self._pool.discard(queue)
-        self._run.context.warn(lost_queue_warning(queue.queue))
+    def _pulled(self, span: QueueRange, vacancy: Vacancy, found: PulledRange) -> Pulled:
+        entries_per_message = None
+        if not self._selection.is_all or span.queue in self._shared:
+            messages = 0 if found.rows is None else found.rows.num_rows
+            entries_per_message = max(span.messages / max(messages, _MIN_SAMPLE), 1)
+        already = np.setdiff1d(found.already, vacancy.called)
+        tries = tries_of(self._position.in_flight.get(span.queue, ()))
+        return Pulled(vacancy, found.rows, span.to_offset, already, tries, entries_per_message)
 
     def _trace(self, ranges: Sequence[QueueRange], outcome: BatchOutcome) -> None:
         if outcome.delivered.num_rows:
@@ -390,10 +354,6 @@ def _by_queue(rows: pa.Table) -> dict[int, pa.RecordBatch]:
         index: batch.take(own)
         for index, own in zip(indexes.tolist(), np.split(order, firsts[1:]), strict=True)
     }
-
-
-def _needs_send_back(progress: Progress) -> bool:
-    return any(not row["is_suspended"] for row in progress.failed)
 
 
 def _outcome_of(queues: Sequence[Progress]) -> BatchOutcome:

@@ -82,7 +82,8 @@ class HeldQueues:
         ).result
         if self._reports_left and result["left"].keys() != self.left.keys():
             self._report(result["left"])
-        self.held, self.left = frozenset(result["held"]), result["left"]
+        self.held = frozenset(result["held"])
+        self.left = result["left"]
         if result["expired"]:
             self.takeovers += 1
             context.info(
@@ -99,7 +100,8 @@ class HeldQueues:
             self.lock(names)
         except Exception:  # `unlock` reports a lasting failure
             self.unlock()
-        self._mine, self.left = self._mine and replace(self._mine), {}
+        self._mine = self._mine and replace(self._mine)
+        self.left = {}
 
     def holds(self, queue: Queue) -> bool:
         """Return whether this run locked the queue and has renewed the lock in time."""

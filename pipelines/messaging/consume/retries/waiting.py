@@ -162,7 +162,9 @@ def _advances_to_end(snapshot: Snapshot, group: str, topic: str) -> list[OffsetA
         for name in retry_topics_of(snapshot, group, topic)[1:]
         for queue in all_queues_of(snapshot, name)
     ]
-    for queue, bounds in read_queues(snapshot, pop_queues).items() if pop_queues else ():
+    if not pop_queues:
+        return advances
+    for queue, bounds in read_queues(snapshot, pop_queues).items():
         advances.append(OffsetAdvance(queue, bounds.max_offset, committed.get(queue, Offset(0)).generation))
     return advances
 

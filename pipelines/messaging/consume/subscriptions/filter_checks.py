@@ -38,7 +38,8 @@ class FilterWatch:
             return
         self._subscriptions = filters
         self._unconfirmed = [each for each in filters if TagFilter.parse(each.expression).tags]
-        self._due_at, self._pause_seconds = -math.inf, FIRST_PAUSE_SECONDS
+        self._due_at = -math.inf
+        self._pause_seconds = FIRST_PAUSE_SECONDS
         for each in list(self._unconfirmed):
             if are_new or TagFilter.parse(each.expression).likely_mistakes:
                 self._check(snapshot, each)

@@ -29,7 +29,7 @@ from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.role import is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
-# All groups are rows of the same tables, so those of one process take turns instead of conflicting.
+# All groups are rows of the same tables, so those of one process join one at a time instead of conflicting.
 JOINING = threading.RLock()
 
 

@@ -26,7 +26,8 @@ class StoredTags:
     """The tags of one topic. A store's groups share each answer until the topic has grown noticeably."""
 
     def __init__(self, snapshot: Snapshot, topic: str) -> None:
-        self._snapshot, self._topic = snapshot, topic
+        self._snapshot = snapshot
+        self._topic = topic
         ends = read_unverified_log_offsets(snapshot).next_queue_offsets
         self._ends = {queue_id: end for (name, queue_id), end in ends.items() if name == topic and end}
 

@@ -20,8 +20,6 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 
 class TaskDelivery(Delivery):
-    needs_task_slots = True
-
     def __init__(self, context: JobContext, arguments: ConsumerArguments) -> None:
         self._context = context
         self._arguments = arguments
@@ -35,12 +33,9 @@ class TaskDelivery(Delivery):
             self._context.warn_once(warning)
         return listener
 
-    @property
-    def hook(self) -> Any:
-        return self._listener.hook
-
-    def expect_suitable(self, options: CallOptions) -> None:
+    def prepare(self, options: CallOptions) -> Any:
         self._listener.expect_suitable(options)
+        return self._listener.hook
 
     def read(
         self,
@@ -66,6 +61,9 @@ class TaskDelivery(Delivery):
         return any(offset < ends.next_of(*queue) for queue, offset in self._reached)
 
     def release(self) -> None:
+        self.forget()  # each poll has settled its own calls
+
+    def forget(self) -> None:
         self._reached = ()
 
 

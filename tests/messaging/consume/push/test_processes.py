@@ -19,8 +19,9 @@ from commitlake.pipelines.messaging.consume.options import CallOptions
 from commitlake.pipelines.messaging.consume.push import chunk_calls, pool, processes
 from commitlake.pipelines.messaging.consume.push.buffer import QueueBuffer
 from commitlake.pipelines.messaging.consume.push.listener import ListenerFacts, NamedListener
-from commitlake.pipelines.messaging.consume.push.pool import BufferedQueue, CallSettings, MessagePool
+from commitlake.pipelines.messaging.consume.push.pool import MessagePool
 from commitlake.pipelines.messaging.consume.push.processes import GroupProcesses, Launcher
+from commitlake.pipelines.messaging.consume.push.work import BufferedQueue, CallSettings
 from commitlake.pipelines.messaging.consume.run import Tally
 from tests.messaging.consume.push.rows import pulled
 
@@ -68,20 +69,23 @@ class Group:
         settings = CallSettings(CallOptions(**options), None, 1_000)
         first, self.facts = launcher.launch(settings)
         context = SimpleNamespace(warn=self.warnings.append, now_ms=0, fixed_now_ms=None)
-        self.pool = MessagePool("g", settings, Tally(context, "g"))
+        self.stopped_at = math.inf
+        self.pool = MessagePool(settings, lambda: self.stopped_at)
+        # Holding it makes several changes at once.
+        self.atomically = self.pool._lock
+        self.tally = Tally(context, "g")
         self.processes = GroupProcesses(
-            self.pool, launcher, first, self.facts, cores, context.warn, lambda: None
+            self.pool, self.tally, launcher, first, self.facts, cores, context.warn, lambda: None
         )
-        self.pool.calls_until = math.inf
-        self.processes.start()
+        self.processes.start_calls(math.inf)
 
     def add(self, *bodies, queue=0, **attributes):
-        with self.pool.changed:
+        with self.atomically:
             name = "T", queue
-            each = self.pool.queues.setdefault(name, BufferedQueue(name, name, QueueBuffer(0), **attributes))
+            each = self.pool.attach(BufferedQueue(name, name, QueueBuffer(0), **attributes))
             end = each.buffer.pulled_to + len(bodies)
             each.buffer.add(pulled(range(each.buffer.pulled_to, end), bodies), end)
-            self.pool.changed.notify_all()
+            self.pool.notify()
         return each
 
     def notes(self):
@@ -91,35 +95,31 @@ class Group:
         return [text for _, text in self.notes()]
 
     def offsets(self):
-        with self.pool.changed:
-            return [each.buffer.next_offset for _, each in sorted(self.pool.queues.items())]
+        return [self.pool.next_offset(each) for _, each in sorted(self.pool.queues().items())]
 
     def failures(self, queue=0):
         return {
             each["queue_offset"]: each["return_type"]
-            for each in self.pool.queues["T", queue].buffer.progress.failed
+            for each in self.pool.queues()["T", queue].buffer.progress.failed
         }
 
     def settle(self):
-        with self.pool.changed:
-            self.pool.changed.wait_for(lambda: not self.processes.is_busy)
-        if self.pool.failure is not None and not isinstance(self.pool.failure, StoreError):
-            raise self.pool.failure
+        until(lambda: self.processes.wait_until_idle(1))
+        self.failure = self.pool.take_failure()
+        if self.failure is not None and not isinstance(self.failure, StoreError):
+            raise self.failure
 
     def grow(self):
         """Add a second process, as a backlog does."""
-        with self.pool.changed:
-            self.processes.feeders.append(processes._Feeder(self.processes, 1))
-            self.processes.feeders[1].thread.start()
-        until(lambda: self.pool.processes == 2)
+        self.processes.grow()
+        until(lambda: self.processes.feeders[1].has_loaded)
 
     def release(self):
         (self.directory / "go").touch()
         self.settle()
 
     def close(self):
-        with self.pool.changed:
-            self.processes.kill()
+        self.processes.kill()
         self.processes.close()
 
 
@@ -178,7 +178,7 @@ def test_free_threads_overtake_a_slow_call_but_the_offset_does_not(group, monkey
     until(lambda: any("key-1" in each for each in own.warnings))
     for count in (4, 6):
         own.add("b", "later")
-        until(lambda count=count: own.pool.tally.counts.delivered == count - 1)
+        until(lambda count=count: own.tally.counts.delivered == count - 1)
     own.add("c", queue=1)
     until(lambda: own.offsets() == [1, 1])
     own.release()
@@ -189,7 +189,7 @@ def test_free_threads_overtake_a_slow_call_but_the_offset_does_not(group, monkey
 def test_queue_has_one_call_at_a_time_while_others_continue(group, options, monkeypatch):
     monkeypatch.setattr(processes, "GROW_SECONDS", 0)
     own, bodies = group(**options), [str(number) for number in range(80)]
-    with own.pool.changed:
+    with own.atomically:
         own.add("slow", *bodies[:40])
         own.add(*bodies[40:], queue=1)
     until(lambda: own.offsets() == [0, 40])
@@ -210,8 +210,7 @@ def test_dropped_messages_are_not_called_and_running_ones_are_not_repeated(group
     own = group(threads=threads)
     queue = own.add(*["slow"] * threads, "erased", "erased")
     until(lambda: len(own.calls()) == threads)
-    with own.pool.changed:
-        own.pool.rewind(queue)
+    own.pool.rewind(queue)
     until(lambda: queue.buffer.messages == threads)
     own.release()
     assert (own.calls(), queue.buffer.pulled_to, own.offsets()) == (["slow"] * threads, threads, [threads])
@@ -221,10 +220,10 @@ def test_call_from_before_a_reset_moves_no_offset_and_keeps_its_queue_busy(group
     own = group(orderly=True, threads=2)
     before = own.add("slow", "a")
     until(own.calls)
-    with own.pool.changed:
+    with own.atomically:
         own.pool.discard(before)
         own.add("again")
-        assert not any(own.pool.takeable())
+        assert not own.pool.has_takeable
     own.release()
     assert (own.calls(), own.offsets()) == (["slow", "again"], [1])
 
@@ -256,7 +255,7 @@ def test_invalid_result_fails_its_message_and_stops_the_calls(group):
     own = group()
     own.add("good", "invalid", "next")
     own.settle()
-    assert (own.calls(), own.offsets(), own.pool.failure.code) == (
+    assert (own.calls(), own.offsets(), own.failure.code) == (
         ["good", "invalid"],
         [2],
         "LISTENER_RESULT_INVALID",
@@ -269,9 +268,9 @@ def test_import_that_hangs_after_a_crash_costs_no_attempt(group, monkeypatch):
     own.settle()
     monkeypatch.setattr(supervisor, "MIN_LOAD_SECONDS", 0)
     own.add("crash", "b")
-    until(lambda: own.pool.failure)
-    assert isinstance(own.pool.failure, StoreError)
-    assert ("app:listen" in str(own.pool.failure), own.offsets(), list(own.failures())) == (True, [2], [1])
+    until(lambda: own.pool.has_failed)
+    assert isinstance(failure := own.pool.take_failure(), StoreError)
+    assert ("app:listen" in str(failure), own.offsets(), list(own.failures())) == (True, [2], [1])
 
 
 def test_module_that_cannot_load_twice_keeps_its_one_process(group, monkeypatch):
@@ -280,14 +279,14 @@ def test_module_that_cannot_load_twice_keeps_its_one_process(group, monkeypatch)
     own.add("slow", "slow", *"a" * 40)
     until(lambda: own.warnings)
     own.release()
-    assert (own.offsets(), own.pool.failure, len(own.warnings)) == ([42], None, 1)
+    assert (own.offsets(), own.failure, len(own.warnings)) == ([42], None, 1)
 
 
 @pytest.mark.parametrize("threads", [2, 4])
 def test_orderly_group_uses_the_threads_of_all_processes(group, threads):
     own = group(cores=2, orderly=True, threads=threads)
     own.grow()
-    with own.pool.changed:
+    with own.atomically:
         for queue in range(4):
             own.add("slow", queue=queue)
     until(lambda: len(own.calls()) == 4)
@@ -310,7 +309,7 @@ def queue_behind_a_slow_call(group, monkeypatch):
     """Return a group whose first process has two queues and is stuck in one, while its second process is idle."""
     monkeypatch.setattr(chunk_calls, "SERIES_SECONDS", 3600)
     own = group(cores=2)
-    with own.pool.changed:
+    with own.atomically:
         own.add("slow")
         own.add("quick", queue=1)
     until(own.calls)
@@ -327,8 +326,8 @@ def test_idle_process_takes_over_a_queue_that_waits_behind_a_slow_call(group, mo
 def test_series_is_recalled_only_once_it_has_lasted(group, monkeypatch):
     monkeypatch.setattr(pool, "RECALL_SECONDS", 3600)
     own = queue_behind_a_slow_call(group, monkeypatch)
-    with own.pool.changed:
-        [chunk] = own.pool.chunks
+    with own.processes._lock:
+        [chunk] = own.pool.chunks()
         assert not own.processes.feeders[1]._take()
         assert chunk.stop_at == math.inf
         chunk.taken_at -= 3600
@@ -359,7 +358,7 @@ def test_no_call_starts_after_the_last_start(group, threads, monkeypatch):
     own.add("warm")
     own.settle()
     last_start = time.monotonic() + 0.5
-    own.pool.stopping_since = lambda: last_start - pacing.STOP_SECONDS
+    own.stopped_at = last_start - pacing.STOP_SECONDS
     own.add(*[f"=time.sleep(max({last_start} - time.monotonic(), 0))"] * threads, *["late"] * 10)
     own.settle()
     assert "late" not in own.calls()
@@ -368,11 +367,11 @@ def test_no_call_starts_after_the_last_start(group, threads, monkeypatch):
 def test_winding_down_calls_only_the_overtaken_messages(group, monkeypatch):
     monkeypatch.setattr(pacing, "STOP_SECONDS", 3600)
     own = group(threads=2)
-    with own.pool.changed:
+    with own.atomically:
         buffer = own.add(*"abcde").buffer
         first = buffer.take("returns", 2)[0]
         buffer.finish("overtakes", buffer.take("overtakes", 1)[0]["queue_offset"].to_numpy(), [], 0)
         buffer.give_back("returns", first, buffer.epoch)
-        own.pool.stopping_since = lambda: time.monotonic() - pacing.WIND_DOWN_SECONDS - 1
+        own.stopped_at = time.monotonic() - pacing.WIND_DOWN_SECONDS - 1
     own.settle()
     assert (sorted(own.calls()), own.offsets()) == (["a", "b"], [3])

@@ -1,0 +1,187 @@
+"""The values that a `MessagePool` exchanges with the readers that fill it and the processes that call its messages."""
+
+import math
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from commitlake.pipelines.engine.plugins.call_runner import Bind
+from commitlake.pipelines.engine.plugins.journal import Journal
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.messaging.consume.options import CallOptions
+from commitlake.pipelines.messaging.consume.push.buffer import Progress, QueueBuffer
+from commitlake.pipelines.messaging.consume.push.suspects import CalledRange, Suspects
+from commitlake.pipelines.messaging.consume.queues import Queue
+
+# Calls of the user's hook: what binds them, and their numbers.
+HookCalls = tuple[Bind, range]
+
+
+@dataclass(eq=False)
+class BufferedQueue:
+    """A queue's buffer, and how its messages are presented to the listener. Only the pool changes it.
+
+    Attributes:
+        name: The queue's lock name, which differs for each topic that shares a retry queue.
+        held_until: Returns the `time.monotonic` from which no call may start.
+        end: The end offset that the last poll has found.
+        tries: Earlier failed attempts of orderly messages, by offset.
+        suspects: The messages that may have got the job killed.
+        served_at: When a call last ended.
+        send_back_error: Why its failed messages could not be sent back. The queue is held until they are.
+    """
+
+    name: Queue
+    queue: Queue
+    buffer: QueueBuffer
+    retry_topics: Sequence[str] = ()
+    held_until: Callable[[], float] = lambda: math.inf
+    end: int = 0
+    tries: Mapping[int, int] = field(default_factory=dict)
+    entries_per_message: float = 1.0
+    suspects: Suspects = field(default_factory=Suspects)
+    served_at: float = -math.inf
+    send_back_error: StoreError | None = None
+
+    @property
+    def is_isolated(self) -> bool:
+        """Whether the next waiting message must be called alone."""
+        first = self.buffer.next_waiting if self.suspects.ranges else -1
+        return self.suspects.first_from(first) == first
+
+    def limit(self, is_winding_down: bool) -> int:
+        """Return the offset from which the waiting messages may not be taken now."""
+        limit = self.buffer.started_to if is_winding_down else sys.maxsize
+        if not self.suspects.ranges:
+            return limit
+        first = self.buffer.next_waiting
+        return min(limit, max(self.suspects.first_from(first), first + 1))
+
+
+@dataclass(eq=False)
+class Chunk:
+    """The messages that a process has taken for one series of calls.
+
+    Attributes:
+        parts: The rows of each of the `queues`.
+        epochs: The epoch of each queue's buffer when they were taken.
+        are_suspects: One of the messages has ended a process, so they are called one at a time.
+        stop_at: No call may start from this `time.monotonic` on.
+        alone: The physical offset of its only message, if no other call may run in the whole job.
+        is_early: No thread was free for it, so it may end without a call.
+    """
+
+    options: CallOptions
+    queues: Sequence[BufferedQueue]
+    are_suspects: bool
+    stop_at: float
+    is_early: bool = False
+    parts: list[list[pa.RecordBatch]] = field(default_factory=list)
+    ranges: list[CalledRange] = field(default_factory=list)
+    alone: int | None = None
+    epochs: list[int] = field(default_factory=list)
+    journal: Journal | None = None
+    taken_at: float = field(default_factory=time.monotonic)
+
+    @property
+    def demand(self) -> int:
+        """See `ProcessLoad`."""
+        held = [each.buffer.held_by(self) for each in self.queues]
+        if self.are_suspects:
+            return 1
+        if self.options.is_serial:
+            return sum(map(bool, held))
+        return sum(math.ceil(messages / self.options.batch_size) for messages in held)
+
+    def stop(self) -> None:
+        self.stop_at = -math.inf
+        if self.journal is not None:
+            self.journal.stop()
+
+
+@dataclass(frozen=True)
+class CallSettings:
+    """The call settings that each poll may update."""
+
+    options: CallOptions
+    fixed_now_ms: int | None
+    max_unpacked_bytes: int
+
+
+@dataclass(frozen=True)
+class Vacancy:
+    """The offsets [start, end) that a pull may add to a buffer.
+
+    Attributes:
+        epoch: The buffer's epoch. If that changes during the pull, the pulled messages are dropped.
+        called: The offsets to leave out, because they are finished or in a process.
+    """
+
+    start: int
+    end: int
+    epoch: int
+    called: np.ndarray
+
+
+@dataclass(frozen=True)
+class Pulled:
+    """The messages that a pull has found for a vacancy, up to the offset `end`.
+
+    Attributes:
+        already: The offsets of the messages that need no call.
+        tries, entries_per_message: See `BufferedQueue`. None keeps the earlier estimate.
+    """
+
+    vacancy: Vacancy
+    rows: pa.RecordBatch | None
+    end: int
+    already: np.ndarray
+    tries: Mapping[int, int]
+    entries_per_message: float | None
+
+
+@dataclass(frozen=True)
+class Settlement:
+    """A queue's call results, and the offsets [start, end) that they complete."""
+
+    queue: BufferedQueue
+    progress: Progress
+    start: int
+    end: int
+
+
+@dataclass(frozen=True)
+class ProcessState:
+    """The chunks of a process. `ProcessLoad` describes the other attributes."""
+
+    chunks: Sequence[Chunk]
+    accepts_more: bool
+    is_advancing: bool
+
+
+@dataclass(frozen=True)
+class ChunkReport:
+    """The changes in a chunk since its last report. The keys are indexes of its queues.
+
+    Attributes:
+        finished: The offsets of the messages whose calls have ended.
+        failed: The failed ones, as rows of FAILED.
+        seconds: The time that those calls have taken.
+        uncalled: The messages whose calls will not start.
+        suspects: The messages that were in a call when their process ended.
+        failure: Stops all calls.
+    """
+
+    finished: Mapping[int, np.ndarray]
+    failed: Sequence[dict[str, Any]]
+    seconds: float
+    uncalled: Mapping[int, pa.RecordBatch]
+    suspects: Mapping[int, pa.RecordBatch]
+    hook_calls: HookCalls | None
+    failure: StoreError | None
+    has_ended: bool
