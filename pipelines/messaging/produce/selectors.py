@@ -3,11 +3,9 @@
 Round robin and hash selection are part of the counting pass.
 """
 
-import re
 import zlib
 from collections.abc import Callable, Mapping
 from functools import partial
-from inspect import Parameter
 from typing import Any
 
 import pyarrow as pa
@@ -16,7 +14,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.plugins.call_runner import Call, CallFailure, CallRunner
 from commitlake.pipelines.engine.plugins.isolation import IsolatedCode
-from commitlake.pipelines.engine.plugins.signatures import OptionalArgument, Slot, find_slot, with_slot
+from commitlake.pipelines.engine.plugins.signatures import SHARDING_KEY, Slot, find_slot, with_slot
 from commitlake.pipelines.engine.spark_internals.arrow import over_columns
 from commitlake.pipelines.messaging.produce.accept import given_body
 from commitlake.pipelines.storage.log.message import Message, read_properties
@@ -27,18 +25,6 @@ Selector = Callable[[list[int], Message, Any], int]
 _GIVEN = (
     "topic", "tags", "keys", "properties", "properties_raw", "unique_key", "flag", "born_timestamp", "born_host",
 )  # fmt: skip
-
-
-def _may_take_sharding_key(parameter: Parameter, _: object) -> bool | None:
-    """Judge a selector's third parameter. It usually takes the key, but `shards=4` or `salt="a"` must keep its value."""
-    if parameter.default is None or re.fullmatch(r"_*(arg|argument|key|shard_key)?", parameter.name):
-        return True
-    return False if isinstance(parameter.default, bool) else None
-
-
-SHARDING_KEY = OptionalArgument(
-    2, "sharding_key", lambda each: each.name == "sharding_key", _may_take_sharding_key
-)
 
 
 def input_message_columns(rows: DataFrame) -> list[Column]:

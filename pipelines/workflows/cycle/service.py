@@ -5,7 +5,6 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 
-from commitlake.pipelines.engine.plugins.single_import import pickling_after_conflicts
 from commitlake.pipelines.engine.runtime.query_size import note_large_read
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.errors import BadInput, StoreError
@@ -78,16 +77,14 @@ class QueueService(RepeatingJob[CycleResult]):
         self._checks = TransactionChecks(context, self._steps, self._cycle, self._is_repeating, schedule.wake)
         self._cycle, self._listed = self._checks.cycle, listed
         checking = (lambda _: nullcontext()) if file is None else file.checking
-        self._groups = pickling_after_conflicts(
-            lambda: Groups(
-                self._own,
-                self._steps,
-                schedule,
-                listed,
-                checking,
-                checker_slots=self._checks.task_slots,
-                cycle_hash=cycle_hash(cycle, schedule.every, maintain) if listed else "",
-            )
+        self._groups = Groups(
+            self._own,
+            self._steps,
+            schedule,
+            listed,
+            checking,
+            checker_slots=self._checks.task_slots,
+            cycle_hash=cycle_hash(cycle, schedule.every, maintain) if listed else "",
         )
         self._starts_polls_early = (schedule.every or 0) <= EARLY_POLLS_SECONDS
         on_append = self._groups.start_polls if self._starts_polls_early else lambda: None

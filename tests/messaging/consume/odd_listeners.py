@@ -56,7 +56,7 @@ def df_void(rows: DataFrame):
     return rows.select(F.lit(None).alias("physical_offset"), F.lit(None).alias("status"))
 
 
-def sel_raise(m, queues, *a):
+def sel_raise(queues, message):
     raise ValueError("\ud800")
 
 

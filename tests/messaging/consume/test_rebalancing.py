@@ -5,7 +5,6 @@ import threading
 import time
 import uuid
 from dataclasses import replace
-from importlib import import_module
 
 import pytest
 
@@ -13,6 +12,7 @@ from commitlake import BadInput, Runner, Store
 from commitlake.pipelines.messaging.consume import allocate
 from commitlake.pipelines.messaging.consume.offsets.committed import read_offsets
 from commitlake.pipelines.messaging.consume.options import ClientOptions
+from commitlake.pipelines.messaging.consume.push.delivery import PushDelivery
 from commitlake.pipelines.messaging.consume.queues import absent_clients, rebalancing
 from commitlake.pipelines.messaging.consume.queues.instances import blocking_holders, filter_hash
 from commitlake.pipelines.messaging.consume.queues.rebalancing import allocation_options
@@ -159,9 +159,9 @@ def test_filter_waits_for_the_runs_that_it_would_affect(wanted, stored, name, is
 
 @pytest.mark.slow
 @pytest.mark.parametrize("in_tasks", [False, True])
-def test_queues_move_as_instances_join_stop_and_die(group, in_tasks):
+def test_queues_move_as_instances_join_stop_and_die(group, monkeypatch, in_tasks):
     if in_tasks:
-        import_module(group.module)
+        monkeypatch.setattr(PushDelivery, "start", lambda *_: None)  # as on a Spark cluster
     a, b = group.instance("a"), group.instance("b")
     assert (b.consumer.push is None) == in_tasks
     group.put((0, "first"))

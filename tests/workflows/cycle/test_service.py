@@ -2,7 +2,6 @@
 
 import shlex
 import time
-from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -15,6 +14,7 @@ from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.offsets.committed import read_offsets
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.push import buffer, reader
+from commitlake.pipelines.messaging.consume.push.delivery import PushDelivery
 from commitlake.pipelines.storage.store.leases import read_locks
 from commitlake.pipelines.workflows import backoff, upkeep
 from commitlake.pipelines.workflows.cycle import groups
@@ -252,8 +252,7 @@ def test_failed_send_back_holds_only_its_queue(queue, project, monkeypatch):
 @pytest.mark.parametrize("in_tasks", [False, True])
 def test_failed_send_back_repeats_no_call_of_another_queue(queue, project, monkeypatch, in_tasks):
     if in_tasks:
-        monkeypatch.syspath_prepend(project.directory)
-        import_module(project.listener.partition(":")[0])
+        monkeypatch.setattr(PushDelivery, "start", lambda *_: None)  # as on a Spark cluster
     put(queue, "fails in g")
     put(queue, *"abc", queue_id=1)
     queue.change_settings({"brokerPermission": 4})
@@ -268,8 +267,7 @@ def test_failed_send_back_repeats_no_call_of_another_queue(queue, project, monke
 @pytest.mark.parametrize("in_tasks", [False, True])
 def test_failed_send_back_repeats_no_call_of_another_topic(queue, project, monkeypatch, in_tasks):
     if in_tasks:
-        monkeypatch.syspath_prepend(project.directory)
-        import_module(project.listener.partition(":")[0])
+        monkeypatch.setattr(PushDelivery, "start", lambda *_: None)  # as on a Spark cluster
         monkeypatch.setattr(pacing.Pace, "entries", lambda *_: 2)
     put(queue, *"xyz", topic="A", queue_id=1)
     put(queue, "fails in g", topic="A")
@@ -312,9 +310,8 @@ def test_stop_commits_and_releases_despite_a_long_round_and_a_slow_call(queue, p
 
 
 @pytest.mark.slow
-def test_copied_listeners_consume_a_backlog_in_polls(queue, project, monkeypatch):
-    monkeypatch.syspath_prepend(project.directory)
-    import_module(project.listener.partition(":")[0])
+def test_listeners_in_tasks_consume_a_backlog_in_polls(queue, project, monkeypatch):
+    monkeypatch.setattr(PushDelivery, "start", lambda *_: None)  # as on a Spark cluster
     monkeypatch.setattr(groups, "POLL_SECONDS", 0)
     monkeypatch.setattr(pacing, "FIRST_ENTRIES", 2)
     put(queue, *"abcde")

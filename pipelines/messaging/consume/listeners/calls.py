@@ -20,7 +20,7 @@ from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 # The delay level after a timeout, as in RocketMQ's cleanup of expired messages.
 LEVEL_AFTER_TIMEOUT = 3
 _CONTEXT_FIELDS = ("ack_index", "delay_level_when_next_consume", "suspend_current_queue_time_millis")
-CONTEXT = context_argument(ConsumeContext, *_CONTEXT_FIELDS)
+CONTEXT = context_argument(ConsumeContext)
 # The result of a call that acknowledged all its messages.
 ALL_SUCCEEDED = 0
 # Builds the messages of a call, from its number and their CONSUME_START_TIME.

@@ -12,10 +12,8 @@ from pyspark import SparkFiles
 
 from commitlake.pipelines.engine.plugins.call_runner import Bind
 from commitlake.pipelines.engine.plugins.hooks import RunningHook
-from commitlake.pipelines.engine.plugins.names import is_named, user_directories
-from commitlake.pipelines.engine.plugins.notices import warn_once
+from commitlake.pipelines.engine.plugins.names import user_directories
 from commitlake.pipelines.engine.plugins.own_process import Interpreter
-from commitlake.pipelines.engine.plugins.policy import imports_named_code
 from commitlake.pipelines.engine.spark_internals.outside_tasks import WorkerState
 from commitlake.pipelines.engine.spark_internals.sessions import is_local
 from commitlake.pipelines.errors import StoreError
@@ -96,8 +94,8 @@ class PushDelivery(Delivery):
             StoreError: If the listener cannot be loaded; BadInput if it is invalid.
         """
         spark, listener, hook = context.spark, arguments.listener, arguments.hook
-        are_named = isinstance(listener, str) and is_named(listener) and (hook is None or is_named(hook))
-        if not (are_named and is_local(spark) and imports_named_code(spark)):
+        are_named = isinstance(listener, str) and (hook is None or isinstance(hook, str))
+        if not (are_named and is_local(spark)):
             return None
         worker = WorkerState(SparkFiles.getRootDirectory())
         launcher = Launcher(
@@ -105,11 +103,9 @@ class PushDelivery(Delivery):
         )
         settings = _settings(context, options)
         process, facts = launcher.launch(settings)
-        if facts.is_dataframe or facts.uses_spark:  # the driver imports it, and reports any error
+        if facts.is_dataframe or facts.uses_spark:  # only the driver can load a DataFrame listener
             process.close()
             return None
-        for warning in facts.warnings:
-            warn_once(warning)
         cores = min(spark.sparkContext.defaultParallelism, os.cpu_count() or 1)
         pool = MessagePool(settings, lambda: schedule.stopped_at)
         watch = DeathWatch(context, arguments.group, pool)

@@ -32,7 +32,6 @@ class ListenerFacts:
     is_dataframe: bool = False
     uses_spark: bool = False
     hook_methods: tuple[str, ...] = ()
-    warnings: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -76,7 +75,6 @@ def _load_once(named: NamedListener) -> tuple[Listener | None, ListenerFacts]:
         if needs_driver(failure):
             return None, ListenerFacts(uses_spark=True)
         raise
-    warnings: list[str] = []
-    slot = find_slot(f"--listener {named.listener}", function, CONTEXT, warnings.append)
+    slot = find_slot(f"--listener {named.listener}", function, CONTEXT)
     methods = tuple(name for name in _HOOK_METHODS if getattr(hook, name, None) is not None)
-    return Listener(function, slot, hook), ListenerFacts(hook_methods=methods, warnings=tuple(warnings))
+    return Listener(function, slot, hook), ListenerFacts(hook_methods=methods)
