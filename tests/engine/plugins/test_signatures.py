@@ -2,18 +2,16 @@
 
 import sqlite3
 import ssl
-from functools import partial, wraps
+from functools import partial, update_wrapper, wraps
 from typing import Any, Optional
 
 import pytest
 
 from commitlake.pipelines.engine.plugins.loading import load_function
-from commitlake.pipelines.engine.plugins.notices import reported_to
-from commitlake.pipelines.engine.plugins.signatures import find_slot, with_slot
+from commitlake.pipelines.engine.plugins.signatures import SHARDING_KEY, find_slot, with_slot
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.consume.listeners.calls import CONTEXT
 from commitlake.pipelines.messaging.consume.status import ConsumeContext
-from commitlake.pipelines.messaging.produce.selectors import SHARDING_KEY
 from commitlake.pipelines.messaging.transaction.state_source import state_source
 from commitlake.pipelines.reading.filter.class_filters import load_class_filter
 
@@ -30,13 +28,10 @@ NAMES = {
 }
 
 
-def function_with(parameters, statement="pass"):
+def function_with(parameters):
     """Define a function that returns its arguments by name."""
     names = dict(NAMES)
-    exec(
-        f"def function({parameters}):\n    arguments = dict(locals())\n    {statement}\n    return arguments",
-        names,
-    )
+    exec(f"def function({parameters}): return dict(locals())", names)
     return names["function"]
 
 
@@ -46,16 +41,6 @@ def wrapped(function):
 
 def hidden(function):
     return lambda *args, **kwargs: function(*args, **kwargs)
-
-
-def hidden_with_helper(function, report=lambda failure: None):
-    def wrapper(*args, **kwargs):
-        try:
-            return function(*args, **kwargs)
-        except OSError as failure:
-            report(failure)
-
-    return wrapper
 
 
 class Decorator:
@@ -77,14 +62,11 @@ FORMS = {
     "method": as_method,
     "object": lambda parameters: type("Service", (), {"__call__": function_with(f"self, {parameters}")})(),
     "wraps": lambda parameters: wrapped(function_with(parameters)),
-    "no wraps": lambda parameters: hidden(function_with(parameters)),
-    "no wraps, with a helper": lambda parameters: hidden_with_helper(function_with(parameters)),
-    "stacked": lambda parameters: wrapped(hidden(wrapped(function_with(parameters)))),
-    "decorator class": lambda parameters: Decorator(function_with(parameters)),
+    "stacked": lambda parameters: wrapped(wrapped(function_with(parameters))),
+    "decorator class": lambda parameters: update_wrapper(Decorator(each := function_with(parameters)), each),
     "method with wraps": lambda parameters: as_method(parameters, wrapped),
-    "method without wraps": lambda parameters: as_method(parameters, hidden),
     "partial of a decorated function": lambda parameters: partial(
-        hidden(function_with(f"database, {parameters}")), "database"
+        wrapped(function_with(f"database, {parameters}")), "database"
     ),
 }
 RECEIVERS = {
@@ -92,7 +74,8 @@ RECEIVERS = {
     "message, c": "c",
     "message, context=None": "context",
     "message, ctx=None": "ctx",
-    "message, _context: Optional[Any] = None": "_context",
+    "message, context: Optional[Any] = None": "context",
+    "message, context: 'Own | None' = None": "context",
     "message, context=UNSET": "context",
     "message, extra: ConsumeContext | None = None": "extra",
     "message, extra: 'Optional[ConsumeContext]' = None": "extra",
@@ -100,7 +83,6 @@ RECEIVERS = {
     "message, retries: int = 3, table='orders'": None,
     "message, db: sqlite3.Connection | None = None": None,
     "message, *, session=None": None,
-    "message, *, context=None": None,
     "message, *, extra: ConsumeContext | None = None": "extra",
     "message, dry_run=False, context=None": "context",
     "message, session=None, ctx=None": "ctx",
@@ -108,12 +90,16 @@ RECEIVERS = {
 }
 
 
-def receiver(function, warns_of=None):
-    warnings = []
-    slot = find_slot("--listener", function, CONTEXT, warnings.append)
-    assert [f"`{warns_of}`" in each for each in warnings] == ([] if warns_of is None else [True])
-    arguments = with_slot(function, slot)("message", GIVEN)
+def receiver(function):
+    arguments = with_slot(function, find_slot("--listener", function, CONTEXT))("message", GIVEN)
     return next((name for name, value in arguments.items() if value is GIVEN), None)
+
+
+def refusal(function, argument=CONTEXT):
+    with pytest.raises(BadInput) as raised:
+        find_slot("--listener", function, argument)
+    assert raised.value.code == "USER_CODE_INVALID"
+    return str(raised.value)
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -122,102 +108,58 @@ def test_context_goes_only_to_its_own_parameter(form):
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_ambiguous_parameter_gets_the_context_only_instead_of_none(form):
-    for name, rest, expected in (
-        ("c", "=None", "c"),
-        ("c", "=UNSET", None),
-        ("context", "='prod'", None),
-        ("info", ": 'Ctx' = None", "info"),
-        ("ctx", ": ssl.SSLContext | None = None", "ctx"),
-    ):
-        assert receiver(FORMS[form](f"message, {name}{rest}"), warns_of=name) == expected
-
-
-@pytest.mark.parametrize("parameter", ["c=None", "c: 'Own | None' = None"])
 @pytest.mark.parametrize(
-    "use",
+    ("parameters", "name", "to_keep"),
     [
-        "c.ack_index",
-        "c.ack_index = 0",
-        "c.delay_level_when_next_consume += 1",
-        "c.suspend_current_queue_time_millis = 50",
+        ("c=None", "c", "`*,`"),
+        ("c: Any = None", "c", "`*,`"),
+        ("info: 'Ctx' = None", "info", "`*,`"),
+        ("context='prod'", "context", "another name"),
+        ("dry_run=False, context='prod'", "context", "another name"),
+        ("*, context=None", "context", "another name"),
+        ("dry_run=False, ctx: ssl.SSLContext | None = None", "ctx", "another name"),
     ],
 )
-def test_parameter_that_is_used_as_a_context_gets_it(parameter, use):
-    assert receiver(function_with(f"message, {parameter}", f"if not message: {use}")) == "c"
+def test_ambiguous_parameter_is_refused_with_both_remedies(form, parameters, name, to_keep):
+    text = refusal(FORMS[form](f"message, {parameters}"))
+    assert [each for each in (f"parameter `{name}", "`context=None`", to_keep) if each not in text] == []
 
 
-@pytest.mark.parametrize(
-    "use",
-    [
-        "target = c; target.ack_index = 0",
-        "target = c or Stats(); target.ack_index = 0",
-        "target = Stats() if c is None else c; other = target; other.ack_index -= 1",
-        "(c or stats).ack_index = 0",
-        "cast(Own, c).ack_index = 0",
-        "message.own = c; message.own.ack_index = 0",
-    ],
-)
-def test_parameter_that_may_be_used_as_a_context_through_an_alias_gets_it(use):
-    function = function_with("message, c: 'Own | None' = None", f"if not message: {use}")
-    assert receiver(function, warns_of="c") == "c"
+@pytest.mark.parametrize("decorate", [hidden, Decorator, lambda function: wrapped(hidden(function))])
+def test_decorator_that_hides_the_parameters_is_refused(decorate):
+    assert "functools.wraps" in refusal(decorate(function_with("message, dry_run=False")))
 
 
-@pytest.mark.parametrize(
-    "use",
-    [
-        "stats.ack_index",
-        "save(db, message); stats.ack_index = 0",
-        "db = db or connect(); own = Stats(); own.ack_index += 1",
-        "own = db.stats(); own.ack_index = 0",
-        "stats.ack_index = 1 if db else 0",
-    ],
-)
-def test_context_field_of_another_object_decides_nothing(use):
-    use = f"if not message: {use}"
-    assert receiver(function_with("message, db: sqlite3.Connection | None = None", use)) is None
-    assert receiver(function_with("message, c=None", use), warns_of="c") == "c"
+def test_decorator_with_its_own_parameters_decides():
+    ship = function_with("message, database")
+    assert receiver(wraps(ship)(lambda message: ship(message, "database"))) is None
 
 
-def test_parameter_of_another_type_with_the_fields_of_a_context_is_ambiguous():
-    assert (
-        receiver(function_with("message, info: 'Place' = None", "info and info.host, message.upper")) is None
-    )
-    assert receiver(function_with("message, info: 'Place' = None", "info.queue_id"), "info") == "info"
+def test_builtin_gets_only_the_message():
+    assert find_slot("--listener", print, CONTEXT) is None
 
 
 def test_value_bound_by_a_partial_stays():
     assert receiver(partial(function_with("message, context=None"), context="own")) is None
-    assert receiver(partial(function_with("message, dry_run=False, context=None"), dry_run=True)) is None
-
-
-def test_plain_variadic_function_gets_the_context():
-    assert find_slot("--listener", lambda *args: args[1].group, CONTEXT) == 1
-
-
-def test_wrapper_without_wraps_is_ambiguous_if_its_functions_disagree():
-    listener = hidden_with_helper(function_with("message, dry_run=False"), lambda failure, attempt: None)
-    assert receiver(listener, warns_of="dry_run") is None
+    assert receiver(partial(function_with("message, db, context=None"), db="own")) == "context"
 
 
 def test_selector_keeps_its_own_defaults():
-    expected = {", anything": 2, ", customer=None": 2, ", key=''": 2, "": None, ", by_region=True": None}
-    expected[", shards=4, sharding_key=None"] = "sharding_key"
+    expected = {", anything": 2, ", customer=None": 2, "": None, ", by_region=True": None, ", shards=4": None}
+    expected |= {", sharding_key=''": 2, ", shards=4, sharding_key=None": "sharding_key"}
     found = {
         rest: find_slot("--selector", function_with(f"queues, message{rest}"), SHARDING_KEY)
         for rest in expected
     }
     assert found == expected
-    warnings, selector = [], function_with("queues, message, shards=4")
-    assert (find_slot("--selector", selector, SHARDING_KEY, warnings.append), len(warnings)) == (None, 1)
+    assert "`sharding_key=None`" in refusal(function_with("queues, message, key=''"), SHARDING_KEY)
 
 
-def test_ambiguous_class_filter_warns_once():
-    warnings, large = [], type("Large", (), {"match": function_with("self, message, limit=None")})
-    with reported_to(warnings.append):
-        for _ in range(2):
-            load_class_filter("--filter", large)
-    assert ["`limit`" in each for each in warnings] == [True]
+def test_ambiguous_class_filter_is_refused():
+    with pytest.raises(BadInput, match="`limit=None`"):
+        load_class_filter(
+            "--filter", type("Large", (), {"match": function_with("self, message, limit=None")})
+        )
 
 
 def generator(message):
