@@ -3,7 +3,7 @@
     .venv/bin/python benchmarks/service_listeners.py [--messages 1000000] [--rounds 3] [--groups 10] [--seconds 20]
 
 One topic has 300-byte messages in 8 queues. Each round starts a service with a new group, and ends when its listener has
-seen the last message. The baseline is the same listener in Spark tasks, where release 0.7.0 called it. The CPU time is that
+seen the last message. The baseline is the same listener in Spark tasks, where a Spark cluster calls it. The CPU time is that
 of all processes. Memory is the proportional set size. It is measured with many groups that have each read some messages,
 and with one group whose first call hangs for `--seconds` in front of the whole backlog.
 """
@@ -17,11 +17,11 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
-from importlib import import_module
+from contextlib import contextmanager, nullcontext, suppress
 from itertools import count
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import psutil
 
@@ -64,7 +64,7 @@ def hang(message):
 # The listener, its options and its topic. The topic `short` has a fiftieth of the messages.
 DRAINS = {
     "lists of 32": ("bench_listeners:lists", "batch_size = 32", "long"),
-    "lists of 32 in Spark tasks": ("bench_copied:lists", "batch_size = 32", "long"),
+    "lists of 32 in Spark tasks": ("bench_listeners:lists", "batch_size = 32", "long"),
     "one message per call": ("bench_listeners:read", "", "long"),
     "orderly": ("bench_listeners:read", "orderly = true", "long"),
     "10 ms per call in 20 threads": ("bench_listeners:wait", "consume_threads = 20", "short"),
@@ -101,6 +101,7 @@ def main() -> None:
 
     import commitlake
     from commitlake.jobs.launch.session import session
+    from commitlake.pipelines.messaging.consume.push.delivery import PushDelivery
 
     # As `run_cycle --every` starts it.
     settings = {"spark.scheduler.mode": "FAIR", "spark.commitlake.listeners": "1"}
@@ -108,10 +109,7 @@ def main() -> None:
     names = count()
     with tempfile.TemporaryDirectory() as directory:
         work, unit = Path(directory), QUEUES * MARK_EVERY
-        for module in ("bench_listeners", "bench_copied"):
-            (work / f"{module}.py").write_text(f"WORK = {directory!r}\n{LISTENERS}")
-        sys.path.append(directory)
-        import_module("bench_copied")  # code that the driver has imported is copied to Spark tasks
+        (work / "bench_listeners.py").write_text(f"WORK = {directory!r}\n{LISTENERS}")
         store = commitlake.Store.create(spark, work / "store")
         sizes = {"long": asked.messages, "short": asked.messages // 50, "tiny": 0}
         sizes = {topic: max(size // unit, 1) * unit for topic, size in sizes.items()}
@@ -169,7 +167,11 @@ def main() -> None:
             seconds, cpu = [], []
             for _ in range(asked.rounds):
                 began, used = time.monotonic(), cpu_seconds()
-                with service(listener, more, topic) as wait:
+                in_tasks = mock.patch.object(PushDelivery, "start", return_value=None)
+                with (
+                    in_tasks if "Spark tasks" in what else nullcontext(),
+                    service(listener, more, topic) as wait,
+                ):
                     wait()
                     seconds.append(time.monotonic() - began)
                     cpu.append(cpu_seconds() - used)

@@ -28,7 +28,6 @@ from commitlake.jobs.launch.command_line import (
 )
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.size_of_work import Workload
-from commitlake.pipelines.engine.plugins.notices import reported_to
 from commitlake.pipelines.engine.spark_internals.files import write_bytes
 from commitlake.pipelines.errors import BadInput, StoreError, with_period
 from commitlake.pipelines.monitoring.execution.failures import as_store_error, first_line
@@ -120,7 +119,6 @@ def _run(
 ) -> int:
     started_ms, started = system_time_ms(), time.monotonic()
     logging.basicConfig(stream=sys.stderr, level=logging.WARNING, format="%(message)s")
-    run.at_end.enter_context(reported_to(run.warn))
     has_failed = False
     try:
         if now is not None:

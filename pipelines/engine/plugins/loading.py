@@ -10,8 +10,6 @@ from commitlake.pipelines.engine.plugins.names import (
     UserFunction,
     importable,
     instantiate,
-    is_named,
-    label_of,
     module_name_of,
     resolve_callable,
 )
@@ -33,12 +31,9 @@ def load_function(option: str, target: UserFunction, others: str = "") -> Callab
     """
     if isinstance(target, ShippedCode):
         return target
-    by_name = is_named(target)
     with importable():
         function = resolve_callable(option, target, others)
-    return ShippedCode(
-        label_of(option, target), function, module_name_of(target), partial(_import, target), by_name
-    )
+    return ShippedCode(option, target, function, partial(_import, target))
 
 
 def load_driver_function(option: str, target: UserFunction) -> Callable[..., Any]:
@@ -69,11 +64,9 @@ def load_object(option: str, target: Any, *, calls_factories: bool = False) -> A
     """
     if isinstance(target, ShippedCode):
         return target
-    by_name = is_named(target)
     with importable():
         instance, is_new = instantiate(option, target, calls_factories)
-    build = partial(_instantiate if is_new else _import, target)
-    return ShippedCode(label_of(option, target), instance, module_name_of(target), build, by_name)
+    return ShippedCode(option, target, instance, partial(_instantiate if is_new else _import, target))
 
 
 def load_hook(target: Any) -> Any:

@@ -14,7 +14,6 @@ from functools import partial
 from typing import Any
 
 from commitlake.pipelines.engine.plugins.greenlets import has_gevent_patches
-from commitlake.pipelines.engine.plugins.ports import listening_ports
 from commitlake.pipelines.errors import BadInput
 
 # A callable, or "MODULE:NAME" of one. The module may be in the current directory.
@@ -24,17 +23,8 @@ _DIRECTORIES: ContextVar[tuple[str, ...]] = ContextVar("directories", default=("
 _INSTALLATION = tuple(
     sysconfig.get_path(name) + os.sep for name in ("stdlib", "platstdlib", "purelib", "platlib")
 )
-# By name, the user's modules that `resolve` has imported, with their values at that time.
-_imported: dict[str, tuple[object, dict[str, Any]]] = {}
-_opened_ports = set[int]()
-
-
-class ImportConflict(BadInput):
-    """The import of `target` failed on a port, lock or file that another process's import may hold."""
-
-    option: str
-    target: str
-    directories: list[str]
+# By module, the environment variables that its import has added to this process.
+_added_variables: dict[str, frozenset[str]] = {}
 
 
 class CodeProxy:
@@ -95,14 +85,11 @@ def resolve(option: str, target: Any, others: str = "") -> Any:
                 "PYTHONPATH.",
                 code="USER_CODE_NOT_FOUND",
             ) from failure
-        text = (
+        raise BadInput(
             f"{option} {target!r}: module {module_name} cannot be imported ({describe_exception(failure)})."
-        )
-        if advice := second_import_advice(failure):
-            conflict = ImportConflict(text + advice, code="USER_CODE_IMPORT_FAILED")
-            conflict.option, conflict.target, conflict.directories = option, target, user_directories()
-            raise conflict from failure
-        raise BadInput(text + _library_advice(failure), code="USER_CODE_IMPORT_FAILED") from failure
+            + import_advice(failure),
+            code="USER_CODE_IMPORT_FAILED",
+        ) from failure
     if not hasattr(module, name):
         raise BadInput(
             f"{option} {target!r}: module {module_name} has no function or class {name!r}.",
@@ -136,17 +123,13 @@ def needs_driver(failure: BaseException) -> bool:
     return in_spark or is_none or (failure.__cause__ is not None and needs_driver(failure.__cause__))
 
 
-def second_import_advice(failure: BaseException) -> str | None:
-    """Return advice if an import failed on a port, lock or file that another process's import of the module may hold."""
+def import_advice(failure: BaseException) -> str:
+    """Return the remedy for a failed import, after a space. It is empty if none is known."""
     if isinstance(failure, OSError) and failure.errno in (errno.EADDRINUSE, errno.EWOULDBLOCK, errno.EEXIST):
         return (
-            " Its top-level code runs in each process that imports it. If that code can run only once, set "
-            "spark.commitlake.userCode=copy."
+            " Its top-level code runs in several processes, and only one can hold a port or a lock. Catch the OSError in "
+            'that code, or move the code under `if __name__ == "__main__":`.'
         )
-    return None if failure.__cause__ is None else second_import_advice(failure.__cause__)
-
-
-def _library_advice(failure: BaseException) -> str:
     if isinstance(failure, RuntimeError) and text_of(failure) == "no running event loop":
         return " Create its async client in the first call, and keep it in a global variable."
     if isinstance(failure, RuntimeError) and "un-acquired lock" in text_of(failure) and has_gevent_patches():
@@ -154,51 +137,20 @@ def _library_advice(failure: BaseException) -> str:
             " A process that already has threads, such as the driver, cannot take gevent's patches. Apply them only where "
             "the calls run: `if pyspark.TaskContext.get(): monkey.patch_all()`."
         )
-    return ""
+    return "" if failure.__cause__ is None else import_advice(failure.__cause__)
 
 
-def is_named(target: Any) -> bool:
-    """Return whether a target is `MODULE:NAME` of a module that the calling program has not imported itself."""
-    if not isinstance(target, str):
-        return False
-    name = module_name_of(target)
-    return name not in sys.modules or (name in _imported and _imported[name][0] is sys.modules[name])
-
-
-def keep_on_driver(target: str) -> None:
-    """Treat the imported module of `MODULE:NAME` as the calling program's own, so that its code is pickled."""
-    _imported.pop(module_name_of(target), None)
-
-
-def has_opened_port() -> bool:
-    """Return whether an import of user code has made this process listen on a port, which a second import then cannot."""
-    return bool(_opened_ports)
-
-
-def notice_callers_changes() -> None:
-    """Treat a module as the calling program's own if that has since assigned to its variables, or reloaded it."""
-    for name, (_, before) in list(_imported.items()):
-        values = _values_of(name)
-        if name not in sys.modules or any(values.get(key) is not value for key, value in before.items()):
-            _imported.pop(name, None)
+def added_variables(module_name: str) -> frozenset[str]:
+    """Return the names of the environment variables that `resolve` has added by importing a module."""
+    return _added_variables.get(module_name, frozenset())
 
 
 def _import_module(name: str) -> Any:
-    if name in sys.modules:
-        return importlib.import_module(name)
-    before, ports = set(sys.modules), listening_ports()
+    before, is_new = set(os.environ), name not in sys.modules
     module = importlib.import_module(name)
-    _opened_ports.update(listening_ports() - ports)
-    for each in sys.modules.keys() - before:
-        file = getattr(sys.modules.get(each), "__dict__", {}).get("__file__")
-        if each.partition(".")[0] == name.partition(".")[0] or (file and not file.startswith(_INSTALLATION)):
-            _imported[each] = sys.modules.get(each), _values_of(each)
+    if is_new:
+        _added_variables[name] = frozenset(os.environ) - before
     return module
-
-
-def _values_of(module_name: str) -> dict[str, Any]:
-    values = getattr(sys.modules.get(module_name), "__dict__", {})
-    return {key: value for key, value in list(values.items()) if not key.startswith("__")}
 
 
 def module_name_of(target: Any) -> str:

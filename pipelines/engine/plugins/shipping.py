@@ -1,23 +1,24 @@
 """Serialize user code for Python workers that do not have the user's project.
 
-Code that is named as `MODULE:NAME` is imported by the worker if `policy.py` says so. Other code is pickled
-by value, so that it sees the module-level values computed on the driver. If it uses one that cannot be pickled, such as a
-connection, each worker imports the module after all. In every case the project modules that the code imports are shipped
-with it.
+A name, `MODULE:NAME`, is imported by the worker. A callable is pickled by value, so that it sees the module-level values
+computed on the driver. If it uses one that cannot be pickled, such as a connection, it is pickled by reference to its
+module. In every case the project modules that the code imports are shipped with it.
 """
 
 import dis
 import io
+import logging
+import os
 import pickle
 import random
 import sys
 import threading
 import zlib
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, cached_property, partial
 from importlib import import_module
 from types import CodeType, ModuleType
 from typing import Any, NamedTuple
@@ -34,108 +35,79 @@ from commitlake.pipelines.engine.plugins.module_sources import (
 from commitlake.pipelines.engine.plugins.names import (
     CodeProxy,
     added_search_path,
-    has_opened_port,
+    added_variables,
+    describe_exception,
+    import_advice,
     importable,
+    label_of,
+    module_name_of,
     needs_driver,
-    second_import_advice,
     user_directories,
 )
-from commitlake.pipelines.engine.plugins.notices import warn_once
-from commitlake.pipelines.engine.plugins.policy import (
-    USER_CODE,
-    configured_loading,
-    imports_named_code,
-    single_import_warning,
-    uses_spark_warning,
-)
-from commitlake.pipelines.engine.spark_internals.sessions import active_session
 from commitlake.pipelines.errors import BadInput, StoreError
 
 # cloudpickle has one registry of by-value modules per process.
 _REGISTRY_LOCK = threading.RLock()
 # By module, the blocks of `pickled_by_value` that are running. Concurrent listeners may share a module.
 _users = Counter[str]()
-# On a worker, the code whose module could not be imported without the driver.
-_needs_driver = set[str]()
 
 
 class ShippedCode(CodeProxy):
     """A proxy for a user's function or object. Unpickling it on a worker yields the function or object itself.
 
     Args:
-        label: Names the code in errors.
-        module_name: The module that defines the code.
+        option: The option that supplied the code, for errors.
+        target: The name, callable or object that the user gave.
+        value: The function or object on the driver.
         rebuild: Creates the value on a worker, by importing its module.
-        is_named: The code may be imported even if it could be copied.
 
     Raises:
-        BadInput: If the code cannot be serialized in any way.
+        BadInput: If the code cannot be serialized in any way, or is named as part of the main program.
     """
 
-    def __init__(
-        self, label: str, value: Any, module_name: str, rebuild: Callable[[], Any], is_named: bool = False
-    ) -> None:
+    def __init__(self, option: str, target: Any, value: Any, rebuild: Callable[[], Any]) -> None:
         self.__wrapped__ = value
-        self.label_in_errors = label
-        self._module_name = module_name
+        self.label_in_errors = label_of(option, target)
+        self._module_name = module_name_of(target)
         self._rebuild = rebuild
-        self._is_named = is_named
         self._directories = user_directories()
-        self._shipment: _Shipment | None = None if is_named else self._as_copy()
+        if not isinstance(target, str):
+            self._shipment = self._as_copy()
+        elif self._module_name == "__main__":
+            raise BadInput(
+                f"{self.label_in_errors} names the main program, which no other process can import. Pass the function or "
+                "class itself, or move it to a module.",
+                code="USER_CODE_NOT_FOUND",
+            )
 
     @property
     def import_key(self) -> tuple[str, int] | None:
-        """The module that a worker imports, with a checksum of the shipped source. None if the code is pickled."""
-        shipment = self._chosen()
-        if shipment.by_value is not None:
+        """The module that a worker imports, with a checksum of the shipped source. None if the code is pickled by value."""
+        if self._shipment.by_value is not None:
             return None
-        return self._module_name, zlib.crc32(pickle.dumps(sorted(shipment.sources.items())))
+        return self._module_name, zlib.crc32(pickle.dumps(sorted(self._shipment.sources.items())))
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Pickled again for each Spark job, because that is how PySpark discovers broadcast variables.
-        shipment = self._chosen()
-        fallback = None if shipment.fallback is None else shipment.fallback.pickle().pickled
+        shipment = self._shipment
+        pickled = shipment.pickle().pickled
         return _restore, (
             self.label_in_errors,
             shipment.sources,
             shipment.search_path,
-            shipment.pickle().pickled,
-            fallback,
+            shipment.variables,
+            pickled,
         )
 
-    def _chosen(self) -> "_Shipment":
-        """Choose how to ship named code on its first use, because a command may load it before it starts Spark."""
-        if self._shipment is None:
-            spark = active_session()
-            self._shipment = (
-                self._as_import() if spark is None or imports_named_code(spark) else self._as_copy()
-            )
-            if (
-                spark is not None
-                and self._shipment.by_value is not None
-                and configured_loading(spark) is None
-            ):
-                warn_once(
-                    f"{self.label_in_errors} is pickled for the executors, so the effects of its module's top-level code, "
-                    f"such as logging set-up, do not reach them. Set {USER_CODE}=import to import it there, or "
-                    f"{USER_CODE}=copy to silence this warning."
-                )
-        return self._shipment
-
-    def _as_import(self) -> "_Shipment":
+    @cached_property
+    def _shipment(self) -> "_Shipment":
+        """The import of a name. Its sources are collected on first use, because an idle poll ships nothing."""
         with importable(self._directories):
             sources = collect_sources({self._module_name})
-        shipment = _Shipment(self._rebuild, None, sources, [*self._directories, *added_search_path()])
-        # The top level may need the driver, for example to create a broadcast variable, or its port.
-        may_use_spark = any(
-            b"pyspark" in each.code or b"spark_session" in each.code for each in sources.values()
-        )
-        if not (may_use_spark or has_opened_port()):
-            return shipment
-        copy = self._as_copy(warns=False)
-        return shipment if copy.by_value is None else replace(shipment, sources=copy.sources, fallback=copy)
+        search_path = [*self._directories, *added_search_path()]
+        return _Shipment(self._rebuild, None, sources, search_path, added_variables(self._module_name))
 
-    def _as_copy(self, warns: bool = True) -> "_Shipment":
+    def _as_copy(self) -> "_Shipment":
         copied = _Shipment(partial(_identity, self.__wrapped__), self._module_name)
         for shipment in (copied, _Shipment(self._rebuild, None)):
             try:
@@ -143,12 +115,8 @@ class ShippedCode(CodeProxy):
             except Exception as failure:
                 cause = failure
                 continue
-            if pickled.has_own_generator and warns:
-                warn_once(
-                    f"{self.label_in_errors} uses a random generator that was created on the driver. Each copy of it gets "
-                    "a new seed, or every batch would get the same numbers. For a fixed seed, create the generator inside "
-                    "the function."
-                )
+            if pickled.has_own_generator:
+                _warn_of_new_seeds(self.label_in_errors)
             with importable(self._directories):
                 return replace(shipment, sources=collect_sources({self._module_name, *pickled.modules}))
         raise BadInput(
@@ -157,6 +125,16 @@ class ShippedCode(CodeProxy):
             "module.",
             code="USER_CODE_NOT_SERIALIZABLE",
         ) from cause
+
+
+@cache
+def _warn_of_new_seeds(label: str) -> None:
+    """Warn once, although a service loads an uploaded filter for each poll."""
+    logging.getLogger("commitlake").warning(
+        "%s uses a random generator that was created on the driver. Each copy of it gets a new seed, or every batch would "
+        "get the same numbers. For a fixed seed, create the generator inside the function.",
+        label,
+    )
 
 
 class _Pickled(NamedTuple):
@@ -171,14 +149,14 @@ class _Shipment:
 
     Attributes:
         by_value: The module whose functions and classes are copied.
-        fallback: Applies if the module cannot be imported on the worker.
+        variables: The environment variables that the module's import has added on the driver.
     """
 
     factory: Callable[[], Any]
     by_value: str | None
     sources: Mapping[str, ModuleSource] = field(default_factory=dict)
     search_path: Sequence[str] = ()
-    fallback: "_Shipment | None" = None
+    variables: Collection[str] = ()
 
     def pickle(self) -> _Pickled:
         buffer = io.BytesIO()
@@ -279,26 +257,36 @@ def _restore(
     label: str,
     sources: Mapping[str, ModuleSource],
     search_path: Sequence[str],
+    variables: Collection[str],
     pickled: bytes,
-    fallback: bytes | None,
 ) -> Any:
     install_sources(sources)
     sys.path[:0] = [entry for entry in search_path if entry not in sys.path]
-    if fallback is not None and label in _needs_driver:
-        pickled = fallback
     try:
-        return pickle.loads(pickled)()
+        code = pickle.loads(pickled)()
     except Exception as failure:
-        is_conflict = second_import_advice(failure) is not None
-        if fallback is not None and label not in _needs_driver and (is_conflict or needs_driver(failure)):
-            _needs_driver.add(label)
-            warning = single_import_warning(label) if is_conflict else uses_spark_warning(label)
-            print(f"warning: {warning}", file=sys.stderr)
-            return _restore(label, sources, search_path, pickled, fallback)
-        advice = second_import_advice(failure) or (
-            " The packages, files and services that its module needs must be available on every executor."
-        )
         raise StoreError(
-            f"{label} cannot be loaded on a Spark worker ({type(failure).__name__}: {failure}).{advice}",
+            f"{label} cannot be loaded on a Spark worker ({describe_exception(failure)}).{_advice_on_worker(failure)}",
             code="USER_CODE_FAILED_ON_WORKER",
         ) from failure
+    # `load_dotenv` ignores a missing file, and the calls would then use their default settings.
+    if missing := sorted(set(variables) - os.environ.keys()):
+        raise StoreError(
+            f"{label} sets {', '.join(missing)} when the driver imports it, but not on a Spark worker, which may lack "
+            'a file such as .env. Submit the job with `--files .env` and call `load_dotenv(".env")`, or set '
+            f"spark.executorEnv.{missing[0]}.",
+            code="USER_CODE_FAILED_ON_WORKER",
+        )
+    return code
+
+
+def _advice_on_worker(failure: Exception) -> str:
+    if needs_driver(failure):
+        return (
+            " Only the driver has a Spark session. Move the module's Spark code to another module or into a function. To "
+            "use a broadcast variable, pass the function itself from Python."
+        )
+    return (
+        import_advice(failure)
+        or " The packages, files and services that its module needs must be available on every executor."
+    )

@@ -11,7 +11,6 @@ from typing import Any, TypeVar
 from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.api.argument_names import with_argument_names
-from commitlake.pipelines.engine.plugins.names import notice_callers_changes
 from commitlake.pipelines.engine.runtime.query_size import assume_small_reads, operation_session
 from commitlake.pipelines.engine.spark_internals.sessions import make_active, moved
 from commitlake.pipelines.errors import BadInput
@@ -73,7 +72,6 @@ class LibraryRun(BaseRun):
     def execute(self, operation: Callable[[JobContext], Result]) -> Result:
         """Run the operation and record it in `job_runs` as the CLI does. Every failure raises a `StoreError`."""
         _expect_supported(self.caller, self.job)
-        notice_callers_changes()
         started_ms, started = system_time_ms(), time.monotonic()
 
         def record(status: str, counts: dict[str, Any]) -> None:

@@ -17,7 +17,6 @@ from typing import Any
 import pyspark
 import pytest
 
-from commitlake.pipelines.engine.plugins.policy import USER_CODE
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.brokers.remoting.fake_cluster import fake_cluster
 from tests.conftest import JobRun, write_jsonl
@@ -66,16 +65,13 @@ class Cluster:
         lines = ran.stdout.splitlines()
         return JobRun(ran.returncode, json.loads(lines[-1]) if lines else {}, lines[:-1], ran.stderr)
 
-    def submit_together(
-        self, *commands: tuple[object, ...], modules: Path, **more: str
-    ) -> list[dict[str, Any]]:
+    def submit_together(self, *commands: tuple[object, ...], modules: Path) -> list[dict[str, Any]]:
         """Run commands in one Spark application, check that all succeed, and return their results."""
         script = modules / "commands.txt"
         script.write_text("\n".join(shlex.join(map(str, command)) for command in commands))
-        shell = self.submit("shell", "--file", script, modules=modules, **more)
+        shell = self.submit("shell", "--file", script, modules=modules)
         output = "\n".join([*shell.lines, shell.stderr])  # spark-submit sends Python's stderr to stdout
         assert shell.exit_status == 0, output
-        assert ("is pickled for the executors" in output) == (USER_CODE not in more), output
         return [json.loads(line) for line in shell.lines if line.startswith('{"job"')]
 
 
@@ -232,10 +228,10 @@ def test_import_cycle_and_a_group_on_two_workers(
 
 
 @pytest.mark.nightly
-def test_executors_import_named_code_on_request(cluster: Cluster, store: StoreTables, tmp_path: Path) -> None:
+def test_executors_import_named_code(cluster: Cluster, store: StoreTables, tmp_path: Path) -> None:
     app = Application(tmp_path)
     commands = [(*command, "--store", store.uri) for command in app.commands()]
-    cluster.submit_together(*commands, modules=tmp_path, **{USER_CODE: "import"})
+    cluster.submit_together(*commands, modules=tmp_path)
     app.expect_ordinary_python("selector", "checker", "filter", "listener", "hook")
 
 

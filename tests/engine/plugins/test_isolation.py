@@ -18,7 +18,6 @@ from commitlake.pipelines.engine.plugins import call_runner, supervisor
 from commitlake.pipelines.engine.plugins.call_runner import CallFailure
 from commitlake.pipelines.engine.plugins.isolation import IsolatedCode, stop_idle_processes
 from commitlake.pipelines.engine.plugins.loading import load_driver_function, load_function
-from commitlake.pipelines.engine.plugins.notices import reported_to
 from commitlake.pipelines.errors import StoreError
 from tests.engine.plugins.user_code import HANGS, LIMIT_SECONDS, Log
 
@@ -213,12 +212,12 @@ def test_forked_processes_have_their_own_numpy_numbers():
         ("import numpy; draw = numpy.random.RandomState(7).random", True),
     ],
 )
-def test_copied_code_repeats_no_random_numbers(source, warns):
-    names, warnings = {}, []
+def test_pickled_code_repeats_no_random_numbers(source, warns, caplog):
+    names = {}
     exec(f"{source}\ndef function(_): return str(draw())", names)
-    with reported_to(warnings.append):
-        function = load_function("--listener", names["function"])
-    assert (len({*call_each(function, 2), *call_each(function, 2)}), len(warnings)) == (4, warns)
+    for _ in range(2):
+        function = load_function(source, names["function"])
+    assert (len({*call_each(function, 2), *call_each(function, 2)}), len(caplog.records)) == (4, warns)
 
 
 LOOPS = set()

@@ -3,6 +3,7 @@
 import importlib
 import inspect
 import json
+import os
 import pickle
 import shutil
 import subprocess
@@ -42,6 +43,14 @@ class Client:
     __call__ = match
 
 client = Client()
+"""
+LOADS_VARIABLES = """
+import os, pathlib
+if (file := pathlib.Path({file!r})).exists():
+    os.environ["SHOP_PAYMENTS"] = file.read_text()
+
+def payments(_):
+    return os.getenv("SHOP_PAYMENTS", "sandbox")
 """
 Project = Callable[[dict[str, str]], None]
 
@@ -101,7 +110,7 @@ def test_project_modules_are_shipped(project: Project) -> None:
     rate = app.rate
     tasks = [task(script["f"]), task("shop.app:price"), task(app.price), task(lambda n: n + rate())]
     project({})
-    assert on_worker(tasks) == [17, 121, 121, 12]
+    assert on_worker(tasks) == [17, 21, 121, 12]  # the name is imported, without the caller's FEE
     assert "shop.app" not in cloudpickle.list_registry_pickle_by_value()
 
 
@@ -121,6 +130,27 @@ def test_objects_with_connections_are_rebuilt_on_the_worker(project: Project) ->
     tasks = [task("shop:client"), *map(cloudpickle.dumps, objects)]
     project({})
     assert on_worker(tasks) == [3, 3, 3]
+
+
+def test_variables_that_only_the_driver_loads_are_named(
+    project: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        os, "environ", dict(os.environ)
+    )  # the worker does not inherit the changes of this copy
+    (tmp_path / ".env").write_text("live")
+    project({"shop.py": LOADS_VARIABLES.format(file=str(tmp_path / ".env"))})
+    tasks = [task("shop:payments")]
+    assert on_worker(tasks) == ["live"]
+    (tmp_path / ".env").unlink()
+    with pytest.raises(AssertionError, match=r"sets SHOP_PAYMENTS .*--files \.env"):
+        on_worker(tasks)
+
+
+def test_name_in_the_main_program_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys.modules["__main__"], "listen", len, raising=False)
+    with pytest.raises(BadInput, match="Pass the function"):
+        load_function("--listener", "__main__:listen")
 
 
 def test_installed_packages_are_not_shipped(project: Project) -> None:

@@ -2,17 +2,16 @@
 
 import json
 import re
+import socket
 import sys
 import uuid
 from importlib import import_module
 
 import pytest
 
-from commitlake.pipelines.engine.plugins.policy import USER_CODE
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.listeners import failure_log
 from commitlake.pipelines.workflows.cycle import traffic
-from tests.engine.plugins.test_single_import import forget_ports, module_with_a_port  # noqa: F401
 from tests.messaging.consume.push.test_processes import until
 from tests.workflows.cycle.queue import Project, running
 from tests.workflows.cycle.test_service import offset, put, queue  # noqa: F401
@@ -137,72 +136,62 @@ def test_spark_tasks_import_every_kind_of_named_code(queue, commitlake, tmp_path
     app.expect_ordinary_python("selector", "checker", "filter", "listener", "hook")
 
 
-def test_module_is_copied_on_request_or_once_the_caller_has_changed_it(spark, queue, tmp_path, importing):  # noqa: F811
+def test_name_is_imported_and_callable_is_pickled(queue, tmp_path, importing):  # noqa: F811
     app = Application(tmp_path)
     put(queue, "a")
     queue.dispatch()
-
-    def logged(group):
-        assert queue.consume(group=group, topic="T", listener=f"{app.name}:listen").consumed == 1
-        return len(app.notes())
-
-    spark.conf.set(USER_CODE, "copy")
-    try:
-        assert logged("copied") == 0  # a copy has no log handler
-    finally:
-        spark.conf.unset(USER_CODE)
-    assert logged("imported") == 1
     module = import_module(app.name)
-    module.note = lambda kind: app.log.write_text("{}\n{}\n")
-    assert logged("changed") == 2
+    module.note = lambda kind: app.log.write_text(json.dumps({"kind": "changed"}))
+    for group, listener, kind in (
+        ("name", f"{app.name}:listen", "listener"),
+        ("callable", module.listen, "changed"),
+    ):
+        assert queue.consume(group=group, topic="T", listener=listener).consumed == 1
+        assert [each["kind"] for each in app.notes()] == [kind]
 
 
-@pytest.mark.parametrize("is_service", [False, True])
-def test_module_that_needs_spark_is_copied(queue, tmp_path, importing, is_service):  # noqa: F811
+def module_with(directory, top_level):
     name = f"app_{uuid.uuid4().hex}"
-    (tmp_path / f"{name}.py").write_text(
-        "from pyspark.sql import SparkSession\nfrom commitlake import ConsumeStatus\n"
+    (directory / f"{name}.py").write_text(
+        f"from commitlake import ConsumeStatus\n{top_level}\ndef listen(message): return ConsumeStatus.SUCCESS"
+    )
+    return name
+
+
+def test_module_that_uses_spark_serves_only_dataframes_and_callables(queue, tmp_path, importing):  # noqa: F811
+    name = module_with(
+        tmp_path,
+        "from pyspark.sql import DataFrame, SparkSession\n"
         "STATUS = SparkSession.builder.getOrCreate().sparkContext.broadcast('CONSUME_SUCCESS')\n"
-        "def listen(message): return ConsumeStatus[STATUS.value]"
+        "def batches(rows: DataFrame): return rows.selectExpr('physical_offset', f'{STATUS.value!r} AS status')",
     )
     put(queue, "a")
-    if is_service:
-        file = Project(tmp_path).with_groups(g={"listener": f"{name}:listen"}).file
-        assert queue.run_cycle(consumers=file).consumers["g"].consumed == 1
-    else:
-        queue.dispatch()
-        assert queue.consume(group="g", topic="T", listener=f"{name}:listen").consumed == 1
-
-
-def test_groups_that_share_a_port_are_copied_with_a_warning(queue, tmp_path, importing, caplog):  # noqa: F811
-    name = module_with_a_port(tmp_path)
-    put(queue, "a")
-    project, shared = Project(tmp_path), {"listener": f"{name}:listen"}
-    with running(queue, project.with_groups(first=shared, own={}, second=shared)) as service:
-        service.settle()
-        consumers = service.finish().consumers
-    assert {group: each.consumed for group, each in consumers.items()} == {"first": 1, "own": 1, "second": 1}
-    assert caplog.text.count(f"{name}:listen is pickled") == 1
-    assert project.listener.partition(":")[0] not in sys.modules
-
-
-def test_module_that_can_run_only_once_names_the_remedy(spark, queue, tmp_path, importing):  # noqa: F811
-    name = f"app_{uuid.uuid4().hex}"
-    (tmp_path / f"{name}.py").write_text(
-        "import fcntl\nfrom commitlake import ConsumeStatus\n"
-        "LOCK = open(__file__)\nfcntl.flock(LOCK, fcntl.LOCK_EX | fcntl.LOCK_NB)\n"
-        "def listen(message): return ConsumeStatus.CONSUME_SUCCESS"
+    project = Project(tmp_path).with_groups(
+        g={"listener": f"{name}:listen"}, d={"listener": f"{name}:batches"}
     )
+    with pytest.raises(StoreError, match="Move the module's Spark code") as raised:
+        queue.run_cycle(consumers=project.file)
+    assert (raised.value.code, offset(queue, "d")) == ("USER_CODE_FAILED_ON_WORKER", 1)
+    queue.dispatch()
+    result = queue.consume(group="g", topic="T", listener=import_module(name).listen)
+    assert (result.consumed, queue.retries.count()) == (1, 0)
+
+
+def test_module_that_opens_a_port_names_the_remedy(queue, tmp_path, importing):  # noqa: F811
+    def consume(top_level):
+        with socket.create_server(("127.0.0.1", 0)) as probe:
+            opening = f"import socket; PORT = socket.create_server({probe.getsockname()})"
+        name = module_with(tmp_path, top_level.format(opening))
+        try:
+            return queue.consume(group="g", topic="T", listener=f"{name}:listen")
+        finally:
+            sys.modules[name].PORT.close()
+
     put(queue, "a")
     queue.dispatch()
-    arguments = {"group": "g", "topic": "T", "listener": f"{name}:listen"}
-    with pytest.raises(StoreError, match=f"can run only once, set {USER_CODE}=copy"):
-        queue.consume(**arguments)
-    spark.conf.set(USER_CODE, "copy")
-    try:
-        assert queue.consume(**arguments).consumed == 1
-    finally:
-        spark.conf.unset(USER_CODE)
+    with pytest.raises(StoreError, match="Catch the OSError"):
+        consume("{}")
+    assert consume("try: {}\nexcept OSError: pass").consumed == 1
 
 
 def test_changes_drop_the_messages_behind_a_slow_call(spark, queue, tmp_path):  # noqa: F811
