@@ -1,12 +1,11 @@
 """The `shell` command."""
 
-import os
 import shlex
 import sys
 from collections.abc import Iterable, Iterator
 from enum import Enum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -15,9 +14,6 @@ from commitlake.jobs.launch.cli import run as run_command
 from commitlake.jobs.launch.job import job_for_any_store, main
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import BadInput
-
-if TYPE_CHECKING:
-    from prompt_toolkit.history import History
 
 ENDS = ("exit", "quit")
 # Commands that need their own process.
@@ -81,9 +77,11 @@ def _typed(run: Run) -> Iterator[str]:
     from prompt_toolkit import PromptSession
     from prompt_toolkit.completion import NestedCompleter
 
+    from commitlake.jobs.launch.shell_history import open_history
+
     session: PromptSession[str] = PromptSession(
         f"{Path(run.store_uri).name or 'commitlake'}> ",
-        history=_history(),
+        history=open_history(),
         completer=NestedCompleter.from_nested_dict(_words()),
     )
     while True:
@@ -93,20 +91,6 @@ def _typed(run: Run) -> Iterator[str]:
             run.interruptions = 0  # Ctrl-C at the prompt only discards the line
         except EOFError:
             return
-
-
-def _history() -> "History":
-    """Open the history file, or keep history in memory if the file is not writable."""
-    from prompt_toolkit.history import FileHistory, InMemoryHistory
-
-    try:
-        state = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state")
-        file = state / "commitlake" / "history"
-        file.parent.mkdir(parents=True, exist_ok=True)
-        file.touch()
-    except (OSError, RuntimeError):
-        return InMemoryHistory()
-    return FileHistory(str(file))
 
 
 def _words() -> dict[str, Any]:

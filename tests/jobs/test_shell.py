@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from commitlake.jobs.launch.run import Run
-from commitlake.jobs.shell import _history, _run_line, _words
+from commitlake.jobs.launch.shell_history import open_history
+from commitlake.jobs.shell import _run_line, _words
 from tests.conftest import PROJECT, JobRun
 from tests.harness import StoreHarness
 
@@ -65,10 +66,24 @@ def test_script_runs_on_one_store(
 @pytest.mark.quick
 def test_history_is_saved_if_writable(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    _history().store_string("deliver")
+    open_history().store_string("deliver")
     assert "+deliver" in (tmp_path / "commitlake" / "history").read_text()
     monkeypatch.setenv("XDG_STATE_HOME", "/proc/no home")
-    _history().store_string("deliver")
+    open_history().store_string("deliver")
+
+
+@pytest.mark.quick
+def test_history_is_private_and_keeps_no_erasure(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    file = tmp_path / "commitlake" / "history"
+    file.parent.mkdir()
+    file.write_text("\n# then\n+erase --where \"keys[0] = 'ann'\" --reason 1\n\n# then\n+dispatch\n")
+    file.chmod(0o644)
+    history = open_history()
+    for line in ("commitlake erase --where \"keys[0] = 'bob'\" --reason 2", "sql 'TABLE erasures'"):
+        history.store_string(line)
+    assert list(open_history().load_history_strings()) == ["sql 'TABLE erasures'", "dispatch"]
+    assert file.stat().st_mode & 0o777 == 0o600
 
 
 def test_commands_are_read_from_a_file(
