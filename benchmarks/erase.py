@@ -55,7 +55,7 @@ def main() -> None:
             holding = {table: files_with(table, offsets) for table in TABLES}
             searched, _ = timed(lambda: store.erase(where, "benchmark", dry_run=True))
             started = time.monotonic()
-            result = store.erase(where, "benchmark")
+            result = store.erase(where, "benchmark", purge=False)
             seconds = time.monotonic() - started
             print(f"{name}: {seconds:.1f} s (a dry run takes {searched:.1f} s)", flush=True)
             for table, files in before.items():

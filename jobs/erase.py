@@ -42,8 +42,16 @@ def erase(
     purge: Annotated[
         bool,
         typer.Option(
-            "--purge",
-            help="Delete the old files now, on slaves too, instead of in seven days. Time travel to them is lost.",
+            "--purge/--no-purge",
+            help="Delete the old files now, on slaves too. With --no-purge, `maintain` deletes them in seven days, so "
+            "that a lagging stream can still read them.",
+        ),
+    ] = True,
+    whole_messages: Annotated[
+        bool,
+        typer.Option(
+            "--whole-messages",
+            help="Also erase other people's rows in the matching messages, and their messages in the same batch record.",
         ),
     ] = False,
 ) -> operation.EraseResult:
@@ -56,6 +64,7 @@ def erase(
         expired_where=_by_name(expired_where or []),
         dry_run=dry_run,
         purge=purge,
+        whole_messages=whole_messages,
     )
     if result.still_readable:
         run.end_with(EXIT_FAILED, "A materialized table may still have the erased rows; see the warnings.")

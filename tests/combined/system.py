@@ -402,6 +402,7 @@ class System:
             f"{files.REASON}{self.model.day}",
             expired_where={str(self.directory / name): f"buyer IN ({', '.join(buyers)})" for name in targets},
             purge=purge,
+            whole_messages=True,
             now_ms=self.now_ms,
         )
 

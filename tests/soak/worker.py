@@ -109,7 +109,7 @@ class Simulation:
         """Erase every message so far that has one number. A later `maintain` completes the erasure."""
         number = self.options.random(f"erase:{step.cycle}").randrange(15)
         where = f"body_text LIKE '%:{number}:%'"
-        result = self._command(step, "erase", f"--where={where}", "--reason=soak")
+        result = self._command(step, "erase", f"--where={where}", "--reason=soak", "--no-purge")
         return {**result, "number": number}
 
     def replicate(self, step: Step) -> Result:

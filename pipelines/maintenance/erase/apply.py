@@ -126,7 +126,7 @@ def advance_erasures(
 
 
 def in_use_from(ripe: Sequence[Erasure], now_ms: int) -> int | None:
-    """Return the system time after which replaced files must stay for running jobs, or None if `--purge` was given.
+    """Return the system time after which replaced files must stay for running jobs, or None unless all were deferred.
 
     >>> waited = Erasure("id", REDACTED, "request 7", 0, 5, purge_ms=GRACE_MS, log_end_offset=0)
     >>> in_use_from([waited], GRACE_MS) == GRACE_MS - IN_USE_MS + 5

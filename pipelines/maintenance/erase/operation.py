@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
+from pyspark.sql import Row
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput, StoreError, describe_failure
@@ -25,6 +26,7 @@ from commitlake.pipelines.maintenance.erase.predicate import Predicate
 from commitlake.pipelines.maintenance.erase.reach import MAX_NAMED, out_of_reach, unsearched
 from commitlake.pipelines.maintenance.erase.row_set import RowSet
 from commitlake.pipelines.maintenance.erase.selection import Selection, select, slaves_may_differ
+from commitlake.pipelines.maintenance.erase.shared import SharedMessages
 from commitlake.pipelines.reading.query.predicate_warnings import warn_of_misses
 from commitlake.pipelines.storage.provisioning.create import make_tables
 from commitlake.pipelines.storage.store.context import JobContext
@@ -63,7 +65,7 @@ class EraseResult(OperationResult):
         out_of_reach: Places that the erasure does not cover and that may still hold the data.
         shared: The physical offsets of the first 100 erased messages that also hold other people's rows, which
             materialized tables keep.
-        unsplit: Likewise, those that may hold other people's rows, but are erased with all of them.
+        unsplit: Likewise, those that may hold other people's rows, and that `whole_messages` erases with all of them.
     """
 
     matched: int
@@ -91,12 +93,13 @@ def erase(
     topic: str | None = None,
     expired_where: Mapping[str, str] | None = None,
     dry_run: bool = False,
-    purge: bool = False,
+    purge: bool = True,
+    whole_messages: bool = False,
 ) -> EraseResult:
     """Irreversibly remove the bodies, keys, tags and user properties of the matching messages and of all their copies.
 
-    The records keep their offsets, and no reader returns them again. The files that held them are deleted by the first
-    `maintain` seven days later. Idempotent and safe to run concurrently with other jobs; an interrupted run resumes.
+    The records keep their offsets, and no reader returns them again. The files that held them are deleted before the
+    call returns. Idempotent and safe to run concurrently with other jobs; an interrupted run resumes.
     If `where` selects only some elements of an array that a materialized table turns into rows, the other rows stay.
 
     Args:
@@ -107,12 +110,15 @@ def erase(
             table or `message_traces`, and its predicate reads the columns there. They are not stored.
         dry_run: Report what would be erased, without writing.
         purge: Delete the old files now, for all incomplete erasures and on slaves too. Time travel to them is lost, and
-            a stream that has not read them yet fails.
+            a stream that has not read them yet fails. If false, the first `maintain` seven days later deletes them.
+        whole_messages: Erase the matching messages even if that also destroys other people's data: their rows in the
+            same message, or their messages in a batch that a broker stored as one record.
 
     Raises:
         BadInput: If the predicate is invalid, the reason is empty, or the store is a slave.
         StoreError: If a replica that may hold further matches cannot be searched, data of expired messages needs
-            `expired_where`, or `where` is NULL for a body that cannot be decoded. Nothing is erased then.
+            `expired_where`, `where` is NULL for a body that cannot be decoded, or other people's data would be erased
+            without `whole_messages`. Nothing is erased then.
     """
     if not reason.strip():
         raise BadInput(
@@ -128,7 +134,15 @@ def erase(
     predicate = Predicate.parse(snapshot, where, topic)
     with context.progress("searching", None):
         selection = select(snapshot, predicate, _searchable_slaves(context, snapshot), expired_where or {})
-    result = _summary(context, snapshot, predicate, selection)
+    topics = _count_by_topic(selection.log)
+    if (losses := "; ".join(_losses_of_others(topics, selection.shared))) and not whole_messages:
+        if not dry_run:
+            raise StoreError(
+                f"Nothing was erased, because {losses}. To erase that data too, pass --whole-messages.",
+                code="ERASURE_COVERS_OTHERS",
+            )
+        context.info(f"the erasure needs --whole-messages, because {losses}")
+    result = _summary(context, snapshot, predicate, selection, topics)
     has_matches = bool(result.erased or result.cut_rows or result.rejected or result.expired)
     warn_of_misses(context, snapshot, where, has_matches, reads_body=topic is not None)
     if dry_run:
@@ -170,7 +184,7 @@ def erase(
     waiting = [each for each in read_erasures(store.snapshot()) if each.state != COMPLETE]
     if waiting and not progress.obstacles:
         due = format_time(max(each.purge_ms for each in waiting))
-        context.info(f"old files still hold the data; `maintain` deletes them from {due}, or use --purge")
+        context.info(f"old files still hold the data; `maintain` deletes them from {due}")
     return replace(
         result,
         erased=result.erased + progress.late_copies,
@@ -224,20 +238,33 @@ def _slaves(context: JobContext, master: Snapshot) -> Iterator[Snapshot]:
                 ) from failure
 
 
+def _count_by_topic(records: RowSet) -> list[Row]:
+    """Return each `topic` with its number of `records`, and the number of messages that are `batched` in them, or None."""
+    batched = F.sum(F.when(F.col("messages") > 1, F.col("messages"))).alias("batched")
+    return (
+        records.rows.groupBy("topic").agg(F.count("*").alias("records"), batched).orderBy("topic").collect()
+    )
+
+
+def _losses_of_others(topics: Sequence[Row], shared: SharedMessages) -> Iterator[str]:
+    """Describe the data that the erasure would destroy, although the predicate may not be meant for it."""
+    for each in topics:
+        if each.batched:
+            covered = plural(each.batched, "message")
+            yield f"{each.topic} stores batches as single records, so the erasure covers {covered}"
+    if shared.unsplit is not None:
+        yield (
+            f"other people's rows may be in {_describe(shared.unsplit, _first_offsets(shared.unsplit))}. They stay only "
+            "if this store has a materialized table that explodes an array, and --where selects its elements, as in "
+            "`exists(data, item -> item.buyer = 42)`"
+        )
+
+
 def _summary(
-    context: JobContext, snapshot: Snapshot, predicate: Predicate, selection: Selection
+    context: JobContext, snapshot: Snapshot, predicate: Predicate, selection: Selection, topics: Sequence[Row]
 ) -> EraseResult:
     """Count the selected rows, and tell the user about side effects and about data that stays outside the store."""
     records = selection.log.rows
-    batched = F.sum(F.when(F.col("messages") > 1, F.col("messages")))
-    topics = (
-        records.groupBy("topic").agg(F.count("*"), batched).orderBy("topic").collect()
-    )  # one row per topic
-    for name, _, messages in topics:
-        if messages:
-            context.warn(
-                f"{name} stores batches as single records, so the erasure covers {plural(messages, 'message')}"
-            )
     elsewhere = tuple(out_of_reach(snapshot, records)) if topics else ()
     for place in elsewhere:
         context.info(f"clean separately, because erase does not change it: {place}")
@@ -253,13 +280,7 @@ def _summary(
             f"other people's rows are in {_describe(selection.shared.remainders, shared)}. Materialized tables keep "
             "those rows, and every other reader loses the whole message"
         )
-    if selection.shared.unsplit is not None:
-        context.warn(
-            f"other people's rows may be in {_describe(selection.shared.unsplit, unsplit)}, and are erased too. They stay "
-            "only if this store has a materialized table that explodes an array, and --where selects its elements, as "
-            "in `exists(data, item -> item.buyer = 42)`"
-        )
-    by_topic = {name: count for name, count, _ in topics}
+    by_topic = {each.topic: each.records for each in topics}
     return EraseResult(
         selection.matched,
         selection.log.count,

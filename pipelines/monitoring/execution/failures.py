@@ -65,7 +65,8 @@ KNOWN_CAUSES = (
     (
         "PATH_NOT_FOUND",
         r"FileNotFound|FILE_NOT_EXIST|PATH_NOT_FOUND",
-        "A file is missing. Check its path, and that nothing deletes it while the job runs",
+        "A file is missing. Check its path, and that nothing deletes it while the job runs. Erasure and retention "
+        "also delete the files that a read of a past time needs",
     ),
 )
 

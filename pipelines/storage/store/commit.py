@@ -3,7 +3,8 @@
 import logging
 import shlex
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Generic
@@ -15,6 +16,7 @@ from commitlake.pipelines.storage.store.change_signal import signal_change
 from commitlake.pipelines.storage.store.floors import LOG_END_WATERMARK, read_floors
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
+from commitlake.pipelines.storage.store.old_files import REDACTION_APP_ID
 from commitlake.pipelines.storage.store.plan import Plan, ResultT, Write
 from commitlake.pipelines.storage.store.planned import expect_as_planned, expect_no_rows_lost_by, with_plan
 from commitlake.pipelines.storage.store.retries import ATTEMPTS
@@ -82,8 +84,10 @@ def commit(
     committed: CommitResult[ResultT] = CommitResult()
 
     def attempt(turn: Turn) -> CommitResult[ResultT]:
+        snapshot = store.snapshot()
         try:
-            _plan_and_write(store, planner, committed, turn)
+            with _erasure_as_conflict(snapshot):
+                _plan_and_write(snapshot, planner, committed, turn)
         except CommitConflictError:
             committed.lost_races += 1
             raise
@@ -99,10 +103,28 @@ def commit(
     return committed
 
 
+@contextmanager
+def _erasure_as_conflict(snapshot: Snapshot) -> Iterator[None]:
+    """Raise CommitConflictError if a file is missing because an erasure has replaced it since the snapshot."""
+    try:
+        yield
+    except Exception as failure:
+        if isinstance(failure, FileNotFoundError) or "FILE_NOT_EXIST" in str(failure):
+            before, after = (
+                each.application_version(COMMITLOG, REDACTION_APP_ID)
+                for each in (snapshot, Snapshot(snapshot.store))
+            )
+            if before != after:
+                raise CommitConflictError(
+                    "An erasure has deleted a file that this job was reading."
+                ) from failure
+        raise
+
+
 def _plan_and_write(
-    store: StoreTables, planner: Callable[[Snapshot], Plan], committed: CommitResult, turn: Turn
+    snapshot: Snapshot, planner: Callable[[Snapshot], Plan], committed: CommitResult, turn: Turn
 ) -> None:
-    snapshot = store.snapshot()
+    store = snapshot.store
     plan = committed.plan = planner(snapshot)
     # Check the role after the plan has pinned the log. A later demotion fences the log, so the plan conflicts.
     expect_role(store.snapshot(), plan)

@@ -35,7 +35,7 @@ from commitlake.pipelines.storage.store.tiny_files import TinyFileReader
 from commitlake.pipelines.storage.views.read import VIEWS, read_view
 from commitlake.pipelines.times import format_time
 from commitlake.pipelines.uris import S3_SCHEMES, expect_no_secret, local_path, scheme_of
-from commitlake.schemas import COMMITLOG, STORE_SETTINGS, TABLES_BY_NAME, Table
+from commitlake.schemas import COMMITLOG, ERASURES, STORE_SETTINGS, TABLES_BY_NAME, Table
 
 
 class StoreTables:
@@ -51,7 +51,7 @@ class StoreTables:
             such as `2026-11-21T07:20:58` (UTC) or `-10m`.
 
     Raises:
-        BadInput: If `as_of` is invalid or precedes the store's history.
+        BadInput: If `as_of` is invalid, or precedes the store's history or an erasure that is not complete.
     """
 
     def __init__(self, spark: SparkSession, uri: str, as_of: int | str | datetime | None = None) -> None:
@@ -64,6 +64,7 @@ class StoreTables:
         self.reuses_versions = False
         if self.as_of_ms is not None:
             self._expect_history(self.as_of_ms)
+            self._expect_no_erased_content()
 
     @classmethod
     def open(cls, spark: SparkSession, uri: str) -> "StoreTables":
@@ -146,6 +147,24 @@ class StoreTables:
                 f"The history of the store at {self.uri} starts at {format_time(first_ms)}, so it cannot be read as of "
                 f"{format_time(timestamp_ms)}.",
                 code="AS_OF_TOO_EARLY",
+            )
+
+    def _expect_no_erased_content(self) -> None:
+        """Raise BadInput if the past versions precede an erasure whose old files still exist."""
+
+        def ids(store: StoreTables, condition: str) -> set[str]:
+            found = store.read(ERASURES).where(condition).select("erasure_id").distinct()
+            return {row[0] for row in found.collect()}
+
+        present = StoreTables(self.spark, self.uri)
+        if not is_connect(self.spark) and present.snapshot().is_empty(ERASURES):
+            return
+        incomplete = ids(present, "state != 'complete'")
+        if incomplete and incomplete - ids(self, "state != 'recorded'"):
+            raise BadInput(
+                f"The store at {self.uri} cannot be read at that time, because it had messages that were erased later. "
+                "Choose a time after the erasures that the table `erasures` does not list as complete.",
+                code="AS_OF_BEFORE_ERASURE",
             )
 
     def expect_now(self) -> None:

@@ -107,7 +107,7 @@ def test_new_feed_leaves_out_an_erased_message_that_precedes_expired_ones(harnes
     feed.refresh()
     feed.store.dispatch(now_ms=START_MS)
     # Until the erasure is complete, the store keeps ann's row of the first message.
-    feed.store.erase("body_text LIKE '%bob%'", "ticket", now_ms=START_MS)
+    feed.store.erase("body_text LIKE '%bob%'", "ticket", purge=False, now_ms=START_MS)
     assert expire_messages(feed.harness, START_MS + DAY_MS) == 1
     feed.put(person("INSERT", (3, "cy")))
     feed.to += "2"

@@ -1,5 +1,6 @@
 """Erasure after a kill, during other jobs and across a failover."""
 
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -20,6 +21,7 @@ from commitlake.pipelines.maintenance.maintain import compact_log
 from commitlake.pipelines.messaging.delay.deliver import plan_deliver
 from commitlake.pipelines.monitoring.execution.history import record_run
 from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG
 from tests.harness import START_MS, StoreHarness
@@ -51,6 +53,30 @@ def test_killed_erasure_resumes_with_copies_made_meanwhile(harness, monkeypatch)
     assert [row.body_text for row in one.store.messages.collect()] == ["bob"]
 
 
+def test_no_past_time_shows_an_erased_message(harness) -> None:
+    one = harness()
+    one.put(START_MS, ALICE, BOB)
+    before = time.time_ns() // 1_000_000 + 1
+
+    def bodies(as_of: int) -> list[str]:
+        return sorted(
+            row.body_text for row in Store(one.store.spark, one.store.uri, as_of).messages.collect()
+        )
+
+    assert bodies(before) == ["bob", MARKER]
+    assert one.job("erase", START_MS, *REQUEST, "--no-purge").result["state"] == "redacted"
+    with pytest.raises(BadInput) as refused:
+        bodies(before)
+    assert refused.value.code == "AS_OF_BEFORE_ERASURE"
+    assert bodies(time.time_ns() // 1_000_000 + 1) == ["bob"]
+
+    assert one.job("erase", START_MS, *REQUEST).result["state"] == "complete"
+    assert files_with(MARKER, one.store.uri) == []
+    assert MARKER not in str(
+        one.run("sql", START_MS, "--as-of", before, "SELECT body_text FROM messages").lines
+    )
+
+
 def test_delivery_planned_before_the_erasure_is_dropped(harness) -> None:
     one = harness()
     one.put(START_MS, {**ALICE, "delay_level": 1}, {**BOB, "delay_level": 1})
@@ -65,6 +91,22 @@ def test_delivery_planned_before_the_erasure_is_dropped(harness) -> None:
     committed = commit(one.store, planner)
     assert (committed.lost_races, committed.result["delivered"]) == (1, 1)
     assert [row.body_text for row in one.store.messages.where("topic = 'T'").collect()] == ["bob"]
+
+
+def test_job_whose_files_an_erasure_has_deleted_plans_again(harness) -> None:
+    one = harness()
+    one.put(START_MS, ALICE, BOB)
+    erasures, bodies = [], []
+
+    def planner(snapshot):
+        rows = snapshot.read(COMMITLOG)
+        if not erasures:
+            erasures.append(one.job("erase", START_MS, *REQUEST))
+        bodies.extend(bytes(row.body) for row in rows.collect())
+        return Plan()
+
+    assert commit(one.store, planner).lost_races == 1
+    assert sorted(bodies) == [bytes(len(MARKER)), b"bob"]
 
 
 def test_purge_never_lets_deleted_files_be_committed(harness, monkeypatch) -> None:
@@ -94,7 +136,7 @@ def test_purge_never_lets_deleted_files_be_committed(harness, monkeypatch) -> No
     purge_first(compact_log, "under_lock")
     one.job("maintain", START_MS)
     purge_first(rewrite, "with_deletes_allowed")
-    result = one.job("erase", START_MS, *REQUEST).result
+    result = one.job("erase", START_MS, *REQUEST, "--no-purge").result
     assert len(freed) == 2
     assert all(freed)
     assert one.bodies() == ["\0" * len(MARKER), "bob"]
@@ -118,7 +160,7 @@ def test_stream_continues_and_skips_erased_messages(harness, tmp_path) -> None:
     stream = store.stream("T")
     assert drain(stream, checkpoint) == ["bob"]
     one.put(START_MS, ALICE, {**BOB, "body": "unread"})
-    assert store.erase(where=REQUEST[1], reason="ticket 1").erased == 1
+    assert store.erase(where=REQUEST[1], reason="ticket 1", purge=False).erased == 1
     assert drain(stream, checkpoint) == ["unread"]
 
     staged = Path(store.uri, "_staging", "running", "input")
@@ -169,7 +211,7 @@ def test_erasure_waits_for_a_lost_master_until_it_is_forgotten(harness, tmp_path
     old = harness()
     new = StoreHarness(old.commitlake, StoreTables(old.store.spark, str(tmp_path / "new")), tmp_path)
     old.put(START_MS, BOB, ALICE)
-    old.job("erase", START_MS, *REQUEST)
+    old.job("erase", START_MS, *REQUEST, "--no-purge")
     new.job("replicate", START_MS, "--master", old.store.uri)
     new.job("promote", START_MS)
 

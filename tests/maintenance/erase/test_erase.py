@@ -146,13 +146,12 @@ def run(spark, large_settings, store_template, made_once, tmp_path_factory) -> S
     files = {*(root / "store").rglob("*")}
     seen.dry_run = one.job("erase", ERASED_MS, "--where", WHERE, "--reason", "ticket 1", "--dry-run")
     seen.dry_run_wrote = {*(root / "store").rglob("*")} - files
+    deferred = ("--where", WHERE, "--reason", "ticket 1", "--no-purge")
     with using(spark, large_settings):
-        seen.erased = command(
-            "erase", "--store", one.store.uri, "--now", ERASED_MS, "--where", WHERE, "--reason", "ticket 1"
-        )
+        seen.erased = command("erase", "--store", one.store.uri, "--now", ERASED_MS, *deferred)
     assert seen.erased.exit_status == 0, seen.erased.stderr
     seen.after = one.rows()
-    seen.again = one.job("erase", ERASED_MS, "--where", WHERE, "--reason", "ticket 1")
+    seen.again = one.job("erase", ERASED_MS, *deferred)
     seen.metrics = one.job("metrics", ERASED_MS + 5_000).lines
     update_copies(ERASED_MS)
     seen.marked_after = marked()

@@ -75,7 +75,7 @@ def test_message_at_an_erased_offset_of_another_epoch_stays(harness, tmp_path):
     old.put({"id": 0})
     new = Scenario(slave_of(old.harness, tmp_path / "slave"))
     lost = old.put(ALICE)["first_offset"]
-    erase(old)
+    erase(old, purge=False)
     new.harness.job("promote", START_MS)
     assert new.put(BOB, *({"id": key} for key in range(3, 12)), now=START_MS + 1)["first_offset"] == lost
     old.harness.job("replicate", START_MS + 1, "--master", new.store.uri)

@@ -118,6 +118,8 @@ def test_other_rows_and_deletions_survive(harness, tmp_path):
     preview = current.harness.job("erase", START_MS, "--where", "true", "--reason", "ticket 1", "--dry-run")
     assert (preview.result["shared"], preview.result["unsplit"]) == ([], list(offsets))
     assert f"physical_offset {offsets[0]}, {offsets[1]}" in preview.stderr
+    refused = current.harness.job("erase", START_MS, "--where", "true", "--reason", "ticket 1", exit_status=1)
+    assert (refused.result["error_code"], current.api.erasures.count()) == ("ERASURE_COVERS_OTHERS", 0)
     result = erase(current, ALICE, purge=True)
     assert (result.erased, result.shared, result.unsplit, result.state) == (4, offsets, (), "complete")
     assert files_with(ALICE, tmp_path) == []
