@@ -30,6 +30,9 @@ _UNIT_MS = {
 }
 _AMOUNT = r"([0-9]{1,18}(?:\.[0-9]{1,9})?) ?([a-z]+) ?"
 _RELATIVE = re.compile(r"(?:now ?)?(?P<sign>[+-]) ?(?P<offset>.+)|(?P<ago>.+) ago")
+_COMPACT_DATE = re.compile(
+    r"((?:19|20)[0-9]{2})(0[1-9]|1[0-2])(0[1-9]|[12][0-9]|3[01])(?:[0-9]{4}|[0-9]{6})?"
+)
 _MQADMIN = re.compile(r"([0-9-]{10})#([0-9:]{8})(?::([0-9]{1,3}))?")
 
 
@@ -44,7 +47,7 @@ def parse_time(value: int | str | datetime, *, name: str, now_ms: int, zone: str
         zone: The time zone of mqadmin times.
 
     Raises:
-        BadInput: If the value is not a time, or is plainly in epoch seconds.
+        BadInput: If the value is not a time, or is plainly in epoch seconds or a date without separators.
     """
     if isinstance(value, datetime):
         return _epoch_ms(value.astimezone(UTC))
@@ -55,6 +58,12 @@ def parse_time(value: int | str | datetime, *, name: str, now_ms: int, zone: str
                 f"{name} is {text}, which looks like epoch seconds; expected milliseconds. "
                 f"Use {text}000 or {format_time(int(text) * 1_000)} instead.",
                 code="TIME_IN_SECONDS",
+            )
+        if isinstance(value, str) and (date := _COMPACT_DATE.fullmatch(text)):
+            raise BadInput(
+                f"{name} is {text}, which looks like a date, but a number means epoch milliseconds. "
+                f"Write a date as {'-'.join(date.groups())}, and a time as {'-'.join(date.groups())}T07:20:58.",
+                code="INVALID_TIME",
             )
         return int(text)
     if text.lower() == "now":

@@ -39,6 +39,8 @@ def test_accepted_times(value, offset_ms, zone):
     [
         (1_800_000_000, "TIME_IN_SECONDS"),
         ("01/02/2027", "INVALID_TIME"),
+        ("20260303", "INVALID_TIME"),
+        ("20260303072058", "INVALID_TIME"),
         ("10m", "INVALID_TIME"),
         ("-1M", "INVALID_DURATION"),
         ("-1h30", "INVALID_DURATION"),
