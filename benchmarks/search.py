@@ -33,11 +33,11 @@ from benchmarks.put_messages import messages, new_store
 def paths(number: int, dead_letter_offset: int) -> dict[str, str]:
     """Return one request of each kind. The searches find the message with this number, or others in its topic."""
     return {
-        "search by key": f"search?key=order-{number % 100_000}",
-        "search by id": f"search?id={hashlib.md5(str(number).encode()).hexdigest().upper()}",
-        "search by topic and time": f"search?topic=topic-{number % 20:02d}&begin=-1h",
-        "search by body text": f"search?topic=topic-{number % 20:02d}&text=e",
-        "message page with timeline": f"message?offset={dead_letter_offset}",
+        "search by key": f"/search?key=order-{number % 100_000}",
+        "search by id": f"/search?id={hashlib.md5(str(number).encode()).hexdigest().upper()}",
+        "search by topic and time": f"/search?topic=topic-{number % 20:02d}&begin=-1h",
+        "search by body text": f"/search?topic=topic-{number % 20:02d}&text=e",
+        "message page with timeline": f"/message?offset={dead_letter_offset}",
     }
 
 
@@ -75,11 +75,11 @@ def main() -> None:
             live.show(report(run).html)
             print(f"{options.messages:,} messages, {options.rounds} rounds, no warm-up requests")
             for name in rounds[0]:
-                record(name, [response_seconds(live.address + each[name]) for each in rounds])
+                record(name, [response_seconds(live.address_of(each[name])) for each in rounds])
             refresh = background.submit(render_report, run, None, None, None, searches.wait_until_idle)
             seconds = []
             for path in itertools.cycle(rounds[0].values()):
-                seconds.append(response_seconds(live.address + path))
+                seconds.append(response_seconds(live.address_of(path)))
                 if refresh.done():
                     break
             refresh.result()
@@ -87,7 +87,9 @@ def main() -> None:
             print(f"  the refresh took {sum(seconds):.0f} s")
             store.maintain()
             for name in rounds[0]:
-                record(f"{name}, compacted", [response_seconds(live.address + each[name]) for each in rounds])
+                record(
+                    f"{name}, compacted", [response_seconds(live.address_of(each[name])) for each in rounds]
+                )
 
 
 if __name__ == "__main__":

@@ -1,13 +1,15 @@
 """The loopback HTTP server of `ui` and `report --watch`."""
 
 import os
+import secrets
 import socket
 import threading
 import time
 from pathlib import Path
 from typing import Any, Self
 
-from flask import Blueprint, Flask, Response, request
+from flask import Blueprint, Flask, Response, g, request
+from werkzeug.datastructures import ImmutableMultiDict
 from werkzeug.serving import WSGIRequestHandler, make_server
 
 from commitlake.jobs.launch.run import Run
@@ -23,6 +25,7 @@ from commitlake.pipelines.reading.query.replicas import replica_to_query
 LOOPBACK = "127.0.0.1"
 # Requests for other host names are rejected to prevent DNS rebinding.
 ALLOWED_HOSTS = (LOOPBACK, "localhost")
+_NEEDS_TOKEN = "Open the address that commitlake has printed, including its token."
 _RELOAD_SOON = {"Refresh": "2"}
 
 
@@ -64,12 +67,17 @@ def serve(run: Run, port: int, every: float, replica: str | None, out: Path | No
 
 
 class LivePage:
-    """Serves the report at `/` and its version at `/version`, which the page polls to know when to reload."""
+    """Serves the report at `/` and its version at `/version`, which the page polls to know when to reload.
+
+    Every local user can reach the port, so a request needs the random token of `address`: as the parameter `token`, or
+    in the cookie that such a request sets.
+    """
 
     def __init__(self, port: int, routes: Blueprint | None = None) -> None:
         """Bind the port, or raise BadInput. Nothing is served until `open` or `show`."""
         self.shown = 0
         self._page: str | None = None
+        self._token = secrets.token_urlsafe(24)
         # Bind here, because Werkzeug exits the process if it cannot.
         try:
             listener = socket.create_server((LOOPBACK, port))
@@ -80,7 +88,7 @@ class LivePage:
                 code="PORT_UNAVAILABLE",
             ) from failure
         with listener:  # the server duplicates the socket
-            self.address = f"http://{LOOPBACK}:{listener.getsockname()[1]}/"
+            self._port = listener.getsockname()[1]
             self._server = make_server(
                 LOOPBACK,
                 port,
@@ -89,6 +97,14 @@ class LivePage:
                 request_handler=_QuietHandler,
                 fd=listener.fileno(),
             )
+
+    @property
+    def address(self) -> str:
+        return self.address_of("/")
+
+    def address_of(self, path: str) -> str:
+        """Return the address of a page, such as `/search?key=a`, with the token."""
+        return f"http://{LOOPBACK}:{self._port}{path}{'&' if '?' in path else '?'}token={self._token}"
 
     @property
     def next_version(self) -> str:
@@ -120,17 +136,27 @@ class LivePage:
         if routes is not None:
             app.register_blueprint(routes)
 
+        cookie = f"commitlake-{self._port}"  # a browser shares cookies among the ports of a host
+
         @app.before_request
         def admit() -> Response | None:
             if request.headers.get("Host", "").partition(":")[0] not in ALLOWED_HOSTS:
                 return Response("Not found", 404, mimetype="text/plain")
+            parameters = request.args.copy()
+            token = parameters.pop("token", request.cookies.get(cookie, ""))
+            if not secrets.compare_digest(token.encode(), self._token.encode()):
+                return Response(_NEEDS_TOKEN, 403, mimetype="text/plain")
+            request.args, g.is_admitted = ImmutableMultiDict(parameters), True
             if self._page is None:  # the main thread is still starting Spark
                 return Response("commitlake is starting.", 503, _RELOAD_SOON, mimetype="text/plain")
             return None
 
         @app.after_request
-        def forbid_caching(response: Response) -> Response:
+        def keep_private(response: Response) -> Response:
             response.cache_control.no_store = True
+            response.headers["Referrer-Policy"] = "no-referrer"
+            if "is_admitted" in g:
+                response.set_cookie(cookie, self._token, httponly=True, samesite="Lax")
             return response
 
         return app

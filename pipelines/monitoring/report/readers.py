@@ -1,9 +1,9 @@
 """Report sections on topics and consumer lag."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-from commitlake.pipelines.formatting import count, plural
+from commitlake.pipelines.formatting import count, duration, listed, plural
 from commitlake.pipelines.monitoring.report.charts import by_name
 from commitlake.pipelines.monitoring.report.links import search_link
 from commitlake.pipelines.monitoring.report.parts import Chart, ReportColumn, Section, table, with_rows_folded
@@ -18,14 +18,18 @@ from commitlake.pipelines.storage.rocketmq.names import (
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.sql_text import text_literal
 
+# A group needs attention if it has left a message unread for this long.
+LATE_MS = 3_600_000
+
 LAG = report_query(
     "lag",
     f"""
-    SELECT `group`, topic, queues, lag, largest_lag, last_read_ms
+    SELECT `group`, topic, queues, lag, largest_lag, oldest_unread_ms, last_read_ms
     FROM (
         SELECT `group`, topic, count(*) AS queues, max(lag) AS largest_lag,
-               coalesce(try_sum(lag), 9223372036854775807) AS lag
-        FROM consumer_progress
+               coalesce(try_sum(lag), 9223372036854775807) AS lag, min(store_timestamp) AS oldest_unread_ms
+        FROM (SELECT *, IF(lag > 0, max_offset - lag, NULL) AS queue_offset FROM consumer_progress)
+        LEFT JOIN consume_queue USING (topic, queue_id, queue_offset)
         GROUP BY `group`, topic
     ) LEFT JOIN (
         SELECT `group`, topic, max(committed_timestamp) AS last_read_ms
@@ -114,15 +118,28 @@ def groups(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     shown = table(
         "Lag",
         result,
-        ReportColumn("group", "Group", link=lambda row: search_link(topic=row["topic"], group=row["group"])),
-        ReportColumn("topic", "Topic", link=_topic_link),
-        ReportColumn("queues", "Queues", "count"),
         ReportColumn("lag", "Lag", "count"),
+        ReportColumn("group", "Group", link=_unread_link),
+        ReportColumn("topic", "Topic", link=_topic_link),
+        ReportColumn("oldest_unread_ms", "Oldest unread, UTC", "moment"),
+        ReportColumn("queues", "Queues", "count"),
         ReportColumn("largest_lag", "Max queue lag", "count"),
         ReportColumn("last_read_ms", "Last commit, UTC", "moment"),
     )
     tables = with_rows_folded(shown, "System groups and idle retry topics", _is_system_reader)
-    return Section("groups", "Groups", lead, [result.query], (), (chart,) if behind else (), tables)
+    charts = (chart,) if behind else ()
+    return Section("groups", "Groups", lead, [result.query], (), charts, tables, _late_groups(behind, now_ms))
+
+
+def _late_groups(behind: Sequence[Mapping[str, Any]], now_ms: int) -> list[str]:
+    """Return one warning that names the groups which are at least LATE_MS behind, the furthest first, or no warning."""
+    known = [row for row in behind if row["oldest_unread_ms"] is not None]
+    late = [
+        f"{row['group']} ({duration(now_ms - row['oldest_unread_ms'])} on {row['topic']})"
+        for row in sorted(known, key=lambda row: row["oldest_unread_ms"])
+        if now_ms - row["oldest_unread_ms"] >= LATE_MS
+    ]
+    return [f"Groups are behind: {listed(late, 5)}. Check that their consumers run."] if late else []
 
 
 def _is_system_reader(row: Mapping[str, Any]) -> bool:
@@ -133,3 +150,7 @@ def _is_system_reader(row: Mapping[str, Any]) -> bool:
 
 def _topic_link(row: Mapping[str, Any]) -> str:
     return search_link(topic=row["topic"])
+
+
+def _unread_link(row: Mapping[str, Any]) -> str:
+    return search_link(topic=row["topic"], group=row["group"], view="unread")

@@ -1,16 +1,18 @@
 """Translate a search into a DataFrame of the log records that match it."""
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial, reduce
 from operator import or_
+from typing import Any
 
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.monitoring.ui.positions import ReadPositions
 from commitlake.pipelines.monitoring.ui.records import CANCELS, HOLDING_TOPICS, RECORD_COLUMNS
-from commitlake.pipelines.monitoring.ui.request import GROUP_VIEWS, SearchRequest
+from commitlake.pipelines.monitoring.ui.request import GROUP_VIEWS, UNREAD, SearchRequest
 from commitlake.pipelines.reading.query.lookup import rows_with_key
 from commitlake.pipelines.storage.rocketmq.message_ids import is_message_id, message_id, offset_of_id
 from commitlake.pipelines.storage.rocketmq.names import (
@@ -22,6 +24,7 @@ from commitlake.pipelines.storage.rocketmq.properties import properties_map, pro
 from commitlake.pipelines.storage.rocketmq.redaction import has_content, is_erased
 from commitlake.pipelines.storage.rocketmq.upstream import is_first_stored_between, upstream_message_id
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.sql_text import text_literal
 from commitlake.pipelines.storage.views.bodies import (
     decompressed_body,
     is_compressed,
@@ -29,6 +32,7 @@ from commitlake.pipelines.storage.views.bodies import (
     only_compressed,
 )
 from commitlake.pipelines.storage.views.read import ViewReader
+from commitlake.pipelines.storage.views.retries import retry_origin_sql
 from commitlake.schemas import COMMITLOG
 
 # A body search has no index, so it reads at most this many of the newest records that meet the other conditions.
@@ -44,9 +48,11 @@ class ScanLimit:
     store_timestamp: int
 
 
-def matching_records(snapshot: Snapshot, request: SearchRequest) -> tuple[DataFrame, ScanLimit | None]:
+def matching_records(
+    snapshot: Snapshot, request: SearchRequest, positions: ReadPositions
+) -> tuple[DataFrame, ScanLimit | None]:
     """Return the records that match, ignoring the page cursor, and where a body search stopped if it hit its bound."""
-    rows = _candidates(snapshot, request)
+    rows = _candidates(snapshot, request, positions)
     if request.begin is not None or request.end is not None:
         rows = rows.where(is_first_stored_between(request.begin, request.end))
     if request.below is not None:
@@ -67,7 +73,7 @@ def scan_limit(rows: DataFrame, records: int) -> ScanLimit | None:
     return ScanLimit(records, *edge[0]) if len(edge) == 2 else None
 
 
-def _candidates(snapshot: Snapshot, request: SearchRequest) -> DataFrame:
+def _candidates(snapshot: Snapshot, request: SearchRequest, positions: ReadPositions) -> DataFrame:
     """Apply the key, id, topic and view. The result has RECORD_COLUMNS and `body`."""
     found = None
     if request.id is not None:
@@ -75,7 +81,10 @@ def _candidates(snapshot: Snapshot, request: SearchRequest) -> DataFrame:
     elif request.key is not None:
         found = rows_with_key(snapshot, request.key, None)
     if request.view is not None:
-        rows = _in_view(snapshot, request.view, request)
+        is_unread = request.view == UNREAD
+        rows = (
+            _unread(snapshot, request, positions) if is_unread else _in_view(snapshot, request.view, request)
+        )
         return (
             rows
             if found is None
@@ -114,6 +123,27 @@ def _in_view(snapshot: Snapshot, view: str, request: SearchRequest) -> DataFrame
     if request.group is not None and view in GROUP_VIEWS:
         rows = rows.where(F.col("group") == request.group)
     return rows
+
+
+def _unread(snapshot: Snapshot, request: SearchRequest, positions: ReadPositions) -> DataFrame:
+    """Return the records in a topic's queues from a group's offsets on."""
+    topic, group = request.topic, request.group
+    assert topic is not None, "a request for unread messages has a topic"
+    assert group is not None, "and a group"
+    starts = {
+        queue: F.lit(offset) for queue, offset in positions.offsets.get(topic, {}).get(group, {}).items()
+    }
+    origin = F.expr(retry_origin_sql(text_literal(group)))
+    for queue in starts:
+        if (retries := positions.retries.get((topic, queue))) is not None:
+            behind = {name: F.lit(offset) for name, offset in retries.behind.items()}
+            starts[queue] = _looked_up(behind, origin, retries.surveyed_to)
+    is_unread = F.col("queue_offset") >= _looked_up(starts, F.col("queue_id"), 0)
+    return snapshot.read(COMMITLOG).alias("log").where((F.col("topic") == topic) & is_unread & has_content())
+
+
+def _looked_up(offsets: Mapping[Any, Column], key: Column, default: int) -> Column:
+    return F.coalesce(*(F.when(key == name, offset) for name, offset in offsets.items()), F.lit(default))
 
 
 def _belongs_to(name: str, property_of: Callable[[str], Column]) -> Column:

@@ -8,8 +8,10 @@ from typing import Any, Self
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.times import format_time, parse_time
 
-# The SQL views that a search can be limited to, with their labels.
+UNREAD = "unread"
+# The kinds of message that a search can be limited to, with their labels. All but UNREAD are SQL views.
 SEARCH_VIEWS = {
+    UNREAD: "Not yet read by the group",
     "scheduled_messages": "Scheduled messages",
     "half_messages": "Open transactions",
     "retries": "Retries",
@@ -96,6 +98,8 @@ def _expect_conditions(given: Mapping[str, str]) -> None:
         raise BadInput(needed, code="MISSING_OPTION")
     if "key" in given and "id" in given:
         raise BadInput("Search by key or by message id, not both.", code="CONFLICTING_OPTIONS")
+    if given.get("view") == UNREAD and not given.keys() >= {"topic", "group"}:
+        raise BadInput("To find unread messages, enter a topic and a consumer group.", code="MISSING_OPTION")
     if "view" in given and given["view"] not in SEARCH_VIEWS:
         raise BadInput(
             f"The parameter view is {given['view']!r}. Expected one of {', '.join(SEARCH_VIEWS)}.",

@@ -18,8 +18,8 @@ from commitlake.pipelines.monitoring.ui.order import ResultOrder, SortKey
 from commitlake.pipelines.monitoring.ui.positions import ReadPositions
 from commitlake.pipelines.monitoring.ui.records import LogRecord
 from commitlake.pipelines.monitoring.ui.related import is_among, newest_records, read_histories
-from commitlake.pipelines.monitoring.ui.request import GROUP_VIEWS, SearchRequest
-from commitlake.pipelines.monitoring.ui.states import Status, group_statuses, message_status
+from commitlake.pipelines.monitoring.ui.request import GROUP_VIEWS, UNREAD, SearchRequest
+from commitlake.pipelines.monitoring.ui.states import Status, message_status, status_in_group
 from commitlake.pipelines.reading.query.lookup import messages_at_offsets
 from commitlake.pipelines.reading.query.queues import expect_topic
 from commitlake.pipelines.storage.metadata.groups import read_groups
@@ -73,12 +73,13 @@ def find_messages(snapshot: Snapshot, request: SearchRequest) -> ResultPage:
     positions = ReadPositions.read(snapshot)
     if request.topic is not None:
         expect_topic(snapshot, request.topic)
-    if request.group is not None and request.view not in GROUP_VIEWS:  # a deleted group can have dead letters
-        _expect_group(snapshot, positions, request.group)
-    rows, limit = matching_records(snapshot, request)
+    rows, limit = matching_records(snapshot, request, positions)
     order = ResultOrder.of(snapshot)
     before = None if request.before is None else order.key_at(snapshot, request.before)
     newest, is_exact = _newest_per_message(rows, request, positions, order)
+    # A deleted group can still have retries and dead letters.
+    if request.group is not None and not (newest and request.view in GROUP_VIEWS):
+        _expect_group(snapshot, positions, request.group)
     total, has_older = len(newest), not is_exact
     skipped: int | None = 0
     if before is not None and is_exact:
@@ -109,7 +110,7 @@ def _newest_per_message(
 ) -> tuple[list[LogRecord], bool]:
     """Return the newest record of each message in `rows`, newest first, and whether all rows were considered."""
     # Sorting a whole topic is cheaper by its keys alone.
-    if not (request.key or request.id or request.text or request.view):
+    if not (request.key or request.id or request.text) and request.view in (None, UNREAD):
         rows = order.newest(rows, MAX_COUNTED_RECORDS + 1)
     records = newest_records(rows, positions, MAX_COUNTED_RECORDS + 1, order)
     newest = [max(message, key=order.key) for message in group_by_message(records[:MAX_COUNTED_RECORDS])]
@@ -148,8 +149,11 @@ def _summaries(
     previews = _previews(snapshot, [record.physical_offset for record, _ in shown], request.text)
     summaries = []
     for record, history in shown:
-        in_group = None if request.group is None else group_statuses(history, positions).get(request.group)
-        status = in_group or message_status(history, positions)
+        status = (
+            message_status(history, positions)
+            if request.group is None
+            else status_in_group(request.group, history, positions)
+        )
         summaries.append(MessageSummary(record, status, previews.get(record.physical_offset)))
     return summaries
 

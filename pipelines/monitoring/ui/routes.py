@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from flask import Blueprint, Response, request
+from flask import Blueprint, Response, g, request
 
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.errors import BadInput, StoreError
@@ -38,9 +38,8 @@ def search_routes(context: JobContext, searches: ActiveSearches, replica: str | 
 
     def page(template: str, status: int = 200, **values: Any) -> Response:
         common = {"store": context.store_uri, "form": request.args.to_dict(), "now_ms": context.now_ms}
-        return Response(
-            render_page(template, **common, **values), status, SECURITY_HEADERS, mimetype="text/html"
-        )
+        html = render_page(template, **common, topics=g.get("topics", ()), **values)
+        return Response(html, status, SECURITY_HEADERS, mimetype="text/html")
 
     @routes.get("/search")
     @searches.running()
@@ -48,16 +47,16 @@ def search_routes(context: JobContext, searches: ActiveSearches, replica: str | 
         snapshot = new_snapshot()
         settings, names = snapshot.store.settings, sorted(read_topics(snapshot))
         system = [name for name in names if is_system_topic(name, settings) or belongs_to_group(name)]
-        topics = sorted({*names} - {*system})
+        g.topics = sorted({*names} - {*system})
         if not request.args:
-            return page("search.html", topics=topics, system_topics=system)
+            return page("search.html", system_topics=system)
         for name, values in request.args.lists():
             if len(values) > 1:
                 raise BadInput(
                     f"The search parameter {name!r} is repeated. Pass it once.", code="INVALID_OPTION"
                 )
         wanted = SearchRequest.parse(request.args, context.now_ms, settings["timeZone"])
-        return page("search.html", topics=topics, wanted=wanted, results=find_messages(snapshot, wanted))
+        return page("search.html", wanted=wanted, results=find_messages(snapshot, wanted))
 
     @routes.get("/message")
     @searches.running()
@@ -74,6 +73,10 @@ def search_routes(context: JobContext, searches: ActiveSearches, replica: str | 
         response.headers.set("Content-Disposition", "attachment", filename=name)
         return response
 
+    @routes.app_errorhandler(404)
+    def not_found(_: Exception) -> Response:
+        return page("search.html", 404, error=BadInput(f"There is no page at {request.path}."))
+
     @routes.errorhandler(Exception)
     def failed(failure: Exception) -> Response:
         error = failure if isinstance(failure, StoreError) else classify("The search", failure)
@@ -82,6 +85,6 @@ def search_routes(context: JobContext, searches: ActiveSearches, replica: str | 
         else:
             status = 500
             context.warn(str(error))
-        return page("search.html", status, topics=(), error=error)
+        return page("search.html", status, error=error)
 
     return routes

@@ -31,6 +31,7 @@ class State(StrEnum):
     STORED = "Stored"
     WAITING = "Waiting"
     FILTERED = "Filtered out"
+    NOT_SUBSCRIBED = "Not subscribed"
     CONSUMED = "Consumed"
     RETRYING = "Retrying"
     DEAD_LETTERED = "Dead-lettered"
@@ -49,6 +50,7 @@ EXPLANATIONS: Mapping[State, str] = {
     State.STORED: "The message is in the log, and no consumer group is known to have processed it.",
     State.WAITING: "The message is in its topic, and a consumer group has not reached it yet.",
     State.FILTERED: "The group subscribes to this topic with a filter that does not select this message.",
+    State.NOT_SUBSCRIBED: "The group has neither a subscription nor an offset for this message's topic.",
     State.CONSUMED: "Every consumer group of the topic has read past this message, and no retry is pending.",
     State.RETRYING: "A consumer failed on this message. Its group will receive it again.",
     State.DEAD_LETTERED: "A consumer failed on this message and stopped retrying. Fix the cause, then redrive it.",
@@ -104,6 +106,21 @@ def group_statuses(history: MessageHistory, positions: ReadPositions) -> dict[st
         if record.group is None and _is_queued(record, positions):
             groups |= positions.readers(record.topic)
     return {group: _group_status(group, history, positions) for group in sorted(groups)}
+
+
+def status_in_group(group: str, history: MessageHistory, positions: ReadPositions) -> Status:
+    """Return a message's state in one group, which may have nothing to do with it."""
+    if (status := group_statuses(history, positions).get(group)) is not None:
+        return status
+    overall = message_status(history, positions)
+    topics = [record.home_topic for record in history.copies]
+    if (
+        overall.state == State.ERASED
+        or not topics
+        or any(group in positions.readers(each) for each in topics)
+    ):
+        return overall
+    return Status(State.NOT_SUBSCRIBED, f"{group} does not read {topics[0]}")
 
 
 def final_due_ms(record: LogRecord, delay_levels_ms: Sequence[int]) -> int | None:

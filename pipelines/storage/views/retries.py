@@ -123,7 +123,7 @@ _ORIGINAL_ID = "coalesce(properties['ORIGIN_MESSAGE_ID'], properties['DLQ_ORIGIN
 # repeats after a reset or redrive; the latest failure before the retry applies.
 RETRIES = View(
     "retries",
-    "Messages in the retry topics of consumer groups, with the error that caused each retry.",
+    "The retries of consumer groups, each with the error that caused it. A redriven message is not a retry.",
     f"""
 SELECT
     retry_group AS `group`,
@@ -135,7 +135,7 @@ FROM (
     SELECT message.*, {GROUP_SQL} AS retry_group
     FROM {{messages}} AS message
     LEFT JOIN ({POP_RETRY_TOPICS_SQL}) AS pop ON pop_topic = topic
-    WHERE startswith(topic, '{RETRY_PREFIX}')
+    WHERE startswith(topic, '{RETRY_PREFIX}') AND purpose IS DISTINCT FROM 'redrive'
 ) AS retry
 LEFT JOIN (
     SELECT `group` AS failed_group, origin_offset AS failed_origin, attempt, error, failed_ms,

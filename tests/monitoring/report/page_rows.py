@@ -43,9 +43,12 @@ FULL: dict[str, list[dict[str, Any]]] = {
         | TOPICS_ARE_40 | {"is_system": True},
     ],
     "lag": [
-        {"group": NASTY, "topic": NASTY, "queues": 4, "lag": 120, "largest_lag": 40, "last_read_ms": NOW - 60_000},
-        {"group": "shipping", "topic": "topic-5", "queues": 8, "lag": 0, "largest_lag": 0, "last_read_ms": NOW},
-        {"group": "CID_RMQ_SYS_TRANS", "topic": "HALF", "queues": 1, "lag": 7, "largest_lag": 7, "last_read_ms": NOW},
+        {"group": NASTY, "topic": NASTY, "queues": 4, "lag": 120, "largest_lag": 40,
+         "oldest_unread_ms": NOW - 3 * 3_600_000, "last_read_ms": NOW - 60_000},
+        {"group": "shipping", "topic": "topic-5", "queues": 8, "lag": 0, "largest_lag": 0,
+         "oldest_unread_ms": None, "last_read_ms": NOW},
+        {"group": "CID_RMQ_SYS_TRANS", "topic": "HALF", "queues": 1, "lag": 7, "largest_lag": 7,
+         "oldest_unread_ms": 0, "last_read_ms": NOW},
     ],
     "scheduled": [
         {"due": due, "topic": topic, "kind": kind, "messages": messages, "next_due_ms": next_due, "last_due_ms": last_due}

@@ -130,7 +130,7 @@ def test_served_report_links_to_messages():
     assert links >= {
         "/search",
         f"/search?topic={nasty}",
-        "/search?topic=topic-5&group=shipping",
+        "/search?topic=topic-5&group=shipping&view=unread",
         "/search?view=scheduled_messages&topic=topic-5",
         f"/search?view=half_messages&topic={nasty}",
         f"/search?view=dead_letters&group={nasty}&topic={nasty}",
@@ -146,6 +146,12 @@ def test_system_topics_and_groups_are_folded_and_not_counted():
     assert "SCHEDULE_TOPIC_XXXX" not in json.dumps(topics.charts[0].spec)
     assert [row["group"] for row in groups.tables[1].rows] == ["CID_RMQ_SYS_TRANS"]
     assert groups.lead.startswith("Total lag is 120 messages.")
+
+
+@pytest.mark.parametrize(("now_ms", "is_listed"), [(NOW, True), (NOW - 2 * 3_600_000 - 1, False)])
+def test_group_that_is_hours_behind_needs_attention(now_ms, is_listed):
+    (groups,) = (each for each in sections(found(FULL), now_ms) if each.anchor == "groups")
+    assert [NASTY in text and "CID_RMQ" not in text for text in groups.warnings] == [True] * is_listed
 
 
 def test_every_figure_links_to_its_sql(full):

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
+from commitlake.jobs.launch.live_page import LivePage
 from scripts.picture_report import chromium, open_page, take_pictures
 from tests.conftest import PROJECT
 from tests.monitoring.report.page_rows import FULL, NASTY
@@ -133,6 +134,31 @@ def test_light_and_dark_themes_differ(browser, file, tmp_path):
     shown.close()
 
 
+def test_lag_is_on_a_phones_screen(page):
+    page.set_viewport_size(PHONE)
+    assert first_cells(page, "groups-1")[0] == "120"
+    box = page.locator("#groups-1 tbody td").first.bounding_box()
+    assert box["x"] + box["width"] < PHONE["width"]
+
+
+def test_refresh_waits_for_typing_and_keeps_sections_open(browser):
+    with LivePage(0) as live:
+        live.show(page_of(FULL, live.next_version))
+        shown = browser.new_page()
+        shown.goto(live.address)
+        shown.wait_for_selector("body.ready")
+        shown.locator("summary:has-text('System topics')").click()
+        shown.locator("#topics input").first.fill("topic-3")
+        live.show(page_of(FULL, live.next_version))
+        expect(shown.locator("#live")).to_contain_text("paused", timeout=60_000)
+        assert shown.locator("body").get_attribute("data-version") == "1"
+        shown.locator("#topics input").first.blur()
+        shown.wait_for_selector("body.ready[data-version='2']")
+        assert shown.locator("#topics-2").is_visible()
+        assert shown.locator("#topics input").first.input_value() == "topic-3"
+        shown.close()
+
+
 @pytest.mark.nightly
 def test_live_page_reloads_and_stops_on_ctrl_c(browser, store):
     command = [
@@ -154,7 +180,7 @@ def test_live_page_reloads_and_stops_on_ctrl_c(browser, store):
         shown = browser.new_page()
         said: list[str] = []
         shown.on("console", lambda message: said.append(message.text))
-        searched = shown.request.get(f"{address}search?key=none", timeout=120_000)
+        searched = shown.request.get(address.replace("?", "search?key=none&"), timeout=120_000)
         assert (searched.status, 'id="results"' in searched.text()) == (200, True)
         shown.goto(address)
         assert shown.locator("#building").is_visible()

@@ -7,6 +7,7 @@ import urllib.request
 import zlib
 from pathlib import Path
 from unittest.mock import patch
+from urllib.parse import urlsplit
 
 import pytest
 from pyspark.sql import types as T
@@ -243,16 +244,36 @@ def test_live_page_binds_to_loopback_and_is_refreshed():
         with pytest.raises(urllib.error.HTTPError, match="503"):
             read(live.address)
         live.open("building")
-        assert (read(live.address), read(f"{live.address}version")) == ("building", "0")
+        assert (read(live.address), read(live.address_of("/version"))) == ("building", "0")
         live.show("one")
         assert read(live.address) == "one"
         live.show("two")
-        assert (read(live.address), read(f"{live.address}version")) == ("two", "2")
+        assert (read(live.address), read(live.address_of("/version"))) == ("two", "2")
         for path, host in (("etc", "127.0.0.1:1"), ("", "elsewhere.example:80")):
             with pytest.raises(urllib.error.HTTPError, match="404"):
-                read(f"{live.address}{path}", host)
+                read(live.address_of(f"/{path}"), host)
         with pytest.raises(BadInput, match="--port"):
-            LivePage(int(live.address.rstrip("/").rpartition(":")[2]))
+            LivePage(urlsplit(live.address).port)
+
+
+@pytest.mark.quick
+def test_live_page_needs_its_token():
+    with LivePage(0) as live, LivePage(0) as other:
+        live.show("private")
+        bare, _, query = live.address.partition("?")
+        for path in (
+            "",
+            "version",
+            "body?offset=0",
+            "?token=",
+            "?token=%C3%A4",
+            f"?{urlsplit(other.address).query}",
+        ):
+            with pytest.raises(urllib.error.HTTPError, match="403") as refused:
+                read(bare + path)
+            assert query.removeprefix("token=") not in str(refused.value.headers)
+        browser = urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
+        assert [browser.open(address).read() for address in (live.address, bare)] == [b"private"] * 2
 
 
 @pytest.mark.quick

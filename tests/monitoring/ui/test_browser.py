@@ -106,6 +106,7 @@ def page(address) -> Iterator[Page]:
         browser = playwright.chromium.launch(executable_path=chromium(), args=["--no-sandbox"])
         page = browser.new_page(base_url=address, viewport=PHONE)
         page.set_default_timeout(120_000)
+        page.goto(address)
         yield page
         browser.close()
 
@@ -200,6 +201,10 @@ def test_key_and_topic_find_a_pending_message_with_its_final_due_time(page):
         ({"view": "scheduled_messages", "key": "York"}, [("Later", "Scheduled")]),
         ({"view": "dead_letters", "group": "shipping", "topic": "Orders"}, [("Orders", "Redriven")]),
         ({"topic": "Typed", "group": "billing"}, [("Typed", "Filtered out"), ("Typed", "Consumed")]),
+        ({"key": "order-1042", "group": "billing"}, [("Orders", "Not subscribed")]),
+        ({"view": "unread", "topic": "Typed", "group": "billing"}, []),
+        ({"view": "unread", "topic": "%RETRY%shipping", "group": "shipping"}, [("Orders", "Redriven")]),
+        ({"view": "retries", "group": "billing"}, []),
     ],
 )
 def test_each_message_has_one_row_and_a_state(page, fields, found):
@@ -327,6 +332,11 @@ def test_markup_in_messages_and_input_stays_text(page):
         ("/search?topic=<i>Order", 400, "TOPIC_NOT_FOUND"),
         ("/search?key=a&key=b", 400, "INVALID_OPTION"),
         ("/search?topic=Orders&group=<i>", 400, "GROUP_NOT_FOUND"),
+        ("/search?view=dead_letters&group=shiping", 400, "GROUP_NOT_FOUND"),
+        ("/search?view=retries&group=shiping", 400, "GROUP_NOT_FOUND"),
+        ("/search?view=unread&topic=Orders", 400, "MISSING_OPTION"),
+        ("/search?topic=Orders&begin=20260303", 400, "INVALID_TIME"),
+        ("/search/", 404, "BAD_INPUT"),
         ("/message", 400, "INVALID_OPTION"),
         ("/message?offset=1", 404, "MESSAGE_NOT_FOUND"),
     ],
@@ -339,3 +349,16 @@ def test_bad_input_shows_an_error(page, path, status, code):
 def test_other_methods_and_host_names_are_rejected(page):
     assert page.request.post("/search").status == 405
     assert page.request.get("/message?offset=0", headers={"Host": "elsewhere.example"}).status == 404
+
+
+def test_error_page_keeps_the_suggested_topics(page):
+    assert page.goto("/search?text=ada").status == 400
+    assert page.locator("#topics option[value=Orders]").count() == 1
+
+
+def test_request_without_the_token_gets_no_body(page, address):
+    stranger = page.context.browser.new_page(base_url=address)
+    response = stranger.request.get("/body?offset=0")
+    assert (response.status, b"Ada" in response.body()) == (403, False)
+    assert page.request.get("/body?offset=0").text() == ORDER
+    stranger.close()

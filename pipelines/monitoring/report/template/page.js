@@ -85,15 +85,35 @@ function enableCopyButtons() {
   });
 }
 
+function isInUse() {
+  const isTyping = document.hasFocus() && document.activeElement.matches("input");
+  return isTyping || !getSelection().isCollapsed || document.querySelector("td details[open]") !== null;
+}
+
+function reloadInPlace() {
+  const open = [...document.querySelectorAll("details[open][data-name]")].map((each) => each.dataset.name);
+  sessionStorage.setItem("open", JSON.stringify(open));
+  location.reload();
+}
+
+function reopenSections() {
+  const open = JSON.parse(sessionStorage.getItem("open") ?? "[]");
+  sessionStorage.removeItem("open");
+  for (const each of document.querySelectorAll("details[data-name]")) each.open = open.includes(each.dataset.name);
+}
+
 function pollForNewVersion() {
   const shown = document.body.dataset.version;
   if (shown === undefined) return;
+  reopenSections();
   const state = document.getElementById("live");
   setInterval(async () => {
     try {
-      const newest = await (await fetch("/version", { cache: "no-store" })).text();
-      if (newest !== shown) return location.reload();
-      state.textContent = " live";
+      const response = await fetch("/version", { cache: "no-store" });
+      if (!response.ok) throw new Error(response.statusText); // another run has the port
+      const isOutdated = (await response.text()) !== shown;
+      if (isOutdated && !isInUse()) return reloadInPlace();
+      state.textContent = isOutdated ? " paused while you read" : " live";
       state.classList.remove("stopped");
     } catch {
       state.textContent = " the report has been stopped";
