@@ -39,6 +39,8 @@ DEFAULT_RETRY_MAX_TIMES = 16
 RETRY_LIMIT_IS_SET = "commitlake.retry.max.times.set"
 # Followed by a topic that the group has unsubscribed from, the attribute with the generation of its next offsets there.
 FIRST_GENERATION = "commitlake.first.generation."
+# Followed by a topic, the attribute that records who has set the group's filter there, and whether it is confirmed.
+FILTER_NOTE = "commitlake.filter."
 
 
 @dataclass(frozen=True)
@@ -81,7 +83,7 @@ class SubscriptionGroupConfig:
     @property
     def broker_attributes(self) -> dict[str, str]:
         """The attributes that RocketMQ defines."""
-        own = (RETRY_LIMIT_IS_SET, FIRST_GENERATION)
+        own = (RETRY_LIMIT_IS_SET, FIRST_GENERATION, FILTER_NOTE)
         return {name: value for name, value in self.attributes.items() if not name.startswith(own)}
 
     def first_generation(self, topic: str) -> int:
