@@ -87,7 +87,7 @@ def _with_header(
         is_table = _filled(header) > 1 and widths[len(header)] == max(widths.values())
         # Unless its names are recognized, a header below the first row needs an empty row or a full-width title above it.
         is_set_off = known or not above or index > position or len(above[0].fields) == len(header)
-        score = (known, is_table, len(header) > 1)
+        score = (known, is_table, len(header) > 1, "\t" not in "".join(header))
         if is_set_off and score > best[0]:
             titles = tuple(other.text for other in above)
             best = (
@@ -98,6 +98,7 @@ def _with_header(
                     header=header,
                     header_row=index,
                     titles=titles,
+                    first_values=next((other.fields for _, other in rows[position + 1 :]), ()),
                     known_names=known,
                 ),
             )

@@ -1,8 +1,10 @@
 """Read CSV inputs. All files must have the same header, but each may have its own dialect."""
 
+import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import zip_longest
 
 import pyarrow as pa
 from pyspark.sql import Column, DataFrame, SparkSession
@@ -26,6 +28,10 @@ _TRIMMED = ("topic", "transaction", "born_host", "deliver_at_time", "deliver_win
 _SPACES = " \t\u00a0"
 # A bracketed cell is a list if it is empty, starts with a quote or has a comma. `[urgent]` is plain text.
 _LIST = r"""(?s)\A\[(?:\s*|\s*['"].*|[^,]*+,.*)\]\z"""
+# A cell with JSON, a number, a date, a time, a UUID or an email address.
+_VALUE = re.compile(
+    r"""\{\s*["'].*|\[.*[",].*|[-+]?[0-9][-+0-9.,:/ TZ]*|[-0-9a-f]{32,36}|\S+@\S+\.\S+""", re.DOTALL
+)
 
 
 @dataclass(frozen=True)
@@ -93,6 +99,13 @@ def open_csv(
             f"header with columns such as {', '.join(spec.names[:3])}. Add a header, or use --column or --delimiter.",
             code="INPUT_MISSING_COLUMN",
         )
+    if not dialect.known_names and options.row_as_body and (value := value_in_header(dialect)):
+        raise BadInput(
+            f"{name} seems to have no header. Its first row would become the field names "
+            f"{', '.join(map(repr, names))[:200]}, but {value[:100]!r} looks like a value. Add a header row. If this is "
+            "the header, confirm it by mapping one of its columns, as in `--column keys=NAME`.",
+            code="INPUT_MISSING_COLUMN",
+        )
     mapping = map_columns(
         [*names, *(column for column in scan.partitions if column not in names)], spec, options
     )
@@ -102,6 +115,14 @@ def open_csv(
     return CsvReader(
         scan, replace(mapping, warnings=skipped), dialect.header, options, spec.vocabulary(options)
     )
+
+
+def value_in_header(dialect: CsvDialect) -> str | None:
+    """Return a header cell that looks like a value, or that differs from the cell below it at most by its digits."""
+    for cell, below in zip_longest(dialect.header, dialect.first_values):
+        if cell and (_VALUE.fullmatch(cell) or re.split("[0-9]+", cell) == re.split("[0-9]+", below or "")):
+            return cell
+    return None
 
 
 def _parse_file(

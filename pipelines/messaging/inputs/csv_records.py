@@ -40,6 +40,7 @@ class CsvDialect:
         header: Column names; empty for an unnamed column.
         header_row: Index of the header record.
         titles: The non-empty records above the header.
+        first_values: The fields of the first record below the header.
         known_names: How many column names were recognized.
     """
 
@@ -50,6 +51,7 @@ class CsvDialect:
     header: tuple[str, ...] = ()
     header_row: int = 0
     titles: tuple[str, ...] = ()
+    first_values: tuple[str | None, ...] = ()
     known_names: int = 0
 
     @cached_property

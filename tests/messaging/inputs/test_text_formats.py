@@ -9,7 +9,10 @@ from pyspark.sql.types import StringType
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs import limits
+from commitlake.pipelines.messaging.inputs.csv_dialect import detect_dialect
+from commitlake.pipelines.messaging.inputs.csv_reader import value_in_header
 from commitlake.pipelines.messaging.inputs.json_text import has_decimals
+from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.inputs.values import whole_number
 
 LINE = '{"topic":"T","body":"a"}\n'
@@ -226,3 +229,32 @@ def test_overlong_line_is_never_skipped(read, monkeypatch, name):
     with pytest.raises(BadInput, match=name) as raised:
         read({"a.jsonl": LINE, name: gzip.compress(content) if name.endswith(".gz") else content})
     assert raised.value.code == "INPUT_LIMIT_EXCEEDED"
+
+
+def test_headerless_file_is_refused_with_its_assumed_header(read):
+    text = "".join(
+        f'{key}\t{{"id": {number}, "paid": true}}\n' for number, key in enumerate(["ann", "bob", "eve"])
+    )
+    with pytest.raises(BadInput, match="field names 'ann', ") as raised:
+        read({"a.tsv": text}, topic="T", row_as_body=True)
+    assert raised.value.code == "INPUT_MISSING_COLUMN"
+
+
+def test_mapped_column_confirms_a_header_of_numbers(read):
+    [row] = read({"a.csv": "shop,2025\nnorth,7\n"}, topic="T", row_as_body=True, columns={"keys": "shop"})
+    assert row["body"] == '{"shop":"north","2025":"7"}'
+
+
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [
+        ("ann,19.99\nbob,5\n", "19.99"),
+        ("ann;2026-03-01\n", "2026-03-01"),
+        ("order-1,tea\norder-22,rice\n", "order-1"),
+        ("ann,paid\nbob,paid\n", "paid"),
+        ("ann,ann@example.com\n", "ann@example.com"),
+        ("id,address1,[kg],2nd line\n7,Main St 1,5,x\n", None),
+    ],
+)
+def test_values_in_a_header_are_recognized(text, value):
+    assert value_in_header(detect_dialect(text, "a.csv", InputOptions(), ())) == value
