@@ -20,7 +20,7 @@ INGESTIONS = Table(
         (
             "batch_id",
             "string",
-            "input: the batch that appends it; empty if it has no rows, null if abandoned",
+            "input: the batch that appends it; empty if it has no rows or was skipped, null if abandoned",
         ),
         ("size_bytes", "long", "file: its size; dataframe: size of the staged files"),
         ("modified_ms", "long", "file: its modification time; legacy: its first store timestamp"),
@@ -30,7 +30,11 @@ INGESTIONS = Table(
             "long",
             "file: index in its batch; delta: first version in the batch, null for a full snapshot",
         ),
-        ("version", "long", "delta: last version in the batch"),
+        (
+            "version",
+            "long",
+            "delta: last version in the batch; local file: its inode; dataframe: checksum of its rows",
+        ),
         ("messages", "long", "input: number of valid rows"),
         ("rejected", "long", "input: number of quarantined rows"),
         ("end_row", "long", "batch: it is complete when its appends reach this input row"),

@@ -34,7 +34,7 @@ def _reported(_run_id: str, _path: str) -> set[str]:
 
 
 def warn_of_copies(context: JobContext, copies: Mapping[str, str]) -> None:
-    """Warn about new files that have the content of an ingested file, given as the result of `earlier_copies`.
+    """Warn about new files that have the content of an ingested file, given as the result of `Twins.copies`.
 
     They are put all the same, because equal files can be separate deliveries.
     """
@@ -42,5 +42,5 @@ def warn_of_copies(context: JobContext, copies: Mapping[str, str]) -> None:
         new, earlier = next(iter(copies.items()))
         context.warn(
             f"Put {plural(len(copies), 'file')} with the same content as an ingested file (first: {new}, like "
-            f"{earlier}). If it was renamed or copied, its messages are now duplicated."
+            f"{earlier}). Equal files count as separate deliveries."
         )

@@ -1,5 +1,6 @@
-"""Content checksums of input files, which distinguish a touched file from a changed one."""
+"""Content checksums of input files, which distinguish a touched or renamed file from a changed or new one."""
 
+import os
 import zlib
 from collections.abc import Sequence
 from urllib.parse import unquote, urlsplit
@@ -10,10 +11,35 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.engine.spark_internals.jvm import Py4JError
 from commitlake.pipelines.messaging.inputs.files import InputFile, uri_hashes
+from commitlake.pipelines.storage.log.ingestions import FILE, JournalInput, input_name
 
 # Spark's binaryFile source loads a whole file into memory, so larger remote files use their file system's checksum.
 MAX_SCANNED_BYTES = 32 * 1024**2
 _CHUNK_BYTES = 1024**2
+
+
+def file_entries(spark: SparkSession, files: Sequence[InputFile], identity: str) -> list[JournalInput]:
+    """Describe the files for the journal, in their order. Reads them to compute checksums."""
+    return [
+        JournalInput(
+            FILE,
+            input_name(file.uri, identity),
+            size_bytes=file.size_bytes,
+            modified_ms=file.modified_ms,
+            fingerprint=checksum,
+            position=position,
+            version=inode_of(file),
+        )
+        for position, (file, checksum) in enumerate(zip(files, fingerprints(spark, files), strict=True))
+    ]
+
+
+def inode_of(file: InputFile) -> int | None:
+    """Return the low 63 bits of a local file's inode number, which a rename keeps."""
+    try:
+        return os.stat(unquote(urlsplit(file.uri).path)).st_ino % 2**63 if _is_local(file) else None
+    except OSError:
+        return None
 
 
 def fingerprints(spark: SparkSession, files: Sequence[InputFile]) -> list[str | None]:

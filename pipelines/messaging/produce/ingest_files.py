@@ -1,4 +1,4 @@
-"""Incremental ingestion of files: put new files, skip ingested ones, and reject those that changed after ingestion."""
+"""Incremental ingestion of files: put new files, skip ingested and renamed ones, and reject changed and rewritten ones."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -6,18 +6,21 @@ from functools import partial
 
 from commitlake.pipelines.engine.spark_internals.files import sizes_and_times
 from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.inputs.files import InputFile, InputListing
 from commitlake.pipelines.messaging.produce.file_warnings import describe_files, warn_of_copies
-from commitlake.pipelines.messaging.produce.fingerprints import fingerprints
+from commitlake.pipelines.messaging.produce.fingerprints import file_entries, fingerprints, inode_of
 from commitlake.pipelines.messaging.produce.journaled_put import JournalChangedError, JournaledPut
 from commitlake.pipelines.messaging.produce.legacy_batches import legacy_file_batches
 from commitlake.pipelines.messaging.produce.put_input import BatchCounts, PutOptions
+from commitlake.pipelines.messaging.produce.renamed_files import find_twins
+from commitlake.pipelines.messaging.produce.rewritten_files import Repeat, find_rewrites
+from commitlake.pipelines.messaging.produce.stored_rows import retained_batches, shared_messages
 from commitlake.pipelines.storage.log.ingestions import (
     FILE,
     Journal,
     JournalBatch,
     JournalInput,
-    earlier_copies,
     input_name,
     plan_abandon,
 )
@@ -27,13 +30,26 @@ from commitlake.pipelines.storage.store.threads import spark_thread_pool
 
 
 def ingest_files(
-    context: JobContext, snapshot: Snapshot, listing: InputListing, options: PutOptions
+    context: JobContext, snapshot: Snapshot, listing: InputListing, options: PutOptions, skips_repeats: bool
 ) -> Iterator[BatchCounts]:
-    """Resume interrupted batches of the listed files, then put the new files as one batch."""
+    """Resume interrupted batches of the listed files, then put the new files as one batch.
+
+    Args:
+        skips_repeats: Record new files that repeat ingested messages as skipped, instead of refusing them.
+    """
     identity = options.input.identity
     files = {input_name(file.uri, identity): file for file in listing.files}
     puts = JournaledPut(context, options, snapshot, FILE, list(files))
     journal, known = puts.journal, dict(puts.known)
+
+    def unknown() -> list[InputFile]:
+        return [file for name, file in files.items() if name not in puts.known]
+
+    twins = find_twins(context, snapshot, unknown(), files, identity)
+    if twins.renamed:
+        puts.record(twins.renamed)
+        context.info(f"recognized {plural(len(twins.renamed), 'renamed file')}")
+        raise JournalChangedError
     touched, changed = _touched_and_changed(context, files, known)
     pending = {batch.batch_id: batch for entry in known.values() if (batch := journal.pending(entry))}
     resumable = [
@@ -55,38 +71,56 @@ def ingest_files(
 
     def put_files(chosen: Sequence[InputFile], resumes: JournalBatch | None = None) -> BatchCounts:
         with spark_thread_pool(context.spark) as thread:
-            entries = thread.submit(file_entries, context, chosen, identity)
-            copies = thread.submit(lambda: earlier_copies(snapshot, entries.result()))
+            entries = thread.submit(file_entries, context.spark, chosen, identity)
             counts = puts.put(listing.with_files(chosen), entries.result, resumes=resumes)
             if counts.appended:
-                warn_of_copies(context, copies.result())
+                warn_of_copies(context, twins.copies(entries.result()))
             return counts
-
-    def unknown() -> list[InputFile]:
-        return [file for name, file in files.items() if name not in puts.known]
 
     legacy = {} if identity else journal.legacy
     for batch, legacy_files in legacy_file_batches(listing.files, unknown(), legacy):
         yield put_files(legacy_files, batch)
-    if new := unknown():
-        last_legacy_ms = max((batch.modified_ms or 0 for batch in legacy.values()), default=0)
-        if old := [file.name for file in new if file.modified_ms < last_legacy_ms]:
-            context.warn(
-                f"Treating as new: {describe_files(old)}. These files predate the last put by an earlier release, but match "
-                "none of its batches. If it put them along with files that have since changed, they are now duplicated."
-            )
-        yield put_files(new)
-
-
-def file_entries(context: JobContext, files: Sequence[InputFile], identity: str) -> list[JournalInput]:
-    """Describe the files for the journal, in their order. Reads them to compute checksums."""
-    checksums = fingerprints(context.spark, files)
-    return [
-        JournalInput(
-            FILE, input_name(file.uri, identity), None, file.size_bytes, file.modified_ms, checksum, position
-        )
-        for position, (file, checksum) in enumerate(zip(files, checksums, strict=True))
+    new = listing.with_files(unknown())
+    repeats = [
+        *(Repeat([file], f"{uri} had the same content and is gone") for file, uri in twins.uncertain.items()),
+        *find_rewrites(context, journal, new, files, options.input),
+        *_legacy_repeats(context, new, legacy, options),
     ]
+    _refuse_or_skip(context, puts, repeats, identity, skips_repeats)
+    if chosen := unknown():
+        yield put_files(chosen)
+
+
+def _legacy_repeats(
+    context: JobContext, new: InputListing, legacy: Mapping[str, JournalBatch], options: PutOptions
+) -> list[Repeat]:
+    """Find the files that a release without the journal may have put, along with files that have since changed."""
+    last_ms = max((batch.modified_ms or 0 for batch in legacy.values()), default=0)
+    if not (old := [file for file in new.files if file.modified_ms < last_ms]):
+        return []
+    if not retained_batches(context, legacy):
+        cause = "they predate a put by an earlier release, whose messages have expired and cannot be compared"
+        return [Repeat(old, cause, is_proven=False)]
+    shared = {uri for uri, _ in shared_messages(context, new.with_files(old), options.input, legacy)}
+    repeating = [file for file in old if file.uri in shared]
+    return [Repeat(repeating, "they have messages that an earlier release put")] if repeating else []
+
+
+def _refuse_or_skip(
+    context: JobContext, puts: JournaledPut, repeats: Sequence[Repeat], identity: str, skips: bool
+) -> None:
+    if refused := [each for each in repeats if not (skips and each.is_proven)]:
+        names = dict.fromkeys(file.name for each in refused for file in each.files)
+        skip = "pass --skip-change-commits" if all(each.is_proven for each in refused) else "move them away"
+        raise BadInput(
+            f"New files may repeat messages that were already put: {describe_files(list(names))}. The reason: "
+            f"{refused[0].cause}. No new file was put. To skip these files, including any rows they add, {skip}, and "
+            "deliver the added rows separately. To put all of their rows, put only these files under a new --batch-id.",
+            code="INPUT_REWRITTEN",
+        )
+    if skipped := list(dict.fromkeys(file for each in repeats for file in each.files)):
+        puts.record([replace(entry, batch_id="") for entry in file_entries(context.spark, skipped, identity)])
+        context.warn(f"Skipped {describe_files([file.name for file in skipped])}: {repeats[0].cause}.")
 
 
 def _touched_and_changed(
@@ -104,7 +138,9 @@ def _touched_and_changed(
     same_size = [entry for entry in modified if entry.size_bytes == files[entry.name].size_bytes]
     checksums = fingerprints(context.spark, [files[entry.name] for entry in same_size])
     touched = {
-        entry.name: replace(entry, modified_ms=files[entry.name].modified_ms)
+        entry.name: replace(
+            entry, modified_ms=files[entry.name].modified_ms, version=inode_of(files[entry.name])
+        )
         for entry, checksum in zip(same_size, checksums, strict=True)
         if checksum is not None and checksum == entry.fingerprint
     }
@@ -124,7 +160,9 @@ def _files_to_resume(
         JournalChangedError: If files changed before anything was appended. The put is cancelled and must start over.
         StoreError: If files are changed or missing and the put cannot be cancelled.
     """
-    entries = sorted(journal.inputs_of(batch), key=lambda entry: entry.position or 0)
+    # A renamed file has an entry for each of its names.
+    named = sorted(journal.inputs_of(batch), key=lambda entry: (entry.position or 0, entry.name in files))
+    entries = list({entry.position: entry for entry in named}.values())
     unlisted = [entry.uri for entry in entries if entry.name not in files]
     modified = [entry.uri for entry in entries if entry.name in changed]
     if not unlisted and not modified:

@@ -5,11 +5,12 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from itertools import accumulate
 
-from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.files import InputListing
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
 from commitlake.pipelines.messaging.produce.put import InputRows, Put
 from commitlake.pipelines.messaging.produce.put_input import BatchCounts, PutOptions, put_input
+from commitlake.pipelines.messaging.produce.stored_rows import shared_messages
 from commitlake.pipelines.storage.log.ingestions import Journal, JournalBatch, JournalInput, read_journal
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
@@ -53,8 +54,11 @@ class JournaledPut:
             batch_id: A user-chosen id for a new batch.
 
         Raises:
+            BadInput: If a put with another `--topic` override has already stored the messages in the same topic.
             JournalChangedError: If a concurrent put recorded one of the inputs first.
         """
+        if resumes is None:
+            self._expect_other_topic(listing)
 
         def journal_batch(put: Put) -> None:
             batch = JournalBatch(put.batch_id, end_row_of(put.counted), resumes.appends if resumes else ())
@@ -81,12 +85,6 @@ class JournaledPut:
             return Plan((journal.write(entries, verified),))
 
         self._context.commit(plan)
-        new = [entry.uri for entry in entries if entry.batch_id and entry.name not in self.known]
-        if repeated := [uri for uri in new if uri in self.journal.other_uris]:
-            self._context.warn(
-                f"Putting {plural(len(repeated), 'input')} again (first: {repeated[0]}), because --topic was added, "
-                "removed or changed since the earlier put. If the target topic is the same, its messages are duplicated."
-            )
         self.known |= {entry.name: entry for entry in entries}
 
     def completed(self, entries: Iterable[JournalInput]) -> list[BatchCounts]:
@@ -101,6 +99,22 @@ class JournaledPut:
                 batch.already += entry.messages
                 batch.rejected += entry.rejected
         return list(counts.values())
+
+    def _expect_other_topic(self, listing: InputListing) -> None:
+        new = {name.partition("#")[0] for name in self._names if name not in self.known}
+        if not (earlier := [entry for entry in self.journal.others if entry.uri in new]):
+            return
+        found = f"{earlier[0].uri} was put before --topic was added, removed or changed"
+        # Two different overrides cannot name the same topic.
+        options = self._options.input
+        batch_ids = {each.batch_id or "" for each in earlier if each.name == each.uri or not options.identity}
+        if batch_ids and shared_messages(self._context, listing, options, batch_ids):
+            raise BadInput(
+                f"{found}, and this put would repeat its messages in the same topic. Nothing was written. Restore the "
+                "earlier --topic or move the ingested input away. To put it again, pass a new --batch-id.",
+                code="INPUT_ALREADY_PUT",
+            )
+        self._context.warn(f"{found}, so it is put again.")
 
     def _refreshed(self, snapshot: Snapshot) -> Journal:
         if snapshot.version(INGESTIONS) == self.journal.snapshot.version(INGESTIONS):

@@ -118,16 +118,16 @@ def put_messages(
 ) -> PutResult:
     """Validate messages and append them to the commit log.
 
-    Paths are ingested incrementally: each file and each Delta commit is put exactly once. A DataFrame is evaluated once
+    Paths are ingested incrementally: each file and each Delta commit is put exactly once, also if a file is
+    renamed. A DataFrame is evaluated once
     and appended in partition order. With a `batch_id` it is put exactly once; for a streaming DataFrame,
     use `sink`. Repeating an interrupted put resumes it. Changed parsing or mapping options do not put
     a path again; a new `batch_id` or a different `topic` does.
 
     Args:
         messages: A Spark DataFrame, the path of a Delta table, or one or more files, directories or globs.
-        batch_id: Idempotency key. A DataFrame is skipped if its id is already complete. Paths are put as a whole
-            instead of incrementally, and reusing their id for other content is an error. A later put without an id
-            skips them.
+        batch_id: Idempotency key. Repeating it with the same input appends nothing, and reusing it for other content is
+            an error. Paths are put as a whole instead of incrementally, and a later put without an id skips them.
         on_bad: "reject" writes nothing if any row is invalid. "quarantine" stores such rows in `rejected_messages`.
         check_body: Treat a row as invalid if its body does not fit its topic's schema. Topics without one are not checked.
         dispatch: Dispatch afterwards, so that consumers see the messages.
@@ -144,7 +144,8 @@ def put_messages(
         csv_escape: How CSV fields escape quotes, "quote" or "backslash". Detected by default.
         time_zone: Time zone of input timestamps that have none.
         starting_version: Skip the commits of a Delta input before this version.
-        skip_change_commits: Skip commits that update or delete rows of a Delta input, instead of failing.
+        skip_change_commits: Skip commits that update or delete rows of a Delta input, and files that replace ingested
+            ones, instead of failing. Any rows that they add are skipped too.
         selector: "round_robin", "hash" (of `sharding_key`), "random", or a function
             `select(queue_ids, message, sharding_key) -> int`.
         compress_over: Compress bodies of at least this many bytes.
@@ -161,8 +162,8 @@ def put_messages(
         force_clock: Allow a fixed clock that is more than `clockAheadMaxSec` ahead of the log.
 
     Raises:
-        BadInput: If an argument or row is invalid, an ingested file or Delta row has changed, or the store does not
-            accept puts.
+        BadInput: If an argument or row is invalid, an ingested file or Delta row has changed, an ingested directory
+            was rewritten, or the store does not accept puts.
         StoreError: If the input changes during the put, or too few replicas are in sync.
     """
     expect_batch_id(batch_id)

@@ -2,6 +2,7 @@
 
 import uuid
 from contextlib import suppress
+from dataclasses import replace
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.files import InputPaths, list_input, path_list
@@ -50,10 +51,11 @@ def put_paths(
 
 
 def expect_no_delta_options(delta: DeltaOptions) -> None:
-    """Raise BadInput if an option that applies only to incremental ingestion of a Delta table is set."""
+    """Raise BadInput if an option that applies only to incremental ingestion is set."""
     if delta != DeltaOptions():
         raise BadInput(
-            "--starting-version and --skip-change-commits apply only to a Delta table that is put without --batch-id.",
+            "--starting-version applies only to a Delta table, and --skip-change-commits only to a Delta table or files. "
+            "Neither applies with --batch-id.",
             code="INVALID_OPTION",
         )
 
@@ -69,8 +71,8 @@ def _ingest(
         listing = list_input(context.spark, paths, options.input)
         warn_of_skipped(context, listing)
         if listing.version is None:
-            expect_no_delta_options(delta)
-            batches = ingest_files(context, snapshot, listing, options)
+            expect_no_delta_options(replace(delta, skip_change_commits=False))
+            batches = ingest_files(context, snapshot, listing, options, delta.skip_change_commits)
         else:
             batches = ingest_delta(context, snapshot, listing, options, delta)
         with suppress(JournalChangedError):

@@ -12,7 +12,7 @@ from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.inputs.files import InputListing, directory_at
-from commitlake.pipelines.messaging.produce.ingest_files import file_entries
+from commitlake.pipelines.messaging.produce.fingerprints import file_entries
 from commitlake.pipelines.messaging.produce.journaled_put import end_row_of, with_counts
 from commitlake.pipelines.messaging.produce.put import Put
 from commitlake.pipelines.messaging.produce.put_input import BatchCounts, PutOptions, put_input
@@ -121,7 +121,7 @@ def _withdrawal(kind: str, name: str, batch: JournalBatch) -> JournalInput:
 
 def _entries(context: JobContext, listing: InputListing, identity: str) -> list[JournalInput]:
     if listing.version is None:
-        return file_entries(context, listing.files, identity)
+        return file_entries(context.spark, listing.files, identity)
     name = input_name(directory_at(context.spark, listing.path), identity)
     table_id = TableLog(context.spark, listing.path).update().table_id
     return [JournalInput(DELTA, name, fingerprint=table_id, version=listing.version)]
@@ -163,7 +163,8 @@ def _plan_record(
 def _is_same_content(new: JournalInput, old: JournalInput) -> bool:
     if new.fingerprint is None and new.modified_ms != old.modified_ms:
         return False
-    return (new.size_bytes, new.fingerprint, new.version) == (old.size_bytes, old.fingerprint, old.version)
+    is_same_version = new.kind == FILE or new.version == old.version
+    return is_same_version and (new.size_bytes, new.fingerprint) == (old.size_bytes, old.fingerprint)
 
 
 def _holds_rows_of(new: JournalInput, old: JournalInput) -> bool:

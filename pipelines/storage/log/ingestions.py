@@ -23,7 +23,14 @@ from commitlake.pipelines.storage.log.append_ids import near_batches
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, PlannedContents, Write
 from commitlake.pipelines.storage.store.role import is_slave
-from commitlake.pipelines.storage.store.row_filter import EVERY_ROW, RowFilter, between, equal_to, one_of
+from commitlake.pipelines.storage.store.row_filter import (
+    EVERY_ROW,
+    RowFilter,
+    between,
+    equal_to,
+    one_of,
+    starts_with,
+)
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 from commitlake.schemas.ingestions import INGESTIONS
@@ -34,8 +41,8 @@ BATCH, _LEGACY = "batch", "legacy"
 WHOLE, WITHDRAWN = -1, -2
 # Beyond this many batch ids, scanning the log's append ids is cheaper than planning one predicate per id.
 _MAX_PREDICATES = 32
-# New files per put that are compared with ingested ones. Each adds a literal to the query.
-_MAX_CHECKSUMS = 1_000
+# A lookup of more file sizes or directories than this reads their whole range, because each adds a literal to the query.
+_MAX_LITERALS = 100
 
 
 class BatchAppend(NamedTuple):
@@ -118,7 +125,7 @@ class Journal:
         history: Entries of the requested inputs, oldest first.
         batches: Every incomplete batch and the most recent complete ones. Any other journaled batch is complete.
         legacy: Batches put before the store had a journal, keyed by the digest of their files.
-        other_uris: Contains the URI of each requested input that was also put with a different `--topic` override.
+        others: Contains the entries of each requested input that was also put with a different `--topic` override.
     """
 
     snapshot: Snapshot
@@ -126,7 +133,7 @@ class Journal:
     history: Sequence[JournalInput]
     batches: Mapping[str, JournalBatch]
     legacy: Mapping[str, JournalBatch]
-    other_uris: Collection[str]
+    others: Sequence[JournalInput]
 
     def current(self) -> dict[str, JournalInput]:
         """Return the latest record of each input by name, omitting inputs whose put was cancelled."""
@@ -201,7 +208,7 @@ def read_journal(snapshot: Snapshot, kind: str = "", names: Collection[str] = ()
         entries_in_effect([entry for entry in inputs if entry.name in wanted], incomplete, log_start),
         verified,
         legacy if seq >= 0 else snapshot.cached("legacy batches", (COMMITLOG,), lambda: _legacy(snapshot)),
-        {entry.uri for entry in inputs if entry.name not in wanted and entry.batch_id},
+        [entry for entry in inputs if entry.name not in wanted and entry.batch_id],
     )
 
 
@@ -240,21 +247,30 @@ def name_range(names: Collection[str]) -> tuple[str, str]:
     return min(uris, default=""), max((f"{uri}$" for uri in uris), default="")  # "$" sorts just after "#"
 
 
-def earlier_copies(snapshot: Snapshot, files: Sequence[JournalInput]) -> dict[str, str]:
-    """Map the URIs of new files to the URI of an ingested file with the same size, checksum and `--topic` override."""
-    checksums = sorted({file.fingerprint for file in files if file.fingerprint})
-    if not checksums or snapshot.is_empty(INGESTIONS):
-        return {}
-    is_like = equal_to(kind=FILE) & one_of("fingerprint", checksums[:_MAX_CHECKSUMS]) & between("messages", 1)
-    earlier = {
-        (row["size_bytes"], row["fingerprint"], row["name"].partition("#")[2]): row["name"].partition("#")[0]
-        for row in _rows(snapshot, is_like)
-    }
-    found = {
-        file.uri: earlier.get((file.size_bytes, file.fingerprint, file.name.partition("#")[2]))
-        for file in files
-    }
-    return {uri: like for uri, like in found.items() if like and like != uri}
+def files_of_sizes(snapshot: Snapshot, sizes: Collection[int], identity: str) -> list[JournalInput]:
+    """Return the ingested files that have one of these sizes, oldest first."""
+    if not sizes:
+        return []
+    is_few = len(sizes) <= _MAX_LITERALS
+    wanted = one_of("size_bytes", sizes) if is_few else between("size_bytes", min(sizes), max(sizes))
+    return [entry for entry in _files(snapshot, wanted, identity) if entry.size_bytes in sizes]
+
+
+def files_under(snapshot: Snapshot, directories: Collection[str], identity: str) -> list[JournalInput]:
+    """Return at least the ingested files under these directory URIs that had messages, oldest first."""
+    if not directories:
+        return []
+    prefixes = sorted(f"{directory}/" for directory in directories)
+    is_few = len(prefixes) <= _MAX_LITERALS
+    wanted = starts_with("name", *prefixes) if is_few else between("name", prefixes[0])
+    return _files(snapshot, wanted & between("messages", 1), identity)
+
+
+def _files(snapshot: Snapshot, wanted: RowFilter, identity: str) -> list[JournalInput]:
+    """Return the latest matching record of each file that was put with this `--topic` override."""
+    rows = [] if snapshot.is_empty(INGESTIONS) else _rows(snapshot, equal_to(kind=FILE) & wanted)
+    latest = {row["name"]: JournalInput(*_INPUT_FIELDS(row)) for row in rows}
+    return [entry for entry in latest.values() if entry.name == input_name(entry.uri, identity)]
 
 
 def checkpoint_writes(snapshot: Snapshot) -> tuple[Write, ...]:

@@ -83,6 +83,4 @@ def test_uploads_are_put_after_their_rename(harness, tmp_path):
 
     (landing / "a.jsonl").rename(landing / "renamed.jsonl")
     again = scenario.job("put_messages", START_MS, "--input", landing)
-    assert again.result["appended"] == 1
-    assert "renamed.jsonl" in again.stderr
-    assert "a.jsonl" in again.stderr
+    assert (again.result["appended"], again.result["already"], again.stderr) == (0, 3, "")

@@ -1,0 +1,80 @@
+"""Compare an input with the messages that earlier batches have in the commit log, by topic, keys, tags and body.
+
+This reads both sides in full, so a put does it only if the journal gives a reason to suspect a repeat.
+"""
+
+from collections.abc import Collection
+
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.messaging.inputs.files import InputListing
+from commitlake.pipelines.messaging.inputs.messages import MessageInput, open_input, reporting_read_errors
+from commitlake.pipelines.messaging.inputs.options import InputOptions
+from commitlake.pipelines.messaging.produce.accepted_input import AcceptedInput
+from commitlake.pipelines.messaging.produce.violations import AcceptRules
+from commitlake.pipelines.storage.log.append_ids import near_batches
+from commitlake.pipelines.storage.log.park import is_parking_topic, target_queue
+from commitlake.pipelines.storage.rocketmq.properties import property_value
+from commitlake.pipelines.storage.rocketmq.redaction import is_redacted
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.row_filter import EVERY_ROW
+from commitlake.pipelines.storage.views.bodies import decompressed_body, may_be_compressed
+from commitlake.schemas import COMMITLOG
+
+# Beyond this many batch ids, scanning the log's append ids is cheaper than planning one predicate per id.
+_MAX_PREDICATES = 32
+
+
+def shared_messages(
+    context: JobContext, listing: InputListing, options: InputOptions, batch_ids: Collection[str]
+) -> set[tuple[str, str]]:
+    """Return each pair of a listed file's URI and a batch id that have a message in common."""
+    source = open_input(context.spark, listing, options)
+    pairs = _given(context, source).join(_stored(context, batch_ids).distinct(), "content")
+    with reporting_read_errors(source):
+        found = pairs.select("file_hash", "batch_id").distinct().collect()
+    return {(source.files[source.hashes[file_hash]].uri, batch_id) for file_hash, batch_id in found}
+
+
+def retained_batches(context: JobContext, batch_ids: Collection[str]) -> set[str]:
+    """Return the batches that still have a message to compare with."""
+    return {row[0] for row in _stored(context, batch_ids).select("batch_id").distinct().collect()}
+
+
+def matches_batch(
+    context: JobContext, listing: InputListing, options: InputOptions, batch_id: str, rows: int
+) -> bool:
+    """Return whether the input has this many rows, and among them each retained message of the batch."""
+    given = _given(context, open_input(context.spark, listing, options)).select("content")
+    return given.count() == rows and _stored(context, [batch_id]).select("content").exceptAll(given).isEmpty()
+
+
+def _given(context: JobContext, source: MessageInput) -> DataFrame:
+    rules = AcceptRules(context.store.settings, context.now_ms)
+    rows = AcceptedInput(context.spark, source, rules).messages()
+    body = F.col("plain_body")
+    if "sys_flag" in source.columns:
+        rows, body = rows.fillna({"sys_flag": 0}), _decompressed(context, body)
+    return rows.select("file_hash", _content(F.col("topic"), F.col("stored_properties"), body))
+
+
+def _stored(context: JobContext, batch_ids: Collection[str]) -> DataFrame:
+    snapshot = context.store.snapshot()
+    near = near_batches(*batch_ids) if len(batch_ids) <= _MAX_PREDICATES else EVERY_ROW
+    batch_id = F.regexp_extract("append_id", r"\A(.*):[0-9]+-[0-9]+\z", 1)
+    rows = snapshot.read(COMMITLOG, near).where(batch_id.isin(*batch_ids) & ~is_redacted())
+    topic, properties, body = F.col("topic"), F.col("properties"), F.col("body")
+    real_topic = F.when(is_parking_topic(topic), target_queue(properties)[0]).otherwise(topic)
+    plain_body = _decompressed(context, body) if may_be_compressed(snapshot) else body
+    return rows.select(batch_id.alias("batch_id"), _content(real_topic, properties, plain_body))
+
+
+def _decompressed(context: JobContext, body: Column) -> Column:
+    return F.coalesce(decompressed_body(body, context.store.settings["maxUnpackedBytes"]), body)
+
+
+def _content(topic: Column, properties: Column, body: Column) -> Column:
+    # xxhash64 skips nulls, so a missing value would let the next one take its place.
+    keys, tags = (F.coalesce(property_value(properties, name), F.lit("")) for name in ("KEYS", "TAGS"))
+    return F.xxhash64(topic, keys, tags, F.coalesce(body, F.lit(b""))).alias("content")
