@@ -7,6 +7,7 @@ from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.storage.log.ingestions import DATAFRAME, JournalInput, read_journal
+from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 # Local properties that Spark sets on a streaming query's thread.
@@ -36,6 +37,19 @@ def current_micro_batch(spark: SparkSession) -> MicroBatch | None:
     query_id = spark.sparkContext.getLocalProperty(_QUERY_ID)
     epoch = query_id and spark.sparkContext.getLocalProperty(_EPOCH)
     return MicroBatch(query_id, int(epoch)) if query_id and epoch else None
+
+
+def claim_id(context: JobContext, current: MicroBatch, batch_id: str) -> bool:
+    """Note that this call of a `foreachBatch` function uses a batch id. Returns False if it has already done so.
+
+    Spark repeats an epoch only in a new run of the query, which has its own thread and so its own local properties.
+    """
+    spark_context, name = context.spark.sparkContext, f"commitlake.batches.{context.store.uri}"
+    epoch, *used = (spark_context.getLocalProperty(name) or "none").split()
+    if epoch != current.suffix:
+        used = []
+    spark_context.setLocalProperty(name, " ".join([current.suffix, *used, batch_id]))
+    return batch_id not in used
 
 
 def expect_replay(snapshot: Snapshot, entry: JournalInput, current: MicroBatch, rows: DataFrame) -> int:

@@ -8,22 +8,36 @@ from functools import partial
 
 from pyspark.sql import DataFrame
 
+from commitlake.pipelines.engine.runtime.query_size import SMALL_INPUT_BYTES, note_large_read
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path, length_of
 from commitlake.pipelines.engine.spark_internals.jvm import Py4JJavaError
 from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.inputs.files import InputListing
+from commitlake.pipelines.messaging.inputs.scan import ALL_FILES
 from commitlake.pipelines.messaging.produce.journaled_put import JournalChangedError, JournaledPut
-from commitlake.pipelines.messaging.produce.micro_batches import current_micro_batch, expect_replay
+from commitlake.pipelines.messaging.produce.micro_batches import claim_id, current_micro_batch, expect_replay
 from commitlake.pipelines.messaging.produce.put_input import BatchCounts, PutOptions, put_input
-from commitlake.pipelines.messaging.produce.staging import stage, staged_files, temporarily_staged
+from commitlake.pipelines.messaging.produce.staging import (
+    rows_checksum,
+    stage,
+    staged_files,
+    temporarily_staged,
+)
+from commitlake.pipelines.messaging.produce.stored_rows import matches_batch
 from commitlake.pipelines.storage.log.ingestions import DATAFRAME, JournalBatch, JournalInput, plan_abandon
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.threads import spark_thread_pool
 
 
 def put_dataframe(
     context: JobContext, rows: DataFrame, options: PutOptions, batch_id: str | None
 ) -> BatchCounts:
-    """Put a DataFrame, exactly once if it has a batch id. An interrupted batch resumes from its staged files."""
+    """Put a DataFrame, exactly once if it has a batch id. An interrupted batch resumes from its staged files.
+
+    Raises:
+        BadInput: If the id was used for other rows. An interrupted batch is completed first.
+    """
     if rows.isStreaming:
         raise BadInput(
             "A streaming DataFrame cannot be put directly. Use writeStream.foreachBatch(store.sink()).",
@@ -37,6 +51,7 @@ def put_dataframe(
         with suppress(JournalChangedError):
             counts = batch.put(rows)
             context.store.remove(batch.directory)
+            batch.expect_own_rows(rows)
             return counts
 
 
@@ -55,13 +70,17 @@ class _DataFrameBatch:
     def __init__(self, context: JobContext, options: PutOptions, batch_id: str) -> None:
         self._context, self._options, self._batch_id = context, options, batch_id
         self._micro_batch = current_micro_batch(context.spark)
+        self._may_be_replay = self._micro_batch is not None and claim_id(context, self._micro_batch, batch_id)
+        self._attempt: str | None = None
+        self._earlier: JournalInput | None = None
         digest = hashlib.sha256(batch_id.encode()).hexdigest()[:32]
         self.directory = f"{context.store.path_of('_staging')}/batch-{digest}"
 
     def put(self, rows: DataFrame) -> BatchCounts:
         puts = self._read_journal()
         entry = puts.known.get(self._batch_id)
-        if entry is not None and self._micro_batch is not None:
+        self._earlier = None if entry is None or entry.fingerprint == self._attempt else entry
+        if entry is not None and self._micro_batch is not None and self._may_be_replay:
             count = expect_replay(puts.journal.snapshot, entry, self._micro_batch, rows)
             if (
                 count != (recorded := entry.messages + entry.rejected)
@@ -73,7 +92,6 @@ class _DataFrameBatch:
                 )
         batch = None if entry is None else puts.journal.pending(entry)
         if entry is not None and batch is None:
-            self._context.warn(f"Batch {self._batch_id} is already complete, so the DataFrame was not put.")
             return puts.completed([entry])[0]
         attempt = self._new_attempt() if entry is None else entry.fingerprint
         staged = f"{self.directory}/{attempt}"
@@ -85,15 +103,47 @@ class _DataFrameBatch:
             new = JournalInput(
                 DATAFRAME, self._batch_id, size_bytes=_size_bytes(listing), fingerprint=attempt
             )
-            return puts.put(listing, lambda: [new], batch_id=self._batch_id)
+            if self._micro_batch is not None:  # a replay is not compared, so a stream needs no checksum
+                return puts.put(listing, lambda: [new], batch_id=self._batch_id)
+            with spark_thread_pool(self._context.spark) as thread:
+                checksum = thread.submit(self._checksum, listing)
+                return puts.put(
+                    listing, lambda: [replace(new, version=checksum.result())], batch_id=self._batch_id
+                )
         except Exception as failure:
             if self._clean_up_failed(attempt):
                 raise JournalChangedError from failure
             raise
 
+    def expect_own_rows(self, rows: DataFrame) -> None:
+        """After `put`, raise BadInput if the batch consists of another call's rows, and they differ from these."""
+        if (earlier := self._earlier) is None or self._may_be_replay:
+            return
+        count, options = earlier.messages + earlier.rejected, self._options.input
+        with temporarily_staged(self._context, rows, options) as listing:
+            if earlier.version is None:
+                is_equal = matches_batch(self._context, listing, options, self._batch_id, count)
+            else:
+                is_equal = self._checksum(listing) == earlier.version
+        if not is_equal:
+            raise BadInput(
+                f"Batch id {self._batch_id} was already used for a different DataFrame or topic. That batch of "
+                f"{plural(count, 'row')} is complete, and this DataFrame was not put. Put only the new or corrected "
+                "rows, under a new batch id. A column such as current_timestamp() makes every evaluation different.",
+                code="BATCH_ID_REUSED",
+            )
+        self._context.info(f"batch {self._batch_id} already has these rows")
+
+    def _checksum(self, listing: InputListing) -> int:
+        if _size_bytes(listing) > SMALL_INPUT_BYTES:
+            note_large_read(self._context.spark)
+        staged = self._context.spark.read.options(**ALL_FILES).parquet(*[file.path for file in listing.files])
+        return rows_checksum(staged, self._options.input.identity)
+
     def _new_attempt(self) -> str:
         """Name a staging directory. The journal records the name, and with it the micro-batch that owns the id."""
-        return uuid.uuid4().hex + ("" if self._micro_batch is None else self._micro_batch.suffix)
+        self._attempt = uuid.uuid4().hex + ("" if self._micro_batch is None else self._micro_batch.suffix)
+        return self._attempt
 
     def _resume(
         self, puts: JournaledPut, entry: JournalInput, batch: JournalBatch, staged: str

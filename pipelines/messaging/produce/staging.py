@@ -7,13 +7,23 @@ from dataclasses import replace
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
-from pyspark.sql.types import ArrayType, DataType, MapType, NullType, StringType, StructField, StructType
+from pyspark.sql.types import (
+    ArrayType,
+    DataType,
+    MapType,
+    NullType,
+    StringType,
+    StructField,
+    StructType,
+    VariantType,
+)
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.files import InputListing, list_input
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.sql_text import quoted_name
+from commitlake.pipelines.times import JSON_TIME_FORMATS
 
 # Staged files are short-lived, so favour speed. These options also override the settings of the DataFrame's session.
 _WRITE_OPTIONS = {
@@ -65,6 +75,22 @@ def _without_void(data_type: DataType) -> DataType:
                 [StructField(each.name, _without_void(each.dataType), each.nullable) for each in data_type]
             )
     return data_type
+
+
+def rows_checksum(rows: DataFrame, salt: str) -> int:
+    """Hash the column names and values of staged rows to 63 bits, whatever the order of the rows and columns.
+
+    The journal holds these checksums, so the formula must not change.
+    """
+    values = [F.lit(salt)]
+    for column in sorted(rows.schema, key=lambda each: each.name):
+        value = F.col(quoted_name(column.name))
+        # xxhash64 skips nulls, and does not accept maps or variants.
+        if isinstance(column.dataType, ArrayType | MapType | StructType | VariantType):
+            value = F.to_json(value, {**JSON_TIME_FORMATS, "timeZone": "UTC", "ignoreNullFields": "false"})
+        values += [F.lit(column.name), value]
+    total = rows.agg(F.sum(F.xxhash64(*values).cast("decimal(38,0)"))).collect()[0][0]
+    return int(total or 0) % 2**63
 
 
 def staged_files(context: JobContext, directory: str, options: InputOptions) -> InputListing:

@@ -9,6 +9,9 @@ import pytest
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
+from commitlake import BadInput
+from commitlake.pipelines.messaging.produce import put_dataframe
+from commitlake.pipelines.messaging.produce.staging import rows_checksum
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.produce.conftest import CrashAfter
 from tests.messaging.produce.puts import put, put_error
@@ -33,9 +36,36 @@ def test_completed_batch_id_appends_nothing(
 ) -> None:
     store = harness()
     assert put(store, numbered(spark, 3), batch_id="a") == (3, 0)
-    unreadable = numbered(spark, 1).withColumn("body", F.raise_error("must not be evaluated"))
-    assert put(store, unreadable, batch_id="a") == (0, 3)
+    assert put(
+        store, numbered(spark, 3).orderBy(F.desc("body")).select("tags", "body", "topic"), batch_id="a"
+    ) == (0, 3)
     assert (store.bodies(), staged(store)) == (["0", "1", "2"], [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_checksum", [True, False], ids=["checksum", "entry of an earlier release"])
+def test_used_batch_id_refuses_other_rows(harness, spark, monkeypatch, has_checksum):
+    store, rows = harness(), numbered(spark, 2)
+    with monkeypatch.context() as patch:
+        if not has_checksum:
+            patch.setattr(put_dataframe, "rows_checksum", lambda *_: None)
+        put(store, rows, batch_id="night")
+    corrected = rows.replace("1", "one")
+    assert put_error(store, numbered(spark, 3), batch_id="night") == "BATCH_ID_REUSED"
+    assert put_error(store, corrected, batch_id="night") == "BATCH_ID_REUSED"
+    assert put_error(store, rows, batch_id="night", topic="other") == "BATCH_ID_REUSED"
+    assert put(store, rows, batch_id="night") == (0, 2)
+    assert (store.bodies(), staged(store)) == (["0", "1"], [])
+
+
+def test_checksum_tells_apart_nulls_maps_and_repeated_rows(spark):
+    queries = [
+        "SELECT 'a' AS tags, NULL AS keys, map('p', '1') AS properties",
+        "SELECT NULL AS tags, 'a' AS keys, map('p', '1') AS properties",
+        "SELECT 'a' AS tags, NULL AS keys, map('p', '2') AS properties",
+        "SELECT 'a' AS tags, NULL AS keys, map('p', '1') AS properties FROM range(3)",
+    ]
+    assert len({rows_checksum(spark.sql(query), "") for query in queries}) == len(queries)
 
 
 @pytest.mark.slow
@@ -64,8 +94,17 @@ def test_interrupted_batch_resumes_from_staged_rows(
     shutil.move(directory, tmp_path / "moved")
     assert put_error(store, numbered(spark, 5), batch_id="a") == "BATCH_NOT_RESUMABLE"
     shutil.move(tmp_path / "moved", directory)
-    assert put(store, numbered(spark, 5), batch_id="a") == (2, 1)
+    assert put(store, numbered(spark, 3, "first"), batch_id="a") == (2, 1)
     assert (store.bodies(), staged(store)) == (["first0", "first1", "first2"], [])
+
+
+@pytest.mark.slow
+def test_interrupted_batch_is_completed_before_other_rows_are_refused(harness, spark, crash_after):
+    store = harness()
+    with crash_after(1):
+        put(store, numbered(spark, 2, "first"), batch_id="a")
+    assert put_error(store, numbered(spark, 2, "second"), batch_id="a") == "BATCH_ID_REUSED"
+    assert (store.bodies(), staged(store)) == (["first0", "first1"], [])
 
 
 @pytest.mark.slow
@@ -98,11 +137,16 @@ def test_concurrent_puts_of_one_id_store_one_dataframe(
     harness: Callable[..., StoreHarness], spark: SparkSession
 ) -> None:
     store = harness()
-    results = in_threads(
-        *[lambda name=name: put(store, numbered(spark, 2, name), batch_id="a") for name in "xy"]
-    )
-    assert sorted(results) == [(0, 2), (2, 0)]
-    assert store.bodies() in (["x0", "x1"], ["y0", "y1"])
+
+    def outcome(name: str) -> str:
+        try:
+            put(store, numbered(spark, 2, name), batch_id="a")
+        except BadInput as failure:
+            return failure.code
+        return name
+
+    refusal, winner = sorted(in_threads(lambda: outcome("x"), lambda: outcome("y")))
+    assert (refusal, store.bodies()) == ("BATCH_ID_REUSED", [f"{winner}0", f"{winner}1"])
 
 
 @pytest.mark.slow

@@ -119,3 +119,14 @@ def test_ids_without_a_recorded_owner_allow_only_a_replay(streams, spark):
     (streams.directory / "source" / "a.txt").write_text("x\ny")
     streams.expect_failure(streams.put_as("orders-{}"), "second", match="used for 1 rows")
     assert streams.scenario.bodies() == ["a"]
+
+
+@pytest.mark.slow
+def test_second_dataframe_under_one_id_is_no_replay(streams):
+    def put_twice(rows, epoch):
+        streams.put_as("orders-{}")(rows, epoch)
+        streams.put_as("orders-{}")(rows.withColumn("body", F.lit("other")), epoch)
+
+    streams.arrive("a")
+    streams.expect_failure(put_twice, match="a different DataFrame")
+    assert streams.scenario.bodies() == ["a"]
