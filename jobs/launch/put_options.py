@@ -26,7 +26,10 @@ OnBad = Annotated[
 ]
 SkipChangeCommits = Annotated[
     bool,
-    typer.Option("--skip-change-commits", help="Skip commits that update or delete rows of a Delta input."),
+    typer.Option(
+        "--skip-change-commits",
+        help="Skip commits that update or delete rows of a Delta input, and files that replace ingested ones.",
+    ),
 ]
 Checker = Annotated[
     list[str] | None,

@@ -43,6 +43,9 @@ _MAINTENANCE, _COMPACTION = "the maintenance", "the compaction"
 # Up to this interval, the groups start before a cycle's deliveries, which then may have to wait for the next cycle.
 EARLY_POLLS_SECONDS = 2.0
 
+# Prefixes of the codes of errors in an input's files rather than in the command. They must not prevent a restart.
+_FILE_ERRORS = ("INPUT_", "INGEST", "INVALID_ROWS", "DELTA_SOURCE_", "DELTA_HISTORY_", "BATCH_NOT_RESUMABLE")
+
 
 class QueueService(RepeatingJob[CycleResult]):
     """Checks the arguments of `run_cycle`, and runs any number of cycles. Only the thread of the rounds uses it."""
@@ -178,9 +181,14 @@ class QueueService(RepeatingJob[CycleResult]):
         self._input_errors = outcome.errors
         self._unmerged.update({table.name: table for table in outcome.unmerged})
         if is_first and self._is_repeating:
-            raise_input_errors(context, outcome.result, outcome.input_errors)
+            # An input with a batch id is not read again, so its failure cannot be left to a later cycle.
+            has_id = self._cycle.batch_id is not None
+            fatal = [
+                each for each in outcome.input_errors if has_id or not each.code.startswith(_FILE_ERRORS)
+            ]
+            raise_input_errors(context, outcome.result, fatal)
             context.info(self._ready_line())
-            if self._cycle.batch_id is not None:
+            if has_id:
                 self._cycle = replace(self._cycle, messages=None)
         for error in self._input_errors if self._is_repeating else ():
             if str(error) not in earlier:
