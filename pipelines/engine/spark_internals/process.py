@@ -36,7 +36,18 @@ def is_gone(process: str) -> bool:
     if namespace is None or not process.startswith(f"{namespace}/"):
         return False
     parts = process.removeprefix(f"{namespace}/").split("/")  # earlier releases name only the JVM
-    return all(_start_ticks(each) != started for each, started in zip(parts[::2], parts[1::2], strict=True))
+    return all(_has_exited(each, started) for each, started in zip(parts[::2], parts[1::2], strict=True))
+
+
+def _has_exited(process_id: str, started: str) -> bool:
+    if (fields := _status_fields(process_id)) is not None:
+        return fields[0] in "ZX" or fields[19] != started
+    # The mount option `hidepid` hides other users' processes from /proc, but not from a signal.
+    try:
+        os.kill(int(process_id), 0)
+    except OSError as failure:
+        return isinstance(failure, ProcessLookupError)
+    return False
 
 
 def boot_id() -> str:
@@ -90,10 +101,14 @@ def _pid_namespace() -> str | None:
 
 
 def _start_ticks(process_id: str) -> str | None:
-    """Return a process's start time in clock ticks since boot, or None if it is absent, a zombie or dead."""
+    """Return a process's start time in clock ticks since boot, or None if /proc does not show it."""
+    fields = _status_fields(process_id)
+    return None if fields is None else fields[19]
+
+
+def _status_fields(process_id: str) -> list[str] | None:
+    """Return a process's status after its name, which can contain any character. The first field is its state."""
     try:
-        # The parenthesized name can contain any character. After it, the state is field 1 and the start time field 20.
-        fields = (_PROC / process_id / "stat").read_text().rpartition(")")[2].split()
+        return (_PROC / process_id / "stat").read_text().rpartition(")")[2].split()
     except OSError:
         return None
-    return None if fields[0] in "ZX" else fields[19]
