@@ -61,6 +61,9 @@ def topics(
             help="Set or remove a topic attribute, such as +message.type=FIFO. Stored but ignored.",
         ),
     ] = None,
+    force: Annotated[
+        bool, typer.Option("--force", help="Update or delete a topic even if that strands unread messages.")
+    ] = False,
     retry_queues: Annotated[
         int | None, typer.Option(help="Number of queues in the group's retry topic. Default: 1.")
     ] = None,
@@ -167,6 +170,7 @@ def topics(
         which_broker_when_consume_slowly=which_broker_when_consume_slowly,
     )
     _expect_applicable(topic_options, action, TopicsAction.create, TopicsAction.update)
+    _expect_applicable(_given(force=force or None), action, TopicsAction.update, TopicsAction.delete)
     _expect_applicable(group_options, action, TopicsAction.create_group, TopicsAction.update_group)
     schema_options = _given(
         format=format,
@@ -188,9 +192,9 @@ def topics(
         case TopicsAction.create:
             return operation.create_topic(run, name, **topic_options)
         case TopicsAction.update:
-            return operation.update_topic(run, name, **topic_options)
+            return operation.update_topic(run, name, force=force, **topic_options)
         case TopicsAction.delete:
-            return operation.delete_topic(run, name)
+            return operation.delete_topic(run, name, force=force)
         case TopicsAction.body_schema:
             text = _read_schema(run, schema)
             return schemas.set_body_schema(run, name, text, **schema_options, **text_options)

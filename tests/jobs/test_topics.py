@@ -109,7 +109,7 @@ def test_invalid_request_is_rejected(topics, arguments, code, named):
 
 
 @pytest.mark.slow
-def test_shrink_and_delete_warn_about_pending_messages(harness: Callable[..., StoreHarness]) -> None:
+def test_shrink_and_delete_refuse_to_strand_pending_messages(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     store.job("topics", START_MS, "create", "T", "--queues", 8)
     store.put(
@@ -120,9 +120,11 @@ def test_shrink_and_delete_warn_about_pending_messages(harness: Callable[..., St
         {"topic": "other", "queue_id": 3, "delay_level": 3},
     )
     assert store.job("topics", START_MS, "update", "T", "--queues", 4).stderr == ""
-    shrunk = store.job("topics", START_MS, "update", "T", "--queues", 2).stderr
-    assert all(text in shrunk for text in ("1 scheduled message ", "--read-queues 4", "1 half message "))
-    assert "2 scheduled messages" in store.job("topics", START_MS, "delete", "T").stderr
+    shrunk = store.job("topics", START_MS, "update", "T", "--queues", 2, exit_status=2)
+    assert shrunk.result["error_code"] == "TOPIC_HAS_UNREAD_MESSAGES"
+    assert all(text in shrunk.stderr for text in ("1 scheduled message ", "1 half message "))
+    assert "2 scheduled messages" in store.job("topics", START_MS, "delete", "T", exit_status=2).stderr
+    assert store.job("topics", START_MS, "delete", "T", "--force").result["topics"] == 1
 
 
 def test_unknown_action_is_rejected(topics):

@@ -14,9 +14,9 @@ from commitlake.pipelines.storage.metadata.groups import (
     read_groups,
 )
 from commitlake.pipelines.storage.metadata.ignored import describe_ignored
+from commitlake.pipelines.storage.metadata.stranding import expect_nothing_stranded
 from commitlake.pipelines.storage.metadata.topic_warnings import (
     commit_topics,
-    deletion_warnings,
     pending_warnings,
 )
 from commitlake.pipelines.storage.metadata.topics import (
@@ -28,6 +28,7 @@ from commitlake.pipelines.storage.metadata.topics import (
     plan_delete_topic,
     plan_update_topic,
     read_topics,
+    with_topic_updated,
 )
 from commitlake.pipelines.storage.rocketmq.names import is_system_topic
 from commitlake.pipelines.storage.store.context import JobContext
@@ -122,15 +123,20 @@ def update_topic(
     order: bool | None = None,
     filter_type: str | None = None,
     attributes: str | Sequence[str] = (),
+    force: bool = False,
 ) -> MetadataChangeResult:
     """Change the given options of a topic.
 
-    Warns if the change leaves messages unconsumed, or lets a key's new messages overtake its unread ones.
+    Warns if the change lets a key's new messages overtake its unread ones.
 
     The options are those of `create_topic`. In addition, `-name` in `attributes` removes an attribute.
 
+    Args:
+        force: Close queues that have unread or pending messages, and move keys although an orderly group is behind.
+
     Raises:
-        BadInput: If no option is given or one is invalid, the topic does not exist, or the store is a slave.
+        BadInput: If no option is given or one is invalid, the topic does not exist, the change needs `force`, or the
+            store is a slave.
     """
     columns = _topic_columns(queues, read_queues, write_queues, perm, order, filter_type)
     if not columns and not attributes:
@@ -138,26 +144,35 @@ def update_topic(
             f"Nothing to update for topic {name}; give at least one option, such as --queues.",
             code="MISSING_OPTION",
         )
-    return _change_topic(
-        context, name, lambda snapshot: plan_update_topic(snapshot, name, columns, _as_list(attributes))
-    )
+
+    def plan(snapshot: Snapshot) -> Plan:
+        update = plan_update_topic(snapshot, name, columns, _as_list(attributes))
+        if not force:
+            after = with_topic_updated(read_topics(snapshot), name, columns, (), snapshot.store.settings)
+            expect_nothing_stranded(snapshot, name, after[name])
+        return update
+
+    return _change_topic(context, name, plan)
 
 
-def delete_topic(context: JobContext, name: str) -> MetadataChangeResult:
+def delete_topic(context: JobContext, name: str, *, force: bool = False) -> MetadataChangeResult:
     """Delete a topic's configuration, if it exists. Its messages stay in the log.
 
-    Warns if a group has unread messages in the topic, or if scheduled or half messages are still addressed to it.
+    Args:
+        force: Delete it even if a group has unread messages in it, or scheduled or half messages are addressed to it.
+            Creating the topic again makes them consumable.
 
     Raises:
-        BadInput: If it is a system topic, or the store is a slave.
+        BadInput: If it is a system topic, the deletion needs `force`, or the store is a slave.
     """
-    result = _commit(
-        context, lambda snapshot: plan_delete_topic(snapshot, name), f"topic {name!r} does not exist"
-    )
-    if result.topics:
-        for warning in deletion_warnings(context.store.snapshot(), name):
-            context.warn(warning)
-    return result
+
+    def plan(snapshot: Snapshot) -> Plan:
+        deletion = plan_delete_topic(snapshot, name)
+        if not force:
+            expect_nothing_stranded(snapshot, name, None)
+        return deletion
+
+    return _commit(context, plan, f"topic {name!r} does not exist")
 
 
 def list_topics(context: JobContext) -> ListTopicsResult:

@@ -136,7 +136,7 @@ def _order_warnings(old: TopicConfig | None, new: TopicConfig, backlog: TopicBac
                 "move to other queues, so a key's new messages can be consumed before its older ones"
             )
         return
-    if overtaken := _overtaken(old, new, backlog):
+    if overtaken := overtaken_backlog(old, new, backlog):
         yield (
             f"{name} now has {plural(write, 'write queue')} instead of {old.write_queue_nums}, which moves keys to "
             f"other queues, and {overtaken}. A key's new messages can be consumed before its older ones. To keep their "
@@ -153,7 +153,7 @@ def _order_warnings(old: TopicConfig | None, new: TopicConfig, backlog: TopicBac
             )
 
 
-def _overtaken(old: TopicConfig, new: TopicConfig, backlog: TopicBacklog) -> TopicBacklog:
+def overtaken_backlog(old: TopicConfig, new: TopicConfig, backlog: TopicBacklog) -> TopicBacklog:
     """Return the backlog that new messages can overtake. A key's queue is its hash modulo the number of write queues."""
     was, write = old.write_queue_nums, new.write_queue_nums
     if was == write or min(was, write) < 1:
@@ -200,30 +200,14 @@ def pending_warnings(snapshot: Snapshot, config: TopicConfig) -> Iterator[str]:
     topic = config.topic
     if topic.startswith(RETRY_PREFIX):
         return
-    for messages, queues in _pending(snapshot, topic, config.read_queue_nums):
+    for messages, queues in pending_messages(snapshot, topic, config.read_queue_nums):
         yield (
             f"{messages} will arrive in queues of {topic} that groups no longer read. To consume them, run "
             f"`commitlake topics update {shlex.quote(topic)} --read-queues {queues}`"
         )
 
 
-def deletion_warnings(snapshot: Snapshot, topic: str) -> Iterator[str]:
-    """Describe the unread and pending messages of a deleted topic."""
-    create = f"commitlake topics create {shlex.quote(topic)}"
-    backlog = read_backlogs(snapshot, {topic}).get(topic, TopicBacklog())
-    if backlog.group_names and not topic.startswith(RETRY_PREFIX):
-        yield (
-            f"the deleted topic {topic} still has unread messages: {backlog}. To consume them, recreate it with "
-            f"`{create}` and its former number of queues, which was at least {max(backlog.groups) + 1}"
-        )
-    for messages, queues in _pending(snapshot, topic, 0):
-        yield (
-            f"the deleted topic {topic} still has {messages} pending. To consume them, recreate it with "
-            f"`{create} --queues {queues}`"
-        )
-
-
-def _pending(snapshot: Snapshot, topic: str, first_queue: int) -> Iterator[tuple[str, int]]:
+def pending_messages(snapshot: Snapshot, topic: str, first_queue: int) -> Iterator[tuple[str, int]]:
     """Count the scheduled and the uncommitted (half) messages that are bound for queue `first_queue` or higher.
 
     Yields a pair for each kind found: text such as "3 scheduled messages", and the number of queues that the topic needs

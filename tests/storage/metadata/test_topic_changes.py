@@ -77,6 +77,35 @@ def test_creating_a_resized_topic_again_changes_nothing():
     assert (topics["T"].queue_changes, topics["T"].without_effect) == ([100, 300], [])
 
 
+@pytest.fixture
+def behind(harness):
+    """A store whose topic T has four queues, and an unread message of the orderly group g in the last."""
+    store = harness()
+    store.job("topics", START_MS, "create", "T", "--queues", 4)
+    store.job("topics", START_MS, "create-group", "g", "--orderly")
+    store.job("subscribe", START_MS, "--group", "g", "--topic", "T")
+    store.put(START_MS, {"topic": "T", "queue_id": 3})
+    return store
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "change", [("update", "T", "--read-queues", 3), ("update", "T", "--queues", 8), ("delete", "T")]
+)
+def test_change_that_strands_or_reorders_needs_force(behind, change):
+    before = read_topics(behind.store.snapshot())
+    refused = behind.job("topics", START_MS, *change, exit_status=2)
+    assert refused.result["error_code"] == "TOPIC_HAS_UNREAD_MESSAGES"
+    assert read_topics(behind.store.snapshot()) == before
+    assert behind.job("topics", START_MS, *change, "--force").result["topics"] == 1
+
+
+@pytest.mark.slow
+def test_queues_are_added_in_two_steps_without_force(behind):
+    for option in ("--write-queues", "--read-queues"):
+        assert behind.job("topics", START_MS, "update", "T", option, 8).result["topics"] == 1
+
+
 def lags(store):
     rows = store.store.consumer_progress.groupBy("group").sum("lag").collect()
     return dict(map(tuple, rows))
@@ -119,7 +148,8 @@ def test_unread_write_queues_count_as_lag(harness, tmp_path):
     assert read_topics(store.store.snapshot())["T"].queue_changes == [
         read_log_offsets(store.store.snapshot()).next_offset
     ]
-    assert "group g is behind" in store.job("topics", START_MS, "delete", "T").stderr
+    assert "group g is behind" in store.job("topics", START_MS, "delete", "T", exit_status=2).stderr
+    store.job("topics", START_MS, "delete", "T", "--force")
     again = store.job("put_messages", START_MS, "--input", store.input({"topic": "T", "body": "b"}))
     assert kinds(again.stderr) == {"order"}
 
