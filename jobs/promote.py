@@ -21,12 +21,19 @@ def promote(
         typer.Option(
             "--old-master",
             metavar="URI",
-            help="The current master, to fence and demote to a slave of this store. Its remaining messages are copied.",
+            help="The current master, to fence, demote and copy the rest of. Default: the one that this store follows.",
         ),
     ] = None,
+    accept_loss: Annotated[
+        bool,
+        typer.Option(
+            "--accept-loss",
+            help="Promote even if the master or broker cannot be stopped, or has messages that cannot be copied.",
+        ),
+    ] = False,
 ) -> operation.PromoteResult:
     """Make a read-only replica of a store, or of a RocketMQ broker, the writable master."""
-    return operation.promote(run, epoch=epoch, old_master=old_master)
+    return operation.promote(run, epoch=epoch, old_master=old_master, accept_loss=accept_loss)
 
 
 if __name__ == "__main__":

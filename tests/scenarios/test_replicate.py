@@ -51,7 +51,7 @@ def test_killed_promotion_and_truncation_resume(
     old.job("dispatch", START_MS)
     promotion = ("promote", "--store", new.store.uri, "--old-master", old.store.uri, "--quiet")
     with unreadable_rest():
-        abort_at(Moment.AFTER, Path(new.store.path_of("epochs")), *promotion)
+        abort_at(Moment.AFTER, Path(new.store.path_of("epochs")), *promotion, "--accept-loss")
     promoted = new.job("promote", START_MS, "--old-master", old.store.uri).result
     assert epochs(new.store)[-1] == (promoted["epoch"], promoted["max_offset"])
     new.put(START_MS, {"topic": "T", "body": "new"})

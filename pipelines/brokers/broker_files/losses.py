@@ -60,17 +60,21 @@ def log_warnings(broker: BrokerStore, settings: Settings, invalid_names: Sequenc
     """
     yield from _capped_offsets(broker)
     yield from _pop_checkpoints(broker)
-    if any(topic == ROCKSDB_HALF_TOPIC and end for (topic, _), end in broker.log.queue_ends().items()):
-        yield (
-            f"The broker tracks the transactions in {ROCKSDB_HALF_TOPIC} in RocksDB (transRocksDBEnable), which is not "
-            "imported. Open ones are never checked or committed here, so let producers end them before the cutover."
-        )
     yield from _queue_warnings(broker)
     yield from corruption_warnings(broker.log)
     topics = {topic for topic, _ in broker.log.queue_ends() if not is_system_topic(topic, settings)}
     violations = [topic_name_violation(name) for name in sorted(topics) if not name.startswith(LIGHT_PREFIX)]
     unreported = [violation for violation in violations if violation and violation not in invalid_names]
     yield from _violations(unreported, "its messages are imported, but the topic is not created")
+
+
+def untracked_transactions(log: BrokerLog) -> Iterator[str]:
+    """Yield a warning if only the broker's RocksDB records which transactions are open."""
+    if any(topic == ROCKSDB_HALF_TOPIC and end for (topic, _), end in log.queue_ends().items()):
+        yield (
+            f"The broker tracks the transactions in {ROCKSDB_HALF_TOPIC} in RocksDB (transRocksDBEnable), which is not "
+            "imported. Open ones are never checked or committed here, so let producers end them before the cutover."
+        )
 
 
 def corruption_warnings(log: BrokerLog) -> Iterator[str]:

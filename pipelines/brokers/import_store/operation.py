@@ -97,6 +97,7 @@ class BrokerImport:
 
     Attributes:
         imported: The records appended by all runs, including one that failed partway.
+        left_behind: Sentences on the broker's state that the last run could not import.
     """
 
     def __init__(
@@ -120,6 +121,7 @@ class BrokerImport:
         self._previous_notices: set[str] = set()
         self._needs_dispatch = follow
         self.imported = 0
+        self.left_behind: list[str] = []
 
     def run(self, *, is_final: bool = False) -> ImportStoreResult:
         """Import everything that the broker has written so far.
@@ -159,12 +161,14 @@ class BrokerImport:
             context.commit(lambda snapshot: plan_mirror_of(snapshot, self.directory.uri))
         self._warn(losses.skipped_config(config, invalid_names))
         self._report_ignored(valid)
-        self._warn(left_behind(self.directory, conf))
+        self.left_behind = list(left_behind(self.directory, conf))
         if not is_mirroring:
             self._warn(losses.unclean_stop(self.directory, valid))
         topics = read_topics(context.store.snapshot())
         messages, segments = self._import(broker)
         record_imported(context)
+        self.left_behind += losses.untracked_transactions(log)
+        self._warn(self.left_behind)
         self._warn(losses.log_warnings(broker, context.store.settings, invalid_names))
         self._warn(change_warnings(context.store.snapshot(), topics))
         if self._needs_dispatch:

@@ -2,7 +2,7 @@
 
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.errors import describe_failure
+from commitlake.pipelines.errors import describe_failure, with_period
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.replication.replicate.acks import replica_id_of
 from commitlake.pipelines.replication.replicate.follow import acknowledge, copy_master
@@ -12,23 +12,39 @@ from commitlake.pipelines.storage.rocketmq.names import RESERVED_GROUP_PREFIX
 from commitlake.pipelines.storage.store.consumer_leases import running_groups
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
-from commitlake.pipelines.storage.store.role import follows, settings_now
+from commitlake.pipelines.storage.store.role import follows, promotion_refusal, settings_now
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.retries import IS_POSITION_SQL
 from commitlake.schemas import CONSUMER_OFFSETS
 
 
-def catch_up(context: JobContext, old: StoreTables) -> None:
-    """Replicate from a fenced master for the last time. Damage in that master causes warnings, and stops no failover."""
+def catch_up(context: JobContext, old: StoreTables, accept_loss: bool) -> None:
+    """Replicate from a fenced master for the last time.
+
+    Raises:
+        BadInput: If some of it cannot be copied, unless that is accepted.
+    """
     try:
         if _copy_rest(context, old):
             _warn_of_running_groups(context, old)
             return
+        log_ends = [read_unverified_log_offsets(each.snapshot()).next_offset for each in (context.store, old)]
+        cause = "its log does not continue this one" if log_ends[0] < log_ends[1] else None
     except Exception as failure:
         if context.is_interruption(failure):
             raise
-        context.warn(f"the rest of the old master at {old.uri} cannot be copied: {describe_failure(failure)}")
+        cause = describe_failure(failure)
+    if cause is not None:
+        loss = f"The rest of the old master at {old.uri} cannot be copied: {with_period(cause)}"
+        if not accept_loss:
+            raise promotion_refusal(
+                context.store.uri,
+                f"{loss} This store would lack its latest messages and consumer offsets. The old master is fenced, so "
+                "neither store accepts puts.",
+                "Remove the cause and retry",
+            )
+        context.warn(loss)
     _warn_of_unreplicated(context, old)
 
 

@@ -23,7 +23,7 @@ OWN_SETTINGS = (
     "mappedFileSizeCommitLog", "storeHost",
 )  # fmt: skip
 # Setting these has an effect even if the value is the default.
-_EXPLICIT_MATTERS = ("fileReservedTime", "historyReservedTime", "replacedFileReservedTime")
+_EXPLICIT_MATTERS = ("fileReservedTime", "historyReservedTime", "inSyncReplicas", "replacedFileReservedTime")
 
 
 def record_master_settings(slave: StoreTables, master: Master) -> None:

@@ -84,49 +84,58 @@ def replicate(
     return ReplicateResult(**follow(context, link, from_last_file))
 
 
-def promote(context: JobContext, *, epoch: int | None = None, old_master: str | None = None) -> PromoteResult:
+def promote(
+    context: JobContext, *, epoch: int | None = None, old_master: str | None = None, accept_loss: bool = False
+) -> PromoteResult:
     """Promote a slave to master, or cut over from a broker to its mirror.
 
-    A slave adopts its master's settings, except those that identify a replica or would shorten a retention. A mirror
-    imports the broker's last records and then accepts puts. An interrupted promotion resumes when repeated.
+    A slave fences and demotes its master, copies the rest of its log, and adopts its settings, except those that identify
+    a replica or would shorten a retention. A mirror imports the broker's last records and then accepts puts. An
+    interrupted promotion resumes when repeated.
 
     Args:
         epoch: Number of the new epoch, greater than all earlier ones. Default: the next one.
-        old_master: URI of the current master, to fence and demote. Its remaining messages are then copied. Omit it
-            only if that store is unreachable.
+        old_master: URI of the current master, which must be reachable. Default: the master that the slave follows.
+        accept_loss: Promote even if messages are left behind: the master is unreachable or damaged, or the broker still
+            runs, is unreadable or has state that an import omits. A reachable master that lists this store as a
+            replica is still fenced and copied.
 
     Raises:
-        BadInput: If the store is already a master, `old_master` is not its master, or another slave was promoted first.
+        BadInput: If the store is already a master, `old_master` is not its master, another slave was promoted first, or
+            the promotion would lose messages.
     """
     if is_mirror(context.store.snapshot()):
         if epoch is not None or old_master is not None:
             raise BadInput(
                 "--epoch and --old-master do not apply to a mirror of a broker.", code="CONFLICTING_OPTIONS"
             )
-        return PromoteResult(max(read_epochs(context.store.snapshot())).epoch, *cut_over(context))
+        return PromoteResult(
+            max(read_epochs(context.store.snapshot())).epoch, *cut_over(context, accept_loss)
+        )
     if epoch is not None and epoch < 1:
         raise BadInput(f"--epoch is {epoch}; expected 1 or more.", code="INVALID_EPOCH")
-    old = None if old_master is None else _open_old_master(context, old_master)
-    started = promote_slave(context, epoch, old)
+    named = None if old_master is None else _open_old_master(context, old_master)
+    promotion = promote_slave(context, epoch, named, accept_loss)
+    old = promotion.old
     if old is not None:
         take_over_erasures(context, old)
     registered = () if old is None else all_registrations(old.snapshot())
     if advice := take_over_advice(context.store.snapshot(), registered):
         context.warn(advice)
     context.info("run `commitlake dispatch` to make the most recently copied messages consumable")
-    return PromoteResult(started.epoch, started.start_offset)
+    return PromoteResult(promotion.epoch.epoch, promotion.epoch.start_offset)
 
 
 def _open_old_master(context: JobContext, uri: str) -> StoreTables:
     if not uri.strip():
         raise BadInput(
-            "--old-master is empty; give the current master's URI, or omit it if that store is lost.",
+            "--old-master is empty; give the current master's URI, or omit the option.",
             code="INVALID_OPTION",
         )
     old = StoreTables(context.spark, uri)
     if not old.exists():
         raise BadInput(
-            f"--old-master: there is no store at {old.uri!r}; omit the option if that store is lost.",
+            f"--old-master: there is no store at {old.uri!r}; if that store is lost, replace the option with --accept-loss.",
             code="STORE_NOT_FOUND",
         )
     return old

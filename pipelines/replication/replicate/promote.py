@@ -8,29 +8,35 @@ Each step is an idempotent commit:
 4. Start a new epoch at the log end offset.
 5. Take the master role.
 
-If two slaves are promoted concurrently and both name the old master, the second one fails at step 1.
+If two slaves are promoted concurrently, the second one fails at step 1. If step 1 or 2 is impossible, the promotion
+continues only if the user accepts the loss.
 """
 
 import shlex
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 
-from commitlake.pipelines.errors import BadInput, describe_failure
+from commitlake.pipelines.errors import BadInput, describe_failure, with_period
 from commitlake.pipelines.maintenance.recovery.truncation import truncate_damaged_append
-from commitlake.pipelines.reading.query.replicas import open_replica
 from commitlake.pipelines.replication.replicate.acks import demotion_writes
 from commitlake.pipelines.replication.replicate.catch_up import catch_up
 from commitlake.pipelines.replication.replicate.fence import plan_verified_fence
-from commitlake.pipelines.replication.replicate.join import compare_logs, joining_point
 from commitlake.pipelines.replication.replicate.master import Master
 from commitlake.pipelines.replication.replicate.master_settings import (
     adopt_settings,
     recorded_master_settings,
 )
+from commitlake.pipelines.replication.replicate.old_master import (
+    expect_its_master,
+    expect_no_own_holes,
+    expect_not_promoted_over,
+    expect_one_log,
+    known_master,
+    warn_unless_fenced,
+)
 from commitlake.pipelines.replication.replicate.truncate import finish_truncation
-from commitlake.pipelines.storage.log.one_row import diverging_record, last_row
 from commitlake.pipelines.storage.provisioning.create import make_table
-from commitlake.pipelines.storage.rocketmq.settings import SETTINGS
+from commitlake.pipelines.storage.rocketmq.settings import SETTINGS, Settings
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.epochs import (
@@ -47,10 +53,9 @@ from commitlake.pipelines.storage.store.former_replicas import (
     read_former_replicas,
 )
 from commitlake.pipelines.storage.store.holes import holes_of_log
-from commitlake.pipelines.storage.store.lock import is_same_directory
-from commitlake.pipelines.storage.store.log_offsets import read_log_offsets, read_unverified_log_offsets
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.storage.store.replicas import MASTERS_ID, has_followed, read_replicas
+from commitlake.pipelines.storage.store.replicas import MASTERS_ID, read_replicas
 from commitlake.pipelines.storage.store.role import (
     NO_MASTER,
     SLAVE,
@@ -58,6 +63,7 @@ from commitlake.pipelines.storage.store.role import (
     follows,
     is_slave,
     master_of,
+    promotion_refusal,
     settings_now,
 )
 from commitlake.pipelines.storage.store.small_tables import write_if_changed
@@ -66,69 +72,125 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CUT_ROWS, CUTS, EPOCHS, REPLICAS, STORE_SETTINGS
 
 
-def promote_slave(context: JobContext, epoch: int | None, old: StoreTables | None) -> Epoch:
-    """Promote the context's store to master, and return its current epoch.
+@dataclass(frozen=True)
+class Promotion:
+    """The new master's current epoch, and the old master if it is fenced."""
+
+    epoch: Epoch
+    old: StoreTables | None
+
+
+@dataclass(frozen=True)
+class _Succession:
+    """The epoch number (None for the next one), `brokerRole` and settings with which a slave becomes the master."""
+
+    epoch: int | None
+    role: str
+    settings: Settings | None
+
+
+def promote_slave(
+    context: JobContext, epoch: int | None, old: StoreTables | None, accept_loss: bool
+) -> Promotion:
+    """Promote the context's store to master.
 
     A store that is already a master starts a new epoch if `epoch` is higher than its own. This resolves a split brain,
     because the other master can then replicate from it.
 
     Args:
         epoch: Number of the new epoch; None for the next one.
-        old: The master to fence; None if it is unreachable.
+        old: The master to fence; None for the one that the slave follows.
+        accept_loss: Continue if the old master cannot be fenced, or has messages that cannot be copied.
 
     Raises:
         BadInput: If the store is a master and this call does not repeat its promotion, `old` is not its master, another
-            slave was promoted first, or the store has not replicated from `old` since `old` was promoted.
+            slave was promoted first, or the promotion would lose messages.
     """
     store = context.store
     _expect_room_after(epoch)
-    snapshot = store.snapshot()
-    if not is_slave(snapshot):
-        context.commit(_plan_no_master)
-        if epoch is not None and old is None and epoch > max(read_epochs(snapshot)).epoch:
-            context.commit(partial(_plan_later_epoch, number=epoch))
-            context.warn(
-                f"the store at {store.uri} was already a master; started epoch {epoch} and changed nothing else"
-            )
-            return _current_epoch(store.snapshot())
-        return _promoted_before(snapshot, epoch, old)
+    if not is_slave(store.snapshot()):
+        return Promotion(_promote_master(context, epoch, old), old)
     _finish_truncation(context)
     snapshot = store.snapshot()
-    for hole in holes_of_log(snapshot):
-        context.warn(
-            f"the store at {store.uri} has lost bytes {hole.from_offset} to {hole.to_offset} of the log ({hole.reason}): "
-            "other replicas or the old master may still have them"
+    # A slave is detached only after it has copied everything, or the loss was accepted.
+    accept_loss = accept_loss or master_of(snapshot) is None
+    old = old or known_master(snapshot, accept_loss)
+    succession = None if old is None else _fence(context, snapshot, old, epoch, accept_loss)
+    if old is None or succession is None:
+        _promotion(snapshot, epoch)  # validates the epoch number before the first write
+        old, succession = (
+            None,
+            _Succession(epoch, _role_of_master(snapshot), recorded_master_settings(snapshot)),
         )
-    number, role = epoch, _role_of_master(snapshot)
-    if old is None:
-        _expect_not_promoted_elsewhere(snapshot)
     else:
-        _expect_its_master(snapshot, old)
-        before = old.snapshot()
-        _expect_later(epoch, before)
-        role = _role_of_master(before) if is_slave(before) else str(settings_now(before)["brokerRole"])
-        last = max(read_epochs(snapshot)).epoch, max(read_epochs(before)).epoch
-        number = max(last) + 1 if epoch is None else epoch
-    # Validate the epoch number before the first write.
-    epochs = _promotion(snapshot, number)
-    if old is not None:
-        _expect_one_log(context, Master(store, snapshot, read_log_offsets(snapshot), epochs), old)
-        _depose(context, old, settings_now(snapshot)["brokerId"] or 1)
-        catch_up(context, old)
-    _adopt_master_settings(context, old)
+        catch_up(context, old, accept_loss)
+    _warn_of_holes(context, snapshot)
+    _adopt_master_settings(context, succession.settings)
     remember_replicas = partial(_plan_former_replicas, old=old)
     context.commit(remember_replicas)  # detaching discards the master's URI
     context.commit(_plan_detach)
     context.commit(partial(plan_verified_fence, master_uri=NO_MASTER))
     _finish_truncation(context)
-    context.commit(partial(_plan_epoch, number=number, of=NO_MASTER))
+    context.commit(partial(_plan_epoch, number=succession.epoch, of=NO_MASTER))
     context.commit(remember_replicas)  # a concurrent `replicate` may have changed both lists
     context.commit(_plan_no_replicas)
-    context.commit(partial(_plan_master, role=role))
+    context.commit(partial(_plan_master, role=succession.role))
     context.commit(_plan_no_master)
     if old is None:
-        _warn_of_old_master(context, snapshot)
-    return _current_epoch(store.snapshot())
+        warn_unless_fenced(context, snapshot)
+    return Promotion(_current_epoch(store.snapshot()), old)
+
+
+def _promote_master(context: JobContext, epoch: int | None, old: StoreTables | None) -> Epoch:
+    snapshot = context.store.snapshot()
+    context.commit(_plan_no_master)
+    if epoch is None or old is not None or epoch <= max(read_epochs(snapshot)).epoch:
+        return _promoted_before(snapshot, epoch, old)
+    context.commit(partial(_plan_later_epoch, number=epoch))
+    context.warn(
+        f"the store at {context.store.uri} was already a master; started epoch {epoch} and changed nothing else"
+    )
+    return _current_epoch(context.store.snapshot())
+
+
+def _fence(
+    context: JobContext, snapshot: Snapshot, old: StoreTables, epoch: int | None, accept_loss: bool
+) -> _Succession | None:
+    """Check, demote and fence the old master. Return None if it is too damaged or read-only, and that is accepted."""
+    try:
+        expect_its_master(snapshot, old)
+        before = old.snapshot()
+        _expect_later(epoch, before)
+        role = _role_of_master(before) if is_slave(before) else str(settings_now(before)["brokerRole"])
+        last = max(read_epochs(snapshot)).epoch, max(read_epochs(before)).epoch
+        number = max(last) + 1 if epoch is None else epoch
+        promoted = Master(context.store, snapshot, read_log_offsets(snapshot), _promotion(snapshot, number))
+        expect_one_log(context, promoted, old, accept_loss)
+        if not accept_loss:
+            expect_no_own_holes(snapshot, before)
+        _depose(context, old, settings_now(snapshot)["brokerId"] or 1)
+        context.commit(partial(_plan_former_replicas, old=old))
+        return _Succession(number, role, settings_now(old.snapshot()))
+    except Exception as failure:
+        if isinstance(failure, BadInput) or context.is_interruption(failure):
+            raise
+        cause = f"The master at {old.uri} cannot be fenced: {with_period(describe_failure(failure))}"
+        if not accept_loss:
+            raise promotion_refusal(
+                context.store.uri,
+                f"{cause} Both stores would accept puts, and this one would lack its latest messages.",
+                "Remove the cause and retry",
+            ) from failure
+        context.warn(cause)
+        return None
+
+
+def _warn_of_holes(context: JobContext, snapshot: Snapshot) -> None:
+    for hole in holes_of_log(snapshot):
+        context.warn(
+            f"the store at {context.store.uri} has lost bytes {hole.from_offset} to {hole.to_offset} of the log "
+            f"({hole.reason}): other replicas or the old master may still have them"
+        )
 
 
 def _expect_room_after(epoch: int | None) -> None:
@@ -158,37 +220,13 @@ def _depose(context: JobContext, old: StoreTables, broker_id: int) -> None:
     commit(old, partial(plan_verified_fence, master_uri=new_uri))
 
 
-def _adopt_master_settings(context: JobContext, old: StoreTables | None) -> None:
-    snapshot = context.store.snapshot()
-    masters = recorded_master_settings(snapshot) if old is None else settings_now(old.snapshot())
+def _adopt_master_settings(context: JobContext, masters: Settings | None) -> None:
     if masters is not None:
         adopt_settings(context, masters)
-    elif master_of(snapshot) is not None:
+    elif master_of(context.store.snapshot()) is not None:
         context.warn(
             "this store keeps its own settings, because no replication has recorded those of the old master. Check "
             "inSyncReplicas and fileReservedTime with `commitlake settings`"
-        )
-
-
-def _old_master(snapshot: Snapshot) -> str | None:
-    """Return the URI of the slave's master, even if an interrupted promotion has already detached the slave."""
-    itself = read_replicas(snapshot).get(MASTERS_ID)
-    return master_of(snapshot) or (itself.uri if itself is not None else None) or None
-
-
-def _warn_of_old_master(context: JobContext, before: Snapshot) -> None:
-    """Warn unless the old master is known to be demoted. `before` is this store's snapshot from before the promotion."""
-    uri = _old_master(before)
-    known = None if uri is None else open_replica(context.spark, uri)
-    if known is None or not follows(known.snapshot(), context.store.uri):
-        context.warn(
-            f"the old master{f' at {uri}' if uri else ''} is not fenced: it still accepts messages, which will be "
-            f"truncated later. As soon as it is reachable, run `commitlake replicate --store {shlex.quote(uri or 'OLD')} "
-            f"--master {shlex.quote(context.store.uri)}`"
-        )
-        context.warn(
-            "messages that the old master accepted after the last replication are missing here, and messages consumed "
-            "since then will be delivered again"
         )
 
 
@@ -232,116 +270,6 @@ def _promoted_before(snapshot: Snapshot, epoch: int | None, old: StoreTables | N
     )
 
 
-def _expect_its_master(snapshot: Snapshot, old: StoreTables) -> None:
-    known = master_of(snapshot)
-    if is_same_directory(old.uri, snapshot.store.uri):
-        raise BadInput(
-            f"--old-master is {old.uri}, which is the store to be promoted; give the URI of its master.",
-            code="WRONG_OLD_MASTER",
-        )
-    if known is not None and not is_same_directory(known, old.uri):
-        raise BadInput(
-            f"--old-master is {old.uri}, but the store at {snapshot.store.uri} follows {known}. "
-            "Give that URI as --old-master.",
-            code="WRONG_OLD_MASTER",
-        )
-    _expect_not_promoted_over(old.snapshot(), snapshot.store.uri)
-
-
-def _expect_one_log(context: JobContext, new: Master, old: StoreTables) -> None:
-    """Raise BadInput unless this store's log derives from the old master's, so that the two can swap roles.
-
-    Args:
-        new: This store, with the epochs it will have after the promotion.
-    """
-    before = old.snapshot()
-    if follows(before, new.uri):  # resuming an interrupted promotion
-        return
-    if master_of(new.snapshot) is None:
-        _expect_would_follow(before, new)
-    elif has_followed(new.snapshot, old.uri):
-        _expect_not_diverged(context, new.snapshot, before)
-    else:
-        _expect_has_joined(
-            new.snapshot, Master(old, before, read_unverified_log_offsets(before), read_epochs(before))
-        )
-
-
-def _expect_would_follow(old: Snapshot, new: Master) -> None:
-    """Raise BadInput if the store given as --old-master has a log unrelated to that of the store being promoted."""
-    try:
-        compare_logs(old, new).expect_related(joining_point(old, new))
-    except BadInput as error:
-        raise BadInput(
-            f"--old-master is {old.store.uri}, but its log is unrelated to that of {new.uri}, so it never was its master. "
-            "Nothing was changed; give the actual master, or omit --old-master.",
-            code="WRONG_OLD_MASTER",
-        ) from error
-
-
-def _expect_not_diverged(context: JobContext, snapshot: Snapshot, old: Snapshot) -> None:
-    """Raise BadInput if the old master was restored from a backup and has accepted different messages since.
-
-    A restored master without new messages is merely behind and can catch up. If the old master's log is unreadable, this
-    only warns, so that the promotion can still fence it.
-    """
-    shared_end = min(read_unverified_log_offsets(each).next_offset for each in (snapshot, old))
-    last_row(snapshot, shared_end)  # outside the try, so that damage in the slave is not ignored
-    try:
-        apart = diverging_record(snapshot, shared_end, old)
-    except Exception as failure:  # a missing file surfaces as several exception types
-        context.warn(
-            f"the log of the old master at {old.store.uri} cannot be compared with this one: {describe_failure(failure)}"
-        )
-        return
-    if apart is not None:
-        raise BadInput(
-            f"The old master at {old.store.uri} and the store at {snapshot.store.uri} have different records at byte "
-            f"{apart.physical_offset}: the master was restored or truncated and has accepted messages since. Nothing was "
-            f"changed. `commitlake replicate --store {shlex.quote(snapshot.store.uri)}` reports the difference. To "
-            "continue from the slave's log, omit --old-master and put the master's extra messages again.",
-            code="LOG_DIVERGED",
-        )
-
-
-def _expect_has_joined(snapshot: Snapshot, old: Master) -> None:
-    """Raise BadInput if a newly demoted slave still has records that its master lacks."""
-    try:
-        is_part = joining_point(snapshot, old) == read_unverified_log_offsets(snapshot).next_offset
-    except BadInput:
-        is_part = False
-    if not is_part:
-        raise BadInput(
-            f"The store at {snapshot.store.uri} has not replicated from {old.uri} since becoming its slave, and has records "
-            "that the master lacks. Nothing was changed; run `commitlake replicate --store "
-            f"{shlex.quote(snapshot.store.uri)} --master {shlex.quote(old.uri)}` first to truncate them.",
-            code="REPLICATION_REQUIRED",
-        )
-
-
-def _expect_not_promoted_elsewhere(snapshot: Snapshot) -> None:
-    """Raise BadInput if this store's master was already demoted in favour of another reachable store."""
-    uri = master_of(snapshot)
-    known = None if uri is None else open_replica(snapshot.store.spark, uri)
-    if known is None:
-        return
-    before = known.snapshot()
-    new_uri = master_of(before)
-    if new_uri is None or open_replica(snapshot.store.spark, new_uri) is not None:
-        _expect_not_promoted_over(before, snapshot.store.uri)
-
-
-def _expect_not_promoted_over(snapshot: Snapshot, new_uri: str) -> None:
-    """Raise BadInput if the old master is already a slave of another store."""
-    if is_slave(snapshot) and not follows(snapshot, new_uri):
-        raise BadInput(
-            f"Another store was promoted first: the old master at {snapshot.store.uri} now follows "
-            f"{master_of(snapshot) or 'no master'}. Point this store at the new master with "
-            f"`commitlake replicate --store {shlex.quote(new_uri)} --master {shlex.quote(master_of(snapshot) or 'URI')}`.",
-            code="PROMOTED_ELSEWHERE",
-        )
-
-
 def _expect_later(epoch: int | None, old: Snapshot) -> None:
     last = max(read_epochs(old)).epoch
     if epoch is not None and epoch <= last:
@@ -353,7 +281,7 @@ def _expect_later(epoch: int | None, old: Snapshot) -> None:
 
 def _plan_demotion(snapshot: Snapshot, new_uri: str, broker_id: int, now_ms: int) -> Plan:
     """Plan demoting the old master to a slave, with the broker id that the new master had."""
-    _expect_not_promoted_over(snapshot, new_uri)
+    expect_not_promoted_over(snapshot, new_uri)
     if is_slave(snapshot):
         return Plan()
     role = _settings(snapshot, {"brokerRole": SLAVE, "haMasterAddress": new_uri, "brokerId": str(broker_id)})

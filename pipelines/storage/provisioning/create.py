@@ -72,7 +72,7 @@ def create_store(
     requested = Settings.of(from_file | explicit)
     for line in requested.ignored_setting_notices:
         context.info(line)
-    for warning in (*requested.replication_warnings, *requested.history_warnings):
+    for warning in requested.history_warnings:
         context.warn(warning)
     warn_of_stray_space(context, context.store_uri)
     store = make_store(StoreTables(context.spark, context.store_uri), requested.given)

@@ -119,6 +119,15 @@ def expect_not_mirror(snapshot: Snapshot) -> None:
         )
 
 
+def promotion_refusal(uri: str, loss: str, remedy: str) -> BadInput:
+    """Return the error of a promotion that needs `--accept-loss`, given sentences on the loss and a way to avoid it."""
+    return BadInput(
+        f"{loss} The store was not promoted. {remedy}, or accept that loss with "
+        f"`commitlake promote --store {shlex.quote(uri)} --accept-loss`.",
+        code="PROMOTION_WOULD_LOSE",
+    )
+
+
 def expect_role(snapshot: Snapshot, plan: Plan) -> None:
     """Raise BadInput if the store's role (master, slave or broker mirror) does not allow the planned writes."""
     if plan.follows_master is not None:

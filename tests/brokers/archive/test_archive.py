@@ -13,6 +13,7 @@ from commitlake.pipelines.monitoring.ui.results import find_messages
 from commitlake.schemas import ARCHIVE_POSITIONS, COMMITLOG
 from tests.brokers.remoting.fake_cluster import STORED_MS
 from tests.harness import START_MS, raw
+from tests.replication.replicate.failures import fail_over_store
 
 pytestmark = pytest.mark.slow
 DAY_MS = 86_400_000
@@ -184,7 +185,7 @@ def test_positions_survive_retention_and_failover(cluster, open_store, spark, tm
     slave.replicate(master=store.uri)
     cluster.b.add("T", 0, "only on the old master")
     store.archive(cluster.address, "T")
-    slave.promote()
+    fail_over_store(slave)
     assert slave.archive(cluster.address, "T").archived == 1
     slave.backup(to=tmp_path / "backup")
     backup = Store(spark, tmp_path / "backup")

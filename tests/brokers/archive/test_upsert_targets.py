@@ -8,6 +8,7 @@ from commitlake import Store
 from tests.brokers.remoting.fake_cluster import STORED_MS
 from tests.harness import START_MS, raw
 from tests.lake.scenario import DAY_MS, read_with_delta_rs
+from tests.replication.replicate.failures import fail_over_store
 from tests.replication.replicate.test_replicate import replicate
 
 pytestmark = pytest.mark.slow
@@ -89,7 +90,7 @@ def test_copy_that_the_former_master_published_is_skipped(orders, spark, tmp_pat
     orders.send("a", 1, "shipped")
     assert old.publish(orders.cluster.address, where="topic = 'T'").published == 1
     orders.store = Store(spark, slave)
-    orders.store.promote(now_ms=START_MS)
+    fail_over_store(orders.store, now_ms=START_MS)
     assert (orders.state(), orders.skipped) == ({1: "shipped"}, 1)
 
 

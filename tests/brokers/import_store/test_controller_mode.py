@@ -17,6 +17,7 @@ from tests.brokers.import_store.test_import_store import (
     write_broker,
 )
 from tests.brokers.import_store.test_mirror import write_config
+from tests.conftest import run_job
 from tests.stored import table_rows
 
 LOG = small_log(10)
@@ -84,7 +85,9 @@ def test_mirror_survives_a_failover(new_store, tmp_path):
         shutil.rmtree(broker / name)
     running_broker(broker, elected, STARTS[8])
     assert succeed(*follow).result["messages"] == 5
-    assert succeed("promote", store).result["messages"] == 2
+    refused = run_job(["promote", "--store", store.uri])
+    assert (refused.result["error_code"], len(bodies(store))) == ("PROMOTION_WOULD_LOSE", 8)
+    assert succeed("promote", store, "--accept-loss").result["messages"] == 2
     assert bodies(store) == [*range(5), *range(105, 110)]
     assert [row.next_offset for row in table_rows(store, "consumer_offsets")] == [5, 5]
     succeed("validate", store, "--suite", "log", "--suite", "queues", "--suite", "caches")

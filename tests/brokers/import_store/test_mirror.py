@@ -23,6 +23,7 @@ from commitlake.pipelines.storage.metadata.group_offsets import plan_advance_off
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.role import is_mirror
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CONSUMER_OFFSETS
@@ -77,6 +78,25 @@ def test_mirror_rejects_appends_until_promoted(
     first_put = succeed("put_messages", store, *put)
     assert first_put.result["appended"] == 1
     assert "--follow" not in first_put.stderr + caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("found", ["abort", "kvStore/CURRENT", None])
+def test_cutover_that_would_lose_needs_consent(
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path, found: str | None
+) -> None:
+    """The broker is running, keeps POP state in RocksDB, or has lost its directory."""
+    broker = write_broker(tmp_path / "broker", small_log(2))
+    succeed("import_store", store, "--from", broker, "--follow")
+    if found is None:
+        shutil.rmtree(broker)
+    else:
+        (broker / found).parent.mkdir(exist_ok=True)
+        (broker / found).touch()
+    assert commitlake("promote", "--store", store.uri).result["error_code"] == "PROMOTION_WOULD_LOSE"
+    assert is_mirror(store.snapshot())
+    succeed("promote", store, "--accept-loss")
+    assert not is_mirror(store.snapshot())
 
 
 @pytest.mark.slow

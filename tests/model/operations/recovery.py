@@ -71,6 +71,8 @@ class Recovery(Operation):
 class Promote(Recovery):
     """The slave is promoted. The old master is fenced and can rejoin, or it is lost.
 
+    Unless the rest of the old master is copied, the promotion needs `accept_loss`.
+
     Attributes:
         is_copied: Whether the rest of a fenced master can be read, so that the slave gets it.
     """

@@ -13,6 +13,7 @@ from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import START_MS, Commitlake, StoreHarness
 from tests.maintenance.validate.damages import lose_data
+from tests.replication.replicate.failures import fail_over
 from tests.replication.replicate.test_replicate import slave_of
 
 Split = tuple[StoreHarness, StoreHarness]
@@ -70,7 +71,7 @@ def split(prebuilt_pair: MadeAgain) -> Split:
         old.put(START_MS, *[{"topic": "T", "queue_id": 0, "body": f"both-{n}"} for n in range(2)])
         new = slave_of(old, directory)
         old.put(START_MS + 1, *[{"topic": "T", "queue_id": 0, "body": f"old-{n}"} for n in range(2)])
-        new.job("promote", START_MS)
+        fail_over(new, START_MS)
         new.put(START_MS + 2, *[{"topic": "T", "queue_id": 0, "body": f"new-{n}"} for n in range(3)])
         return new
 
@@ -88,7 +89,7 @@ def lost_tail(prebuilt_pair: MadeAgain) -> Split:
         lose_data("commitlog", 1)(Path(old.store.uri))
         old.job("validate", START_MS, "--cut-damaged")
         commit(old.store, lambda snapshot: plan_advance_offsets(snapshot, {("G", "T", 0): 2}, START_MS))
-        new.job("promote", START_MS, "--old-master", old.store.uri)
+        new.job("promote", START_MS, "--accept-loss")
         new.put(START_MS + 1, {"topic": "T", "queue_id": 0, "body": "new0"})
         return new
 

@@ -66,7 +66,8 @@ def test_damaged_rest_and_its_offsets_are_reported(harness, tmp_path):
     (lost,) = set(Path(old.store.uri, "commitlog").glob("*/*.parquet")) - copied
     commit(old.store, lambda at: Plan((bounds_write(at, read_log_offsets(at)),)))
     lost.unlink()
-    warned = new.job("promote", START_MS, "--old-master", old.store.uri).stderr
+    assert new.job("promote", START_MS, exit_status=2).result["error_code"] == "PROMOTION_WOULD_LOSE"
+    warned = new.job("promote", START_MS, "--accept-loss").stderr
     assert "cannot be copied" in warned
     assert "were not replicated" in warned
     assert "group busy will consume up to 2 messages again" in warned

@@ -11,6 +11,7 @@ from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.schemas import FAILURES
 from tests.conftest import write_jsonl
 from tests.harness import START_MS, StoreHarness
+from tests.replication.replicate.failures import fail_over
 from tests.replication.replicate.test_replicate import slave_of
 from tests.rows_read import rows_read
 from tests.stored import table_rows
@@ -31,7 +32,7 @@ def test_failover_ingests_only_unreplicated_files(
     put_and_fail("replicated")
     new = slave_of(old, tmp_path / "new")
     put_and_fail("unreplicated")
-    new.job("promote", START_MS)
+    fail_over(new, START_MS)
 
     assert new.job("put_messages", START_MS + 1, "--input", landing).result["appended"] == 1
     assert [bytes(row.body) for row in new.rows() if row.topic == "T"] == [b"replicated", b"unreplicated"]

@@ -26,6 +26,7 @@ from tests.harness import START_MS, StoreHarness
 from tests.maintenance.validate.damages import data_files, lose_data
 from tests.races import killed_at
 from tests.replication.replicate.conftest import Split
+from tests.replication.replicate.failures import fail_over
 from tests.replication.replicate.test_replicate import log_of, replicate, slave_of
 from tests.storage.store.test_planned import has_every_row_twice, written
 from tests.stored import table_rows
@@ -57,7 +58,7 @@ def diverge(
         old.put(START_MS, each)
     for body in lost:
         give_up(old, body)
-    slave.job("promote", START_MS, "--old-master", old.store.uri)
+    slave.job("promote", START_MS, "--accept-loss")
     slave.put(START_MS + 1, new)
 
 
@@ -210,7 +211,7 @@ def test_bounds_repaired_during_truncation_hide_no_messages(
     old.put(START_MS, message("both"))
     new = slave_of(old, tmp_path / "new")
     old.put(START_MS, message("own0"), message("own1"))
-    new.job("promote", START_MS)
+    fail_over(new, START_MS)
     new.put(START_MS + 1, message("new0"), message("new1"))
     commit_log_deletion, repaired = truncate.commit_log_deletion, list[Any]()
 
@@ -274,7 +275,7 @@ def test_rolled_message_expires_once_all_replicas_have_the_copy(
     assert "a slave has not replicated the record" in kept.stderr
     # The master dies now, and takes messages of the promoted slave later: the message that waits comes once.
     dies = master.copied("dies"), slave.copied("promoted")
-    dies[1].job("promote", START_MS + 11 * HOUR_MS)
+    fail_over(dies[1], START_MS + 11 * HOUR_MS)
     replicate(dies[0].store.uri, dies[1].store.uri, now=START_MS + 11 * HOUR_MS)
     for each in dies:
         assert "waits" in each.bodies()
@@ -291,7 +292,7 @@ def test_expired_message_pending_at_the_new_master_blocks_truncation(
     assert master.job("maintain", later, "--retention-hours", 1, "--forget-replica", "1").result[
         "segments_expired"
     ]
-    slave.job("promote", later)
+    fail_over(slave, later)
     rejected = replicate(master.store.uri, slave.store.uri, now=later, exit_status=2)
     assert rejected.result["error_code"] == "REPLICA_OUT_OF_RANGE"
     assert "waits" in master.bodies()
@@ -339,7 +340,7 @@ def test_idle_queue_with_an_older_loss_continues_at_the_master_offset(
     new = StoreHarness(old.commitlake, StoreTables(old.store.spark, str(tmp_path / "new")), tmp_path)
     old.put(START_MS, message("own", "Q"))
     give_up(old, "own")
-    new.job("promote", START_MS, "--old-master", old.store.uri)
+    new.job("promote", START_MS, "--accept-loss")
     new.put(START_MS + 1, message("new", "Q"))
     followed = replicate(old.store.uri, new.store.uri)
     assert (followed.result["copied"], "in-sync" in followed.stderr) == (1, False)
@@ -384,7 +385,7 @@ def test_slave_with_lost_rows_is_not_in_sync(harness: Callable[..., StoreHarness
     give_up(master, "c")
     assert "in-sync" not in replicate(slave.store.uri, master.store.uri).stderr
     assert [row.in_sync for row in master.store.replicas.collect()] == [True]
-    assert "has lost bytes" in slave.job("promote", START_MS).stderr
+    assert "has lost bytes" in fail_over(slave, START_MS).stderr
 
 
 @pytest.mark.parametrize("step", ["_plan_detach", "_plan_epoch"])
@@ -410,7 +411,7 @@ def test_slave_of_a_half_promoted_store_is_not_its_old_master(
     its_master.job("promote", START_MS, "--old-master", store.store.uri)
     replicate(store.store.uri, its_master.store.uri)
     with killed_at(monkeypatch, promote, "_plan_epoch"):
-        store.job("promote", START_MS, exit_status=9)
+        fail_over(store, START_MS, exit_status=9)
     rejected = replicate(its_slave.store.uri, store.store.uri, exit_status=2)
     assert f"`commitlake promote --store {store.store.uri}`" in rejected.stderr
 

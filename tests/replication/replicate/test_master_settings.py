@@ -9,6 +9,7 @@ from commitlake.pipelines.replication.replicate.master_settings import adopted, 
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.role import settings_now
 from tests.harness import START_MS
+from tests.replication.replicate.failures import fail_over
 from tests.replication.replicate.test_replicate import replicate
 
 
@@ -76,7 +77,7 @@ def test_promoted_slave_still_waits_for_replicas(pair, is_reachable):
     old.job("settings", START_MS, "set", "brokerRole=SYNC_MASTER", "inSyncReplicas=2", "fileReservedTime=720")
     if not is_reachable:
         replicate(new.store.uri, old.store.uri)
-    warned = new.job("promote", START_MS, *(["--old-master", old.store.uri] if is_reachable else [])).stderr
+    warned = (new.job("promote", START_MS) if is_reachable else fail_over(new, START_MS)).stderr
     assert "inSyncReplicas" in warned
     assert "fileReservedTime" in warned
     assert given_by(new).items() >= {"inSyncReplicas": "2", "fileReservedTime": "720"}.items()
@@ -89,5 +90,5 @@ def test_settings_of_an_earlier_master_are_not_adopted_again(pair):
     new.job("promote", START_MS, "--old-master", old.store.uri)
     new.job("settings", START_MS, "set", "maxMessageSize=1000")
     old.job("promote", START_MS, "--old-master", new.store.uri)
-    new.job("promote", START_MS)
+    fail_over(new, START_MS)
     assert given_by(old)["maxMessageSize"] == given_by(new)["maxMessageSize"] == "1000"

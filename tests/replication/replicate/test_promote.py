@@ -21,7 +21,7 @@ from commitlake.schemas import COMMITLOG, CUTS, EPOCHS
 from tests.conftest import run_job
 from tests.harness import START_MS, StoreHarness
 from tests.replication.replicate.conftest import Split
-from tests.replication.replicate.failures import unreadable_rest
+from tests.replication.replicate.failures import fail_over, unreadable_rest
 from tests.replication.replicate.test_replicate import bounds_of, log_of, replicate, slave_of
 from tests.storage.store.earlier_versions import forget_tables
 from tests.storage.store.test_planned import has_every_row_twice, written
@@ -52,7 +52,7 @@ def test_old_master_rejoins_and_keeps_its_truncated_rows(
     old.job("reset_offsets", START_MS, "--group", "g", "--topic", "Only", "--skip-accumulation")
     reached = max(row.next_offset for row in table_rows(old.store, "consumer_offsets"))
 
-    promoted = promote(new)
+    promoted = fail_over(new, START_MS).result
     end = max(row[1] + row[2] for row in shared)
     assert (promoted["epoch"], promoted["max_offset"]) == (2, end)
     assert epochs(new.store) == [(1, 0), (2, end)]
@@ -148,7 +148,7 @@ def test_second_of_two_promotions_follows_the_first(pair: Split, tmp_path: Path)
 @pytest.mark.slow
 def test_unfenced_master_is_truncated_on_rejoin(pair: Split) -> None:
     old, new = pair
-    warned = new.job("promote", START_MS, "--epoch", "7")
+    warned = fail_over(new, START_MS, "--epoch", "7")
     assert "is not fenced" in warned.stderr
     assert warned.result["epoch"] == 7
     old.put(START_MS, {"topic": "T", "body": "split"})
@@ -182,7 +182,7 @@ def test_old_master_is_promoted_again_if_the_new_one_is_lost(
     elected = {row.replica_id: row.uri for row in election(old.store.snapshot()).rows.collect()}
     assert elected["0"] == new.store.uri
     shutil.rmtree(new.store.uri)
-    promote(old)
+    promote(old, "--accept-loss")
     assert settings_now(old.store.snapshot())["brokerRole"] == "SYNC_MASTER"
     assert old.store.replicas.where("replica_id = '0'").count() == 0
 
@@ -196,7 +196,7 @@ def test_one_of_two_promoted_slaves_continues_with_a_later_epoch(
     second = slave_of(old, tmp_path / "second")
     first = slave_of(old, tmp_path / "first")
     for store, body in ((first, "first"), (second, "second")):
-        promote(store)
+        fail_over(store, START_MS)
         store.put(START_MS, {"topic": "T", "body": body})
     rejected = replicate(second.store.uri, first.store.uri, exit_status=2).stderr
     assert f"promote --store {first.store.uri} --epoch 3" in " ".join(rejected.split())
@@ -217,7 +217,7 @@ def test_old_master_follows_a_slave_promoted_while_empty(
     new = slave_of(old, tmp_path / "new")
     old.put(START_MS, {"topic": "T", "body": "old"})
     unrelated.put(START_MS, {"topic": "T", "body": "unrelated"})
-    promote(new)
+    fail_over(new, START_MS)
     new.put(START_MS, {"topic": "T", "body": "new"})
     assert epochs(new.store) == [(1, 0), (2, 0)]
     rejected = replicate(unrelated.store.uri, new.store.uri, exit_status=2)
@@ -244,7 +244,7 @@ def test_maximum_epoch_is_rejected_before_any_change(
         assert "expected at most 2000000000" in rejected.stderr
     rejected = new.run("promote", START_MS, "--epoch", 1)
     assert rejected.exit_status == 2
-    assert "the store's last epoch is 1" in rejected.stderr
+    assert "the old master's last epoch is 1" in rejected.stderr
     assert is_slave(new.store.snapshot())
     # An earlier version took the greatest int.
     commit(new.store, lambda at: Plan((at.replace(EPOCHS, [(1, 0), (2**31 - 1, 0)]),)))
@@ -266,7 +266,7 @@ def test_old_master_must_rejoin_before_another_promotion(pair: Split) -> None:
     old, new = pair
     old.put(START_MS, {"topic": "T", "body": "old"})
     with unreadable_rest():
-        promote(new, "--old-master", old.store.uri)
+        promote(new, "--accept-loss")
     new.put(START_MS, {"topic": "T", "body": "new"})
     rejected = old.run("promote", START_MS, "--old-master", new.store.uri)
     assert rejected.exit_status == 2
@@ -288,7 +288,8 @@ def test_promotion_must_name_the_current_master(pair: Split, tmp_path: Path) -> 
     assert rejected.exit_status == 2
     assert f"replicate --store {second.store.uri} --master {first.store.uri}" in rejected.stderr
     shutil.rmtree(first.store.uri)
-    assert promote(second)["epoch"] == 2
+    assert promote(second, exit_status=2)["error_code"] == "PROMOTION_WOULD_LOSE"
+    assert promote(second, "--accept-loss")["epoch"] == 2
 
 
 @pytest.mark.slow
@@ -306,7 +307,7 @@ def test_damaged_append_of_the_old_master_is_truncated_before_fencing(
     assert old.bodies() == ["b"]
     assert [bytes(row.body) for row in old.store.cut_rows.collect()] == [b"twice"] * 2
     shutil.rmtree(new.store.uri)
-    promote(old)
+    promote(old, "--accept-loss")
     old.put(START_MS, {"topic": "T", "body": "next"})
     old.job("dispatch", START_MS)
     assert old.job("validate", START_MS, "--suite", "log", "--suite", "queues").result["broken"] == 0
@@ -348,16 +349,16 @@ def test_old_master_with_a_lost_file_is_fenced(harness: Callable[..., StoreHarne
     old.put(START_MS, {"topic": "T", "body": "three"})
     commit(old.store, lambda at: Plan((bounds_write(at, read_log_offsets(at)),)))
     lost.unlink()
-    promoted = new.run("promote", START_MS, "--old-master", old.store.uri)
-    assert promoted.exit_status == 0, promoted.stderr
-    assert "cannot be compared with this one" in promoted.stderr
+    refused = new.job("promote", START_MS, exit_status=2)
+    assert "cannot be compared with this one" in refused.stderr
     assert is_slave(old.store.snapshot())
+    assert promote(new, "--accept-loss")["epoch"] == 2
 
 
 @pytest.mark.slow
 def test_old_master_named_late_is_not_reported_as_fenced(pair: Split) -> None:
     old, new = pair
-    promote(new, "--epoch", 2)
+    fail_over(new, START_MS, "--epoch", 2)
     assert promote(new, "--epoch", 2)["epoch"] == 2
     for number in ((), ("--epoch", 2), ("--epoch", 3)):
         rejected = new.run("promote", START_MS, *number, "--old-master", old.store.uri)

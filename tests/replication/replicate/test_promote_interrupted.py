@@ -8,6 +8,7 @@ import pytest
 
 from commitlake.pipelines.storage.store.role import is_slave, settings_now
 from tests.harness import START_MS, StoreHarness
+from tests.replication.replicate.failures import fail_over
 from tests.replication.replicate.test_promote import promote
 from tests.replication.replicate.test_replicate import replicate, slave_of
 
@@ -65,7 +66,7 @@ def test_promotion_killed_after_detaching_fences_only_its_old_master(
         killed.setattr(
             "commitlake.pipelines.replication.replicate.promote._plan_epoch", lambda *_a, **_k: sys.exit(9)
         )
-        promote(new, exit_status=9)
+        fail_over(new, START_MS, exit_status=9)
     for unrelated in (other, empty):
         rejected = new.run("promote", START_MS, "--old-master", unrelated.store.uri)
         assert rejected.exit_status == 2
@@ -88,7 +89,7 @@ def test_repeated_promotion_reports_an_unfenced_old_master(
         killed.setattr(
             "commitlake.pipelines.replication.replicate.promote._plan_epoch", lambda *_a, **_k: sys.exit(9)
         )
-        promote(new, exit_status=9)
+        fail_over(new, START_MS, exit_status=9)
     again = new.run("promote", START_MS)
     assert again.exit_status == 0
     assert f"the old master at {old.store.uri} is not fenced" in again.stderr

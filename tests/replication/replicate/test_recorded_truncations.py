@@ -22,6 +22,7 @@ from tests.conftest import run_job
 from tests.harness import START_MS, StoreHarness
 from tests.maintenance.validate.damages import lose_data
 from tests.replication.replicate.conftest import Split
+from tests.replication.replicate.failures import fail_over
 from tests.replication.replicate.test_replicate import log_of, replicate, slave_of
 from tests.replication.replicate.test_truncate import expect_one_log
 from tests.storage.store.test_planned import has_every_row_twice, written
@@ -75,7 +76,7 @@ def test_run_promoted_while_recording_a_truncation_truncates_nothing(
 
     def after_a_promotion(*arguments: Any) -> None:
         monkeypatch.setattr(committing, "_write", write)
-        slave.job("promote", START_MS)
+        fail_over(slave, START_MS)
         write(*arguments)
 
     monkeypatch.setattr(committing, "_write", after_a_promotion)
@@ -146,7 +147,7 @@ def test_truncation_planned_before_a_promotion_is_not_recorded_after_it(
     def after_a_promotion(store: StoreTables, writes: Any, committed: Any) -> None:
         if store.uri == old.store.uri and writes[0].table is CUT_ROWS:
             monkeypatch.setattr(committing, "_write", write)
-            old.job("promote", START_MS)
+            fail_over(old, START_MS)
         write(store, writes, committed)
 
     monkeypatch.setattr(committing, "_write", after_a_promotion)
@@ -158,7 +159,7 @@ def test_truncation_planned_before_a_promotion_is_not_recorded_after_it(
     third = slave_of(old, tmp_path / "third")
     old.put(START_MS, {"topic": "T", "queue_id": 0, "body": "acknowledged"})
     third.job("promote", START_MS, "--old-master", old.store.uri)
-    old.job("promote", START_MS)  # the third one is lost
+    fail_over(old, START_MS)  # the third one is lost
     assert [row.body for row in old.rows()] == [b"both-0", b"both-1", b"old-0", b"old-1", b"acknowledged"]
 
 

@@ -8,11 +8,13 @@ from typing import Any
 
 import pytest
 
+from commitlake import Producer, Store
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.messaging.produce import send_status
 from commitlake.pipelines.replication.replicate import follow as replication
 from commitlake.pipelines.replication.replicate.follow import ReplicationOptions, follow, join_master
 from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
+from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store import commit as committing
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
@@ -21,9 +23,10 @@ from commitlake.pipelines.storage.store.replicas import confirm_offset, is_ackno
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import REPLICAS
-from tests.conftest import JobRun, run_job
+from tests.conftest import JobRun
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
+from tests.replication.replicate.failures import fail_over_store
 from tests.replication.replicate.test_replicate import replicate, slave_of
 from tests.stored import table_rows
 
@@ -237,7 +240,7 @@ def test_promoted_slave_is_not_its_own_slave(
     def after_a_promotion(store: StoreTables, writes: Any, committed: Any) -> None:
         if store.uri == uri and any(each.table is REPLICAS for each in writes):
             monkeypatch.setattr(committing, "_write", write)
-            assert run_job(["promote", "--store", uri, "--now", str(START_MS), "--quiet"]).exit_status == 0
+            fail_over_store(Store(store.spark, uri), now_ms=START_MS)
         write(store, writes, committed)
 
     monkeypatch.setattr(committing, "_write", after_a_promotion)
@@ -272,14 +275,30 @@ def test_confirm_offset_moving_back_repeats_no_entry(
     master.assert_log_invariants()
 
 
-@pytest.mark.slow
-def test_sync_master_that_waits_for_no_slave_warns(commitlake: Callable[..., JobRun], tmp_path: Path) -> None:
-    def warns(job: str, *arguments: str) -> bool:
-        run = commitlake(job, "--store", tmp_path / "store", "--quiet", *arguments)
-        assert run.exit_status == 0, run.stderr
-        return "inSyncReplicas=2" in run.stderr
+@pytest.mark.parametrize(
+    ("given", "copies"),
+    [
+        ({}, 1),
+        ({"brokerRole": "SYNC_MASTER"}, 2),
+        ({"brokerRole": "SYNC_MASTER", "inSyncReplicas": "1"}, 1),
+        ({"brokerRole": "SLAVE"}, 2),
+    ],
+)
+def test_role_decides_the_default_number_of_copies(given: dict[str, str], copies: int) -> None:
+    settings = Settings.of(given)
+    assert (settings["inSyncReplicas"], settings.text("inSyncReplicas")) == (copies, str(copies))
 
-    assert warns("create_store", "--set", "brokerRole=SYNC_MASTER")
-    assert warns("send", "--topic", "T", "alone")
-    assert not warns("settings", "set", "inSyncReplicas=2")
-    assert warns("settings", "unset", "inSyncReplicas")
+
+@pytest.mark.slow
+def test_sync_master_alone_survives_its_loss(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
+    master, inbox = harness(brokerRole="SYNC_MASTER"), tmp_path / "inbox"
+    slave = slave_of(master, tmp_path / "slave")
+    Producer(inbox).send("T", "paid")
+    master.job("run_cycle", START_MS, "--inbox", inbox)
+    assert (
+        master.run("send", START_MS, "--topic", "T", "direct").result["send_status"] == "FLUSH_SLAVE_TIMEOUT"
+    )
+    shutil.rmtree(master.store.uri)
+    slave.job("promote", START_MS, "--accept-loss")
+    slave.job("run_cycle", START_MS, "--inbox", inbox)
+    assert slave.bodies() == ["paid"]

@@ -26,6 +26,7 @@ from commitlake.schemas import COMMITLOG, CUTS, STORE_SETTINGS
 from tests.conftest import run_job
 from tests.harness import START_MS, StoreHarness
 from tests.replication.replicate.conftest import Split
+from tests.replication.replicate.failures import fail_over
 from tests.replication.replicate.test_replicate import log_of, replicate, slave_of
 from tests.storage.store.test_planned import has_every_row_twice, written
 from tests.stored import table_rows
@@ -149,7 +150,7 @@ def test_put_planned_as_master_is_rejected_after_demotion(
     pair: Split, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, new = pair
-    new.job("promote", START_MS)
+    fail_over(new, START_MS)
     new.put(START_MS, {"topic": "T", "body": "new"})
     source, write = old.input({"topic": "T", "body": "old"}), committing._write
     copied = list[int]()
@@ -176,7 +177,7 @@ def test_store_promoted_while_joining_stays_master(pair: Split, monkeypatch: pyt
     def then_promoted(at: Any, master: Master) -> int:
         point = joins(at, master)
         monkeypatch.setattr(follow, "expect_joins", joins)
-        new.job("promote", START_MS)
+        fail_over(new, START_MS)
         return point
 
     monkeypatch.setattr(follow, "expect_joins", then_promoted)
@@ -208,10 +209,10 @@ def test_truncated_delivery_is_repeated_after_failback(split: Split) -> None:
     replicate(old.store.uri, new.store.uri)
     assert new.job("deliver", START_MS + 10_000).result["delivered"] == 1
     # Its copy is beyond what the old master has when that is promoted.
-    old.job("promote", START_MS + 20_000, "--epoch", "9")
+    fail_over(old, START_MS + 20_000, "--epoch", "9")
     old.put(START_MS + 20_000, {"topic": "T", "queue_id": 0, "body": "after"})
     assert replicate(new.store.uri, old.store.uri).result["truncated_from"]
-    new.job("promote", START_MS + 30_000, "--epoch", "10")
+    fail_over(new, START_MS + 30_000, "--epoch", "10")
     assert new.job("deliver", START_MS + 40_000).result["delivered"] == 1
     assert new.job("deliver", START_MS + 50_000).result["delivered"] == 0
     assert [bytes(row.body) for row in new.rows()].count(b"delayed") == 2  # parked, and delivered once
@@ -264,12 +265,12 @@ def test_inflight_put_is_rejected_after_a_run_killed_at_demotion(
     pair: Split, monkeypatch: pytest.MonkeyPatch, has_followed_it_before: bool
 ) -> None:
     old, new = pair
-    new.job("promote", START_MS)
+    fail_over(new, START_MS)
     if has_followed_it_before:
         replicate(old.store.uri, new.store.uri)
-        old.job("promote", START_MS)
+        fail_over(old, START_MS)
         replicate(new.store.uri, old.store.uri)
-        new.job("promote", START_MS)
+        fail_over(new, START_MS)
     source, write = old.input({"topic": "T", "body": "old"}), committing._write
     steps = list[str]()
 
@@ -349,8 +350,7 @@ def test_promotion_reports_its_truncation(split: Split) -> None:
     follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), START_MS)
     offset = old.rows()[2].physical_offset
     commit(old.store, lambda at: truncate._plan_record(at, offset))
-    promoted = run_job(["promote", "--store", old.store.uri, "--now", str(START_MS), "--quiet"])
-    assert promoted.exit_status == 0, promoted.stderr
+    promoted = fail_over(old, START_MS)
     assert f"truncation of the log at byte {offset}" in promoted.stderr
     assert cut_rows(old) == ["old-0", "old-1"]
 

@@ -31,6 +31,11 @@ from tests.lake.marking import scan
 from tests.paths import DATA
 
 RELEASED = DATA / "released"
+# By the start of a recorded command, the flags that select the behaviour which was its release's default.
+EARLIER_DEFAULTS = {
+    # The slave names its master by the path at which the fixture was made, so that master is unreachable.
+    "promote --store slave ": ["--accept-loss"],
+}
 
 
 def recorded_format(spark: SparkSession, uri: str | Path) -> int:
@@ -118,7 +123,11 @@ def assert_follow_up(commitlake: Commitlake, steps: list[dict]) -> None:
     files = {path.name: path for path in Path.cwd().iterdir() if path.is_file()}
     for step in steps:
         # The suite's JVM has a different working directory.
-        run = commitlake(*(files.get(word, word) for word in shlex.split(step["command"])))
+        words = shlex.split(step["command"])
+        words += next(
+            (flags for start, flags in EARLIER_DEFAULTS.items() if step["command"].startswith(start)), []
+        )
+        run = commitlake(*(files.get(word, word) for word in words))
         assert run.exit_status == step["exit"], (step["command"], run.stderr)
         assert {key: run.result[key] for key in step["result"]} == step["result"], step["command"]
         if "rows" in step:

@@ -17,6 +17,7 @@ from commitlake.pipelines.storage.store.running_slaves import has_running_slave
 from commitlake.pipelines.workflows.repeating import runner
 from commitlake.pipelines.workflows.repeating.runner import RepeatingJob, Round, run_rounds
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
+from tests.replication.replicate.failures import fail_over_store
 from tests.workflows.cycle.queue import Project
 
 
@@ -104,7 +105,7 @@ def test_running_slave_acknowledges_puts_until_it_is_promoted(spark, new_store, 
         try:
             until(lambda: has_running_slave(master.snapshot()), future)
             assert master.send("T", "a").send_status == "SEND_OK"
-            slave.promote()
+            fail_over_store(slave)
             assert future.result().copied == 1
         finally:
             repeating.stop()

@@ -177,7 +177,7 @@ def test_failover_and_erasure(cluster, spark, store, tmp_path):
     send(cluster, "Orders", '{"id": 3, "paid": 5}')
     master.sync(cluster.address, to=lake)
     with unreadable_rest():
-        slave.promote(old_master=master.uri)
+        slave.promote(accept_loss=True)
     with pytest.raises(StoreError) as rejected:
         slave.sync(cluster.address, to=lake)
     assert rejected.value.code == "TARGET_OF_ANOTHER_STORE"
