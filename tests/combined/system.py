@@ -347,11 +347,13 @@ class System:
             self._lose(self.model.master.name)
         try:
             with nullcontext() if step.is_copied else unreadable_rest():
-                promoted.promote(old_master=self.master.uri if step.is_fenced else None, now_ms=self.now_ms)
+                promoted.promote(accept_loss=not step.is_copied, now_ms=self.now_ms)
         except StoreError as error:
-            # Without the old master, nothing shows that a call repeats a promotion which had finished.
-            if step.is_fenced or not self.report.was_killed or error.code != "ALREADY_MASTER":
+            # Without `old_master`, nothing shows that a call repeats a promotion which had finished.
+            if not self.report.was_killed or error.code != "ALREADY_MASTER":
                 raise
+            if step.is_fenced:
+                promoted.promote(old_master=self.master.uri, now_ms=self.now_ms)
         self._catch_up(promoted, step, self.model.targets_of(self.model.slave))
 
     def backup(self, step: steps.Backup) -> None:

@@ -17,6 +17,7 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import START_MS, StoreHarness
 from tests.lake.scenario import DAY_MS, TOPIC, Scenario, expire_messages, expire_segments
 from tests.maintenance.maintain.test_upkeep import aged
+from tests.replication.replicate.failures import fail_over
 from tests.replication.replicate.test_replicate import slave_of
 from tests.rows_read import rows_read
 
@@ -102,8 +103,8 @@ def test_failover_and_truncation(harness, tmp_path):
     assert shared.to not in new.harness.job("materialize", START_MS).stderr
     old.put(*rows((1, "lost"), (3, "lost")), now=START_MS + 1)
     current = with_upsert_target(old)
-    for job in ("promote", "materialize"):
-        assert f"{shared.to}. Take over" in new.harness.job(job, START_MS).stderr
+    for run in (fail_over(new.harness, START_MS), new.harness.job("materialize", START_MS)):
+        assert f"{shared.to}. Take over" in run.stderr
     new.put(*rows((2, "paid"), (4, "new"), (5, "new")), now=START_MS + 2)
 
     assert new.error() == "TARGET_OF_ANOTHER_STORE"

@@ -40,8 +40,6 @@ def await_replicas(context: JobContext, end: Callable[[], int], wait_ms: int | N
     snapshot = context.store.snapshot()
     if wait_ms is None and settings_now(snapshot)["brokerRole"] != "SYNC_MASTER":
         return SendStatus.SEND_OK
-    for warning in settings_now(snapshot).replication_warnings:
-        context.warn_once(warning)
     offset = end()
     if is_acknowledged(snapshot, offset):
         return SendStatus.SEND_OK

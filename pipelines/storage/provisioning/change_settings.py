@@ -143,7 +143,7 @@ def plan_change(snapshot: Snapshot, changes: Mapping[str, str | None]) -> Plan[S
         if before.given.get(name) != after.given.get(name)
     }
     writes = (snapshot.replace(STORE_SETTINGS, sorted(after.given.items())),) if differences else ()
-    warnings = after.replication_warnings + (after.history_warnings if HISTORY_SETTING in differences else [])
+    warnings = after.history_warnings if HISTORY_SETTING in differences else []
     return Plan(writes, {"changes": differences, "warnings": warnings})
 
 

@@ -196,7 +196,9 @@ SETTINGS: Mapping[str, Setting] = {
         whole_number(0, 100),
     ),
     "inSyncReplicas": Setting(
-        1, "Number of replicas, including the master, that a put on a SYNC_MASTER waits for.", whole_number(1)
+        1,
+        "Number of replicas, including the master, that a put waits for. Defaults to 2 on a SYNC_MASTER or slave.",
+        whole_number(1),
     ),
     "minInSyncReplicas": Setting(
         1,
@@ -292,12 +294,17 @@ class Settings:
         return cls(kept, values)
 
     def __getitem__(self, name: str) -> Any:
-        return self._values[name] if name in self._values else SETTINGS[name].default
+        return self._values[name] if name in self._values else self._default(name)
+
+    def _default(self, name: str) -> Any:
+        # A slave counts too, so that a put which is waiting while its master is demoted does not pass as replicated.
+        waits = name == "inSyncReplicas" and self["brokerRole"] != "ASYNC_MASTER"
+        return 2 if waits else SETTINGS[name].default
 
     def text(self, name: str) -> str:
         """Return the value or default in broker.conf syntax, or "" if there is neither."""
         acting = OLD_SPELLINGS.get(name, name)
-        default = SETTINGS[acting].default if acting in SETTINGS else ""
+        default = self._default(acting) if acting in SETTINGS else ""
         text = str(default).lower() if isinstance(default, bool) else str(default)
         return self.given.get(name, self.given.get(acting, text))
 
@@ -333,16 +340,6 @@ class Settings:
         return [
             f"historyReservedTime keeps only {self['historyReservedTime'] * 60:g} minutes of history. A query or backup "
             "that runs longer, or a stream that is stopped for longer, fails. An hour or more is recommended"
-        ]
-
-    @property
-    def replication_warnings(self) -> list[str]:
-        """Warnings about a SYNC_MASTER that waits for no slave."""
-        if self["brokerRole"] != "SYNC_MASTER" or self["inSyncReplicas"] > 1 or self["allAckInSyncStateSet"]:
-            return []
-        return [
-            "this SYNC_MASTER answers SEND_OK before any slave has the messages, because inSyncReplicas is 1 and counts "
-            "the master. To wait for one slave, set inSyncReplicas=2"
         ]
 
     @property

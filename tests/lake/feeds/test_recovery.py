@@ -15,6 +15,7 @@ from tests.harness import START_MS
 from tests.lake.feeds.messages import Feed, canal_ddl, canal_rows, person, postgres_row
 from tests.lake.scenario import DAY_MS, expire_messages, expire_segments
 from tests.lake.test_exactly_once import before_next_commit
+from tests.replication.replicate.failures import fail_over_store
 from tests.replication.replicate.test_replicate import slave_of
 from tests.soak.crashes import JobAborted
 
@@ -162,7 +163,7 @@ def test_take_over_with_a_stopped_table_applies_an_erasure_that_did_not_know_the
     feed.put(TIMED, person("INSERT", (1, "ann-secret"), (2, "bob")))
     successor = Feed(slave_of(feed.harness, tmp_path / "slave"))
     assert error_of(feed) == "TIME_ZONE_REQUIRED"
-    successor.store.promote(now_ms=START_MS)
+    fail_over_store(successor.store, now_ms=START_MS)
     successor.store.maintain(forget_replica=feed.store.uri, scheduled=True, now_ms=START_MS)
     assert len(successor.store.erase("contains(body_text, 'ann-secret')", "ticket").shared) == 1
     assert error_of(successor, take_over=True) == "TIME_ZONE_REQUIRED"
@@ -174,7 +175,7 @@ def test_take_over_reports_rows_lost_with_an_expired_remainder(harness, tmp_path
     feed.put(person("INSERT", (1, "ann-secret"), (2, "bob")), *in_both((3, "carol")))
     successor = Feed(slave_of(feed.harness, tmp_path / "slave"))
     feed.refresh()
-    successor.store.promote(now_ms=START_MS)
+    fail_over_store(successor.store, now_ms=START_MS)
     successor.store.maintain(forget_replica=feed.store.uri, scheduled=True, now_ms=START_MS)
     successor.store.erase("contains(body_text, 'ann-secret')", "ticket", purge=True, now_ms=START_MS)
     successor.store.dispatch(now_ms=START_MS)

@@ -28,6 +28,7 @@ from tests.harness import START_MS, StoreHarness
 from tests.maintenance.erase.scan import REJECT, files_with
 from tests.races import killed_at
 from tests.reading.query.test_topic_stream import drain
+from tests.replication.replicate.failures import fail_over
 
 pytestmark = pytest.mark.slow
 
@@ -186,7 +187,7 @@ def test_purge_reaches_a_former_masters_truncated_rows(harness, tmp_path) -> Non
     old.job("consume", START_MS, "--group", "g", "--topic", "T", "--listener", REJECT)
     target = tmp_path / "target"
     old.job("materialize", START_MS, "--topic", "T", "--to", target)
-    new.job("promote", START_MS)
+    fail_over(new, START_MS)
     new.put(START_MS + 1, {**BOB, "body": "same offset"})
     rejected = new.job("erase", START_MS + 1, *REQUEST, exit_status=1)
     assert rejected.result["error_code"] == "REPLICA_NOT_SEARCHED"
@@ -213,7 +214,7 @@ def test_erasure_waits_for_a_lost_master_until_it_is_forgotten(harness, tmp_path
     old.put(START_MS, BOB, ALICE)
     old.job("erase", START_MS, *REQUEST, "--no-purge")
     new.job("replicate", START_MS, "--master", old.store.uri)
-    new.job("promote", START_MS)
+    fail_over(new, START_MS)
 
     waiting = new.job("maintain", START_MS + GRACE_MS)
     assert "erasures_completed" not in waiting.result

@@ -8,6 +8,7 @@ from commitlake import StoreError
 from tests.harness import START_MS
 from tests.lake.scenario import DAY_MS, TOPIC, Scenario
 from tests.maintenance.erase.scan import files_with
+from tests.replication.replicate.failures import fail_over
 from tests.replication.replicate.test_replicate import slave_of
 
 pytestmark = pytest.mark.slow
@@ -76,7 +77,7 @@ def test_message_at_an_erased_offset_of_another_epoch_stays(harness, tmp_path):
     new = Scenario(slave_of(old.harness, tmp_path / "slave"))
     lost = old.put(ALICE)["first_offset"]
     erase(old, purge=False)
-    new.harness.job("promote", START_MS)
+    fail_over(new.harness, START_MS)
     assert new.put(BOB, *({"id": key} for key in range(3, 12)), now=START_MS + 1)["first_offset"] == lost
     old.harness.job("replicate", START_MS + 1, "--master", new.store.uri)
     new.materialize()
@@ -98,7 +99,7 @@ def test_new_slave_knows_that_a_topic_has_expired(harness, tmp_path):
     assert old.api.maintain(force=True, now_ms=START_MS + DAY_MS).messages_expired == 2
     slave = slave_of(old.harness, tmp_path / "slave")
     new = Scenario(slave, to=old.to)
-    slave.job("promote", START_MS)
+    fail_over(slave, START_MS)
     slave.job("maintain", START_MS, "--forget-replica", old.store.uri, "--scheduled")
     new.materialize("--take-over")
 

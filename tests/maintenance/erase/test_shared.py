@@ -20,6 +20,7 @@ from commitlake.pipelines.storage.views.read import ViewReader
 from tests.harness import START_MS
 from tests.lake.scenario import DAY_MS, TOPIC, Scenario
 from tests.maintenance.erase.scan import files_with
+from tests.replication.replicate.failures import fail_over
 from tests.replication.replicate.test_replicate import slave_of
 
 pytestmark = pytest.mark.slow
@@ -153,7 +154,7 @@ def test_rows_survive_an_erasure_before_the_take_over(harness, tmp_path):
     old.put(change("INSERT", "open", 1, 2))
     new = Scenario(slave_of(old.harness, tmp_path / "slave"), to=old.to)
     old.materialize(*UPSERT)  # the slave never learns of the target
-    new.harness.job("promote", START_MS)
+    fail_over(new.harness, START_MS)
     new.harness.job("maintain", START_MS, "--forget-replica", old.store.uri, "--scheduled")
     assert erase(new, ALICE, purge=True).shared == (0,)
     new.materialize("--take-over")

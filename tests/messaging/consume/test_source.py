@@ -22,6 +22,7 @@ from tests.conftest import MadeOnce, run_job
 from tests.harness import START_MS, Commitlake, StoreHarness
 from tests.messaging.consume.listeners import Listeners
 from tests.reading.query.replica_sets import copy_replica_set
+from tests.replication.replicate.failures import fail_over
 from tests.replication.replicate.test_replicate import replicate, slave_of
 from tests.stored import table_rows
 
@@ -164,7 +165,7 @@ def test_unusable_replica_is_rejected(
 def test_promoted_slave_is_rejected_as_a_replica(pair: tuple[StoreHarness, StoreHarness]) -> None:
     """Its log has diverged, so the same offset holds another message."""
     master, slave = pair
-    slave.job("promote", START_MS)
+    fail_over(slave, START_MS)
     assert consumer_stores(master.store, "auto", "g", None).source.uri == master.store.uri
     assert replica_to_query(master.store, "auto", print).uri == master.store.uri
     with pytest.raises(BadInput, match="no longer follows"):
@@ -213,7 +214,7 @@ def test_reading_stops_when_the_replica_is_promoted(
 
     def promoted_after(*arguments: Any) -> ConsumerStores:
         copies = consumer_stores(*arguments)
-        slave.job("promote", START_MS)
+        fail_over(slave, START_MS)
         return copies
 
     monkeypatch.setattr("commitlake.pipelines.messaging.consume.consumer.consumer_stores", promoted_after)

@@ -17,6 +17,7 @@ from commitlake.schemas import INGESTIONS
 from tests.harness import SCHEDULE, START_MS, WHEEL
 from tests.messaging.inbox.drains import DrainingStore, bodies, drop, kill_drain, left_in
 from tests.model.log import read_properties
+from tests.replication.replicate.failures import fail_over_store
 from tests.storage.store.test_snapshot import expect_jobs
 from tests.stored import log_records, table_rows
 
@@ -235,7 +236,7 @@ def test_interrupted_batch_follows_a_failover(opened, inbox, tmp_path):
     with pytest.raises(BadInput) as raised:
         slave.drain(inbox)
     assert raised.value.code == "STORE_IS_SLAVE"
-    slave.promote()
+    fail_over_store(slave)
     assert [slave.drain(each).appended for each in (inbox, other)] == [1, 1]
     assert bodies(slave) == ["replicated", "waiting", "not replicated"]
 

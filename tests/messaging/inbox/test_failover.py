@@ -20,6 +20,7 @@ from commitlake.pipelines.monitoring.metrics.readings import take_readings
 from commitlake.pipelines.storage.store import recent_versions
 from commitlake.schemas import TABLES
 from tests.messaging.inbox.drains import DrainingStore, bodies, drop, kill_drain, left_in, waiting_rows
+from tests.replication.replicate.failures import fail_over_store
 from tests.storage.store.test_snapshot import expect_jobs
 
 SYNC = {"brokerRole": "SYNC_MASTER", "inSyncReplicas": "2"}
@@ -114,7 +115,7 @@ def test_new_master_puts_the_batches_that_it_lacks_before_newer_files(opened, in
     kill_drain(master, inbox, KeptBatches, "keep")
     Producer(inbox).send("T", "f")
     shutil.rmtree(master.uri)
-    slave.promote()
+    slave.promote(accept_loss=True)
     slave.change_settings(SYNC)
     monkeypatch.setattr(operation, "MAX_FILES", 2)
     kill_drain(slave, inbox, replicating, "append_batch")
@@ -124,7 +125,7 @@ def test_new_master_puts_the_batches_that_it_lacks_before_newer_files(opened, in
     assert bodies(slave) == list("abcdef")
     # The other slave has `b` under its first id.
     shutil.rmtree(slave.uri)
-    other.promote(epoch=3)
+    other.promote(epoch=3, accept_loss=True)
     while other.drain(inbox).has_more:
         pass
     assert bodies(other) == list("abcdef")
@@ -137,7 +138,7 @@ def test_master_that_is_demoted_during_a_drain_leaves_the_batch(opened, inbox, m
 
     def append_and_lose_the_role(*arguments):
         appended = append(*arguments)
-        slave.promote()
+        fail_over_store(slave)
         DrainingStore(master.spark, master.uri).replicate(master=slave.uri)
         return appended
 
@@ -167,7 +168,7 @@ def test_old_master_leaves_its_successors_inbox_alone(opened, inbox):
     send_and_drain(master, inbox, "old")
     slave = slave_of(opened, master)
     away = Path(master.uri).rename(f"{master.uri}-away")
-    slave.promote()
+    slave.promote(accept_loss=True)
     assert slave.drain(inbox) == InboxResult()
     away.rename(master.uri)
     Producer(inbox).send("T", "new")

@@ -198,7 +198,7 @@ class History:
     def promote(self):
         shutil.rmtree(self.master.uri)
         self.master = self.slave
-        self.master.promote(now_ms=self.now_ms)
+        self.master.promote(accept_loss=True, now_ms=self.now_ms)
         self.model.fail_over()
 
     def failover(self):

@@ -90,7 +90,7 @@ def test_slave_with_the_longest_log_is_elected_once_the_master_is_gone(
     assert election(slow)[1] == [("0", "elected"), ("2", "candidate"), ("1", "candidate")]
     Path(master.store.uri).rename(tmp_path / "gone")
     assert election(slow) == ("2", [("2", "elected"), ("1", "candidate"), ("0", "cannot be reached")])
-    slow.job("promote", START_MS)
+    slow.job("promote", START_MS, "--accept-loss")
     assert election(slow) == ("0", [("0", "elected")])
 
 
