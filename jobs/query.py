@@ -59,7 +59,10 @@ def query(
     limit: Annotated[int | None, typer.Option(metavar="N", help="Show at most N rows.")] = None,
     as_broker: Annotated[
         bool,
-        typer.Option("--as-broker", help="Make by-key answer as a broker would, including hash collisions."),
+        typer.Option(
+            "--as-broker",
+            help="Make by-key answer as a broker would: with hash collisions, without waiting messages.",
+        ),
     ] = False,
     as_of: Annotated[
         str | None,

@@ -19,6 +19,7 @@ from commitlake.pipelines.reading.query.lineage import copies_of, with_imported_
 from commitlake.pipelines.reading.query.lookup import (
     message_at,
     message_by_id,
+    message_by_id_in,
     messages_at_offset,
     messages_by_key,
     messages_by_keys,
@@ -149,9 +150,10 @@ def _flag(name: str) -> str:
 
 def _by_id(snapshot: Snapshot, request: QueryRequest) -> LookupResult:
     (message_id,) = request.need("key")
-    answer = message_by_id(snapshot, message_id)
-    if request.topic is not None:
-        answer = LookupResult(answer.rows.where(F.col("topic") == request.topic))
+    if request.topic is None:
+        answer = message_by_id(snapshot, message_id)
+    else:
+        answer = message_by_id_in(snapshot, message_id, request.topic)
     return _with_remark(answer, redaction_of_id(snapshot, message_id))
 
 

@@ -1,7 +1,7 @@
 """Look up messages by id, key and offset.
 
 Id and key lookups read the index and the appends that are not indexed yet, so they find a message as soon as it is in
-the log. Queue offset lookups find it only after dispatch.
+the log. Queue offset lookups find it only after dispatch. A topic includes the messages that still wait for it.
 
 A space separates keys, so the index holds single words. A key of several words matches the messages that have those words
 in sequence.
@@ -17,6 +17,7 @@ from commitlake.pipelines.engine.runtime.query_size import note_large_read
 from commitlake.pipelines.engine.spark_internals.files import existing_path
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.reading.query.queues import coverage_if_behind, expect_topic, read_queue
+from commitlake.pipelines.reading.query.waiting import is_addressed_to, of_topic, parking_topics
 from commitlake.pipelines.storage.dispatch.entries import is_indexed
 from commitlake.pipelines.storage.rocketmq.hashing import java_hash_of
 from commitlake.pipelines.storage.rocketmq.message_ids import is_message_id, offset_of_id
@@ -65,12 +66,22 @@ def message_by_id(snapshot: Snapshot, message_id: str) -> LookupResult:
     return LookupResult(found)
 
 
+def message_by_id_in(snapshot: Snapshot, message_id: str, topic: str) -> LookupResult:
+    """Like `message_by_id`, within a topic. The store's id of a delayed message stays valid after its delivery."""
+    found = message_by_id(snapshot, message_id).rows
+    is_named = F.col("message_id") == message_id.strip().upper()
+    rows = of_topic(snapshot, found.where(~is_named), topic).union(
+        found.where(is_named & is_addressed_to(topic))
+    )
+    return LookupResult(rows.orderBy(*_newest_first(snapshot)))
+
+
 def messages_by_unique_key(snapshot: Snapshot, unique_key: str, topic: str | None = None) -> LookupResult:
     """Find the messages with this producer-generated id (UNIQ_KEY), newest first. Searches all topics by default."""
     if topic is not None:
         expect_topic(snapshot, topic)
     found = rows_with_key(snapshot, unique_key, topic).where(F.col("unique_key") == unique_key)
-    return LookupResult(found.orderBy(*_newest_first(snapshot)))
+    return _sorted(snapshot, found, topic)
 
 
 def messages_by_key(
@@ -82,7 +93,7 @@ def messages_by_key(
     """
     expect_topic(snapshot, topic)
     found = _between(rows_with_key(snapshot, key, topic), begin, end)
-    return LookupResult(found.orderBy(*_newest_first(snapshot)))
+    return _sorted(snapshot, found, topic)
 
 
 def read_keys(spark: SparkSession, path: str) -> DataFrame:
@@ -103,7 +114,7 @@ def messages_by_keys(
     """Find a topic's messages by many keys at once. Sorted by the matched key (column `key`), then newest first."""
     expect_topic(snapshot, topic)
     found = _between(rows_with_keys(snapshot, keys, topic), begin, end)
-    return LookupResult(found.orderBy("key", *_newest_first(snapshot)))
+    return _sorted(snapshot, found, topic, "key")
 
 
 def messages_by_unique_keys(snapshot: Snapshot, keys: DataFrame, topic: str | None = None) -> LookupResult:
@@ -111,7 +122,12 @@ def messages_by_unique_keys(snapshot: Snapshot, keys: DataFrame, topic: str | No
     if topic is not None:
         expect_topic(snapshot, topic)
     found = rows_with_keys(snapshot, keys, topic).where(F.col("unique_key") == F.col("key"))
-    return LookupResult(found.orderBy("key", *_newest_first(snapshot)))
+    return _sorted(snapshot, found, topic, "key")
+
+
+def _sorted(snapshot: Snapshot, found: DataFrame, topic: str | None, *first: str) -> LookupResult:
+    rows = found if topic is None else of_topic(snapshot, found, topic)
+    return LookupResult(rows.orderBy(*first, *_newest_first(snapshot)))
 
 
 def _newest_first(snapshot: Snapshot) -> list[Column]:
@@ -141,7 +157,9 @@ def rows_with_key(
 ) -> DataFrame:
     """Find the messages with a key, in no particular order, including those that the key index does not cover yet.
 
-    `has_key` tests a message for the key. Default: it is the unique key or one of `keys`.
+    Args:
+        topic: It includes the records that are parked for it, even if they no longer wait.
+        has_key: Tests a message for the key. Default: it is the unique key or one of `keys`.
     """
     if " " in key and has_key is None:
         keys = snapshot.store.spark.range(1, numPartitions=1).select(F.lit(key).alias("key"))
@@ -151,7 +169,7 @@ def rows_with_key(
     if has_key is None:
         has_key = (F.col("unique_key") == key) | F.array_contains("keys", key)
     if topic is not None:
-        has_key &= F.col("topic") == topic
+        has_key &= is_addressed_to(topic)
     found = messages_of(snapshot, index_entries(snapshot, key, topic)).where(has_key)
     if followed is None:
         return found
@@ -168,20 +186,21 @@ def rows_with_keys(snapshot: Snapshot, keys: DataFrame, topic: str | None) -> Da
 
     Args:
         keys: The keys to look up, without duplicates, in the column `key`.
+        topic: As for `rows_with_key`.
     """
     followed = coverage_if_behind(snapshot, MESSAGE_INDEX)
     entries = followed_rows(snapshot, MESSAGE_INDEX)
     messages = as_messages(snapshot.read(COMMITLOG))
     if topic is not None:
-        entries = entries.where(F.col("topic") == topic)
-        messages = messages.where(F.col("topic") == topic)
+        entries = entries.where(F.col("topic").isin(topic, *parking_topics(snapshot)))
+        messages = messages.where(is_addressed_to(topic))
     wanted = keys.select("key", _words(F.col("key")).alias("words"))
     lengths = [row[0] for row in wanted.select(F.size("words")).distinct().collect() if row[0] > 1]
     words = _rarest_words(wanted, entries) if lengths else keys.select(F.trim("key").alias("key"))
     entries = entries.join(words, "key", "left_semi")
     found = messages_of(snapshot, entries.select("segment", "physical_offset").distinct())
     if topic is not None:
-        found = found.where(F.col("topic") == topic)  # skips other topics' row groups
+        found = found.where(is_addressed_to(topic))  # skips other topics' row groups
     if followed is not None:
         found = found.unionByName(messages.where((F.col("append_seq") > followed) & is_indexed()))
     # Index entries may be stale, so match on the messages' own keys.
@@ -214,8 +233,11 @@ def _rarest_words(wanted: DataFrame, entries: DataFrame) -> DataFrame:
 
 def index_entries(snapshot: Snapshot, key: str, topic: str | None) -> DataFrame:
     """Look up a key in the index, and return the log positions (`segment`, `physical_offset`) of its messages."""
-    of_topic = {} if topic is None else {"topic": topic, "key_hash": key_hash(topic, key)}
-    entries = followed_rows(snapshot, MESSAGE_INDEX, equal_to(key=key, **of_topic))
+    wanted = equal_to(key=key)
+    if topic is not None:
+        topics = {topic, *parking_topics(snapshot)}
+        wanted &= one_of("topic", topics) & one_of("key_hash", {key_hash(each, key) for each in topics})
+    entries = followed_rows(snapshot, MESSAGE_INDEX, wanted)
     return entries.select("segment", "physical_offset").distinct()
 
 

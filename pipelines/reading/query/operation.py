@@ -101,7 +101,7 @@ def query(
         kind: `by-id`, `by-key`, `by-unique-key`, `by-offset`, `by-time`, `pull`, `topic-status`,
             `consumer-progress`, `consumer-status`, `trace` or `election`.
         key: A message id, a producer-generated unique key, or one of a message's keys.
-        topic: The topic to search.
+        topic: The topic to search. For id and key lookups, it includes its delayed messages and open transactions.
         queue_id: The queue within the topic.
         offset: A queue offset or, for by-offset without a topic, a physical offset.
         max_messages: The batch size of pull. Default: 32.
@@ -112,7 +112,7 @@ def query(
         begin: The earliest store time for by-key, inclusive.
         end: The latest store time for by-key, inclusive.
         limit: The most rows to return.
-        as_broker: Make by-key answer as a broker would, including hash collisions.
+        as_broker: Make by-key answer as a broker would: with hash collisions, and without waiting messages.
         as_of: Answer topic-status or consumer-progress as of this time.
         replica: The replica to read: `master`, `auto` or a replica id.
         cluster: Query these stores together and add `broker_name`. Not available for pull and election.

@@ -5,9 +5,8 @@ from typing import NamedTuple
 
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.reading.query.waiting import parking_topics
 from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC, TIMER_TOPIC
-from commitlake.pipelines.storage.store.floors import deleted_topics
-from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import ViewReader, tables_under
 from commitlake.pipelines.storage.views.waiting import SCHEDULED_MESSAGES
@@ -26,8 +25,7 @@ class ScheduledSummary(NamedTuple):
 
 def summarize_scheduled(snapshot: Snapshot) -> Mapping[str | None, ScheduledSummary]:
     """Summarize the messages by the topic that they are addressed to. It needs no query if the log never had any."""
-    topics = {topic for topic, _ in read_unverified_log_offsets(snapshot).next_queue_offsets}
-    if topics.union(deleted_topics(snapshot)).isdisjoint((SCHEDULE_TOPIC, TIMER_TOPIC)):
+    if {SCHEDULE_TOPIC, TIMER_TOPIC}.isdisjoint(parking_topics(snapshot)):
         return {}
 
     def query() -> dict[str | None, ScheduledSummary]:
