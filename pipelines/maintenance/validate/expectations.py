@@ -9,6 +9,7 @@ import logging
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass
+from numbers import Number
 from typing import Any
 
 from pyspark.sql import Column, DataFrame, Window
@@ -16,6 +17,11 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput, with_period
 from commitlake.pipelines.maintenance.validate.invariant import Invariant, InvariantCheck
+from commitlake.pipelines.maintenance.validate.user_suites import (
+    invariants_of,
+    is_row_level,
+    tolerates_failures,
+)
 
 # Disable telemetry. Great Expectations reads this variable on import.
 os.environ["GX_ANALYTICS_ENABLED"] = "false"
@@ -76,38 +82,57 @@ class Validator:
         ]
 
     def conditions(self, suite: Any, rows: DataFrame) -> dict[Invariant, Column]:
-        """Convert an ExpectationSuite to one Column per expectation that is true for unexpected rows.
+        """Convert the row-level expectations of an ExpectationSuite to Columns that are true for the rows that fail.
+
+        No row fails an expectation that holds thanks to its `mostly`.
 
         Raises:
-            TypeError: If `suite` is not an ExpectationSuite.
-            BadInput: If an expectation is not row-level.
+            BadInput: If an expectation cannot be evaluated.
         """
-        if not isinstance(suite, self._gx.ExpectationSuite):
-            raise TypeError("unsupported type")
         validator = self._context.get_validator(batch=self._batch(rows))
-        return {
-            Invariant(f"invariant_{number}", _description_of(each), each.severity.value): self._condition(
-                validator, each
-            )
-            for number, each in enumerate(suite.expectations, start=1)
+        conditions = {}
+        for invariant, each in invariants_of(suite).items():
+            if is_row_level(each):
+                conditions[invariant] = self._condition(validator, each)
+                if tolerates_failures(each) and self._verdict(each, rows, "BOOLEAN_ONLY").success:
+                    conditions[invariant] = F.lit(False)
+        return conditions
+
+    def table_findings(self, name: str, suite: Any, rows: DataFrame) -> list[Finding]:
+        """Evaluate the expectations of an ExpectationSuite that judge a whole table or column. Each can fail once."""
+        wanted = {
+            invariant: each for invariant, each in invariants_of(suite).items() if not is_row_level(each)
         }
+        findings, checked = [], rows.count() if wanted else 0
+        for invariant, each in wanted.items():
+            verdict = self._verdict(each, rows, "BASIC")
+            observed = verdict.result.get("observed_value")
+            # Other values can quote messages, which an erasure would not find in `validations`.
+            shown = f" (observed: {observed})" if isinstance(observed, Number) else ""
+            violations = () if verdict.success else (f"the topic violates: {invariant.description}{shown}",)
+            findings.append(Finding(name, invariant, checked, len(violations), violations))
+        return findings
+
+    def _verdict(self, expectation: Any, rows: DataFrame, result_format: str) -> Any:
+        """Have Great Expectations evaluate one expectation by its own rules."""
+        try:
+            result = self._batch(rows).validate(expectation, result_format=result_format)
+        except self._gx.exceptions.GreatExpectationsError as wrong:
+            raise _unusable(expectation, wrong) from wrong
+        if result.exception_info and (raised := _raised(result.exception_info)):
+            raise _unusable(expectation, raised.splitlines()[0])
+        return result
 
     def _condition(self, validator: Any, expectation: Any) -> Column:
         """Return the Spark condition that Great Expectations uses to count unexpected rows."""
-        from great_expectations.expectations.expectation import (
-            ColumnMapExpectation,
-            ColumnPairMapExpectation,
-            MulticolumnMapExpectation,
-        )
         from great_expectations.expectations.registry import get_metric_kwargs
         from great_expectations.validator.metric_configuration import MetricConfiguration
 
-        about_rows = (ColumnMapExpectation, ColumnPairMapExpectation, MulticolumnMapExpectation)
         configuration = expectation.configuration
-        if not isinstance(expectation, about_rows) or configuration.kwargs.get("row_condition"):
+        if configuration.kwargs.get("row_condition"):
             raise BadInput(
-                f"The expectation {configuration.type} is not row-level; only column value expectations without a "
-                "row_condition are supported.",
+                f"The row-level expectation {configuration.type} has a row_condition, which is not supported. Return a "
+                "mapping with the Column `~CONDITION | EXPECTATION` instead.",
                 code="INVALID_EXPECTATIONS",
             )
         name = f"{expectation.map_metric}.condition"
@@ -119,10 +144,7 @@ class Validator:
         try:
             found: Column = validator.get_metric(metric)[0]
         except self._gx.exceptions.GreatExpectationsError as wrong:
-            raise BadInput(
-                f"The expectation {configuration.type} cannot be evaluated: {with_period(wrong)}",
-                code="INVALID_EXPECTATIONS",
-            ) from wrong
+            raise _unusable(expectation, wrong) from wrong
         return found
 
     def _batch(self, rows: DataFrame) -> Any:
@@ -147,10 +169,11 @@ class Validator:
         return {invariant: _count(by_column[invariant.column]) for invariant in check.invariants}
 
 
-def _description_of(expectation: Any) -> str:
-    """Return an expectation's description, defaulting to its type and arguments."""
-    kwargs = {key: value for key, value in expectation.configuration.kwargs.items() if key != "batch_id"}
-    return str(expectation.description or f"{expectation.configuration.type} {kwargs}")
+def _unusable(expectation: Any, cause: object) -> BadInput:
+    return BadInput(
+        f"The expectation {expectation.configuration.type} cannot be evaluated: {with_period(cause)}",
+        code="INVALID_EXPECTATIONS",
+    )
 
 
 def _column_of(result: Any) -> str:

@@ -11,12 +11,15 @@ from pyspark.sql import DataFrame
 
 from commitlake.pipelines.engine.runtime.query_size import note_large_read
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.targets.registry import own_registrations
 from commitlake.pipelines.maintenance.recovery.damaged import DamagedTable, damaged_tables, is_a_store
 from commitlake.pipelines.maintenance.validate import erasures
 from commitlake.pipelines.maintenance.validate.content import (
     content_check,
+    descriptions_of,
     failed_messages,
+    is_waiting,
     load_expectations,
     messages_of,
     plan_quarantine,
@@ -35,6 +38,7 @@ from commitlake.pipelines.maintenance.validate.invariant import InvariantCheck, 
 from commitlake.pipelines.maintenance.validate.repair import repair_broken
 from commitlake.pipelines.maintenance.validate.scope import Scope, scopes_of
 from commitlake.pipelines.maintenance.validate.suites import ALL_SUITES, TARGETS, chosen_suites
+from commitlake.pipelines.maintenance.validate.user_suites import is_suite, needs_all_messages
 from commitlake.pipelines.maintenance.validate.validation import plan_record, validate_suites
 from commitlake.pipelines.messaging.retry.operation import send_requests
 from commitlake.pipelines.reading.query.queues import expect_topic
@@ -128,9 +132,11 @@ def validate(
         dry_run: List what `cut_damaged` would discard, without writing.
         expectations: A function or `MODULE:NAME` to run instead of the built-in suites. It returns a mapping from
             description to boolean Column, or a Great Expectations `ExpectationSuite`. Both can use the columns of
-            `messages` and of the topic's typed view.
-        topic: Topic to check with `expectations`.
-        failed_to: Destination of messages that fail `expectations`: `quarantine`, `retry` or `dead-letter`.
+            `messages` and of the topic's typed view. A suite with `mostly`, with a table-level expectation, or with
+            one that compares rows is checked against all retained messages, unless `since_append_seq` is given.
+        topic: Topic to check with `expectations`, including its delayed messages and open transactions.
+        failed_to: Destination of messages that fail `expectations`: `quarantine`, `retry` or `dead-letter`. A message
+            that still waits is retried or dead-lettered by the first run after its delivery.
         group: Consumer group that receives those retries or dead letters.
 
     Raises:
@@ -263,16 +269,19 @@ def _validate_content(
     snapshot = context.store.snapshot()
     expect_topic(snapshot, topic)
     suite, validator = f"{name} {topic}", Validator()
+    if after is None and needs_all_messages(given):
+        after = -1
     # The scope depends on the descriptions: a new expectation is checked against the whole log.
-    invariants = content_check(suite, given, messages_of(snapshot, topic), validator).invariants
-    scopes = scopes_of(snapshot, {suite: [invariant.description for invariant in invariants]}, after)
-    messages = scopes[suite].of(messages_of(snapshot, topic))
+    scopes = scopes_of(snapshot, {suite: descriptions_of(suite, given)}, after)
+    messages = messages_of(snapshot, topic, scopes[suite])
     content = content_check(suite, given, messages, validator)
     with sql_errors():  # a user's expression can fail on a message, for example in a cast
-        findings = validator.findings(content)
+        findings = validator.findings(content) if content.invariants else []
+        of_table = validator.table_findings(suite, given, messages) if is_suite(given) else []
     counts: dict[str, int] = {}
     if failed_to is not None and any(finding.broken for finding in findings):
         counts = _route_failed(context, content, messages, failed_to, group)
+    findings += of_table
     context.commit(
         partial(plan_record, findings=findings, scopes=scopes, run_id=context.run_id, now_ms=context.now_ms)
     )
@@ -289,6 +298,12 @@ def _route_failed(
             lambda snapshot: plan_quarantine(snapshot, content.suite, failed, messages)
         )
         return {"quarantined": committed.counts.get(REJECTED_MESSAGES.name, 0)}
+    waiting = messages.where(is_waiting()).select("physical_offset")
+    if count := failed.join(waiting, "physical_offset", "left_semi").count():
+        context.info(
+            f"left out {plural(count, 'failed message')} that no group has received yet; run this again after the delivery"
+        )
+        failed = failed.join(waiting, "physical_offset", "left_anti")
     requests = send_back_requests(failed, dead_letter=failed_to == FailedTo.dead_letter)
     sent = send_requests(context, group, requests, content.suite)
     return {"sent_back": sent.sent_back, "dead_lettered": sent.dead_lettered, "already": sent.already}

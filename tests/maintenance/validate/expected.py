@@ -32,7 +32,25 @@ def of_a_table() -> Any:
     import great_expectations as gx
     import great_expectations.expectations as gxe
 
-    return gx.ExpectationSuite("orders", expectations=[gxe.ExpectTableRowCountToBeBetween(min_value=1)])
+    length, count = gxe.ExpectColumnValueLengthsToBeBetween, gxe.ExpectTableRowCountToBeBetween
+    return gx.ExpectationSuite(
+        "orders",
+        expectations=[
+            length(column="body_text", min_value=1, mostly=0.95, description="most orders have a body"),
+            length(column="body_text", max_value=510, mostly=0.95, description="nearly all orders are short"),
+            count(min_value=20, max_value=20, description="there are 20 orders"),
+            count(min_value=21, description="there are many orders"),
+        ],
+    )
+
+
+def conditional() -> Any:
+    import great_expectations as gx
+    import great_expectations.expectations as gxe
+    from great_expectations.expectations.row_conditions import Column as Field
+
+    tagged = gxe.ExpectColumnValuesToNotBeNull(column="tags", row_condition=Field("flag") == 0)
+    return gx.ExpectationSuite("orders", expectations=[tagged])
 
 
 def nothing() -> int:

@@ -1,12 +1,15 @@
 """User expectations: failing messages are reported, and routed to their destination once."""
 
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 from pyspark.sql import functions as F
 
+from commitlake import Store
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import run_job
+from tests.harness import START_MS, StoreHarness
 from tests.maintenance.validate import expected
 from tests.maintenance.validate.test_validate import validate
 
@@ -80,6 +83,46 @@ def test_new_and_failed_expectations_check_all_messages(
     assert sorted(map(tuple, kept.agg(F.count_distinct("run_id")).collect())) == [(-1, 3), (3, 1)]
 
 
+@pytest.mark.slow
+def test_waiting_message_fails_before_its_delivery(harness: Callable[..., StoreHarness]) -> None:
+    store = harness()
+    api = Store(store.store.spark, store.store.uri)
+    invoice = {"topic": "invoices", "body": '{"amount": -5}', "delay_level": 1}
+    store.put(START_MS, {"topic": "invoices", "body": '{"amount": 5}'}, invoice)
+    api.set_body_schema("invoices", "amount INT")
+
+    def positive() -> dict[str, Any]:
+        return {"amounts are positive": F.col("amount") > 0}
+
+    def check(**options: Any) -> Any:
+        result = api.validate(expectations=positive, topic="invoices", **options)
+        assert result.failure is not None
+        assert [(each.checked, each.broken) for each in result.findings] == [(2, 1)]
+        return result
+
+    assert check(failed_to="quarantine").quarantined == 1
+    assert check(failed_to="dead-letter", group="g").dead_lettered == 0
+    store.deliver(START_MS + 10_000)
+    assert check(failed_to="quarantine").quarantined == 0
+    assert check(failed_to="dead-letter", group="g").dead_lettered == 1
+
+
+@pytest.mark.slow
+def test_mostly_and_table_expectations_judge_the_whole_topic(a_copy: StoreTables) -> None:
+    for quarantined in (2, 0):  # the second run has no new messages
+        result, findings = content(a_copy, "of_a_table", "--failed-to", "quarantine")
+        assert {name: (each["checked"], each["broken"]) for name, each in findings.items()} == {
+            "most orders have a body": (20, 0),
+            "nearly all orders are short": (20, 2),
+            "there are 20 orders": (20, 0),
+            "there are many orders": (20, 1),
+        }
+        assert findings["there are many orders"]["complaints"] == [
+            "the topic violates: there are many orders (observed: 20)"
+        ]
+        assert result["quarantined"] == quarantined
+
+
 @pytest.mark.parametrize(
     ("arguments", "sentence"),
     [
@@ -87,7 +130,7 @@ def test_new_and_failed_expectations_check_all_messages(
         (("--topic", "orders"), "require --expectations"),
         (("--expectations", f"{EXPECTED}:columns", "--topic", "ordres"), "no topic 'ordres'"),
         (("--expectations", f"{EXPECTED}:nothing", "--topic", "orders"), "returned int; expected a mapping"),
-        (("--expectations", f"{EXPECTED}:of_a_table", "--topic", "orders"), "is not row-level"),
+        (("--expectations", f"{EXPECTED}:conditional", "--topic", "orders"), "has a row_condition"),
         (("--expectations", f"{EXPECTED}:misspelt", "--topic", "orders"), "body_txt"),
         (("--expectations", f"{EXPECTED}:of_numbers", "--topic", "orders"), "CAST_INVALID_INPUT"),
         (
