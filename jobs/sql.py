@@ -32,8 +32,8 @@ class SqlOutput(StrEnum):
     parquet = "parquet"
 
 
-# Printed output is capped by default, so that a forgotten WHERE does not flood a terminal or a pipe.
-DEFAULT_LIMITS = {"table": 1_000, "json": 1_000_000, "csv": 1_000_000}
+# Only a table is capped by default: a person reads it, and sees the notice. Programs read the other formats.
+TABLE_LIMIT = 1_000
 
 
 @job_for_any_store
@@ -54,7 +54,7 @@ def sql(
         typer.Option(
             metavar="N",
             min=1,
-            help="The most rows to return. Default: 1,000 for a table, 1,000,000 for json and csv, all with --out.",
+            help="The most rows to return. Default: 1,000 for a table, otherwise all.",
         ),
     ] = None,
     timeout: Annotated[
@@ -91,7 +91,7 @@ def sql(
     if escape_formulas and format != "csv":
         raise BadInput("--escape-formulas applies only to CSV output.", code="CONFLICTING_OPTIONS")
     csv = CsvEncoder(file is not None if escape_formulas is None else escape_formulas)
-    limit = min(limit or (sys.maxsize if file else DEFAULT_LIMITS[format]), sys.maxsize)
+    limit = min(limit or (TABLE_LIMIT if format == "table" else sys.maxsize), sys.maxsize)
     rows = operation.sql(
         run, statement, as_of=as_of, replica=replica, cluster=cluster, decompress=decompress
     ).rows

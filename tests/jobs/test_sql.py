@@ -221,6 +221,12 @@ def test_truncated_result_is_reported(commitlake, golden_a):
     assert run_sql(commitlake, golden_a, query, "--limit", 5).result["complete"] is True
 
 
+@pytest.mark.slow
+def test_csv_has_all_rows(commitlake, golden_a):
+    run = run_sql(commitlake, golden_a, "SELECT id FROM range(1000001)", "--output", "csv")
+    assert (run.result["rows"], run.result["complete"], run.lines[-1]) == (1_000_001, True, "1000000")
+
+
 def test_query_that_takes_too_long_is_stopped(commitlake, golden_a):
     endless = "SELECT count(*) FROM range(1000000000000) a JOIN range(1000000) b ON a.id % 7 = b.id % 5"
     run = run_sql(commitlake, golden_a, endless, "--timeout", 2)
