@@ -9,6 +9,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Sequence
+from copy import copy
 from importlib import resources
 from operator import itemgetter
 from pathlib import Path
@@ -47,6 +48,22 @@ def simplify_metavars(parameters: Sequence[Any]) -> None:
 
 class _Command(TyperCommand):
     """Prints plain help. Rich's table gives every row the widest option's columns, which leaves no room on 80 columns."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Refuse different values for an option that takes one. Typer would keep the last, and drop the others."""
+        parser = self.make_parser(ctx)
+        single = [
+            each for each in self.get_params(ctx) if isinstance(each, TyperOption) and not each.multiple
+        ]
+        for collecting in map(copy, single):
+            collecting.multiple = True
+            collecting.add_to_parser(parser, ctx)
+        given = parser.parse_args(list(args))[0]
+        for option in single:
+            if len({*given.get(option.name, ())}) > 1 and not ctx.resilient_parsing:
+                names = " or ".join([option.opts[0], *option.secondary_opts])
+                ctx.fail(f"Several different values are given for {names}, which takes only one")
+        return super().parse_args(ctx, args)
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         simplify_metavars(parameters := self.get_params(ctx))

@@ -52,7 +52,9 @@ class Scenario:
         )
 
     def run(self, *arguments):
-        return self.harness.run("materialize", START_MS, "--topic", self.topic, "--to", self.to, *arguments)
+        own = {"--topic": self.topic, "--to": self.to}
+        defaults = (word for option in own.items() if option[0] not in arguments for word in option)
+        return self.harness.run("materialize", START_MS, *defaults, *arguments)
 
     def materialize(self, *arguments):
         run = self.run(*arguments)

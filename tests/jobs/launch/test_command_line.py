@@ -217,6 +217,27 @@ def test_typo_gets_a_suggestion(typed, suggested):
     assert suggested in run.stderr
 
 
+@pytest.mark.parametrize(
+    "command",
+    [
+        "tail --store s --topic a --topic b",
+        "query by-key --store s --topic T --key a --id=b",
+        "materialize --store s --to t --upsert-key a --upsert-key b",
+        "materialize --store s --to t --omit-bodies --keep-bodies",
+    ],
+)
+def test_second_value_of_a_single_option_is_refused(command):
+    run = run_job(command.split())
+    assert (run.exit_status, run.result["error_code"]) == (2, "USAGE")
+    assert "takes only one" in run.stderr
+
+
+def test_repeatable_option_and_repeated_value_are_accepted():
+    arguments = ["--store", "s", "--store", "s", "--topic", "a", "--topic", "b", "--quiet", "--quiet"]
+    parsed = load_command("materialize").make_context("materialize", arguments).params
+    assert (parsed["store"], list(parsed["topic"]), parsed["quiet"]) == ("s", ["a", "b"], True)
+
+
 def test_short_help_and_dashed_alias():
     assert "--batch-id" in "".join(run_job(["put-messages", "-h"]).lines)
     assert "--rebuild" in "".join(run_job(["help", "dispatch"]).lines)
