@@ -50,7 +50,7 @@ STORY: tuple[tuple[str, *tuple[str, ...]], ...] = (
     ),
     (
         "Redrive. Shipping now has a carrier, so append its dead letter again, and run its Python listener.",
-        f"""redrive --store {{dir}}/store --where "topic = '%DLQ%shipping'" --group-only --now {FIXED}""",
+        f"""redrive --store {{dir}}/store --where "topic = '%DLQ%shipping'" --now {FIXED}""",
         "dispatch --store {dir}/store",
         f"""consume --store {{dir}}/store --group shipping --topic OrderTopic --filter paid \\
     --listener commitlake.sample.shop:ship --now {FIXED}""",

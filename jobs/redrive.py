@@ -21,20 +21,30 @@ def redrive(
             metavar="SQL", help="Predicate over the view messages, such as topic = '%DLQ%shipping'."
         ),
     ],
+    all_groups: Annotated[
+        bool,
+        typer.Option(
+            "--all-groups",
+            help="Return dead letters to their original topic, where every group receives them again. By default, only "
+            "the group that failed does.",
+        ),
+    ] = False,
     group_only: Annotated[
         bool,
         typer.Option(
-            "--group-only",
-            help="Deliver each dead letter only to the group that failed on it. Otherwise every group on the topic gets it.",
+            "--group-only", help="Refuse if --where also matches messages that no group has failed on."
         ),
     ] = False,
     to_topic: Annotated[
-        str | None, typer.Option(help="Target topic. Default: each message's original topic.")
+        str | None,
+        typer.Option(
+            help="Target topic. Default: the failed group's retry topic, or else the message's own topic."
+        ),
     ] = None,
     redrive_id: Annotated[
         str | None,
         typer.Option(
-            help="Idempotency key: a message is redriven once per id. Default: derived from the options."
+            help="Idempotency key: a message is redriven once per id. Without it, a dead letter is redriven only once."
         ),
     ] = None,
     limit: Annotated[
@@ -49,6 +59,7 @@ def redrive(
     result = redrive_operation.redrive(
         run,
         where,
+        all_groups=all_groups,
         group_only=group_only,
         to_topic=to_topic,
         redrive_id=redrive_id,

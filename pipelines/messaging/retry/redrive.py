@@ -1,19 +1,20 @@
 """Plan a redrive: append selected messages to their target topics.
 
-Each appended row stores the original's offset and the key `redrive:ID`, so repeating a redrive skips the messages done.
+Each appended row stores the original's offset and the key `redrive:ID`, so repeating a redrive skips the messages done. A
+dead letter is also skipped if a redrive with any other id has sent it to the same consumers, unless the user chose the id.
 """
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TypedDict
 
 import numpy as np
 import pyarrow as pa
-from pyspark.sql import DataFrame
+from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.retry.send_back import with_oversized_marked
-from commitlake.pipelines.storage.log.claims import spans_of, unclaimed
+from commitlake.pipelines.storage.log.claims import Span, spans_of
 from commitlake.pipelines.storage.log.copies import MAX_COPIES_PER_APPEND, copies_of, plan_copies
 from commitlake.pipelines.storage.log.park import LEVEL_LIST
 from commitlake.pipelines.storage.metadata.topics import TopicConfig
@@ -23,9 +24,13 @@ from commitlake.pipelines.storage.rocketmq.properties import property_value, wit
 from commitlake.pipelines.storage.rocketmq.record import property_pair, with_store_host_bit
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.row_filter import RowFilter, between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG
 
 REDRIVE = "redrive"
+# Separates a group's name from the redrive id in a claim. Neither can contain it.
+GROUP_SEPARATOR = "#"
 # The columns by which the selected messages are appended.
 SEQUENCE = ("order", "source_offset", "claim")
 # Delay and transaction properties of the source, which must not take effect again.
@@ -42,6 +47,52 @@ def default_redrive_id(where: str, to_topic: str | None, group_only: bool) -> st
     """
     target = "(group only)" if group_only else to_topic or ""
     return hashlib.sha256(f"{where}\n{target}".encode()).hexdigest()[:16]
+
+
+def claim_without_group(claim: str) -> Column:
+    return F.substring_index(claim, GROUP_SEPARATOR, 1)
+
+
+def not_redriven(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span]) -> DataFrame:
+    """Drop the rows from `select_messages` that an earlier redrive has dealt with. `spans` cover their offsets."""
+    if (earlier := _earlier_redrives(snapshot, spans)) is None:
+        return rows
+    has_same_id = claim_without_group("claim") == claim_without_group("earlier_claim")
+    is_done = (
+        (F.col("claim") == F.col("earlier_claim"))
+        | ((has_same_id | F.col("once_per_group")) & _reaches_same_group())
+        | (F.col("once_per_topic") & (F.col("target") == F.col("earlier_target")))
+    )
+    return rows.join(earlier, (F.col("source_offset") == F.col("earlier_source")) & is_done, "left_anti")
+
+
+def count_repeats(snapshot: Snapshot, pending: DataFrame, spans: Sequence[Span]) -> int:
+    """Count the rows from `not_redriven` that another redrive has sent to the same consumers."""
+    if (earlier := _earlier_redrives(snapshot, spans)) is None:
+        return 0
+    is_repeat = (F.col("source_offset") == F.col("earlier_source")) & _reaches_same_group()
+    return pending.join(earlier, is_repeat, "left_semi").count()
+
+
+def _earlier_redrives(snapshot: Snapshot, spans: Sequence[Span]) -> DataFrame | None:
+    """Read the redrives of the messages in `spans`. None if metadata shows that there is none."""
+    of_sources = between("claim") & RowFilter({"source_offset": spans})
+    if not snapshot.may_have(COMMITLOG, of_sources):
+        return None
+    redrives = snapshot.read(COMMITLOG, of_sources).where(F.col("purpose") == REDRIVE)
+    return redrives.selectExpr(
+        "source_offset AS earlier_source", "claim AS earlier_claim", "topic AS earlier_target"
+    )
+
+
+def _reaches_same_group() -> Column:
+    """Compare `target` with `earlier_target`. A group reads both the original topic and its retry topic."""
+    target, earlier_target, original = F.col("target"), F.col("earlier_target"), F.col("original_topic")
+    return (
+        (target == earlier_target)
+        | ((target == original) & earlier_target.startswith(RETRY_PREFIX))
+        | ((earlier_target == original) & target.startswith(RETRY_PREFIX))
+    )
 
 
 class RedriveStep(TypedDict):
@@ -69,7 +120,8 @@ def plan_redrive(
     spans = spans_of(rows)
     if not spans:
         return Plan((), {"redriven": 0, "oversized": 0, "more": None})
-    pending = unclaimed(snapshot, rows, spans).select(
+    # Any append conflicts with this plan, so concurrent redrives with different ids cannot both take a dead letter.
+    pending = not_redriven(snapshot, rows, spans).select(
         "source_offset",
         "claim",
         "target",

@@ -10,18 +10,25 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.messaging.retry.redrive import SEQUENCE, default_redrive_id, plan_redrive
+from commitlake.pipelines.messaging.retry.redrive import (
+    SEQUENCE,
+    count_repeats,
+    default_redrive_id,
+    not_redriven,
+    plan_redrive,
+)
 from commitlake.pipelines.messaging.retry.redrive_order import Originals, in_key_order, order_warnings
 from commitlake.pipelines.messaging.retry.redrive_selection import (
-    count_redriven_before,
+    Routing,
     ended_discards,
     select_messages,
     still_parked,
+    without_other_records,
 )
 from commitlake.pipelines.messaging.retry.redrive_topics import target_topics
 from commitlake.pipelines.reading.query.predicate_warnings import warn_of_misses
 from commitlake.pipelines.storage.log.append import commit_append
-from commitlake.pipelines.storage.log.claims import unclaimed
+from commitlake.pipelines.storage.log.claims import Span
 from commitlake.pipelines.storage.metadata.deleted_groups import deleted_groups
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.metadata.topic_warnings import commit_topics
@@ -47,8 +54,9 @@ class RedriveResult(OperationResult):
     Attributes:
         matched: Messages selected, including those skipped or already redriven.
         redriven: Messages appended; 0 in a dry run.
-        already: Messages that an earlier run with this id had redriven.
-        skipped: Discarded half messages whose transaction had in fact ended, and messages too large for their target.
+        already: Messages that an earlier run had redriven.
+        skipped: Other records of the selected dead letters, such as their originals; discarded half messages whose
+            transaction had in fact ended; and messages too large for their target.
         redrive_id: The id. The appended rows have the claim `redrive:ID`.
         other_groups: Consumer groups that did not fail on the messages but receive them too.
         selection: `message_id`, `topic`, `queue_id` and `target` of the selected messages, in log order.
@@ -67,6 +75,7 @@ def redrive(
     context: JobContext,
     where: str,
     *,
+    all_groups: bool = False,
     group_only: bool = False,
     to_topic: str | None = None,
     redrive_id: str | None = None,
@@ -75,43 +84,51 @@ def redrive(
 ) -> RedriveResult:
     """Publish dead letters, or any other messages in the log, again.
 
-    By default each message returns to its original topic, so every group that consumes the topic receives it again.
-    Messages return to their original queue in their original order, and a warning says if a key's order is in doubt.
-    Idempotent: a message is redriven once per redrive id.
+    A dead letter or a retry goes only to the group that failed on it, through that group's retry topic. Any other message
+    returns to its topic. Messages that shared a queue keep their order, and a warning says if a key's order is in doubt.
+
+    Idempotent: a dead letter or a discarded transaction is redriven once, however `where` selects it, and without its
+    message's other records. Any other message is redriven once per redrive id.
 
     Args:
         where: A SQL predicate over the view `messages`, such as `topic = '%DLQ%shipping'`.
-        group_only: Deliver each dead letter only to the group that failed on it, through that group's retry topic.
-        to_topic: Publish to this topic instead of the original one.
-        redrive_id: The idempotency key. Default: derived from `where`, `group_only` and `to_topic`.
+        all_groups: Return dead letters and retries to their original topic, so that every group receives them again.
+        group_only: Refuse the redrive if `where` also matches messages that no group has failed on.
+        to_topic: Publish everything that `where` matches to this topic.
+        redrive_id: The idempotency key. A new one redrives dead letters again. Default: derived from `where`, `group_only`
+            and `to_topic`.
         limit: Redrive at most this many messages, those with the oldest originals first. The next call resumes after them.
         dry_run: Validate and report without writing.
 
     Raises:
-        BadInput: If the predicate is invalid or matches pending messages, or if a target topic is not writable.
+        BadInput: If the predicate is invalid or matches pending messages, if a target topic is not writable, or if a dead
+            letter's group does not exist.
     """
-    _validate(group_only, to_topic, redrive_id, limit)
+    routing = Routing(to_topic, all_groups, group_only)
+    _validate(routing, redrive_id, limit)
     name = redrive_id or default_redrive_id(where, to_topic, group_only)
     snapshot = context.store.snapshot()
     expect_master(snapshot)
     expect_not_mirror(snapshot)
     with sql_errors():  # the predicate may fail on a value
-        rows, ended = select_messages(snapshot, where, f"redrive:{name}", to_topic, group_only), 0
-        routes = _routes(rows)
-        warn_of_misses(context, snapshot, where, bool(routes))
-        if any(route.topic == DISCARD_TOPIC for route in routes):
-            rows, ended = _without_ended_transactions(context, snapshot, rows)
+        rows = select_messages(snapshot, where, f"redrive:{name}", routing, redrive_id is not None)
+        matched = _routes(rows)
+        warn_of_misses(context, snapshot, where, bool(matched))
+        _expect_groups(matched)
+        rows, routes = _without_skipped(context, snapshot, rows, matched, routing)
+        skipped = _count(matched) - _count(routes)
         pending, originals = _pending_in_order(snapshot, rows, routes)
         if limit is not None:
             rows = pending = pending.orderBy(*SEQUENCE).limit(min(limit, MAX_ROWS))
-        if ended or limit is not None:
             routes = _routes(rows)
-        _expect_redrivable(snapshot, rows, routes)
+        _expect_not_pending(snapshot, rows, routes)
+    if routing.prefers_group and not group_only:
+        _expect_receivers(snapshot, routes, originals)
     topics, missing = target_topics(context.store.snapshot(), {route.target for route in routes})
     if redrive_id is None:
         context.info(f"redrive id {name}")
-    selected = sum(route.messages for route in routes)
-    if originals and (repeated := count_redriven_before(snapshot, rows)):
+    selected = _count(routes)
+    if originals and (repeated := count_repeats(snapshot, pending, _spans(routes))):
         context.warn(
             f"{plural(repeated, 'message')} that another command has already redriven {'would' if dry_run else 'will'} "
             "reach the same consumers again. Commands that share a --redrive-id redrive each message once."
@@ -137,23 +154,29 @@ def redrive(
     if oversized:
         context.warn(
             f"Skipped {plural(oversized, 'message')} that would exceed the segment size or the properties limit in the "
-            "target topic. Redrive them to their original topic, without --group-only or --to-topic."
+            "target topic. --all-groups returns them unchanged to their original topic, where every group receives them."
         )
-    others = _other_groups(snapshot, routes) if new > oversized and not group_only else []
+    if already := selected - new:
+        context.info(
+            f"{plural(already, 'message was', 'messages were')} redriven before; a new --redrive-id sends them again"
+        )
+    others = _other_groups(snapshot, routes) if new > oversized and not routing.prefers_group else []
     if others:
-        context.warn(
-            f"Other groups {'would' if dry_run else 'will'} receive these messages too: {', '.join(others)}. "
-            "--group-only delivers dead letters only to the group that failed on them."
+        context.info(
+            f"other groups {'would' if dry_run else 'will'} receive these messages too: {', '.join(others)}"
         )
     selection = rows.orderBy("source_offset", "claim").select("message_id", "topic", "queue_id", "target")
-    return RedriveResult(
-        selected + ended, redriven, selected - new, ended + oversized, name, others, selection
-    )
+    return RedriveResult(selected + skipped, redriven, already, skipped + oversized, name, others, selection)
 
 
-def _validate(group_only: bool, to_topic: str | None, redrive_id: str | None, limit: int | None) -> None:
-    if group_only and to_topic is not None:
-        raise BadInput("--group-only and --to-topic cannot be combined.", code="CONFLICTING_OPTIONS")
+def _validate(routing: Routing, redrive_id: str | None, limit: int | None) -> None:
+    given = {
+        "--all-groups": routing.all_groups,
+        "--group-only": routing.group_only,
+        "--to-topic": routing.to_topic is not None,
+    }
+    if len(flags := [flag for flag in given if given[flag]]) > 1:
+        raise BadInput(f"{flags[0]} and {flags[1]} cannot be combined.", code="CONFLICTING_OPTIONS")
     if redrive_id is not None and not re.fullmatch(r"[\w.:@/+-]{1,200}", redrive_id):
         raise BadInput(
             f"--redrive-id is {redrive_id!r}; expected 1 to 200 letters, digits and _ . : @ / + -.",
@@ -168,6 +191,7 @@ def _routes(rows: DataFrame) -> list[Row]:
     counts = rows.groupBy("topic", "group", "target").agg(
         F.count("*").alias("messages"),
         F.bool_or("is_parked").alias("has_parked"),
+        F.bool_or("is_dead").alias("is_dead"),
         F.min("origin_offset").alias("first_origin"),
         F.min("source_offset").alias("first_source"),
         F.max("source_offset").alias("last_source"),
@@ -176,17 +200,42 @@ def _routes(rows: DataFrame) -> list[Row]:
     return sorted(counts.collect(), key=lambda route: (route.topic, route.target or ""))
 
 
+def _count(routes: Sequence[Row]) -> int:
+    return sum(route.messages for route in routes)
+
+
+def _spans(routes: Sequence[Row]) -> list[Span]:
+    """Return a range of offsets that covers the selected messages."""
+    first = min((route.first_source for route in routes), default=0)
+    return [(first, max((route.last_source for route in routes), default=0))]
+
+
+def _without_skipped(
+    context: JobContext, snapshot: Snapshot, rows: DataFrame, routes: list[Row], routing: Routing
+) -> tuple[DataFrame, list[Row]]:
+    """Exclude the selected records that would repeat a message, and return the remaining rows and routes."""
+    if routing.to_topic is None and {route.is_dead for route in routes} == {True, False}:
+        before, rows = _count(routes), without_other_records(rows)
+        routes = _routes(rows)
+        if others := before - _count(routes):
+            context.warn(
+                f"Skipping {plural(others, 'other record')} of the selected dead letters or discarded transactions, such "
+                "as originals and retries. To publish an original again, select only its topic."
+            )
+    if any(route.topic == DISCARD_TOPIC for route in routes):
+        rows, ended = _without_ended_transactions(context, snapshot, rows)
+        routes = _routes(rows) if ended else routes
+    return rows, routes
+
+
 def _pending_in_order(
     snapshot: Snapshot, rows: DataFrame, routes: Sequence[Row]
 ) -> tuple[DataFrame, list[Originals]]:
     """Return the selected messages that have yet to be redriven, with their queue and order."""
-    first_origin, first, last = (
-        choose((route[column] for route in routes), default=0)
-        for choose, column in ((min, "first_origin"), (min, "first_source"), (max, "last_source"))
-    )
+    spans, first_origin = _spans(routes), min((route.first_origin for route in routes), default=0)
     looked_up = {topic for route in routes for topic in route.original_topics if topic != route.topic}
-    pending = unclaimed(snapshot, rows, [(first, last)]) if routes else rows.limit(0)
-    return in_key_order(snapshot, pending, read_topics(snapshot), looked_up, (first_origin, last))
+    pending = not_redriven(snapshot, rows, spans) if routes else rows.limit(0)
+    return in_key_order(snapshot, pending, read_topics(snapshot), looked_up, (first_origin, spans[0][1]))
 
 
 def _warn_of_order(
@@ -222,7 +271,7 @@ def _without_ended_transactions(
     return rows.join(ended, "source_offset", "left_anti"), total
 
 
-def _expect_redrivable(snapshot: Snapshot, rows: DataFrame, routes: Sequence[Row]) -> None:
+def _expect_not_pending(snapshot: Snapshot, rows: DataFrame, routes: Sequence[Row]) -> None:
     if any(route.has_parked for route in routes) and (
         pending := still_parked(snapshot, rows).limit(3).collect()
     ):
@@ -232,6 +281,21 @@ def _expect_redrivable(snapshot: Snapshot, rows: DataFrame, routes: Sequence[Row
             "this redrive, and again when they are due or committed. Change --where to exclude their topics.",
             code="REDRIVE_MATCHES_PENDING",
         )
+
+
+def _expect_receivers(snapshot: Snapshot, routes: Sequence[Row], pending: Sequence[Originals]) -> None:
+    """Raise BadInput if a message would count as redriven although no consumer can receive it."""
+    targets, topics = {each.target for each in pending}, read_topics(snapshot)
+    groups = {route.group for route in routes if route.target in targets and route.topic in topics} - {None}
+    if groups and (missing := sorted(groups & deleted_groups(snapshot))):
+        raise BadInput(
+            f"Group {missing[0]} does not exist in this store, so nobody would receive its dead letters. Pass --all-groups "
+            "to return them to their original topic, or --group-only to keep them for that group.",
+            code="REDRIVE_GROUP_MISSING",
+        )
+
+
+def _expect_groups(routes: Sequence[Row]) -> None:
     for route in routes:
         if route.target is None:
             raise BadInput(

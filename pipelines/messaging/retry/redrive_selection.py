@@ -1,11 +1,12 @@
 """Select the messages of a redrive, find their target topics, and detect those that must not be published again."""
 
-from pyspark.sql import DataFrame
+from dataclasses import dataclass
+
+from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.retry.failures import oversized_failures
-from commitlake.pipelines.messaging.retry.redrive import REDRIVE
-from commitlake.pipelines.storage.log.claims import unclaimed
+from commitlake.pipelines.messaging.retry.redrive import GROUP_SEPARATOR, claim_without_group
 from commitlake.pipelines.storage.log.park import is_parking_topic
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.names import (
@@ -18,6 +19,7 @@ from commitlake.pipelines.storage.rocketmq.names import (
     TIMER_TOPIC,
 )
 from commitlake.pipelines.storage.rocketmq.properties import property_value
+from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import read_view
@@ -30,19 +32,43 @@ from commitlake.pipelines.storage.views.retries import (
 )
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, FAILURES, SUBSCRIPTION_GROUPS, TOPICS
 
-# Separates a group's name from the redrive id in a claim. Neither can contain it.
-GROUP_SEPARATOR = "#"
+
+@dataclass(frozen=True)
+class Routing:
+    """The options of `redrive` that choose the messages' targets. At most one is set."""
+
+    to_topic: str | None = None
+    all_groups: bool = False
+    group_only: bool = False
+
+    @property
+    def prefers_group(self) -> bool:
+        """Whether a message that a group has failed on goes to that group's retry topic."""
+        return self.to_topic is None and not self.all_groups
+
+    def target(self) -> Column:
+        """Choose a row's target from its `group` and `original_topic`. Null if `group_only` and it has no group."""
+        if self.to_topic is not None:
+            return F.lit(self.to_topic)
+        if self.all_groups:
+            return F.col("original_topic")
+        retry_topic = F.concat(F.lit(RETRY_PREFIX), "group")
+        return retry_topic if self.group_only else F.coalesce(retry_topic, "original_topic")
 
 
 def select_messages(
-    snapshot: Snapshot, where: str, claim: str, to_topic: str | None, group_only: bool
+    snapshot: Snapshot, where: str, claim: str, routing: Routing, has_own_id: bool
 ) -> DataFrame:
     """Return the messages that match a predicate, except those that this redrive appended itself.
 
+    Args:
+        has_own_id: Whether the user chose the redrive id, so that redrives with other ids do not count.
+
     Returns:
-        `segment`, `source_offset`, `claim`, `topic`, `queue_id`, `message_id`, `is_parked`, `group` (null unless the row
-        is a retry or dead letter), `original_topic` and `target` (null if `group_only` and there is no group). To find the
-        original, also `origin_offset` (never null), `unique_key` and `real_queue_id` (its queue, if a property names it).
+        `segment`, `source_offset`, `claim`, `topic`, `queue_id`, `message_id`, `is_parked`, `is_dead` (a dead letter or a
+        discarded transaction), `group` (null unless the row is a retry or dead letter), `original_topic` and `target`. To
+        find the original, also `has_lineage`, `origin_offset` (never null), `unique_key` and `real_queue_id` (its queue, if
+        a property names it). `once_per_topic` and `once_per_group` say which redrives with other ids count.
 
     Raises:
         BadInput: If `where` is not a predicate over the columns of the view `messages`.
@@ -53,7 +79,7 @@ def select_messages(
     matched = matching_rows(messages, "--where", where, "the view messages")
     has_oversized = not snapshot.is_empty(FAILURES) and not oversized_failures(snapshot).isEmpty()
     if has_oversized:
-        matched = _with_oversized(snapshot, messages, matched, where, group_only)
+        matched = _with_oversized(snapshot, messages, matched, where, routing.prefers_group)
     pop_topics = spark.sql(
         POP_RETRY_TOPICS_SQL,
         consumer_offsets=snapshot.read(CONSUMER_OFFSETS),
@@ -67,61 +93,68 @@ def select_messages(
     origin = F.coalesce(
         F.expr(original_topic_sql("`group`")), F.when(is_internal, properties["REAL_TOPIC"]), topic
     )
-    target = F.col("original_topic") if to_topic is None else F.lit(to_topic)
-    selected = (
-        matched.where(~F.substring_index("claim", GROUP_SEPARATOR, 1).eqNullSafe(claim))
+    # A retry that waited for its backoff is in the schedule topic.
+    waited_for = F.when(
+        is_internal & properties["REAL_TOPIC"].startswith(RETRY_PREFIX), properties["REAL_TOPIC"]
+    )
+    group = F.coalesce(F.expr(GROUP_SQL), F.substring(waited_for, len(RETRY_PREFIX) + 1, INT_MAX))
+    is_dead = topic.startswith(DEAD_LETTER_PREFIX) | (topic == DISCARD_TOPIC)
+    own_claim = F.lit(claim)
+    if (
+        has_oversized and routing.prefers_group
+    ):  # several groups can share the log row of an oversized dead letter
+        of_group = F.concat_ws(GROUP_SEPARATOR, own_claim, "group")
+        own_claim = F.when(F.col("queue_offset").isNull(), of_group).otherwise(own_claim)
+    return (
+        matched.where(~claim_without_group("claim").eqNullSafe(claim))
         .join(F.broadcast(pop_topics), topic == F.col("pop_topic"), "left")
-        .withColumn("group", F.expr(GROUP_SQL))
+        .withColumn("group", group)
         .withColumn("original_topic", origin)
         .select(
             "segment",
             F.col("physical_offset").alias("source_offset"),
-            F.lit(claim).alias("claim"),
+            own_claim.alias("claim"),
             "topic",
             "queue_id",
             "message_id",
+            F.col("origin_offset").isNotNull().alias("has_lineage"),
             F.coalesce("origin_offset", "physical_offset").alias("origin_offset"),
             "unique_key",
             F.when(
                 properties["REAL_TOPIC"] == F.col("original_topic"), properties["REAL_QID"].try_cast("int")
             ).alias("real_queue_id"),
             (is_parking_topic(topic) & F.col("due_ms").isNotNull()).alias("is_parked"),
-            F.col("queue_offset").isNull().alias("is_oversized"),
+            is_dead.alias("is_dead"),
+            (is_dead & F.lit(not has_own_id)).alias("once_per_topic"),
+            (is_dead & F.lit(not has_own_id and routing.to_topic is None)).alias("once_per_group"),
             "group",
             "original_topic",
-            (F.concat(F.lit(RETRY_PREFIX), "group") if group_only else target).alias("target"),
+            routing.target().alias("target"),
         )
     )
-    if has_oversized and group_only:
-        selected = _with_claim_per_group(snapshot, selected, claim)
-    return selected.drop("is_oversized")
 
 
-def _with_claim_per_group(snapshot: Snapshot, selected: DataFrame, claim: str) -> DataFrame:
-    """Add the group to the claims of oversized dead letters, because several groups can share one log row.
+def without_other_records(rows: DataFrame) -> DataFrame:
+    """Drop the other records of the selected dead letters and discarded transactions, such as originals and retries.
 
-    Release 0.2 redrove such a row to one group under the plain claim. That group keeps it, and is not served twice.
+    A predicate on a key or a body matches all of a message's records. A broker's records share only their unique key.
     """
-    done = (
-        snapshot.read(COMMITLOG)
-        .where(F.col("claim") == claim)
-        .select("source_offset", F.col("topic").alias("target"), F.lit(True).alias("has_plain_claim"))
+    dead = rows.where("is_dead")
+    key = ["original_topic", "unique_key"]
+    others = (
+        rows.where("NOT is_dead")
+        .join(dead.select("origin_offset"), "origin_offset", "left_anti")
+        .join(dead.where("NOT has_lineage").select(*key), key, "left_anti")
     )
-    of_group = F.concat_ws(GROUP_SEPARATOR, "claim", "group")
-    needs_group = F.col("is_oversized") & F.col("has_plain_claim").isNull()
-    return (
-        selected.join(done, ["source_offset", "target"], "left")
-        .withColumn("claim", F.when(needs_group, of_group).otherwise(F.col("claim")))
-        .drop("has_plain_claim")
-    )
+    return dead.unionByName(others)
 
 
 def _with_oversized(
-    snapshot: Snapshot, messages: DataFrame, matched: DataFrame, where: str, group_only: bool
+    snapshot: Snapshot, messages: DataFrame, matched: DataFrame, where: str, per_group: bool
 ) -> DataFrame:
     """Extend a redrive's selection with dead letters that were too large to copy to their dead-letter topic.
 
-    The predicate is evaluated as if they were in that topic. A message is selected once, or with `group_only` once per
+    The predicate is evaluated as if they were in that topic. A message is selected once, or with `per_group` once per
     group that failed on it.
     """
     failures = oversized_failures(snapshot).selectExpr(
@@ -132,33 +165,15 @@ def _with_oversized(
         .where("failed_ms >= store_timestamp")
         .selectExpr(*(f"{OVERSIZED_COLUMNS.get(name, name)} AS {name}" for name in messages.columns))
         .where(F.expr(where))
-        .dropDuplicates(["physical_offset", "topic"] if group_only else ["physical_offset"])
+        .dropDuplicates(["physical_offset", "topic"] if per_group else ["physical_offset"])
     )
     is_replaced = F.col("physical_offset") == F.col("dead_offset")
-    if group_only:  # a group can fail on another group's dead letter, which remains that group's too
+    if per_group:  # a group can fail on another group's dead letter, which remains that group's too
         is_replaced &= ~F.col("topic").startswith(DEAD_LETTER_PREFIX) | (
             F.col("topic") == F.col("dead_topic")
         )
     places = dead.selectExpr("physical_offset AS dead_offset", "topic AS dead_topic")
     return matched.join(places, is_replaced, "left_anti").unionByName(dead)
-
-
-def count_redriven_before(snapshot: Snapshot, rows: DataFrame) -> int:
-    """Count the selected messages that this redrive has yet to append, and that another one sent to the same consumers."""
-    earlier = (
-        snapshot.read(COMMITLOG)
-        .where(F.col("purpose") == REDRIVE)
-        .select(F.col("source_offset").alias("earlier_source"), F.col("topic").alias("earlier_target"))
-    )
-    target, earlier_target, original = F.col("target"), F.col("earlier_target"), F.col("original_topic")
-    # A group reads both the original topic and its retry topic.
-    reaches_same_group = (
-        (target == earlier_target)
-        | ((target == original) & earlier_target.startswith(RETRY_PREFIX))
-        | ((earlier_target == original) & target.startswith(RETRY_PREFIX))
-    )
-    is_repeated = (F.col("source_offset") == F.col("earlier_source")) & reaches_same_group
-    return unclaimed(snapshot, rows.join(earlier, is_repeated, "left_semi")).count()
 
 
 def still_parked(snapshot: Snapshot, rows: DataFrame) -> DataFrame:

@@ -50,17 +50,16 @@ def test_original_topic_agrees_in_python_and_sql(spark: Any) -> None:
 
 
 @pytest.mark.slow
-def test_group_only_redrive_spares_other_groups(
-    harness: Callable[..., StoreHarness], listeners: Listeners
-) -> None:
+def test_redrive_spares_other_groups(harness: Callable[..., StoreHarness], listeners: Listeners) -> None:
     store = harness()
     store.put(START_MS, {"topic": "T"})
     store.job("subscribe", START_MS, "--group", "billing", "--topic", "T")
     request = store.input({"physical_offset": 0, "delay_level": -1, "error": "no address"})
     store.job("send_back", START_MS, "--group", "g", "--input", request)
-    default = store.job("redrive", START_MS, *DEAD, "--dry-run")
-    assert (default.result["other_groups"], "billing" in default.stderr) == (["billing"], True)
-    results = [store.job("redrive", START_MS, *DEAD, "--group-only").result for _ in range(2)]
+    to_all = store.job("redrive", START_MS, *DEAD, "--all-groups", "--dry-run")
+    assert to_all.result["other_groups"] == ["billing"]
+    reworded = ("--where", "topic LIKE '%DLQ%'", "--group-only")
+    results = [store.job("redrive", START_MS, *options).result for options in (DEAD, reworded)]
     assert [(each["redriven"], each["already"], each["other_groups"]) for each in results] == [
         (1, 0, []),
         (0, 1, []),
@@ -72,6 +71,84 @@ def test_group_only_redrive_spares_other_groups(
     assert consumed_topics(store, listeners, "g", "T") == ["T"]
     rejected = store.job("redrive", START_MS, "--where", "true", "--group-only", exit_status=2)
     assert rejected.result["error_code"] == "REDRIVE_GROUP_UNKNOWN"
+
+
+def dead_letter(store, key="a"):
+    """Put a message, and let group g fail on it and on its retry. Return the dead letter."""
+    store.put(START_MS, {"topic": "T", "unique_key": key})
+    for now, level in ((START_MS, 1), (START_MS + 60_000, -1)):
+        request = store.input({"physical_offset": store.rows()[-1].physical_offset, "delay_level": level})
+        store.job("send_back", now, "--group", "g", "--input", request)
+        if level > 0:
+            store.deliver(now + 60_000)
+    return store.rows()[-1]
+
+
+def redriven(store):
+    return [(row.topic, row.source_offset) for row in store.rows() if row.purpose == "redrive"]
+
+
+@pytest.mark.slow
+def test_predicate_on_a_key_redrives_only_the_dead_letter(harness):
+    store, now = harness(), START_MS + 60_000
+    dead = dead_letter(store)
+    first = store.job("redrive", now, "--where", "unique_key = 'a'").result
+    assert (first["matched"], first["redriven"], first["skipped"]) == (4, 1, 3)
+    assert store.job("redrive", now, "--where", "true", "--all-groups").result["already"] == 1
+    assert redriven(store) == [("%RETRY%g", dead.physical_offset)]
+    again = ("redrive", now, *DEAD, "--redrive-id", "again")
+    assert [store.job(*again).result["redriven"] for _ in range(2)] == [1, 0]
+    store.job("redrive", now, "--where", "purpose IN ('retry', 'deliver')")
+    assert [topic for topic, _ in redriven(store)] == ["%RETRY%g"] * 4
+    store.assert_log_invariants()
+
+
+@pytest.mark.slow
+def test_dead_letters_of_an_earlier_redrive_count_as_redriven(harness):
+    """Release 0.9 returned a dead letter to its original topic, under an id derived from the predicate."""
+    store = harness()
+    done, elsewhere = store.append(*[{"topic": "%DLQ%g", "properties": raw(RETRY_TOPIC="T")}] * 2)
+    for row, topic in ((done, "T"), (elsewhere, "audit")):
+        lineage = {"source_offset": row.physical_offset, "origin_offset": row.physical_offset}
+        store.append({"topic": topic, "purpose": "redrive", "claim": "redrive:0123456789abcdef", **lineage})
+    result = store.job("redrive", START_MS, *DEAD).result
+    assert (result["already"], redriven(store)[2:]) == (1, [("%RETRY%g", elsewhere.physical_offset)])
+    store.job("redrive", START_MS, *DEAD, "--to-topic", "audit")
+    assert redriven(store)[3:] == [("audit", done.physical_offset)]
+
+
+@pytest.mark.slow
+def test_concurrent_redrives_send_a_dead_letter_once(harness, monkeypatch):
+    store, target_topics = harness(), redrive_operation.target_topics
+    store.append({"topic": "%DLQ%g", "properties": raw(RETRY_TOPIC="T")})
+
+    def overtaken(*arguments):
+        monkeypatch.setattr(redrive_operation, "target_topics", target_topics)
+        store.job("redrive", START_MS, "--where", "true")
+        return target_topics(*arguments)
+
+    monkeypatch.setattr(redrive_operation, "target_topics", overtaken)
+    assert store.job("redrive", START_MS, *DEAD).result["already"] == 1
+    assert redriven(store) == [("%RETRY%g", 0)]
+
+
+@pytest.mark.slow
+def test_dead_letter_of_a_deleted_group_needs_a_flag(harness):
+    store = harness()
+    store.put(START_MS, {"topic": "T"})
+    store.job(
+        "send_back",
+        START_MS,
+        "--group",
+        "g",
+        "--input",
+        store.input({"physical_offset": 0, "delay_level": -1}),
+    )
+    store.job("topics", START_MS, "delete-group", "g")
+    assert (
+        store.job("redrive", START_MS, *DEAD, exit_status=2).result["error_code"] == "REDRIVE_GROUP_MISSING"
+    )
+    assert store.job("redrive", START_MS, *DEAD, "--all-groups").result["redriven"] == 1
 
 
 @pytest.mark.slow
@@ -86,8 +163,8 @@ def test_full_properties_make_a_dead_letter_in_place(harness: Callable[..., Stor
         "group", "original_topic", "body", "oversized", "redriven"
     ).collect()
     assert dead == [("g", "T", b"b", True, False)]
-    assert store.job("redrive", START_MS, *DEAD, "--group-only").result["skipped"] == 1
-    assert store.job("redrive", START_MS, *DEAD).result["redriven"] == 1
+    assert store.job("redrive", START_MS, *DEAD).result["skipped"] == 1
+    assert store.job("redrive", START_MS, *DEAD, "--all-groups").result["redriven"] == 1
     assert [(row.topic, row.properties) for row in store.rows()] == [("T", source.properties)] * 2
 
 
@@ -104,7 +181,7 @@ def test_oversized_message_is_redriven_to_each_group(harness, monkeypatch):
     store = harness()
     shared_oversized(store)
     monkeypatch.setattr(redrive_operation, "plan_redrive", partial(plan_redrive, limit=1))
-    every = ("redrive", START_MS, "--where", "topic LIKE '%DLQ%'", "--group-only")
+    every = ("redrive", START_MS, "--where", "topic LIKE '%DLQ%'")
     assert store.job(*every, "--limit", 1).result["redriven"] == 1
     dead = store.store.dead_letters.select("group", "redriven", "redriven_to")
     assert sorted(dead.collect()) == [("a", True, "%RETRY%a"), ("b", False, None), ("c", False, None)]
@@ -115,7 +192,9 @@ def test_oversized_message_is_redriven_to_each_group(harness, monkeypatch):
     ]
     assert [row.topic for row in store.rows()] == ["T", "%RETRY%a", "%RETRY%b", "%RETRY%c"]
     store.assert_log_invariants()
-    other = store.job("redrive", START_MS, "--where", "topic = '%DLQ%b'", "--dry-run")
+    reworded = ("redrive", START_MS, "--where", "topic = '%DLQ%b'", "--dry-run")
+    assert store.job(*reworded).result["already"] == 1
+    other = store.job(*reworded, "--redrive-id", "again")
     assert "1 message that another command has already redriven" in other.stderr
 
 
@@ -144,7 +223,7 @@ def test_pop_retries_and_namespaces_of_a_real_broker(
     }
     assert sum(row.lag for row in store.store.consumer_progress.where("`group` = 'workers'").collect()) == 5
     assert consumed_topics(store, listeners, "workers", "Jobs", now) == ["Jobs"] * 5
-    store.job("redrive", now, "--where", "topic IN ('%DLQ%workers', '%DLQ%shop%ledger')")
+    store.job("redrive", now, "--where", "topic IN ('%DLQ%workers', '%DLQ%shop%ledger')", "--all-groups")
     assert Counter(row.topic for row in store.rows() if row.purpose == "redrive") == {
         "Jobs": 2,
         "shop%Orders": 2,
@@ -184,3 +263,5 @@ def test_redrive_skips_discards_whose_transaction_ended(
     run = store.job("redrive", START_MS, "--where", f"topic = '{DISCARDED}'")
     assert (run.result["matched"], run.result["redriven"], run.result["skipped"]) == (18, 6, 12)
     assert "6 committed and 6 rolled back" in run.stderr
+    reworded = store.job("redrive", START_MS, "--where", f"topic IN ('{DISCARDED}')").result
+    assert (reworded["redriven"], reworded["already"]) == (0, 6)

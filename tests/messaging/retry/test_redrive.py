@@ -9,7 +9,7 @@ from tests.model.log import read_properties
 
 
 @pytest.mark.slow
-def test_dead_letters_are_redriven_to_their_topic_once(harness: Callable[..., StoreHarness]) -> None:
+def test_dead_letters_are_redriven_to_all_groups_once(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     dead = {"topic": "%DLQ%g", "reconsume_times": 17}
     rows = store.append(
@@ -20,7 +20,7 @@ def test_dead_letters_are_redriven_to_their_topic_once(harness: Callable[..., St
         {**dead, "properties": raw(UNIQ_KEY="b", RETRY_TOPIC="U", TRAN_MSG="true", TIMER_DELAY_LEVEL=3)},
         {"topic": "T", "queue_id": 2, "properties": raw(UNIQ_KEY="c")},
     )
-    where = ("--where", "topic = '%DLQ%g'", "--redrive-id", "monday")
+    where = ("--where", "topic = '%DLQ%g'", "--all-groups", "--redrive-id", "monday")
     tried = store.job("redrive", START_MS + 1, *where, "--dry-run").result
     assert (tried["matched"], tried["redriven"], len(store.rows())) == (2, 0, 3)
     first = store.job("redrive", START_MS + 1, *where, "--limit", "1").result
@@ -66,7 +66,8 @@ def test_redriven_message_belongs_to_its_new_topic(harness: Callable[..., StoreH
     request = store.input({"physical_offset": sent.physical_offset, "delay_level": -1})
     store.job("send_back", START_MS, "--group", "h", "--input", request)
     store.job("redrive", START_MS, "--where", "topic = '%DLQ%h'")
-    assert store.rows()[-1].topic == "X"
+    last = store.rows()[-1]
+    assert (last.topic, read_properties(last.properties)["RETRY_TOPIC"]) == ("%RETRY%h", "X")
 
 
 def test_invalid_redrive_is_rejected(harness: Callable[..., StoreHarness]) -> None:
@@ -78,6 +79,8 @@ def test_invalid_redrive_is_rejected(harness: Callable[..., StoreHarness]) -> No
     assert "--where is not a valid predicate over the view messages" in run.stderr
     run = store.job("redrive", START_MS, "--where", "topic", exit_status=2)
     assert "--where is not a valid predicate" in run.stderr
+    run = store.job("redrive", START_MS, "--where", "true", "--all-groups", "--group-only", exit_status=2)
+    assert run.result["error_code"] == "CONFLICTING_OPTIONS"
     assert len(store.rows()) == 1
 
 

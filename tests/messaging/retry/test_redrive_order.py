@@ -5,13 +5,17 @@ from functools import partial
 
 import pytest
 
+from commitlake import ConsumeStatus
+from commitlake.pipelines.messaging.consume.operation import consume
 from commitlake.pipelines.messaging.retry import redrive_operation
 from commitlake.pipelines.messaging.retry.redrive import plan_redrive
 from commitlake.pipelines.messaging.retry.redrive_order import Originals, order_warnings
 from commitlake.pipelines.storage.metadata.topics import TopicConfig
 from tests.harness import START_MS, raw
+from tests.messaging.produce.puts import context_of
 
 DEAD = ("--where", "topic = '%DLQ%g'")
+TO_ALL = (*DEAD, "--all-groups")
 OUT_OF_ORDER = "out of order"
 TOPICS = {
     each.topic: each
@@ -71,15 +75,23 @@ def dead_letter(store, rows):
 
 
 @pytest.mark.slow
-def test_orderly_group_gets_redriven_steps_in_order(harness):
+def test_orderly_group_gets_redriven_steps_in_order(harness, tmp_path):
     store, steps = harness(), [f"step-{number}" for number in range(1, 7)]
     store.put(START_MS, *({"topic": "steps", "body": body, "sharding_key": "order-7"} for body in steps))
     store.job("dispatch", START_MS)
     reject = ("--listener", "tests.monitoring.report.accepting:reject", "--max-reconsume-times", 0)
     store.job("consume", START_MS, "--group", "g", "--topic", "steps", "--orderly", *reject)
-    assert store.job("redrive", START_MS, *DEAD).stderr == ""
-    rows = store.rows()
-    assert queues(rows, "steps") == {rows[0].queue_id: steps}
+    store.job("redrive", START_MS, *DEAD)
+    store.job("dispatch", START_MS)
+    calls = tmp_path / "calls"
+
+    def listen(message):
+        with calls.open("a") as lines:
+            lines.write(f"{message.topic} {message.body.decode()}\n")
+        return ConsumeStatus.CONSUME_SUCCESS
+
+    consume(context_of(store), group="g", topic="steps", listener=listen, orderly=True)
+    assert calls.read_text().splitlines() == [f"steps {step}" for step in steps]
 
 
 @pytest.mark.slow
@@ -93,7 +105,7 @@ def test_messages_keep_the_queues_and_order_of_their_originals(harness, monkeypa
     store.deliver(START_MS + 1_000)
     dead_letter(store, [row for row in reversed(store.rows()) if row.topic == "T"])
     monkeypatch.setattr(redrive_operation, "plan_redrive", partial(plan_redrive, limit=4))
-    for options in (("--limit", 1), (), ("--to-topic", "U"), ("--group-only",)):
+    for options in (("--limit", 1), (), ("--to-topic", "U"), ("--all-groups", "--redrive-id", "again")):
         assert OUT_OF_ORDER not in store.job("redrive", START_MS, *DEAD, *options).stderr
     rows = store.rows()
     assert queues(rows, "T") == queues(rows, "U") == {1: ["a1", "a2"], 2: ["b1", "b2"], 3: ["c1", "c2"]}
@@ -109,7 +121,7 @@ def test_key_that_moved_is_redriven_to_one_queue(harness):
     store.put(START_MS, {"topic": "T", "body": "2", "sharding_key": 5})
     assert queues(store.rows(), "T", None) == {1: ["1"], 5: ["2"]}
     dead_letter(store, reversed(store.rows()))
-    assert OUT_OF_ORDER in store.job("redrive", START_MS, *DEAD).stderr
+    assert OUT_OF_ORDER in store.job("redrive", START_MS, *TO_ALL).stderr
     assert queues(store.rows(), "T") == {5: ["1", "2"]}
 
 
@@ -139,7 +151,7 @@ def test_brokers_dead_letters_find_their_originals_by_id(harness):
         dead("resent", "twice"),
     )
     warnings = [
-        line for line in store.job("redrive", START_MS, *DEAD).stderr.splitlines() if OUT_OF_ORDER in line
+        line for line in store.job("redrive", START_MS, *TO_ALL).stderr.splitlines() if OUT_OF_ORDER in line
     ]
     assert [("partial" in line, "resent" in line) for line in warnings] == [(True, False), (False, True)]
     rows = store.rows()

@@ -173,7 +173,10 @@ class Consume(Operation):
 
 @dataclass(frozen=True)
 class Redrive(Operation):
-    """All dead letters, the archived ones too, return to their topic and queue in the order of their originals."""
+    """All dead letters, the archived ones too, return to their topic and queue in the order of their originals.
+
+    Each is redriven once: a second command, with another predicate and for the failed group alone, appends nothing.
+    """
 
     name, reads, writes = "redrive", {"queues"}, {"log"}
 
