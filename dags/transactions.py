@@ -3,11 +3,12 @@
 `transactionTimeOut` with a `checker` or an `outcomes` file. A step without its param is skipped. Scheduled runs take
 these params from the Variable `commitlake`.
 
-**Late?** A transaction's message stays invisible until it is committed. Missed runs do not count towards
-`transactionCheckMax`, and a message is checked at most once per `transactionCheckInterval`.
+**Late?** A transaction's message stays invisible until it is committed. Missed runs and failed calls do not count
+towards `transactionCheckMax`, and a message is checked at most once per `transactionCheckInterval`.
 
 **Failed?** It is safe to retry: each transaction ends exactly once, although the checker may be called again. Invalid input
-(exit status 2) is not retried automatically; fix the file named in the task log.
+(exit status 2) is not retried automatically; fix the file named in the task log. A `checker` without a group
+is refused if several producer groups have open transactions: write it as `GROUP=MODULE:NAME`, or `*=MODULE:NAME` for all.
 """
 
 from airflow.sdk import DAG
@@ -23,8 +24,10 @@ with DAG(
     params=SHARED_PARAMS
     | {
         "ends": text("A file with the producer_group, message_id and state of each transaction to end."),
-        "checker": text("MODULE:NAME of the function that resolves open transactions."),
-        "producer_group": text("Check only this producer group's transactions. Default: all groups."),
+        "checker": text(
+            "GROUP=MODULE:NAME of the function that resolves a producer group's open transactions."
+        ),
+        "producer_group": text("Check only this producer group's transactions; * for all groups."),
         "outcomes": text("A file with unique_key and state columns, used instead of a checker."),
     },
     **EVERY_DAG,

@@ -19,7 +19,7 @@ def check_transactions(
     producer_group: ProducerGroup = None,
     check_timeout: CheckTimeout = CHECK_TIMEOUT_SECONDS,
 ) -> operation.CheckTransactionsResult:
-    """Look up the outcome of overdue transactions, and discard those that stay unresolved."""
+    """Look up the outcome of overdue transactions, and commit or roll back their messages."""
     return operation.check_transactions(
         run,
         checker=parse_checkers(checker),

@@ -2,6 +2,7 @@
 
 from commitlake.schemas.archive_positions import ARCHIVE_POSITIONS
 from commitlake.schemas.body_schemas import BODY_SCHEMAS
+from commitlake.schemas.check_failures import CHECK_FAILURES
 from commitlake.schemas.claims import CLAIMS
 from commitlake.schemas.commitlog import COMMITLOG
 from commitlake.schemas.consume_queue import CONSUME_QUEUE
@@ -69,12 +70,14 @@ TABLES = (
     ERASURES,
     REMAINDERS,
     FORMER_REPLICAS,
+    CHECK_FAILURES,
 )
 TABLES_BY_NAME = {table.name: table for table in TABLES}
 
 __all__ = [
     "ARCHIVE_POSITIONS",
     "BODY_SCHEMAS",
+    "CHECK_FAILURES",
     "CLAIMS",
     "COMMITLOG",
     "CONSUMER_OFFSETS",

@@ -35,7 +35,8 @@ Checker = Annotated[
     list[str] | None,
     typer.Option(
         metavar="MODULE:NAME",
-        help="Function check(message) -> TransactionState. Repeat as GROUP=MODULE:NAME for one per producer group.",
+        help="Function check(message) -> TransactionState. If several producer groups have transactions, repeat it as "
+        "GROUP=MODULE:NAME, where the group * stands for all others.",
     ),
 ]
 Outcomes = Annotated[
@@ -49,7 +50,7 @@ ProducerGroup = Annotated[
     list[str] | None,
     typer.Option(
         metavar="GROUP",
-        help="Check only this producer group's transactions. Repeatable. Default: all groups.",
+        help="Check only this producer group's transactions. Repeatable; * for all groups.",
     ),
 ]
 CheckTimeout = Annotated[

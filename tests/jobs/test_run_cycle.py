@@ -4,7 +4,6 @@ import os
 import signal
 from collections.abc import Callable
 from contextlib import nullcontext
-from functools import partial
 from itertools import chain, count, repeat
 from pathlib import Path
 from typing import Any
@@ -15,7 +14,6 @@ from commitlake import BadInput, Store
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.messaging.delay.operation import DeliverResult
 from commitlake.pipelines.messaging.produce.operation import PutResult, put_messages
-from commitlake.pipelines.messaging.transaction.check import plan_check
 from commitlake.pipelines.storage.dispatch.operation import DispatchResult
 from commitlake.pipelines.workflows.cycle.rounds import CycleResult, _run_round
 from commitlake.pipelines.workflows.repeating import runner
@@ -93,13 +91,13 @@ def test_producer_outcomes_take_precedence_over_checker_and_file(
     assert found["rounds"] == 2
     # What the last round appended is dispatched: the message put, and the two committed.
     assert store.store.consume_queue.where("topic = 'T'").count() == 3
-    assert [row.topic for row in store.by_key("asked")] == [HALF, HALF, "T"]
+    assert [row.topic for row in store.by_key("asked")] == [HALF, "T"]
 
     outcomes = ("--outcomes", store.input({"unique_key": "open", "state": "COMMIT"}))
     later = store.job("run_cycle", START_MS + 40_000, "--ends", ends, *outcomes).result
     assert later["end_transactions"] == {"committed": 0, "rolled_back": 0, "refused": 1}
     assert (later["check_transactions"]["checked"], later["check_transactions"]["committed"]) == (1, 1)
-    assert [row.topic for row in store.by_key("open")] == [HALF, HALF, HALF, "T"]
+    assert [row.topic for row in store.by_key("open")] == [HALF, HALF, "T"]
     assert store.store.half_messages.isEmpty()
     store.assert_log_invariants()
 
@@ -134,9 +132,7 @@ def test_each_tick_of_a_session_checks_an_open_half_once(
     # A second passes wherever the clock is read, so by the interval alone each round and each part would check again.
     store = harness(transactionCheckInterval="1")
     clock = count(START_MS + 10_000, 1_000)
-    monkeypatch.setattr(
-        "commitlake.pipelines.messaging.transaction.operation.plan_check", partial(plan_check, limit=1)
-    )
+    monkeypatch.setattr("commitlake.pipelines.messaging.transaction.operation.CHECKS_PER_APPEND", 1)
     half = {"topic": "T", "transaction": True, "producer_group": "p", "born_timestamp": START_MS}
     store.put(START_MS, *[{**half, "unique_key": key} for key in ("h1", "h2")])
     monkeypatch.setattr(Run, "now_ms", property(lambda _: next(clock)))
@@ -149,7 +145,7 @@ def test_each_tick_of_a_session_checks_an_open_half_once(
         "--every",
         1,
         "--outcomes",
-        store.input({"unique_key": "h1", "state": "UNKNOWN"}),
+        store.input(*({"unique_key": key, "state": "UNKNOWN"} for key in ("h1", "h2"))),
     )
     found = store.job("run_cycle", START_MS, *ticks).result
     assert (found["ticks"], found["rounds"]) == (2, 4)

@@ -20,7 +20,7 @@ from tests.model.log import (
 TIMER_TOPIC, HALF_TOPIC = "rmq_sys_wheel_timer", "RMQ_SYS_TRANS_HALF_TOPIC"
 OP_TOPIC, DISCARD_TOPIC = "RMQ_SYS_TRANS_OP_HALF_TOPIC", "TRANS_CHECK_MAX_TIME_TOPIC"
 LEVELS = [int(level[:-1]) * UNITS_MS[level[-1]] for level in DELAY_LEVELS.split(" ")]
-PRECISION_MS, TIME_OUT_MS, CHECK_MAX, RESERVED_MS = 1_000, 6_000, 15, 72 * 3_600_000
+PRECISION_MS, TIME_OUT_MS, CHECK_MAX = 1_000, 6_000, 15
 CHECK_INTERVAL_MS = 30_000
 STORE_HOST = "127.0.0.1:10911"
 
@@ -327,28 +327,33 @@ class StoreModel:
                 self.copy(half, "rollback", "settle", now, mark)
 
     def check(self, now: int, answers: dict[str, str]) -> None:
-        """Put back and check halves by the states of their keys; give up after CHECK_MAX checks, an interval apart."""
-        asked = []
-        for half in [row for row in self.rows if row.message.topic == HALF_TOPIC]:
-            if self.is_claimed(half) or half.store_timestamp >= now or half.origin in self.running:
-                continue
+        """Ask about the due halves, an interval apart. A key without an answer is UNKNOWN."""
+        asked = [
+            half
+            for half in self.rows
+            if half.message.topic == HALF_TOPIC and self._is_ready_for_check(half, now)
+        ]
+        self._end_by(answers, asked, now)
+        for half in (each for each in asked if each.properties["UNIQ_KEY"] not in answers):
             times = int(half.properties.get("TRANSACTION_CHECK_TIMES", 0))
-            if times and now < half.store_timestamp + CHECK_INTERVAL_MS:
-                continue
-            age = now - half.message.born_timestamp
-            assert half.due_ms is not None
-            if times >= CHECK_MAX or (times and age > RESERVED_MS):
+            if times >= CHECK_MAX:
                 self.copy(
                     half, "discard", "settle", now, replace(half.message, topic=DISCARD_TOPIC, queue_id=0)
                 )
-            elif half.due_ms < now or age <= -1:
-                properties = half.properties | {"TRANSACTION_CHECK_TIMES": str(times + 1)}
-                message = replace(
-                    half.message, flag=0, reconsume_times=0, properties=properties_string(properties)
-                )
-                self.copy(half, "check", "settle", now, message, due_at=half.due_ms)
-                asked.append(self.rows[-1])
-        self._end_by(answers, asked, now)
+                continue
+            properties = half.properties | {"TRANSACTION_CHECK_TIMES": str(times + 1)}
+            message = replace(
+                half.message, flag=0, reconsume_times=0, properties=properties_string(properties)
+            )
+            self.copy(half, "check", "settle", now, message, due_at=half.due_ms)
+
+    def _is_ready_for_check(self, half: Row, now: int) -> bool:
+        if self.is_claimed(half) or half.store_timestamp >= now or half.origin in self.running:
+            return False
+        if "TRANSACTION_CHECK_TIMES" in half.properties and now < half.store_timestamp + CHECK_INTERVAL_MS:
+            return False
+        assert half.due_ms is not None
+        return half.due_ms < now or half.message.born_timestamp > now
 
     def _end_by(self, answers: dict[str, str], asked: list[Row], now: int) -> None:
         answered = [

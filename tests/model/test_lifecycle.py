@@ -42,5 +42,5 @@ def test_model_leaves_the_halves_of_a_running_put_to_it() -> None:
         {"new": "COMMIT"},
         lambda: model.check(START_MS + 7_000, {"old": "ROLLBACK", "new": "ROLLBACK"}),
     )
-    assert [row.purpose for row in model.rows[2:]] == ["check", "rollback", "commit", "commit"]
+    assert [row.purpose for row in model.rows[2:]] == ["rollback", "commit", "commit"]
     assert model.rows[-2].properties["UNIQ_KEY"] == "new"

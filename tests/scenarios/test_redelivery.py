@@ -24,7 +24,6 @@ PLANNERS = {
     "send_back": ("retry.operation", "plan_send_back"),
     "redrive": ("retry.redrive_operation", "plan_redrive"),
     "end_transactions": ("transaction.operation", "plan_end"),
-    "check_transactions": ("transaction.operation", "plan_check"),
 }
 
 
@@ -123,8 +122,7 @@ def test_killed_redrive_redrives_each_dead_letter_once(
     assert (again["matched"], again["redriven"], again["already"]) == (20, 16, 4)
     assert counted(store, "topic", "claim") == {
         ("%DLQ%g", None): 20,
-        ("T0", "redrive:r1"): 10,
-        ("T1", "redrive:r1"): 10,
+        ("%RETRY%g", "redrive:r1"): 20,
     }
     assert store.job("redrive", START_MS, *arguments).result["already"] == 20
     store.assert_log_invariants()
@@ -150,9 +148,19 @@ def test_killed_check_ends_each_transaction_once(
         ],
     )
     path = store.input(*[{"unique_key": f"k{n}", "state": states[n % 3]} for n in range(12)])
-    abort_at_each_moment(store, "check_transactions", START_MS + 30_000, "--outcomes", path)
-    # The last run has asked about four, and recorded no answer.
-    assert counted(store, "purpose") == {(None,): 12, ("check",): 4}
+    command = (
+        "check_transactions",
+        "--store",
+        store.store.uri,
+        "--now",
+        START_MS + 30_000,
+        "--outcomes",
+        path,
+    )
+    for moment in Moment:
+        abort_at(moment, Path(store.store.uri, "commitlog"), *command)
+    # The last run has ended eight transactions, and counted no UNKNOWN answer.
+    assert counted(store, "purpose") == {(None,): 12, ("commit",): 8, ("rollback",): 4}
     for tick in range(2, 6):
         store.job("check_transactions", START_MS + tick * 30_000, "--outcomes", path)
     last = store.job("check_transactions", START_MS + 200_000, "--outcomes", path).result

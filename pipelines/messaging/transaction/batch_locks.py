@@ -17,10 +17,12 @@ import logging
 import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import reduce
 from operator import or_
 
 import numpy as np
+import pyarrow as pa
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
@@ -60,15 +62,33 @@ def wall_clock_ms() -> int:
 
 
 def ended_leases(snapshot: Snapshot) -> BatchLeases:
-    """Return the leases of the puts that have ended, to pass to `is_locked` later."""
+    """Return the leases of the puts that have ended, to pass to `locked_ranges` later."""
     leases = _read_leases(snapshot).items()
     return {batch: lock for batch, lock in leases if not is_held(snapshot.store, lock, wall_clock_ms())}
 
 
-def is_locked(
-    snapshot: Snapshot, origin_offset: Column, run_id: str, ended_before: BatchLeases | None = None
-) -> Column:
-    """Test whether the half message that was first stored at `origin_offset` belongs to a put that is still running.
+@dataclass(frozen=True)
+class LockedRanges:
+    """The ranges of the log in which running puts first stored their half messages.
+
+    Attributes:
+        edges: They lie between the doubled offsets, so an offset is in a range if an odd number of edges precedes it.
+    """
+
+    edges: np.ndarray
+
+    def contain(self, origin_offsets: pa.ChunkedArray) -> pa.Array:
+        return pa.array(np.searchsorted(self.edges, 2 * origin_offsets.to_numpy()) % 2 == 1)
+
+    def contain_column(self, origin_offset: Column) -> Column:
+        if not len(self.edges):
+            return F.lit(False)
+        preceding = -1 - search(self.edges, 2 * origin_offset)
+        return F.coalesce(preceding % 2 == 1, F.lit(False))
+
+
+def locked_ranges(snapshot: Snapshot, run_id: str, ended_before: BatchLeases | None = None) -> LockedRanges:
+    """Find the half messages that belong to a put that is still running.
 
     Args:
         run_id: The caller's run, whose own leases do not count.
@@ -85,14 +105,12 @@ def is_locked(
         )
     ]
     if not batches:
-        return F.lit(False)
+        return LockedRanges(np.empty(0, np.int64))
     rows = snapshot.read(COMMITLOG, near_batches(*batches)).where(reduce(or_, map(is_put_by, batches)))
     # Collects one row per append, whose messages are contiguous.
     appends = rows.groupBy("append_id").agg(F.min("physical_offset"), F.max("physical_offset")).collect()
-    # The edges lie between the doubled offsets, so an offset is in an append if an odd number of edges precedes it.
     edges = sorted(edge for _, first, last in appends for edge in (2 * first - 1, 2 * last + 1))
-    preceding = -1 - search(np.array(edges, np.int64), 2 * origin_offset)
-    return F.coalesce(preceding % 2 == 1, F.lit(False))
+    return LockedRanges(np.array(edges, np.int64))
 
 
 def _read_leases(snapshot: Snapshot) -> dict[str, QueueLock]:

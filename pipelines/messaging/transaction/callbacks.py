@@ -69,21 +69,6 @@ def call_for_states(
     return states
 
 
-def expect_loadable(context: JobContext, function: Checker, label: str) -> None:
-    """Load a user's function on one worker without calling it. Raises StoreError if that fails."""
-    code = IsolatedCode.of(label, function)
-
-    def load(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        try:
-            for _ in batches:
-                code.load()
-        except StoreError as failure:
-            yield pa.RecordBatch.from_pydict({"error": [str(failure)]})
-
-    for row in context.spark.range(1, numPartitions=1).mapInArrow(load, "error string").collect():
-        raise StoreError(row.error, code="USER_CODE_FAILED_ON_WORKER")
-
-
 def _call_each(
     code: IsolatedCode, budget_seconds: float, batches: Iterable[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:

@@ -7,13 +7,14 @@ only the marker. An uncommitted message can have several log records, and a requ
 from collections.abc import Mapping
 from typing import TypedDict
 
+import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame, Row, Window, WindowSpec
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.inputs.requests import missing_message
 from commitlake.pipelines.messaging.inputs.values import quoted
-from commitlake.pipelines.messaging.transaction.batch_locks import BatchLeases, is_locked
+from commitlake.pipelines.messaging.transaction.batch_locks import BatchLeases, locked_ranges
 from commitlake.pipelines.messaging.transaction.halves import (
     COMMIT,
     ROLLBACK,
@@ -25,6 +26,7 @@ from commitlake.pipelines.messaging.transaction.halves import (
 from commitlake.pipelines.storage.log.claims import MARK, SETTLE, spans_of
 from commitlake.pipelines.storage.log.copies import (
     MAX_COPIES_PER_APPEND,
+    CopyPlan,
     copies_of,
     kept_body_bytes,
     plan_copies,
@@ -156,7 +158,8 @@ def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int, has_running_pu
     # Only an open transaction can be ended too late. Repeating a request that was in time must stay a no-op.
     too_late = F.when(
         F.col("is_late") & settled.isNull(),
-        "its CHECK_IMMUNITY_TIME_IN_SECONDS has passed, so only check_transactions can commit or roll it back",
+        "its CHECK_IMMUNITY_TIME_IN_SECONDS has passed, so only check_transactions (with --checker or --outcomes) can "
+        "commit or roll it back",
     )
     too_early = F.when(
         (wanted == ROLLBACK) & settled.isNull() & has_running_put,
@@ -221,7 +224,8 @@ def plan_end(
         append_id: The run id.
         ended_before: The `ended_leases` from before the states were looked up. A put since then makes a rollback stale.
     """
-    ends = ends_of(snapshot, requests, now_ms, is_locked(snapshot, F.col("origin"), append_id, ended_before))
+    has_running_put = locked_ranges(snapshot, append_id, ended_before).contain_column(F.col("origin"))
+    ends = ends_of(snapshot, requests, now_ms, has_running_put)
     refused = ends.where(F.col("outcome") == "refused")
     reasons = [_describe(row) for row in refused.orderBy("request").limit(REASONS_SHOWN).collect()]
     commits = refused.where(F.col("wanted") == COMMIT).orderBy("request").limit(REFUSED_COMMITS_SHOWN)
@@ -229,41 +233,24 @@ def plan_end(
         f"{row.unique_key}, {_describe(row)}" if row.unique_key else _describe(row)
         for row in (commits.collect() if reasons else ())
     ]
-    settles, marks = _copy(0, SETTLE), _copy(1, MARK)
-    copies = F.when(F.col("wanted") == COMMIT, F.array(settles, marks)).otherwise(F.array(_copy(1, SETTLE)))
     todo = ends.where(F.col("outcome") == "do").orderBy("request").limit(limit + 1)
-    chosen = (
-        todo.withColumn("copy", F.explode(copies))
-        .select(
-            F.col("newest").alias("source_offset"),
-            F.col("request").alias("order"),
-            F.col("wanted").alias("purpose"),
-            F.col("asked_offset"),
-            "copy.rank",
-            "copy.claim",
-        )
-        .toArrow()
-        .sort_by([("order", "ascending"), ("rank", "ascending")])
-    )
-    requests_left = chosen.column("order").unique()
-    more = len(requests_left) > limit
-    if more:
-        chosen = chosen.filter(pc.is_in(chosen.column("order"), requests_left[:limit]))
-    settings = snapshot.store.settings
-    planned = plan_copies(
-        snapshot, chosen, lambda rows: ending_rows(rows, now_ms, settings), now_ms, append_id
-    )
-    counts = planned.rows_by_purpose
+    chosen = todo.select(
+        F.col("newest").alias("source_offset"),
+        F.col("request").alias("order"),
+        F.col("wanted").alias("purpose"),
+        "asked_offset",
+    ).toArrow()
+    planned = plan_ending_rows(snapshot, chosen.sort_by("order").slice(0, limit), now_ms, append_id)
+    committed, rolled_back = count_ends(planned)
     return Plan(
         planned.writes,
         {
-            # A commit writes two rows: the message and its op message.
-            "committed": counts.get(COMMIT, 0) // 2,
-            "rolled_back": counts.get(ROLLBACK, 0),
+            "committed": committed,
+            "rolled_back": rolled_back,
             "refused": refused.count() if reasons else 0,
             "reasons": reasons,
             "refused_commits": refused_commits,
-            "more": more,
+            "more": chosen.num_rows > limit,
         },
     )
 
@@ -273,8 +260,29 @@ def _describe(refusal: Row) -> str:
     return f"{place}{refusal.reason}"
 
 
-def _copy(rank: int, claim: str) -> Column:
-    return F.struct(F.lit(rank).alias("rank"), F.lit(claim).alias("claim"))
+def plan_ending_rows(snapshot: Snapshot, ends: pa.Table, now_ms: int, append_id: str) -> CopyPlan:
+    """Plan the append that ends open transactions.
+
+    Args:
+        ends: One row per transaction: `source_offset` (of its newest record), `order`, `purpose` (COMMIT or ROLLBACK) and
+            `asked_offset`.
+    """
+
+    def rows_of(purpose: str, rank: int, claim: str) -> pa.Table:
+        rows = ends.filter(pc.field("purpose") == purpose)
+        ranks = pa.repeat(pa.scalar(rank, pa.int32()), rows.num_rows)
+        return rows.append_column("rank", ranks).append_column("claim", pa.repeat(claim, rows.num_rows))
+
+    chosen = pa.concat_tables(
+        [rows_of(COMMIT, 0, SETTLE), rows_of(COMMIT, 1, MARK), rows_of(ROLLBACK, 1, SETTLE)]
+    )
+    settings = snapshot.store.settings
+    return plan_copies(snapshot, chosen, lambda rows: ending_rows(rows, now_ms, settings), now_ms, append_id)
+
+
+def count_ends(planned: CopyPlan) -> tuple[int, int]:
+    """Count the commits and the rollbacks of a plan. A commit has two rows: the message and its end marker."""
+    return planned.rows_by_purpose.get(COMMIT, 0) // 2, planned.rows_by_purpose.get(ROLLBACK, 0)
 
 
 def ending_rows(rows: DataFrame, now_ms: int, settings: Settings) -> DataFrame:

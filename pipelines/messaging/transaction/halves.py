@@ -19,6 +19,8 @@ from commitlake.schemas import COMMITLOG
 
 # Purposes of the rows that settle a half message record.
 COMMIT, ROLLBACK, CHECK, ROLL, DISCARD = "commit", "rollback", "check", "roll", "discard"
+# Follows the run id in the `append_id` of the commits and rollbacks that a check has decided.
+CHECK_APPEND_SUFFIX = ":check"
 
 
 def halves(snapshot: Snapshot, condition: Column) -> DataFrame:

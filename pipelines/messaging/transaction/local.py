@@ -23,7 +23,11 @@ from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.transaction.batch_locks import BatchLocks
 from commitlake.pipelines.messaging.transaction.callbacks import Checker, call_for_states
 from commitlake.pipelines.messaging.transaction.operation import end_by_states
-from commitlake.pipelines.messaging.transaction.requests import open_halves_of, outcomes_of
+from commitlake.pipelines.messaging.transaction.requests import (
+    open_halves_of,
+    outcomes_of,
+    with_checked_rollbacks,
+)
 from commitlake.pipelines.messaging.transaction.slices import next_slice, tally
 from commitlake.pipelines.messaging.transaction.state import TransactionState
 from commitlake.pipelines.storage.log.claims import at_offsets, spans_of_offsets
@@ -184,7 +188,10 @@ class _BatchRun:
 
     def report(self) -> Counter[str]:
         """Return the batch's counts, and warn of messages whose local transactions will never run."""
-        outcomes = outcomes_of(self._context.store.snapshot(), self.batch.batch_id).toArrow()
+        snapshot = self._context.store.snapshot()
+        outcomes = outcomes_of(snapshot, self.batch.batch_id).toArrow()
+        if not self.batch.is_new:
+            outcomes = with_checked_rollbacks(snapshot, outcomes)
         found = tally(outcomes, pa.concat_tables(self._answers), self.batch.first_offset)
         if count := len(found.not_run):
             keys = ", ".join(map(str, found.not_run[:_KEYS_NAMED].to_pylist())) + ", …" * (

@@ -1,23 +1,26 @@
 """The operations that commit or roll back transactional messages, and that resolve timed-out transactions."""
 
-from collections.abc import Callable, Mapping, Sequence
+import math
+from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.errors import Command
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.inputs.requests import RequestSource, with_log_rows
 from commitlake.pipelines.messaging.inputs.stdin import spooled
 from commitlake.pipelines.messaging.transaction.batch_locks import BatchLeases, ended_leases
-from commitlake.pipelines.messaging.transaction.check import CheckStep, plan_check
+from commitlake.pipelines.messaging.transaction.check import plan_answered_ends, plan_counted_checks
+from commitlake.pipelines.messaging.transaction.check_failures import plan_check_failures, read_check_failures
 from commitlake.pipelines.messaging.transaction.end import REFUSED_COMMITS_SHOWN, plan_end
-from commitlake.pipelines.messaging.transaction.halves import CHECK, DISCARD
 from commitlake.pipelines.messaging.transaction.requests import (
     read_end_requests,
     requests_by_states,
@@ -30,23 +33,28 @@ from commitlake.pipelines.messaging.transaction.state_source import (
     state_source,
     warn_of_unchecked,
 )
+from commitlake.pipelines.messaging.transaction.survey import FOLLOWER, survey_halves
 from commitlake.pipelines.storage.log.append import commit_append
-from commitlake.pipelines.storage.log.copies import warn_of_oversized
+from commitlake.pipelines.storage.log.copies import MAX_COPIES_PER_APPEND, warn_of_oversized
 from commitlake.pipelines.storage.log.log_time import warn_if_log_is_ahead
 from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value
-from commitlake.pipelines.storage.store.commit import CommitResult
 from commitlake.pipelines.storage.store.commit_in_parts import commit_in_parts
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.progress import seen_write
 from commitlake.pipelines.storage.store.result import SUMMED, OperationResult
 from commitlake.pipelines.storage.store.role import expect_master, expect_not_mirror, is_mirror
-from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.row_filter import one_of
 from commitlake.schemas import COMMITLOG
 
+# Messages whose answers are applied together. A commit appends two rows.
+CHECKS_PER_APPEND = MAX_COPIES_PER_APPEND // 2
+# A pass with a time limit reads at most this many messages.
+CHECKS_PER_TIMED_PASS = 10_000
 _DISCARDS_NAMED = 20
-OVERSIZED_CONSEQUENCE = (
-    "a half message cannot be checked and remains pending until end_transactions settles it"
+_OVERSIZED_CONSEQUENCE = (
+    "an UNKNOWN answer cannot be counted, so the half message stays open until it is committed or rolled back"
 )
 
 
@@ -75,9 +83,9 @@ class CheckTransactionsResult(OperationResult):
         committed: Checked messages that were committed.
         rolled_back: Checked messages that were rolled back.
         unknown: Checked messages that remain unresolved.
-        discarded: Half messages moved to `TRANS_CHECK_MAX_TIME_TOPIC` because they ran out of checks or time.
-        errors: Checker calls that raised, timed out or returned the wrong type. They also count as `unknown`. The result
-            line has this key only if it is not 0.
+        discarded: Checked messages that were moved to `TRANS_CHECK_MAX_TIME_TOPIC` after too many UNKNOWN answers.
+        errors: Checker calls that raised, timed out or returned the wrong type. They also count as `unknown`, but use up
+            no check. The result line has this key only if it is not 0.
     """
 
     checked: int = field(default=0, metadata=SUMMED)
@@ -89,6 +97,14 @@ class CheckTransactionsResult(OperationResult):
 
     def as_dict(self) -> dict[str, Any]:
         return {name: value for name, value in super().as_dict().items() if value or name != "errors"}
+
+
+@dataclass(frozen=True)
+class CheckPass:
+    """The outcome of a pass, and whether it had no time for some messages that are ready for a check."""
+
+    result: CheckTransactionsResult
+    has_more: bool = False
 
 
 def end_transactions(
@@ -139,8 +155,8 @@ def apply_end_requests(
         at_least = "At least " * (len(commits) == REFUSED_COMMITS_SHOWN)
         lines = "".join(f"\n  {commit}" for commit in commits)
         context.warn_once(
-            f"{at_least}{plural(len(commits), 'commit was', 'commits were')} refused. If a transaction took effect and "
-            f"its message was rolled back or discarded, put the message again:{lines}"
+            f"{at_least}{plural(len(commits), 'commit was', 'commits were')} refused. If a transaction took effect, put "
+            f"a message that was rolled back again, and redrive one that was discarded to {DISCARD_TOPIC}:{lines}"
         )
     return EndTransactionsResult(result["committed"], result["rolled_back"], result["refused"])
 
@@ -169,111 +185,143 @@ def check_transactions(
 ) -> CheckTransactionsResult:
     """Look up the outcome of each timed-out transaction, and commit or roll back its message accordingly.
 
-    A message is discarded, with a warning, after `transactionCheckMax` inconclusive checks, or after one if it is older
-    than `fileReservedTime`. Messages wait while their put is running its local transactions. On a mirror this does
-    nothing, because the broker checks its own transactions.
+    A message that has been answered with UNKNOWN `transactionCheckMax` times is discarded, with a warning, at the next
+    such answer. Errors and age discard nothing. Messages wait while their put is running its local transactions. On a
+    mirror this does nothing, because the broker checks its own transactions.
 
     Args:
         checker: A function `check(message) -> TransactionState`, its "MODULE:NAME", or a dict of these by producer group.
-            With a dict, other groups are not checked. A failed call is reported and counts as UNKNOWN.
+            With a dict, other groups are not checked, unless it has the key "*". After a failed call, the message's next
+            check waits for `transactionCheckInterval`, doubling up to five minutes.
         outcomes: Instead of a checker, a DataFrame or files with `state` and one of `unique_key`, `transaction_id` or
-            `message_id`.
-        producer_group: Check only these producer groups. By default all are checked, with a warning that names them.
+            `message_id`. A message without a row uses up no check.
+        producer_group: Check only these producer groups; "*" for all.
         check_timeout_seconds: Time limit per checker call; 0 for none.
         input_options: How to parse `outcomes`. The format is detected by default.
 
     Raises:
-        BadInput: Unless exactly one of `checker` and `outcomes` is given and valid, or if the store is a slave.
+        BadInput: Unless exactly one of `checker` and `outcomes` is given and valid, if the checker names no producer group
+            and several have open transactions, or if the store is a slave.
     """
     with spooled_requests(context, outcomes) as rows:
         source = state_source(context, checker, rows, producer_group, check_timeout_seconds, input_options)
-        return check_halves(context, source, context.store.snapshot().transaction_version(COMMITLOG))
+        return run_check_pass(context, source).result
 
 
-class _ReadyCommits:
-    """Commits plans of checks, but loads the checker before the first check: outside any turn, because it is user code."""
+def run_check_pass(context: JobContext, source: StateSource, budget_seconds: float = math.inf) -> CheckPass:
+    """Ask `source` once about each transaction that is ready for a check, and then apply the answers.
 
-    def __init__(self, context: JobContext, source: StateSource) -> None:
-        self._context = context
-        self._source = source
-        self._is_ready = False
-
-    def commit(self, planner: Callable[[Snapshot], Plan[CheckStep]]) -> CommitResult[CheckStep]:
-        held: list[Plan[CheckStep]] = []
-
-        def plan(snapshot: Snapshot) -> Plan[CheckStep]:
-            planned = held.pop() if held else planner(snapshot)
-            if self._is_ready or not planned.result["checked"]:
-                return planned
-            held.append(planned)
-            return Plan((), planned.result)
-
-        committed = commit_append(self._context, plan)
-        if not held:
-            return committed
-        self._source.expect_ready(self._context)
-        self._is_ready = True
-        return commit_append(self._context, plan)
-
-
-def check_halves(context: JobContext, source: StateSource, checked_to: int) -> CheckTransactionsResult:
-    """Resolve timed-out transactions through `source`, ignoring messages whose `append_seq` is above `checked_to`."""
+    Args:
+        budget_seconds: Start no call this long after the first. The remaining messages lead the next pass.
+    """
     snapshot = context.store.snapshot()
     expect_master(snapshot)
     if is_mirror(snapshot):
         context.info("this store is a mirror, so transaction checks are left to the broker")
-        return CheckTransactionsResult()
+        return CheckPass(CheckTransactionsResult())
     warn_if_log_is_ahead(context, snapshot)
-    # A run id can span many rounds, so this call's rows are also identified by their append number.
-    is_own = (F.col("append_seq") > snapshot.transaction_version(COMMITLOG)) & (
-        F.col("append_id") == context.run_id
-    )
-    groups: set[str] = set()
+    failures = read_check_failures(snapshot)  # before the log, so that the survey has each one that is open
+    survey = survey_halves(snapshot := context.store.snapshot(), context.now_ms, context.run_id)
+    ended_before = ended_leases(snapshot)
+    source.expect_one_group(survey)
+    warn_of_unchecked(context, survey.unchecked_groups(source.groups))
+    interval_ms = context.store.settings["transactionCheckInterval"]
+    ready = survey.ready(source.groups, interval_ms, {} if source.is_table else failures)
+    if budget_seconds == math.inf:
+        _report_waiting(context, survey.due(source.groups), ready, () if source.is_table else failures)
+        parts = [ready.slice(at, CHECKS_PER_APPEND) for at in range(0, ready.num_rows, CHECKS_PER_APPEND)]
+    else:
+        parts = [ready.slice(0, CHECKS_PER_TIMED_PASS)] if ready.num_rows else []
+    result, settled = CheckTransactionsResult(), list[pa.Array]()
+    for part in parts:
+        answers = source.answers(context, snapshot, survey, part, budget_seconds)
+        applied, offsets = _apply_answers(context, answers, ended_before)
+        result = result.followed_by(applied)
+        settled += offsets.chunks
+    if failures and (ended := failures.keys() - set(survey.rows.column("origin_offset").to_pylist())):
+        context.commit(lambda at: plan_check_failures(at, (), ended, context.now_ms))
+    if any(map(len, settled)):
+        seen = survey.watermark(pa.chunked_array(settled))
+        context.commit(lambda at: Plan((seen_write(at, FOLLOWER, seen),)))
+    return CheckPass(result, has_more=result.checked < ready.num_rows)
 
-    def after_each(part: Mapping[str, Any]) -> None:
-        groups.update(part["groups"])
-        warn_of_oversized(context, OVERSIZED_CONSEQUENCE, part)
 
-    def appended_for(purpose: str) -> DataFrame:
-        return context.store.snapshot().read_in_tasks(COMMITLOG).where(is_own & (F.col("purpose") == purpose))
-
-    def plan(snapshot: Snapshot, _: object) -> Plan[CheckStep]:
-        return plan_check(snapshot, context.now_ms, context.run_id, checked_to, groups=source.groups)
-
-    # A checker that cannot run must not use up checks.
-    commit = _ReadyCommits(context, source).commit
-    result = commit_in_parts(commit, plan, ("checked", "discarded"), after_each=after_each)
-    checked, discarded = result["checked"], result["discarded"]
-    warn_of_unchecked(context, result["unchecked_groups"])
-    if locked := result["locked"]:
+def _report_waiting(context: JobContext, due: pa.Table, ready: pa.Table, failing: Iterable[int]) -> None:
+    """Log why timed-out transactions are not asked about."""
+    if locked := due.filter(pc.field("is_locked")).num_rows:
         context.info(
             f"skipped {plural(locked, 'half message')} whose put is still running local transactions"
         )
-    if discarded:
-        warn_of_discards(context, appended_for(DISCARD), discarded)
-    if not checked:
-        return CheckTransactionsResult(discarded=discarded)
-    source.warn_if_unscoped(context, groups)
-    ended_before = ended_leases(context.store.snapshot())
-    states = source.states_of(context, appended_for(CHECK))
-    ended = end_by_states(context, states, ended_before)
-    unknown = checked - ended.committed - ended.rolled_back
-    errors = states.num_rows - states.column("error").null_count
-    return CheckTransactionsResult(checked, ended.committed, ended.rolled_back, unknown, discarded, errors)
+    has_failed = pc.field("origin_offset").isin(pa.array(list(failing), pa.int64()))
+    if paused := due.filter(has_failed).num_rows - ready.filter(has_failed).num_rows:
+        context.info(f"skipped {plural(paused, 'half message')} whose last check failed a short time ago")
 
 
-def warn_of_discards(context: JobContext, discards: DataFrame, count: int) -> None:
-    """Name the first of the half messages that a check has discarded."""
-    names = ("UNIQ_KEY", "PGROUP", "REAL_TOPIC", "TRANSACTION_CHECK_TIMES")
-    details = discards.orderBy("physical_offset").select(
-        *[property_value(F.col("properties"), name) for name in names]
+def _apply_answers(
+    context: JobContext, answers: pa.Table, ended_before: BatchLeases
+) -> tuple[CheckTransactionsResult, pa.ChunkedArray]:
+    """Commit the consequences of `StateSource.answers`. Also return the offsets of the records that this has settled."""
+    state, settled = pc.field("state"), list[pa.Array]()
+    ended, discarded, too_large = EndTransactionsResult(), 0, list[int]()
+    if (decided := answers.filter(state.isin(["COMMIT", "ROLLBACK"]))).num_rows:
+        ends = commit_append(
+            context, lambda at: plan_answered_ends(at, decided, context.now_ms, context.run_id, ended_before)
+        ).result
+        settled += ends["settled"].chunks
+        # Another job has appended these again or ended them. As requests, they find the newest record or are reported.
+        overtaken = decided.filter(~pc.field("source_offset").isin(ends["settled"].combine_chunks()))
+        states = pa.table({"physical_offset": overtaken["source_offset"], "state": overtaken["state"]})
+        ended = EndTransactionsResult(ends["committed"], ends["rolled_back"])
+        ended = ended.followed_by(end_by_states(context, states, ended_before))
+    if (unknown := answers.filter(state == "UNKNOWN")).num_rows:
+        counted = commit_append(
+            context, lambda at: plan_counted_checks(at, unknown, context.now_ms, context.run_id, ended_before)
+        ).result
+        settled += counted["settled"].chunks
+        discarded, too_large = len(counted["discarded"]), [offset for offset, _ in counted["too_large"]]
+        warn_of_oversized(context, _OVERSIZED_CONSEQUENCE, counted)
+        _warn_of_discards(context, counted["discarded"])
+    # An answer that cannot be counted backs off too, because no new record starts its next interval.
+    is_uncounted = pc.field("source_offset").isin(pa.array(too_large, pa.int64()))
+    _record_failures(context, answers, pc.field("error").is_valid() | is_uncounted)
+    result = CheckTransactionsResult(
+        checked=answers.num_rows,
+        committed=ended.committed,
+        rolled_back=ended.rolled_back,
+        unknown=answers.num_rows - ended.committed - ended.rolled_back - discarded,
+        discarded=discarded,
+        errors=answers.num_rows - answers.column("error").null_count,
+    )
+    return result, pa.chunked_array(settled, pa.int64())
+
+
+def _record_failures(context: JobContext, answers: pa.Table, has_failed: pc.Expression) -> None:
+    failed = answers.filter(has_failed).column("origin_offset").to_pylist()
+    if failed or read_check_failures(context.store.snapshot()):
+        answered = set(answers.filter(pc.field("state").is_valid()).column("origin_offset").to_pylist())
+        context.commit(lambda at: plan_check_failures(at, failed, answered, context.now_ms))
+
+
+def _warn_of_discards(context: JobContext, offsets: pa.ChunkedArray) -> None:
+    """Name the first of the half records that a check has discarded, and the command that delivers one."""
+    if not (named := sorted(offsets.to_pylist())[:_DISCARDS_NAMED]):
+        return
+    records = context.store.snapshot().read(COMMITLOG, one_of("physical_offset", named))
+    details = records.orderBy("physical_offset").select(
+        *[property_value(F.col("properties"), name) for name in ("UNIQ_KEY", "PGROUP", "REAL_TOPIC")]
     )
     lines = "".join(
-        f"\n  {key}: producer group {group}, topic {topic}, {checks or 0} checks"
-        for key, group, topic, checks in details.limit(_DISCARDS_NAMED).collect()
+        f"\n  {key}: producer group {group}, topic {topic}" for key, group, topic in details.collect()
     )
-    more = f"\n  … and {count - _DISCARDS_NAMED:,} more" if count > _DISCARDS_NAMED else ""
+    more = f"\n  … and {len(offsets) - len(named):,} more" if len(offsets) > len(named) else ""
+    redrive = Command.of(
+        "redrive", context.store.uri, "--where", f'topic = "{DISCARD_TOPIC}" AND unique_key = "KEY"'
+    )
     context.warn(
-        f"{count:,} unresolved half messages were discarded to {DISCARD_TOPIC} after reaching transactionCheckMax or "
-        f"fileReservedTime. Use `commitlake redrive` for any that should have been committed:{lines}{more}"
+        f"Discarded {plural(len(offsets), 'half message')} after more than transactionCheckMax UNKNOWN answers. To "
+        f"deliver one whose transaction took effect, run {redrive} with its key:{lines}{more}"
     )
+
+
+def check_halves(context: JobContext, source: StateSource, _: int) -> CheckTransactionsResult:
+    return run_check_pass(context, source).result

@@ -5,7 +5,8 @@ boolean `from_check`.
 """
 
 import pyarrow as pa
-from pyspark.sql import Column, DataFrame, SparkSession
+import pyarrow.compute as pc
+from pyspark.sql import Column, DataFrame, SparkSession, Window
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.inputs.options import InputOptions
@@ -19,6 +20,7 @@ from commitlake.pipelines.messaging.inputs.values import quoted
 from commitlake.pipelines.messaging.transaction.end import REQUEST_COLUMNS
 from commitlake.pipelines.messaging.transaction.halves import (
     CHECK,
+    CHECK_APPEND_SUFFIX,
     COMMIT,
     DISCARD,
     ROLL,
@@ -27,7 +29,9 @@ from commitlake.pipelines.messaging.transaction.halves import (
     settling_claims,
 )
 from commitlake.pipelines.messaging.transaction.state import TransactionState
+from commitlake.pipelines.messaging.transaction.survey import producer_group
 from commitlake.pipelines.storage.log.append_ids import is_put_by, near_batches
+from commitlake.pipelines.storage.log.claims import spans_of_offsets
 from commitlake.pipelines.storage.rocketmq.ascii_case import ascii_upper
 from commitlake.pipelines.storage.rocketmq.message_ids import OFFSET_DIGITS, message_id, offset_in_id
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC
@@ -118,12 +122,13 @@ def _state_violation() -> Column:
     return F.when(~is_known, F.format_string(f"state is %s; expected one of {', '.join(STATES)}", given))
 
 
-def states_by_outcomes(snapshot: Snapshot, checked: DataFrame, outcomes: DataFrame) -> DataFrame:
-    """Look up the uncommitted messages `checked` in the user's table of transaction outcomes.
+def states_by_outcomes(snapshot: Snapshot, records: DataFrame, outcomes: DataFrame) -> DataFrame:
+    """Look up half records in the user's table of transaction outcomes.
 
-    Returns each message's `physical_offset` and the `state` of its first COMMIT or ROLLBACK row, if it has one.
+    Returns the `physical_offset` of each record that has a row, and the `state` of its first COMMIT or ROLLBACK row, or
+    else UNKNOWN. That row `is_ambiguous` if it matches records of several producer groups.
 
-    Every check stores the message again under a new message id, so an outcome may use the id of any of its records.
+    An UNKNOWN answer stores the message again under a new message id, so an outcome may use the id of any of its records.
     """
     earlier = (
         settling_claims(snapshot)
@@ -140,14 +145,18 @@ def states_by_outcomes(snapshot: Snapshot, checked: DataFrame, outcomes: DataFra
     outcome_ids = _identifiers(
         F.col("unique_key"), F.col("transaction_id"), F.array(ascii_upper("message_id"))
     )
-    decided = outcomes.where(F.col("state") != "UNKNOWN").select("request", "state", outcome_ids)
+    group, per_outcome = F.col("group"), Window.partitionBy("request")
+    preference = F.struct(F.col("state") == "UNKNOWN", "is_ambiguous", "request")
     return (
-        checked.withColumn("id", message_id())
+        records.withColumns(
+            {"id": message_id(), "origin_offset": F.coalesce("origin_offset", "physical_offset")}
+        )
         .join(earlier, "origin_offset", "left")
-        .select("physical_offset", message_ids)
-        .join(F.broadcast(decided), "identifier")
+        .select("physical_offset", producer_group().alias("group"), message_ids)
+        .join(F.broadcast(outcomes.select("request", "state", outcome_ids)), "identifier")
+        .withColumn("is_ambiguous", F.min(group).over(per_outcome) != F.max(group).over(per_outcome))
         .groupBy("physical_offset")
-        .agg(F.min_by("state", "request").alias("state"))
+        .agg(*(F.min_by(name, preference).alias(name) for name in ("state", "is_ambiguous")))
     )
 
 
@@ -192,6 +201,18 @@ def outcomes_of(snapshot: Snapshot, batch_id: str) -> DataFrame:
         F.coalesce("ended_as", F.when(~has_content(), DISCARD)).alias("ended_as"),
         F.coalesce("was_checked", F.lit(False)).alias("was_checked"),
     )
+
+
+def with_checked_rollbacks(snapshot: Snapshot, outcomes: pa.Table) -> pa.Table:
+    """Set `was_checked` in the rows of `outcomes_of` that their first check rolled back, which left no other record."""
+    rolled_back = outcomes.filter(pc.field("ended_as") == ROLLBACK).column("physical_offset")
+    if not len(rolled_back):
+        return outcomes
+    ends = snapshot.read(COMMITLOG, RowFilter({"source_offset": spans_of_offsets(rolled_back.to_numpy())}))
+    by_check = ends.where(F.col("append_id").endswith(CHECK_APPEND_SUFFIX)).select("source_offset").toArrow()
+    is_by_check = pc.is_in(outcomes.column("physical_offset"), by_check.column(0).combine_chunks())
+    was_checked = pc.or_(outcomes.column("was_checked"), is_by_check)
+    return outcomes.drop_columns("was_checked").append_column("was_checked", was_checked)
 
 
 def _halves_of(snapshot: Snapshot, batch_id: str, within: RowFilter) -> DataFrame:

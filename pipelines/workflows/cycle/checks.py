@@ -2,24 +2,27 @@
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import cast
 
 from commitlake.pipelines.engine.runtime.task_slots import has_one_slot
-from commitlake.pipelines.messaging.transaction.callbacks import Checker
-from commitlake.pipelines.messaging.transaction.operation import CheckTransactionsResult
-from commitlake.pipelines.messaging.transaction.state_source import StateSource, state_source
-from commitlake.pipelines.messaging.transaction.timed_checks import (
+from commitlake.pipelines.messaging.transaction.operation import (
     CheckPass,
-    check_in_time,
-    half_records,
+    CheckTransactionsResult,
+    run_check_pass,
+)
+from commitlake.pipelines.messaging.transaction.state_source import (
+    StateSource,
+    state_source,
     warn_of_missing_checker,
 )
+from commitlake.pipelines.messaging.transaction.survey import half_records
 from commitlake.pipelines.monitoring.execution.step_context import StepContext
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.workflows.cycle.rounds import Cycle, CycleResult
 from commitlake.pipelines.workflows.steps import Steps
 
 _STEP = "the transaction check"
+# A pass starts no call this long after its first. RocketMQ's MAX_PROCESS_TIME_LIMIT.
+PASS_SECONDS = 60.0
 
 
 class TransactionChecks:
@@ -100,7 +103,7 @@ class TransactionChecks:
         if self._source is None:
             warn_of_missing_checker(self._context)
             return CheckPass(CheckTransactionsResult())
-        ended = check_in_time(self._context, self._source, cast(Checker, self._source.lookup))
+        ended = run_check_pass(self._context, self._source, PASS_SECONDS)
         self._needs_cycle = ended.has_more or ended.result.committed > 0
         return ended
 

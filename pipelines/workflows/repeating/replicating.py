@@ -17,11 +17,12 @@ from commitlake.pipelines.workflows.backoff import Backoff
 from commitlake.pipelines.workflows.repeating.runner import RepeatingJob, Round
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
 from commitlake.pipelines.workflows.steps import Steps
-from commitlake.schemas import DERIVED, JOB_RUNS, PROGRESS, QUEUE_LOCKS, REPLICAS, TABLES
+from commitlake.schemas import CHECK_FAILURES, DERIVED, JOB_RUNS, PROGRESS, QUEUE_LOCKS, REPLICAS, TABLES
 
 _COPY, _DISPATCH = "replicate", "dispatch"
 # A commit to any other table of the master gives a slave nothing to copy. Its own acknowledgements are in `replicas`.
-_COPIED = [table for table in TABLES if table not in (*DERIVED, PROGRESS, JOB_RUNS, QUEUE_LOCKS, REPLICAS)]
+_NOT_COPIED = (*DERIVED, PROGRESS, JOB_RUNS, QUEUE_LOCKS, REPLICAS, CHECK_FAILURES)
+_COPIED = [table for table in TABLES if table not in _NOT_COPIED]
 
 
 class ReplicationRounds(RepeatingJob[ReplicateResult]):

@@ -2,16 +2,13 @@
 
 import shutil
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 
 import pytest
 
 from commitlake.pipelines.messaging.transaction import operation
-from commitlake.pipelines.messaging.transaction.check import plan_check
-from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.progress import seen_by
-from commitlake.schemas import COMMITLOG, PROGRESS
+from commitlake.schemas import PROGRESS
 from tests.harness import DISCARDED, HALF, START_MS, StoreHarness, lineage, place, raw
 from tests.messaging.transaction.test_transactions import ANSWERS, checked, half
 from tests.model.log import read_properties
@@ -93,9 +90,11 @@ def test_oversized_half_message_blocks_no_other_check(
         run = store.job(
             "check_transactions", START_MS + second * 1_000, "--checker", "answers_of_a_test:unknown"
         )
-        assert run.result["checked"] == 1
-        assert f"settles it: the message at offset 0 of queue 0 of {HALF} (byte 0)" in run.stderr
+        assert run.result["checked"] == 2
+        assert f"rolled back: the message at offset 0 of queue 0 of {HALF} (byte 0)" in run.stderr
     assert times_asked(store, "a", "b") == [0, 2]
+    outcomes = store.input({"unique_key": "a", "state": "COMMIT"})
+    assert store.job("check_transactions", START_MS + 64_000, "--outcomes", outcomes).result["committed"] == 1
 
 
 @pytest.mark.slow
@@ -127,14 +126,9 @@ def test_half_message_is_checked_then_discarded_vectors_32_and_33(
     assert check(START_MS + 3_000) == (0, 0, 0)
     assert check(START_MS + 33_000) == (1, 1, 0)
     assert check(START_MS + 33_000) == (0, 0, 0)  # again at the same clock
-    for passed in range(1, 14):  # as the job does but for the answer, which is known
-        now = START_MS + 33_000 + 30_000 * passed
-        asked = commit(
-            store.store, lambda at, now=now: plan_check(at, now, "pass", at.transaction_version(COMMITLOG))
-        ).result
-        assert (asked["checked"], asked["discarded"]) == (1, 0)
-    assert check(START_MS + 453_000) == (1, 1, 0)
-    assert check(START_MS + 483_000) == (0, 0, 1)
+    for passed in range(1, 15):
+        assert check(START_MS + 33_000 + 30_000 * passed) == (1, 1, 0)
+    assert check(START_MS + 483_000) == (1, 0, 1)
     first, *questions, given_up = store.by_key("v32")
     assert [
         (read_properties(row.properties)["TRANSACTION_CHECK_TIMES"], row.store_timestamp) for row in questions
@@ -207,25 +201,17 @@ def test_frequent_runs_check_once_per_interval(harness: Callable[..., StoreHarne
 
 
 @pytest.mark.slow
-def test_check_interval_is_configurable_and_precedes_discard(
+def test_check_interval_is_configurable_and_age_discards_nothing(
     harness: Callable[..., StoreHarness], answers: None
 ) -> None:
     store = harness(transactionCheckInterval="1000", transactionCheckMax="2", fileReservedTime="1")
-    aged = START_MS + 6_001 - 3_600_000
-    store.put(
-        START_MS,
-        half("h", born_timestamp=START_MS),
-        half("aged", born_timestamp=aged),
-        half("older", born_timestamp=aged - 1),
-    )
-    clocks = (6_001, 7_000, 7_001, 8_000)
-    assert [checked(store, START_MS + clock) for clock in clocks] == [3, 0, 1, 0]
-    result = store.job(
-        "check_transactions", START_MS + 8_001, "--checker", "answers_of_a_test:unknown"
-    ).result
-    assert (result["checked"], result["discarded"]) == (0, 1)
-    assert [[row.purpose for row in store.by_key(key)[1:]] for key in ("h", "aged", "older")] == [
-        ["check", "check", "discard"], ["check", "discard"], ["check", "discard"],
+    store.put(START_MS, half("h", born_timestamp=START_MS), half("aged", born_timestamp=0))
+    assert [checked(store, START_MS + clock) for clock in (6_001, 7_000, 7_001, 8_000)] == [2, 0, 2, 0]
+    outcomes = store.input({"unique_key": "h", "state": "UNKNOWN"}, {"unique_key": "aged", "state": "COMMIT"})
+    result = store.job("check_transactions", START_MS + 8_001, "--outcomes", outcomes).result
+    assert (result["checked"], result["committed"], result["discarded"]) == (2, 1, 1)
+    assert [[row.purpose for row in store.by_key(key)[1:]] for key in ("h", "aged")] == [
+        ["check", "check", "discard"], ["check", "check", "commit"],
     ]  # fmt: skip
 
 
@@ -236,9 +222,7 @@ def test_checks_span_several_appends(
     store = harness()
     keys = [f"h{n}" for n in range(3)]
     store.put(START_MS, *[half(key, born_timestamp=START_MS) for key in keys])
-    monkeypatch.setattr(operation, "plan_check", partial(plan_check, limit=2))
-    for limit, more in ((2, True), (3, False)):
-        assert plan_check(store.store.snapshot(), START_MS + 7_000, "run", 0, limit).result["more"] is more
+    monkeypatch.setattr(operation, "CHECKS_PER_APPEND", 2)
     assert checked(store, START_MS + 7_000) == 3
     assert [row.append_seq for row in store.rows()[3:]] == [1, 1, 2]
     assert [checked(store, START_MS + 36_999), checked(store, START_MS + 37_000)] == [0, 3]

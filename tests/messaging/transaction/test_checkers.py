@@ -10,8 +10,10 @@ from commitlake.jobs.launch.put_options import parse_checkers
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.produce.operation import put_messages
 from commitlake.pipelines.messaging.transaction import TransactionState
+from commitlake.pipelines.messaging.transaction.check_failures import count_failing, read_check_failures
 from commitlake.pipelines.messaging.transaction.local import load_local_transaction
 from commitlake.pipelines.messaging.transaction.operation import check_transactions
+from commitlake.pipelines.messaging.transaction.state_source import StateSource
 from commitlake.pipelines.storage.log.message import message_id_of
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.produce.puts import context_of, expire_first_segment
@@ -46,16 +48,94 @@ def test_checker_sees_only_its_producer_group(harness: Callable[..., StoreHarnes
     assert (scoped.result["checked"], "--producer-group" in scoped.stderr) == (1, False)
     assert "never been checked: shipping." in scoped.stderr
     assert len(store.by_key("shipping")) == 1
-    unscoped = store.job("check_transactions", START_MS + 40_000, "--checker", "builtins:print")
-    assert (unscoped.result["checked"], "audit, shipping" in unscoped.stderr) == (2, True)
-    assert committed(store) == ["orders"]
+    with_default = {"audit": lambda _: TransactionState.ROLLBACK, "*": lambda _: TransactionState.COMMIT}
+    result = check_transactions(context_of(store, START_MS + 40_000), checker=with_default)
+    assert (result.rolled_back, committed(store)) == (1, ["orders", "shipping"])
+
+
+@pytest.mark.slow
+def test_checker_without_a_group_is_refused_for_several_groups(harness):
+    store = harness()
+    store.put(START_MS, half("b", "billing"))
+    store.put(START_MS + 5_000, half("s", "shipping"))  # open, but not yet timed out
+
+    def check(message):
+        return TransactionState.COMMIT if message.body == b"b" else TransactionState.ROLLBACK
+
+    with pytest.raises(BadInput) as refusal:
+        check_transactions(context_of(store, START_MS + 7_000), checker=check)
+    assert (refusal.value.code, len(store.rows())) == ("CHECKER_GROUP_REQUIRED", 2)
+    cycle = store.job("run_cycle", START_MS + 20_000, "--checker", "builtins:print", exit_status=2)
+    assert (cycle.result["error_code"], len(store.rows())) == ("CHECKER_GROUP_REQUIRED", 2)
+    assert (
+        store.job("check_transactions", START_MS + 20_000, "--checker", "*=builtins:print").result["checked"]
+        == 2
+    )
+    check_transactions(context_of(store, START_MS + 60_000), checker={"billing": check})
+    assert (committed(store), [row.unique_key for row in store.store.half_messages.collect()]) == (
+        ["b"],
+        ["s"],
+    )
+
+
+@pytest.mark.slow
+def test_outcomes_leave_other_groups_alone(harness):
+    store = harness(transactionCheckMax="0")
+    store.put(START_MS, half("own", "billing"), half("shared", "billing"), half("other", "shipping"))
+    store.put(START_MS + 5_000, half("shared", "shipping"))
+    outcomes = store.input(*({"unique_key": key, "state": "COMMIT"} for key in ("own", "shared")))
+    result = check_transactions(context_of(store, START_MS + 7_000), outcomes=outcomes)
+    assert (result.committed, result.unknown, result.discarded, len(store.rows())) == (1, 2, 0, 6)
+    check_transactions(context_of(store, START_MS + 20_000), outcomes=outcomes, producer_group="billing")
+    assert committed(store) == ["own", "shared"]
+    assert [row.producer_group for row in store.store.half_messages.collect()] == ["shipping"] * 2
+
+
+@pytest.mark.slow
+def test_failing_checker_backs_off_and_discards_nothing(harness):
+    store = harness(transactionCheckMax="1")
+    store.put(START_MS, {**half("paid"), "born_timestamp": START_MS - 100 * 3_600_000})
+
+    def broken(_):
+        raise ConnectionError("database is down")
+
+    def check(second, checker=broken):
+        return check_transactions(context_of(store, START_MS + second * 1_000), checker=checker)
+
+    def failing():
+        return count_failing(store.store.snapshot(), store.store.half_messages)
+
+    assert [check(second).errors for second in (7, 37, 96, 97, 480)] == [1, 1, 0, 1, 1]
+    assert (len(store.rows()), failing()) == (1, [("pg", 1)])
+    assert check(720, lambda _: TransactionState.COMMIT).committed == 1
+    assert [row.purpose for row in store.rows()] == [None, "commit", "commit"]
+    assert (committed(store), read_check_failures(store.store.snapshot())) == (["paid"], {})
+    store.assert_log_invariants()
+
+
+@pytest.mark.slow
+def test_commit_is_applied_although_another_check_overtakes_it(harness, monkeypatch):
+    store, answers = harness(), StateSource.answers
+    store.put(START_MS, half("paid"))
+
+    def overtaken(*arguments):
+        monkeypatch.setattr(StateSource, "answers", answers)
+        assert check_transactions(context_of(store, START_MS + 7_000), checker=lambda _: None).unknown == 1
+        return answers(*arguments)
+
+    monkeypatch.setattr(StateSource, "answers", overtaken)
+    result = check_transactions(
+        context_of(store, START_MS + 7_000), checker=lambda _: TransactionState.COMMIT
+    )
+    assert (result.committed, [row.purpose for row in store.by_key("paid")]) == (1, [None, "check", "commit"])
+    store.assert_log_invariants()
 
 
 @pytest.mark.slow
 def test_checker_failures_and_discards_are_reported(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = harness(transactionCheckMax="1")
+    store = harness(transactionCheckMax="0")
     store.put(START_MS, *map(half, ("hangs", "raises", "mistyped", "fine")))
 
     def check(message: Any) -> Any:
@@ -100,13 +180,15 @@ def test_half_messages_can_be_resolved_after_retention(harness: Callable[..., St
 def test_outcomes_match_any_id_of_a_message(harness: Callable[..., StoreHarness]) -> None:
     store, keys = harness(), ["first-id", "later-id", "key", "transaction"]
     store.put(START_MS, *map(half, [*keys, "unlisted"]))
-    assert check_transactions(context_of(store, START_MS + 7_000), outcomes=store.input()).unknown == 5
+    unsure = store.input(*({"unique_key": key, "state": "UNKNOWN"} for key in keys))
+    assert check_transactions(context_of(store, START_MS + 7_000), outcomes=unsure).unknown == 5
     records = store.by_key("first-id")[0], store.by_key("later-id")[1]
     outcomes = store.input(
         *[
             {"message_id": message_id_of(row.store_host, row.physical_offset), "state": "COMMIT"}
             for row in records
         ],
+        {"unique_key": "key", "state": "UNKNOWN"},
         {"unique_key": "key", "state": "COMMIT"},
         {"transaction_id": "key", "state": "ROLLBACK"},
         {"transaction_id": "transaction", "state": "COMMIT"},

@@ -14,6 +14,7 @@ from commitlake.pipelines.messaging.produce.operation import put_messages
 from commitlake.pipelines.messaging.transaction import TransactionState, batch_locks, local, operation
 from commitlake.pipelines.messaging.transaction.batch_locks import BatchLocks
 from commitlake.pipelines.messaging.transaction.operation import check_transactions, end_transactions
+from commitlake.pipelines.messaging.transaction.state_source import StateSource
 from commitlake.pipelines.storage.store import lease_renewal
 from commitlake.pipelines.storage.store.leases import LOCK_MS, MAX_CLOCK_SKEW_MS
 from tests.harness import START_MS, StoreHarness
@@ -212,14 +213,15 @@ def test_messages_of_a_put_killed_on_another_machine_are_checked(billing, monkey
 def test_rollback_decided_before_a_repeated_put_is_not_applied(billing, monkeypatch):
     source = billing.store.input(half("a"))
     put_messages(billing.context(), source, batch_id="pay")
-    end_by_states, plan_end = operation.end_by_states, operation.plan_end
+    answers, plan_end = StateSource.answers, operation.plan_end
 
-    def after_a_whole_put(*arguments):
+    def before_a_whole_put(*arguments):
+        stale = answers(*arguments)
         assert billing.put(source, state=TransactionState.UNKNOWN) == (0, 0, 0, 1)
-        return end_by_states(*arguments)
+        return stale
 
     with monkeypatch.context() as patch:
-        patch.setattr(operation, "end_by_states", after_a_whole_put)
+        patch.setattr(StateSource, "answers", before_a_whole_put)
         assert billing.check() == (1, 0, 0)
 
     def overtaken(locks, *arguments, **options):

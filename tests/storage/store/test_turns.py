@@ -126,9 +126,9 @@ def test_frozen_append_delays_the_others_for_a_bounded_time(
 
 
 @pytest.mark.slow
-def test_operations_append_in_a_turn_and_load_user_code_outside_it(harness, monkeypatch) -> None:
+def test_operations_append_in_a_turn_and_call_user_code_outside_it(harness, monkeypatch) -> None:
     store, seen = harness(), []
-    write, expect_ready = committing._write, StateSource.expect_ready
+    write, answers = committing._write, StateSource.answers
 
     def note(event: str) -> None:
         seen.append((event, bool(turns._appending[store.store.uri])))
@@ -139,10 +139,10 @@ def test_operations_append_in_a_turn_and_load_user_code_outside_it(harness, monk
         write(tables, writes, committed)
 
     monkeypatch.setattr(committing, "_write", noted_write)
-    monkeypatch.setattr(StateSource, "expect_ready", lambda *given: (note("load"), expect_ready(*given)))
+    monkeypatch.setattr(StateSource, "answers", lambda *given: note("ask") or answers(*given))
     half = {"topic": "T", "transaction": True, "producer_group": "pg"}
     store.put(START_MS, {"topic": "T", "delay_level": 1}, half)
     context = Run("check_transactions", store.store.uri, START_MS + 60_000, quiet=True)
     assert deliver(context).delivered == 1
     assert check_transactions(context, checker=lambda _: TransactionState.COMMIT).committed == 1
-    assert seen == [("append", True)] * 2 + [("load", False)] + [("append", True)] * 2
+    assert seen == [("append", True)] * 2 + [("ask", False), ("append", True)]

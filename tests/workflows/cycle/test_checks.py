@@ -7,7 +7,6 @@ import pytest
 from commitlake import Producer, Store, TransactionState
 from commitlake.pipelines.engine.runtime.task_slots import has_one_slot
 from commitlake.pipelines.messaging.consume.push.delivery import PushDelivery
-from commitlake.pipelines.messaging.transaction import timed_checks
 from commitlake.pipelines.reading.query.queues import is_up_to_date
 from commitlake.pipelines.workflows.cycle import checks, groups
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
@@ -113,21 +112,38 @@ def test_committing_pass_wakes_the_service_and_is_dispatched_at_its_end(
 def test_passes_without_time_take_turns_and_use_up_no_check(
     spark, new_store, project, inbox, tmp_path, monkeypatch, capsys
 ):
-    monkeypatch.setattr(timed_checks, "PASS_SECONDS", 0)
+    monkeypatch.setattr(checks, "PASS_SECONDS", 0)
     store = Store(spark, new_store(**AT_ONCE, transactionCheckMax="2").uri)
     leave_undecided(inbox, "UNKNOWN", "raises", "COMMIT")
     with running(store, project, inbox=str(inbox), checker=checker(tmp_path)) as service:
-        run_until(service, lambda: service.total and service.total.check_transactions.discarded == 2)
+        run_until(service, lambda: service.total and service.total.check_transactions.discarded == 1)
         checked = service.finish().check_transactions
-    assert asked(tmp_path) == ["UNKNOWN 1", "raises 1", "COMMIT 1", "UNKNOWN 2", "raises 2"]
-    assert (checked.checked, checked.committed, checked.unknown, checked.errors) == (5, 1, 4, 2)
+    calls = asked(tmp_path)
+    assert calls[:5] == ["UNKNOWN 1", "raises 1", "COMMIT 1", "UNKNOWN 2", "raises 1"]
+    assert (checked.checked, checked.committed, checked.errors) == (len(calls), 1, calls.count("raises 1"))
     counted = [
         f"{bytes(row.body).decode()} {read_properties(row.properties)['TRANSACTION_CHECK_TIMES']}"
         for row in log_records(store)
         if row.topic == HALF and row.purpose
     ]
-    assert counted == asked(tmp_path)
-    assert "discarded" in capsys.readouterr().err
+    assert counted == ["UNKNOWN 1", "UNKNOWN 2"]
+    assert "Discarded 1 half message" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_checker_without_a_group_stops_only_the_checks(spark, new_store, project, inbox, tmp_path):
+    store = Store(spark, new_store(**AT_ONCE).uri)
+    leave_undecided(inbox, "COMMIT")
+    leave_undecided(inbox, "ROLLBACK", group="shipping")
+    with running(store, project, inbox=str(inbox), checker=checker(tmp_path)["billing"]) as service:
+        while service.failure is None:
+            service.round()
+        assert service.failure.code == "CHECKER_GROUP_REQUIRED"
+        Producer(inbox).send("T", "later")
+        while not project.calls("g"):
+            service.round()
+        service.finish()
+    assert (asked(tmp_path), project.calls("g"), store.half_messages.count()) == ([], ["later"], 2)
 
 
 @pytest.mark.slow
