@@ -263,7 +263,8 @@ class System:
         self._report_lag()
 
     def redrive(self, step: steps.Redrive) -> None:
-        self.master.redrive("startswith(topic, '%DLQ%')", now_ms=self.now_ms)
+        self.master.redrive("startswith(topic, '%DLQ%')", all_groups=True, now_ms=self.now_ms)
+        self.master.redrive("contains(topic, '%DLQ%')", group_only=True, now_ms=self.now_ms)
 
     def change_schema(self, step: steps.ChangeSchema) -> None:
         self._record_schemas(self.master, [step.schema])

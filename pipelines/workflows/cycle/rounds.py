@@ -26,7 +26,7 @@ from commitlake.pipelines.messaging.transaction.operation import (
     CheckTransactionsResult,
     EndTransactionsResult,
     apply_end_requests,
-    check_halves,
+    run_check_pass,
     spooled_requests,
 )
 from commitlake.pipelines.messaging.transaction.requests import read_end_requests
@@ -34,8 +34,8 @@ from commitlake.pipelines.messaging.transaction.state_source import (
     CHECK_TIMEOUT_SECONDS,
     Checkers,
     state_source,
+    warn_of_missing_checker,
 )
-from commitlake.pipelines.messaging.transaction.timed_checks import warn_of_missing_checker
 from commitlake.pipelines.storage.dispatch.operation import DispatchResult, dispatch, dispatch_without_merging
 from commitlake.pipelines.storage.log.append_ids import expect_batch_id
 from commitlake.pipelines.storage.store.context import JobContext
@@ -195,7 +195,7 @@ class Cycle:
                         source = state_source(
                             context, self.checker, outcomes, self.producer_group, self.check_timeout_seconds
                         )
-                        steps["check_transactions"] = lambda: check_halves(context, source, checked_to)
+                        steps["check_transactions"] = lambda: run_check_pass(context, source).result
                     return steps
                 return {}
 
@@ -213,9 +213,7 @@ class Cycle:
             if always_puts or not errors:
                 with _collecting_input_errors(errors):
                     put = self._put(context)
-            # Check each half message at most once per cycle. With a short transactionCheckInterval, every round would
-            # otherwise check it again, and `until_quiet` would continue until the message is discarded.
-            checked_to = last_append = _last_append(context)
+            last_append = _last_append(context)
             result = run_round(first_steps)
             while (
                 self.until_quiet
@@ -223,7 +221,11 @@ class Cycle:
                 and (latest := _last_append(context)) != last_append
             ):
                 last_append = latest
-                result = result.followed_by(run_round(transaction_steps()))
+                # Only the first round checks. With a short transactionCheckInterval, each would otherwise ask again, and
+                # `until_quiet` would continue until the message is discarded.
+                later_steps = transaction_steps()
+                later_steps.pop("check_transactions", None)
+                result = result.followed_by(run_round(later_steps))
         has_checks = self.checker is not None or self.outcomes is not None
         if self.inbox is not None and not has_checks and self.mode is not CycleMode.SERVICE_REPEATING:
             warn_of_missing_checker(context)

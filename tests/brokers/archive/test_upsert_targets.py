@@ -59,7 +59,7 @@ def test_copies_keep_the_place_of_their_original(orders):
     for key, status in ((1, "paid"), (2, "created"), (3, "from before the archive")):
         orders.dead_letter(key, status)
     store.archive(address, "%DLQ%g", now_ms=START_MS)
-    assert store.redrive(where="topic = '%DLQ%g'", now_ms=START_MS).redriven == 3
+    assert store.redrive(where="topic = '%DLQ%g'", all_groups=True, now_ms=START_MS).redriven == 3
     assert (orders.state(), orders.skipped) == (expected, 1)
 
     # A message of another topic is new to this one.

@@ -209,9 +209,9 @@ def test_import_cycle_and_a_group_on_two_workers(
     asked = cycle["check_transactions"]
     assert (asked["checked"], asked["committed"], asked["rolled_back"]) == (2, 1, 1)
     assert noted("checked") == ["COMMIT", "ROLLBACK"]
-    # The four parked, the two thousand put, and the copies of the four, which are due; the two halves, their questions, the
+    # The four parked, the two thousand put, and the copies of the four, which are due; the two halves, the
     # message committed, and a mark of each end.
-    assert cycle["dispatch"]["queue_entries"] == 2008 + 7
+    assert cycle["dispatch"]["queue_entries"] == 2008 + 5
 
     # Both workers have had executors, with the packages unpacked beside them.
     assert all(list(folder.glob("app-*/*/packages/pyarrow")) for folder in cluster.folders)

@@ -94,7 +94,7 @@ def fill(one: StoreHarness) -> None:
     one.job("consume", START_MS, *failing, "--trace")
     one.job("run_cycle", START_MS + 20_000)
     one.job("consume", START_MS + 20_000, *failing)
-    one.job("redrive", START_MS + 20_000, "--where", "topic = '%DLQ%g'")
+    one.job("redrive", START_MS + 20_000, "--where", "topic = '%DLQ%g'", "--all-groups")
     one.job("dispatch", START_MS + 20_000)
     expectations = "tests.maintenance.erase.listeners:tags_are_absent"
     one.run("validate", START_MS, "--expectations", expectations, "--topic", "T", "--failed-to", "quarantine")

@@ -453,7 +453,9 @@ def test_failure_too_large_for_a_segment_is_a_dead_letter(
     request = store.input({"physical_offset": 0})
     again = store.job("send_back", START_MS, "--group", "g", "--input", request)
     assert (again.result["dead_lettered"], again.result["sent_back"], again.result["already"]) == (0, 0, 1)
-    assert store.job("redrive", START_MS, "--where", "topic = '%DLQ%g'").result["redriven"] == 1
+    assert (
+        store.job("redrive", START_MS, "--where", "topic = '%DLQ%g'", "--all-groups").result["redriven"] == 1
+    )
     assert (store.rows()[-1].topic, store.bodies()[-1]) == ("T", large)
     store.assert_log_invariants()
 

@@ -133,9 +133,8 @@ class History:
                 self.store.job("end_transactions", clock, "--input", self.store.input(*asked))
             model.end(ends, clock)
         elif step == "check":
-            self.note(f"check at {clock - START_MS}, {limit} an append")
-            with limited_appends("commitlake.pipelines.messaging.transaction.operation", "plan_check", limit):
-                self.store.job("check_transactions", clock, "--checker", "answers_of_random:by_key")
+            self.note(f"check at {clock - START_MS}")
+            self.store.job("check_transactions", clock, "--checker", "answers_of_random:by_key")
             model.check(clock, self.answers())
         elif step == "dispatch":
             self.note("dispatch")

@@ -78,7 +78,7 @@ def fill(store: Store, directory: Path) -> None:
             "consume", START_MS + 9_000, "--group", group, "--topic", "Typed", "--filter", *selection, *ACCEPT
         )
     harness.job("erase", START_MS + 9_000, "--where", "body_text = 'secret'", "--reason", "ticket 7")
-    harness.job("redrive", START_MS + 60_000, "--where", "topic = '%DLQ%shipping'")
+    harness.job("redrive", START_MS + 60_000, "--where", "topic = '%DLQ%shipping'", "--all-groups")
     imported = {"append_id": "import:0", "properties": raw(UNIQ_KEY="imported", REAL_TOPIC="%RETRY%g")}
     harness.append(
         *({"topic": topic, **imported} for topic in ("T", SCHEDULE, "%RETRY%g", "%DLQ%g")),
