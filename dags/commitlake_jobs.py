@@ -133,8 +133,8 @@ def unless_more(options: Sequence[str], expression: str) -> str:
 CYCLE_PARAMS = {
     "consumers": text("A TOML file with a table [groups.NAME] per consumer group."),
     "inbox": text("The directory to which producers write their messages."),
-    "checker": text("MODULE:NAME of the function that resolves open transactions."),
-    "producer_group": text("Check only this producer group's transactions. Default: all groups."),
+    "checker": text("GROUP=MODULE:NAME of the function that resolves a producer group's open transactions."),
+    "producer_group": text("Check only this producer group's transactions; * for all groups."),
     "outcomes": text("A file with unique_key and state columns, used instead of a checker."),
 }
 CYCLE_OPTIONS = {

@@ -61,7 +61,17 @@ groups:
         annotations:
           summary: >-
             A transaction on {{ $labels.broker_name }} has been open for over an hour.
-            Check its producer and check_transactions.
+            Query half_messages, and give its producer group a checker or run end_transactions.
+
+      - alert: CommitlakeCheckerFailing
+        expr: commitlake_failing_transaction_checks > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The checker of producer group {{ $labels.producer_group }} fails on {{ $labels.broker_name }}, so its
+            transactions stay open. Read the warnings of the job that runs it.
 
       - alert: CommitlakeDeadLetters
         expr: commitlake_dead_letters > 0

@@ -27,6 +27,10 @@ GAUGES: Mapping[str, tuple[str, tuple[str, ...]]] = {
     "oldest_overdue_message_age_seconds": ("Time since the oldest undelivered message became due, or 0.", ()),
     "open_transactions": ("Half messages that are not committed, rolled back or discarded.", ()),
     "oldest_open_transaction_age_seconds": ("Age of the oldest open transaction, or 0.", ()),
+    "failing_transaction_checks": (
+        "Open transactions whose last check failed. Absent for a producer group without any.",
+        ("producer_group",),
+    ),
     "dead_letters": ("Dead letters that have not been redriven.", ("group",)),
     "rejected_messages": ("Input rows and inbox messages that are in the table rejected_messages.", ()),
     "inbox_quarantined_files": (
@@ -119,6 +123,7 @@ def _samples(store: StoreReadings) -> Iterator[tuple]:
     for replica, lag_bytes, reported_ms in store.slaves:
         yield "replica_lag_bytes", replica, lag_bytes
         yield "replica_last_report_timestamp_seconds", replica, reported_ms / 1000
+    yield from (("failing_transaction_checks", *row) for row in store.failing_checks)
     yield from (("dead_letters", *row) for row in store.dead_letters)
     for uri, topic, waiting in store.targets:
         yield "target_lag_messages", uri, topic, waiting.messages

@@ -16,6 +16,7 @@ from commitlake.pipelines.lake.listing import describe_tables
 from commitlake.pipelines.lake.status import backlogs, target_statuses
 from commitlake.pipelines.maintenance.erase.journal import COMPLETE, read_erasures
 from commitlake.pipelines.messaging.consume.offsets.retry_positions import is_position_row
+from commitlake.pipelines.messaging.transaction.check_failures import count_failing
 from commitlake.pipelines.reading.query.queues import coverage_if_behind, read_queues
 from commitlake.pipelines.reading.query.scheduled import summarize_scheduled
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
@@ -36,6 +37,7 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.groups import CONSUMER_PROGRESS, consumer_progress_sql
 from commitlake.pipelines.storage.views.read import ViewReader, tables_under
 from commitlake.schemas import (
+    CHECK_FAILURES,
     COMMITLOG,
     CONSUME_QUEUE,
     CONSUMER_OFFSETS,
@@ -61,6 +63,7 @@ class StoreReadings:
         undispatched: The number of messages that are not in their queues yet, and their earliest store time.
         scheduled: The number of pending delayed and timed messages, and their earliest due time.
         transactions: The number of open transactions, and the earliest time at which a producer created one.
+        failing_checks: Rows of (producer group, number of open transactions whose last check failed).
         group_successes: When each consumer group of the job that serves the metrics last succeeded, or 0.
         slaves: Rows of (replica id, bytes of the log that this slave has not acknowledged, time of its last report).
         consumer_lag: Rows of (group, topic, number of unconsumed messages).
@@ -96,6 +99,7 @@ class StoreReadings:
     proofs: Sequence[tuple[str, str, int | None, int | None]] = ()
     complete: Sequence[tuple[str, str, int | None]] = ()
     oldest_unread: Sequence[tuple[str, str, int]] = ()
+    failing_checks: Sequence[tuple[str, int]] = ()
     rejected_messages: int = 0
     quarantined_files: int | None = None
     kept_files: Backlog | None = None
@@ -140,6 +144,7 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
             min((each.next_step_ms for each in scheduled), default=None),
         ),
         transactions=Backlog(*halves),
+        failing_checks=_failing_checks(snapshot, reader),
         consumer_lag=[row[:3] for row in progress],
         oldest_unread=_oldest_unread(snapshot, progress),
         rejected_messages=0
@@ -163,6 +168,15 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
         ],
         proofs=[(each.uri, *proof) for each in statuses for proof in each.proofs],
         complete=_complete(snapshot, now_ms),
+    )
+
+
+def _failing_checks(snapshot: Snapshot, reader: ViewReader) -> list[tuple[str, int]]:
+    if snapshot.is_empty(CHECK_FAILURES):
+        return []
+    tables = (CHECK_FAILURES, *tables_under("half_messages"))
+    return snapshot.cached(
+        "failing checks", tables, lambda: count_failing(snapshot, reader.frame("half_messages"))
     )
 
 

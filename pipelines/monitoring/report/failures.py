@@ -97,9 +97,7 @@ def failures(found: Mapping[str, ReportRows], now_ms: int) -> Section:
         f"{plural(rejected.total('rows'), 'row')} of input rejected",
     ]
     warnings = (
-        [f"{plural(left, 'dead letter')} not redriven: fix the cause, then run redrive --group-only."]
-        if left
-        else []
+        [f"{plural(left, 'dead letter')} not redriven: fix the cause, then run redrive."] if left else []
     )
     tables = []
     if dead.rows:

@@ -92,7 +92,7 @@ SETTINGS: Mapping[str, Setting] = {
         6_000, "Milliseconds before an unresolved half message is first checked.", whole_number(0, LONG_MAX)
     ),
     "transactionCheckMax": Setting(
-        15, "Number of checks after which an unresolved half message is discarded.", whole_number(0)
+        15, "Number of UNKNOWN answers after which the next one discards a half message.", whole_number(0)
     ),
     "transactionCheckInterval": Setting(
         30_000, "Milliseconds between checks of an unresolved half message.", whole_number(1, LONG_MAX)

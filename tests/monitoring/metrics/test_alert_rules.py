@@ -37,6 +37,7 @@ FAILING = StoreReadings(
     proofs=[("/lake/canal", "shop.orders", -8 * 86_400_000, 86_400_000)], complete=[("lake.orders", "ok", -7_200_000)],
     slaves=[("1", 5, -NOW_MS)],
     group_successes={"g": 0}, rejected_messages=2, quarantined_files=1, oldest_unread=[("g", "T", 0)],
+    failing_checks=[("billing", 2)],
     kept_files=Backlog(3, -NOW_MS - 7_200_000),
 )  # fmt: skip
 
