@@ -321,7 +321,3 @@ def _warn_of_discards(context: JobContext, offsets: pa.ChunkedArray) -> None:
         f"Discarded {plural(len(offsets), 'half message')} after more than transactionCheckMax UNKNOWN answers. To "
         f"deliver one whose transaction took effect, run {redrive} with its key:{lines}{more}"
     )
-
-
-def check_halves(context: JobContext, source: StateSource, _: int) -> CheckTransactionsResult:
-    return run_check_pass(context, source).result

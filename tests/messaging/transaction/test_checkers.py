@@ -10,10 +10,11 @@ from commitlake.jobs.launch.put_options import parse_checkers
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.produce.operation import put_messages
 from commitlake.pipelines.messaging.transaction import TransactionState
-from commitlake.pipelines.messaging.transaction.check_failures import count_failing, read_check_failures
+from commitlake.pipelines.messaging.transaction.check_failures import read_check_failures
 from commitlake.pipelines.messaging.transaction.local import load_local_transaction
 from commitlake.pipelines.messaging.transaction.operation import check_transactions
 from commitlake.pipelines.messaging.transaction.state_source import StateSource
+from commitlake.pipelines.monitoring.metrics.readings import take_readings
 from commitlake.pipelines.storage.log.message import message_id_of
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.produce.puts import context_of, expire_first_segment
@@ -103,7 +104,7 @@ def test_failing_checker_backs_off_and_discards_nothing(harness):
         return check_transactions(context_of(store, START_MS + second * 1_000), checker=checker)
 
     def failing():
-        return count_failing(store.store.snapshot(), store.store.half_messages)
+        return take_readings(store.store.snapshot(), START_MS).failing_checks
 
     assert [check(second).errors for second in (7, 37, 96, 97, 480)] == [1, 1, 0, 1, 1]
     assert (len(store.rows()), failing()) == (1, [("pg", 1)])
