@@ -7,7 +7,7 @@ from its params, falling back to the Airflow Variable `commitlake`, a JSON objec
 
 Its key `dags` has params by DAG id, which take precedence over those for all DAGs:
 
-    airflow variables set commitlake '{"store": "hdfs:///stores/orders", "dags": {"tick": {"more": "--maintain"}}}'
+    airflow variables set commitlake '{"store": "hdfs:///stores/orders", "dags": {"tick": {"more": "--no-maintain"}}}'
 """
 
 import json

@@ -1,6 +1,7 @@
 """
 **cycle** runs the whole queue once a minute, in one task. It puts the files of `inbox`, dispatches, delivers due messages
-and retries, checks transactions, and lets each group in `consumers` read its messages. Enable it instead of **dispatch**,
+and retries, checks transactions, and lets each group in `consumers` read its messages. It also runs the daily
+maintenance, unless **maintain** is doing so or `more` has `--no-maintain`. Enable it instead of **dispatch**,
 **deliver** and the groups' own DAGs. For a delay of seconds, enable **tick** instead.
 
 **Late or missed?** Nothing is lost: the next run does everything that is due. It waits for the current run, so give a group

@@ -3,7 +3,11 @@
 scheduled hourly, but a scheduled run does its work only during the store's `deleteWhen` hours (default 04) in the store's
 `timeZone` (default UTC). A manual run compacts and vacuums at any hour.
 
-Retention does not wait for consumers. The task's warnings and its `group_losses` result list what each group lost.
+**cycle**, **tick** and **sync** do the same work themselves, so they do not need this DAG. If one of them is maintaining the
+store, a scheduled run waits for it.
+
+Retention waits for every consumer group that has offsets, and the task warns of a group that holds it up. Dead letters
+expire like other messages. The result `group_losses` lists what each group lost.
 
 **Late or missed?** Queries get slower and the store grows until the next `deleteWhen` hour.
 

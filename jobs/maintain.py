@@ -4,11 +4,8 @@ from typing import Annotated
 
 import typer
 
-from commitlake.jobs.launch.confirmation import confirm, is_interactive
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.maintenance.maintain import operation
 
 
@@ -19,17 +16,15 @@ def maintain(
         int | None,
         typer.Option(
             min=0,
-            help="Delete segments older than this many hours now. Default: apply fileReservedTime, if it is set, "
-            "during the deleteWhen hours.",
+            help="Delete segments older than this many hours now, with their dead letters and unread messages. "
+            "Default: apply fileReservedTime, if it is set, during the deleteWhen hours, and wait for consumer groups.",
         ),
     ] = None,
     force: Annotated[
         bool,
         typer.Option(
             "--force",
-            help="Apply retention outside the deleteWhen hours, and accept a --now over 31 days ahead. If "
-            "fileReservedTime is unset, 72 hours apply, except in an imported store or with topicExpiryEnable. "
-            "At a terminal, that default needs confirmation.",
+            help="Apply the retention that is set outside the deleteWhen hours, and accept a --now over 31 days ahead.",
         ),
     ] = False,
     dry_run: Annotated[
@@ -46,7 +41,9 @@ def maintain(
     scheduled: Annotated[
         bool,
         typer.Option(
-            "--scheduled", help="Do no maintenance outside the deleteWhen hours. For hourly schedules."
+            "--scheduled",
+            help="Do no maintenance outside the deleteWhen hours, and in them wait for one that another job is running. "
+            "For hourly schedules.",
         ),
     ] = False,
     purge: Annotated[
@@ -59,8 +56,6 @@ def maintain(
     ] = False,
 ) -> operation.MaintainResult:
     """Apply retention, compact and sort files, vacuum and write Delta checkpoints."""
-    if force and retention_hours is None and not dry_run and is_interactive():
-        _confirm_default_retention(run, scheduled)
     return operation.maintain(
         run,
         retention_hours=retention_hours,
@@ -70,20 +65,6 @@ def maintain(
         scheduled=scheduled,
         purge=purge,
     )
-
-
-def _confirm_default_retention(run: Run, scheduled: bool) -> None:
-    """Raise BadInput unless the user accepts what --force would delete by a retention that nobody set."""
-    segments = operation.preview_default_retention(run, scheduled=scheduled)
-    if not segments:
-        return
-    hours = run.store.settings["fileReservedTime"]
-    if not confirm(f"No retention is set. Delete {plural(segments, 'segment')} older than {hours} hours?"):
-        raise BadInput(
-            "The deletion was not confirmed, and nothing was changed. Omit --force to keep every message, or choose a "
-            "period with --retention-hours.",
-            code="NOT_CONFIRMED",
-        )
 
 
 if __name__ == "__main__":

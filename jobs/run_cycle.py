@@ -33,8 +33,10 @@ from commitlake.pipelines.engine.runtime.task_slots import LISTENERS
 from commitlake.pipelines.lake.targets.result import closing_error
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.transaction.state_source import CHECK_TIMEOUT_SECONDS
+from commitlake.pipelines.monitoring.execution.step_context import StepContext
 from commitlake.pipelines.monitoring.metrics.server import LOOPBACK
 from commitlake.pipelines.workflows.cycle.consumers_file import ConsumersFile
+from commitlake.pipelines.workflows.cycle.operation import run_single_cycle
 from commitlake.pipelines.workflows.cycle.rounds import Cycle, CycleResult
 from commitlake.pipelines.workflows.cycle.service import QueueService
 
@@ -88,9 +90,10 @@ def run_cycle(
     maintain: Annotated[
         bool,
         typer.Option(
-            "--maintain", help="Run the daily maintenance and compact small files, if either is due."
+            "--maintain/--no-maintain",
+            help="Run the daily maintenance, which applies any retention, and compact small files, if either is due.",
         ),
-    ] = False,
+    ] = True,
     every: Every = None,
     for_: For = None,
     metrics_port: MetricsPort = None,
@@ -114,17 +117,31 @@ def run_cycle(
         materialize=materialize,
         inbox=inbox,
     )
-    if every is None and consumers is None and not maintain:
-        result = cycle.run(run)
-        if result.materialize is not None and result.materialize.errors:
-            run.end_with(EXIT_FAILED, str(closing_error(result.materialize)))
-        return result
+    if every is None and consumers is None:
+        return _run_single_cycle(run, cycle, maintain)
     file = None if consumers is None else ConsumersFile.read(consumers)
     # A checker waits in a task too.
     listeners = (0 if file is None else len(file.consumers)) + (cycle.checker is not None)
     run.session_settings |= CONCURRENT_STEPS | ({LISTENERS: str(listeners)} if listeners else {})
     service = QueueService(run, schedule, cycle, file, maintain)
     return run_job(run, service, schedule, metrics_port, metrics_host)
+
+
+def _run_single_cycle(run: Run, cycle: Cycle, maintain: bool) -> CycleResult | dict[str, Any]:
+    small = None
+    if maintain and run.workload.is_short and not run.workload.is_small:
+        # The session has the settings that the maintenance of a large store needs, but the cycle is small.
+        small = StepContext(run, run.run_id)
+        small.begin()
+    outcome = run_single_cycle(run, cycle, maintain, small)
+    result = outcome.result
+    assert result is not None
+    if outcome.failure is not None:
+        run.end_with(EXIT_FAILED, str(outcome.failure))
+        return result.as_dict() | {"error_code": outcome.failure.code}
+    if result.materialize is not None and result.materialize.errors:
+        run.end_with(EXIT_FAILED, str(closing_error(result.materialize)))
+    return result
 
 
 if __name__ == "__main__":

@@ -9,6 +9,7 @@ from pyspark.sql import Row
 
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.maintenance.retention.expire import expire
+from commitlake.pipelines.maintenance.retention.policy import Retention
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
@@ -42,7 +43,7 @@ def apply_retention(uri, now_ms, hours):
     """Roll pending messages and delete old segments, without the slower compaction and checkpoints of `maintain`."""
     run = Run("maintain", str(uri), now_ms, quiet=True)
     with run.at_end:
-        return expire(run, hours)
+        return expire(run, Retention(hours, unread_hours=hours))
 
 
 class StoreHarness:

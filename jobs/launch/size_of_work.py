@@ -76,9 +76,11 @@ class Workload:
         is_long_running = job == "shell" or bool(
             options.get("watch", options.get("follow", options.get("every")))
         )
+        # The maintenance is seldom due, so it does without the C2 compiler rather than slow down every cycle.
+        is_brief = small or (job == "run_cycle" and is_small(job, store_uri, {**options, "maintain": False}))
         return cls(
             is_small=small,
-            is_short=not is_long_running and (small or is_moderate(job, store_uri, options)),
+            is_short=not is_long_running and (is_brief or is_moderate(job, store_uri, options)),
             has_many_queries=job == "sync",
             keeps_running=job == "replicate" and is_long_running,
         )

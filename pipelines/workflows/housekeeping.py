@@ -9,21 +9,26 @@ from functools import cached_property, partial
 
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
-from commitlake.pipelines.errors import StoreError, as_sentence
+from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.maintenance.maintain.checkpoint_interval import (
     commits_per_checkpoint,
     fit_checkpoint_interval,
 )
 from commitlake.pipelines.maintenance.maintain.checkpoints import write_checkpoint
 from commitlake.pipelines.maintenance.maintain.history import HistoryCut, cut_history
-from commitlake.pipelines.maintenance.maintain.history_cost import history_warning
+from commitlake.pipelines.maintenance.maintain.history_length import can_shorten, fit_history
 from commitlake.pipelines.maintenance.maintain.old_checkpoints import is_thinning_due
 from commitlake.pipelines.maintenance.maintain.targets import maintain_targets
 from commitlake.pipelines.maintenance.maintain.tiers import MERGED_TABLES, merge_small_files
 from commitlake.pipelines.maintenance.maintain.upkeep import thin_history
 from commitlake.pipelines.monitoring.execution.run import system_time_ms
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.history import SHORT_HISTORY_SECONDS, history_seconds
+from commitlake.pipelines.storage.store.history import (
+    SHORT_HISTORY_SECONDS,
+    recorded_seconds,
+    requested_seconds,
+    table_seconds,
+)
 from commitlake.pipelines.storage.store.role import master_of, settings_now
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.written_tables import WrittenTables
@@ -38,8 +43,6 @@ PASS_SECONDS, CUT_SECONDS = 20.0, 75.0
 CUTS_PER_LONG_HISTORY = 100
 # The small files of the materialized tables are merged after this many appends to the log.
 APPENDS_PER_TARGET_COMPACTION = 500
-# A job first projects the history's cost after this long, when its rate of commits shows, and then once a day.
-FIRST_WARNING_SECONDS, WARNING_SECONDS = 900.0, 86_400.0
 _POLL_SECONDS = 0.01
 
 
@@ -55,6 +58,7 @@ class _Kept:
         version: Its latest version at the last pass.
         cut_at: When its history was last cut, on the monotonic clock.
         cut_seconds: The pause between two cuts.
+        can_shorten: Whether it has enough versions to affect the length of the store's history.
         is_cut: Whether that cut has seen `version`.
     """
 
@@ -64,6 +68,7 @@ class _Kept:
     cut: HistoryCut = field(default_factory=HistoryCut)
     cut_at: float = -math.inf
     cut_seconds: float = CUT_SECONDS
+    can_shorten: bool = False
     is_cut: bool = False
 
     @property
@@ -74,6 +79,14 @@ class _Kept:
     def is_cut_due(self) -> bool:
         has_expired = self.cut.next_due_ms is not None and self.cut.next_due_ms <= system_time_ms()
         return time.monotonic() - self.cut_at >= self.cut_seconds and (has_expired or not self.is_cut)
+
+
+@dataclass(frozen=True)
+class _Fitted:
+    """The result of `fit_history` for a store, and when it was found, on the monotonic clock."""
+
+    seconds: int | None
+    found_at: float
 
 
 class Housekeeping:
@@ -105,7 +118,8 @@ class Housekeeping:
         # By step, the paths of the tables that were written since it last started.
         self._pending: dict[str, set[str]] = {_MERGES: set(), _HISTORY: set()}
         self._passed_at = time.monotonic()
-        self._warns_at = time.monotonic() + FIRST_WARNING_SECONDS
+        # By the URI of a store. Only the step that looks after the Delta logs uses it.
+        self._fitted: dict[str, _Fitted] = {}
         self._log_seen: DeltaSnapshot | None = None
         self._compacted_append: int | None = None
 
@@ -183,12 +197,14 @@ class Housekeeping:
         return self._stores.get(uri)
 
     def _merge(self, tables: Sequence[_Kept], written: Collection[str]) -> None:
-        with upkeep.unless_maintaining(self._context.store.uri) as is_free:
-            for kept in tables:
-                if is_free and kept.table.name in MERGED_TABLES and kept.path in written:
-                    merged = merge_small_files(kept.store, kept.table, self._is_stopped)
-                    if self._maintains and kept.path == self._context.store.path(COMMITLOG):
-                        self._compact_targets(kept.store, merged)
+        grown = [kept for kept in tables if kept.table.name in MERGED_TABLES and kept.path in written]
+        if not grown:
+            return
+        with upkeep.unless_maintaining(self._context.store) as is_free:
+            for kept in grown if is_free else ():
+                merged = merge_small_files(kept.store, kept.table, self._is_stopped)
+                if self._maintains and kept.path == self._context.store.path(COMMITLOG):
+                    self._compact_targets(kept.store, merged)
 
     def _compact_targets(self, store: StoreTables, merged: Sequence[AddAction]) -> None:
         """Compact them if the log has passed a multiple of APPENDS_PER_TARGET_COMPACTION.
@@ -213,24 +229,32 @@ class Housekeeping:
                 if kept.path in written and not self._is_stopped():
                     _checkpoint(kept)
                 if kept.is_cut_due and not self._is_stopped():
-                    self._cut(kept)
+                    self._cut(kept, tables)
             except Exception as failure:
                 if self._context.is_interruption(failure):
                     raise
                 failures.append(failure)
         if failures:
             raise failures[0]
-        if written and time.monotonic() >= self._warns_at:
-            self._warns_at = time.monotonic() + WARNING_SECONDS
-            if (
-                warning := history_warning(self._context.store, system_time_ms(), self._maintains)
-            ) is not None:
-                self._context.warn(f"{as_sentence(warning.finding)} {as_sentence(warning.remedy)}")
 
-    def _cut(self, kept: _Kept) -> None:
+    def _history_seconds(self, store: StoreTables, tables: Sequence[_Kept]) -> int | None:
+        """Return the length of a store's history, which is fitted at most once per CUT_SECONDS."""
+        if not any(each.can_shorten for each in tables if each.store is store):
+            return None
+        known = self._fitted.get(store.uri)
+        if known is None or time.monotonic() - known.found_at >= CUT_SECONDS:
+            known = self._fitted[store.uri] = _Fitted(fit_history(store, system_time_ms()), time.monotonic())
+        return known.seconds
+
+    def _cut(self, kept: _Kept, tables: Sequence[_Kept]) -> None:
         kept.cut_at = time.monotonic()
         kept.cut = cut_history(
-            kept.store, kept.table, system_time_ms(), after=kept.cut.through, is_stopped=self._is_stopped
+            kept.store,
+            kept.table,
+            system_time_ms(),
+            fitted_seconds=self._history_seconds(kept.store, tables),
+            after=kept.cut.through,
+            is_stopped=self._is_stopped,
         )
         kept.is_cut = True
         if kept.cut.warning is not None:
@@ -253,7 +277,8 @@ def _checkpoint(kept: _Kept) -> None:
     newest = log.newest()
     if newest.version == kept.version or not newest.exists:
         return
-    seconds = history_seconds(settings_now(store.snapshot()), newest.properties)
+    requested = requested_seconds(settings_now(store.snapshot()))
+    seconds = table_seconds(requested or recorded_seconds(newest.properties), newest.properties)
     is_short = seconds is not None and seconds <= SHORT_HISTORY_SECONDS
     # A cut lists the whole log, so a long history is cut less often.
     kept.cut_seconds = CUT_SECONDS if seconds is None or is_short else seconds / CUTS_PER_LONG_HISTORY
@@ -264,3 +289,4 @@ def _checkpoint(kept: _Kept) -> None:
         thin_history(store, table)
         fit_checkpoint_interval(store, table)
     kept.version, kept.is_cut = newest.version, False
+    kept.can_shorten = can_shorten(newest)

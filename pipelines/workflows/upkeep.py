@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from itertools import count
 
+from commitlake.pipelines.maintenance.maintain.lease import is_maintained_elsewhere, maintenance_lease
 from commitlake.pipelines.maintenance.maintain.operation import MaintainResult, maintain_as_scheduled
 from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, is_delete_hour
 from commitlake.pipelines.storage.dispatch.operation import dispatch_without_merging
@@ -19,6 +20,7 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.row_filter import between, equal_to
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.times import time_zone
 from commitlake.schemas import COMMITLOG, JOB_RUNS, Table
 
@@ -67,17 +69,32 @@ def is_maintenance_due(snapshot: Snapshot, now_ms: int) -> bool:
     )
 
 
+def is_due_in_cycle(snapshot: Snapshot, now_ms: int) -> bool:
+    """Like `is_maintenance_due`, but not by a fixed clock that is ahead, which could expire messages early."""
+    has_begun = last_maintenance_hour(snapshot.store.settings, now_ms) <= time.time_ns() // 1_000_000
+    return has_begun and is_maintenance_due(snapshot, now_ms)
+
+
 def dispatch(context: JobContext) -> Dispatched:
     """Dispatch, and leave the merges to a step of their own, because they can take minutes."""
     _, unmerged = dispatch_without_merging(context)
     return Dispatched(time.monotonic(), unmerged)
 
 
-def maintain_and_record(context: JobContext, job: str) -> MaintainResult:
-    """Maintain the store, and record that in `job_runs` as the command does. Later runs and the metrics find it there."""
+def maintain_and_record(context: JobContext, job: str) -> MaintainResult | None:
+    """Maintain the store, and record that in `job_runs` as the command does. Later runs and the metrics find it there.
+
+    Returns None if another job is maintaining the store, or has just done so.
+    """
+    with _maintaining[context.store.uri], maintenance_lease(context) as is_alone:
+        if not is_alone or not is_maintenance_due(context.store.snapshot(), context.now_ms):
+            return None
+        return _maintain_and_record(context, job)
+
+
+def _maintain_and_record(context: JobContext, job: str) -> MaintainResult:
     started_ms, started = context.now_ms, time.monotonic()
-    with _maintaining[context.store.uri]:
-        result = maintain_as_scheduled(context)
+    result = maintain_as_scheduled(context)
     seconds = round(time.monotonic() - started, 3)
     line = {"job": _JOB, "status": "ok", "store": context.store.uri, "seconds": seconds, _BY: job}
     row = (
@@ -93,11 +110,12 @@ def maintain_and_record(context: JobContext, job: str) -> MaintainResult:
 
 
 @contextmanager
-def unless_maintaining(uri: str) -> Iterator[bool]:
-    """Yield False while this process maintains a store. Otherwise a maintenance waits for the block and its merges."""
+def unless_maintaining(store: StoreTables) -> Iterator[bool]:
+    """Yield False while a job maintains a store. Otherwise a maintenance of this process waits for the block's merges."""
+    uri = store.uri
     is_free = _maintaining[uri].acquire(blocking=False)
     try:
-        yield is_free
+        yield is_free and not is_maintained_elsewhere(store)
     finally:
         if is_free:
             _maintaining[uri].release()

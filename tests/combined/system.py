@@ -234,7 +234,7 @@ class System:
     def consume(self, step: steps.Consume) -> None:
         for attempt in range(step.retries + 1):
             now_ms = self.now_ms + attempt * MINUTE_MS
-            self.master.run_cycle(now_ms=now_ms)
+            self.master.run_cycle(maintain=False, now_ms=now_ms)
             self.master.consume(
                 group=GROUP,
                 topic=ORDERS,
@@ -322,15 +322,19 @@ class System:
         self.master.maintain(force=True, now_ms=self.now_ms)
         self.master.change_settings(dict.fromkeys(settings), now_ms=self.now_ms)
 
-    def retention(self, step: steps.Retention) -> None:
+    def retention(self, step: steps.Retention, purge: bool = False) -> None:
         with self._preparing():
             self.master.dispatch(now_ms=self.now_ms)
-        self.master.maintain(retention_hours=_hours(step.days), now_ms=self.now_ms)
+        if not step.waits:
+            self.master.maintain(retention_hours=_hours(step.days), purge=purge, now_ms=self.now_ms)
+            return
+        with self._preparing():
+            self.master.change_settings({"fileReservedTime": _hours(step.days)}, now_ms=self.now_ms)
+        self.master.maintain(force=True, purge=purge, now_ms=self.now_ms)
+        self.master.change_settings({"fileReservedTime": None}, now_ms=self.now_ms)
 
     def purge(self, step: steps.Purge) -> None:
-        with self._preparing():
-            self.master.dispatch(now_ms=self.now_ms)
-        self.master.maintain(retention_hours=_hours(step.days), purge=True, now_ms=self.now_ms)
+        self.retention(step, purge=True)
         log = files.local_path(self.master.uri) / "commitlog"
         stored = {file.parent.name for file in log.glob("segment=*/*.parquet")}
         offsets = (row["physical_offset"] for row in files.read_table(log))

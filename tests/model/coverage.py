@@ -39,6 +39,7 @@ SITUATIONS = {
     "a shared message is erased before the take-over from a lost master",
     "maintain completes an erasure",
     "a purge deletes segments",
+    "retention waits for a group",
     "a slave is created after messages have expired",
     "a promotion meets an unreplicated erasure",
     "a promotion copies the rest of the log",

@@ -114,6 +114,14 @@ def test_expiry_waits_for_targets_and_slaves(model):
     assert (model.master.start, model.master.orders_start, len(rows(model, "append"))) == (6, 7, 10)
 
 
+def test_retention_waits_for_a_group_until_it_is_deleted(model):
+    run(model, put(0, 0, 1, 2, 3), steps.Consume(failing=0), put(4, 0, 1, 2, 3, 4), UPSERT)
+    run(model, steps.Retention(1, waits=True))
+    assert model.master.start == 3
+    run(model, steps.DeleteGroup(), steps.Retention(1, waits=True))
+    assert model.master.start == 9
+
+
 def test_failover_loses_unreplicated_messages_and_their_rows(model):
     run(model, put(0, 1), steps.Replicate("slave"), put(1, 1), UPSERT, FAILOVER, put(2, 2))
     assert model.targets["upsert"].needs_rebuild(model.master)

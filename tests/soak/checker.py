@@ -35,6 +35,7 @@ class Evidence:
     """The observations of one simulation. One precedes each retention run, so every record is seen.
 
     Attributes:
+        retention_ms: The retention period. For an unread message, retention waits as long again.
         replica_log: The final commit log of the slave, which never applies retention. None if the run is unfinished.
     """
 
@@ -121,17 +122,22 @@ def _erasure_violations(evidence: Evidence) -> Iterator[str]:
 
 
 def _retention_violations(evidence: Evidence) -> Iterator[str]:
-    for before, after in pairwise(evidence.observations):
+    consumed: set[tuple[str, str, int]] = set()
+    for (before, after), erased in zip(pairwise(evidence.observations), evidence.erased[1:], strict=True):
         kept = {row["physical_offset"] for row in after.log}
         maintained_ms = max(
             (step["now_ms"] for step in after.steps if step["action"] == "maintain"), default=0
         )
-        for row in before.log:
-            if (
-                row["physical_offset"] not in kept
-                and row["store_timestamp"] > maintained_ms - evidence.retention_ms
-            ):
-                yield f"lost: the record at byte {row['physical_offset']} was deleted before it expired"
+        consumed |= {(call["group"], call["body"], call["attempt"]) for call in before.calls}
+        groups = {group for group, _, _ in consumed}
+        for row in (row for row in before.log if row["physical_offset"] not in kept):
+            offset, age_ms = row["physical_offset"], maintained_ms - row["store_timestamp"]
+            readers = (group for group in groups if row["topic"] in (TOPIC, f"%RETRY%{group}"))
+            is_unread = any((group, row["body"], row["reconsume_times"]) not in consumed for group in readers)
+            if age_ms < evidence.retention_ms:
+                yield f"lost: the record at byte {offset} was deleted before it expired"
+            elif is_unread and offset not in erased and age_ms < 2 * evidence.retention_ms:
+                yield f"lost: the record at byte {offset} was deleted before a group had read it"
 
 
 def _message_violations(planned: Sequence[PlannedMessage], evidence: Evidence) -> Iterator[str]:

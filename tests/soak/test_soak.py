@@ -63,6 +63,13 @@ def test_checker_detects_faults(cycles: list[Observation], expected: set[str]) -
     assert categories(cycles) == expected
 
 
+@pytest.mark.parametrize(("day", "is_lost"), [(3, True), (4, False)])
+def test_checker_detects_retention_that_does_not_wait(day: int, is_lost: bool) -> None:
+    unread = DELIVERED | {"physical_offset": 200, "queue_offset": 1, "body": "0:1:plain:ok"}
+    evidence = Evidence([cycle([*LOG, unread], 1), cycle(LOG, 0, day=day)], 2 * DAY_MS)
+    assert any("before a group had read it" in each for each in violations([TIMER], evidence)) == is_lost
+
+
 def test_checker_detects_missing_retry() -> None:
     flaky = replace(TIMER, handling="flaky")
     log = [row | {"body": flaky.body} for row in LOG]

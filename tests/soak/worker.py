@@ -82,6 +82,8 @@ class Simulation:
             "--set=mappedFileSizeCommitLog=32768",
             f"--set=timeZone={TIME_ZONE}",
             f"--set=fileReservedTime={24 * self.options.retention_days}",
+            # Most groups stay away for longer, so the log would not level off without a limit.
+            f"--set=unreadReservedTime={24 * self.options.retention_days}",
         )
 
     def arrive(self, step: Step) -> None:
@@ -95,9 +97,9 @@ class Simulation:
         return self._command(step, "put_messages", f"--input={self.landing.as_uri()}", "--force-clock")
 
     def run_cycle(self, step: Step) -> Result:
-        return self._command(
-            step, "run_cycle", "--checker=tests.soak.user_code:check", "--producer-group=shop"
-        )
+        """Leave retention to the step `maintain`, before which the checker observes the log."""
+        checks = ("--checker=tests.soak.user_code:check", "--producer-group=shop")
+        return self._command(step, "run_cycle", "--no-maintain", *checks)
 
     def consume(self, step: Step) -> Result:
         listener = ("--listener=tests.soak.user_code:listen", "--max-reconsume-times=1")

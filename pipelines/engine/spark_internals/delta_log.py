@@ -351,9 +351,9 @@ class TableLog:
 
 
 def history_expired(path: str, timestamp_ms: int, oldest_ms: int, is_short: bool = False) -> BadInput:
-    """Build the error for a time-travel read before the oldest retained version. `is_short` blames the store's setting."""
+    """Build the error for a time-travel read before the oldest retained version. `is_short` names the store's setting."""
     remedy = (
-        " That start moves with the clock, because of the setting historyReservedTime. Raise it to keep more from now on."
+        " That start moves with the clock. To keep more from now on, set historyReservedTime to more hours."
         if is_short
         else ""
     )

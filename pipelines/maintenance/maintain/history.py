@@ -1,4 +1,4 @@
-"""Cut a table's history to `historyReservedTime`: delete its older versions, and the data files that only they need.
+"""Cut a table's history to its length: delete its older versions, and the data files that only they need.
 
 A cut deletes only data files that a commit has removed, so it never touches those of a slow writer, and needs no lock.
 It deletes them before that commit, and the commits oldest first. After an interruption, the remaining commits therefore
@@ -20,15 +20,19 @@ from commitlake.pipelines.engine.spark_internals.delta_file_lists import EXTERNA
 from commitlake.pipelines.engine.spark_internals.delta_log import HISTORY_PROPERTY, LogFile, TableLog
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.engine.spark_internals.files import length_of
-from commitlake.pipelines.maintenance.maintain.old_checkpoints import delete_checksums
+from commitlake.pipelines.maintenance.maintain.old_checkpoints import (
+    delete_checksums,
+    delete_replaced_checksums,
+)
+from commitlake.pipelines.maintenance.maintain.restores import awaits_restore
 from commitlake.pipelines.storage.store.history import (
     CHECKPOINT_PROTECTION,
     SHORT_HISTORY_SECONDS,
-    history_seconds,
     record_history,
+    requested_seconds,
+    table_seconds,
 )
 from commitlake.pipelines.storage.store.old_files import delete_in_bulk, is_before, sidecars_before
-from commitlake.pipelines.storage.store.planned import has_lost_rows
 from commitlake.pipelines.storage.store.progress import progress_rows
 from commitlake.pipelines.storage.store.role import settings_now
 from commitlake.pipelines.storage.store.snapshot import Snapshot, app_id
@@ -48,7 +52,7 @@ class HistoryCut:
         through: The files that the commits up to this version have removed are gone.
         freed_bytes: The size of the deleted data files.
         next_due_ms: The system time at which the next version expires. None if only the latest one remains.
-        warning: Why expired versions have to stay, if they do.
+        warning: Why expired versions have to stay, if they do. Nothing else may delete their files either.
     """
 
     through: int = -1
@@ -96,29 +100,33 @@ def cut_history(
     table: Table,
     now_ms: int,
     *,
+    fitted_seconds: int | None = None,
     after: int = -1,
     dry_run: bool = False,
     is_stopped: Callable[[], bool] = lambda: False,
 ) -> HistoryCut:
-    """Delete the versions that were replaced over `historyReservedTime` before the system time `now_ms`.
+    """Delete the versions that were replaced longer before the system time `now_ms` than the history reaches back.
 
     Idempotent, and safe to run concurrently with other jobs. A damaged table is left alone.
 
     Args:
+        fitted_seconds: The result of `fit_history`. The setting `historyReservedTime` takes precedence.
         after: The `through` of this table's last cut, which saves reading its commits again.
         is_stopped: Returns True if a long cut should end early.
     """
-    settings, log = settings_now(store.snapshot()), store.delta(table)
+    log = store.delta(table)
     newest = log.newest()
     if not newest.exists:
         return HistoryCut()
-    seconds = history_seconds(settings, newest.properties)
-    # The setting may have changed. One that is longer than the default must be recorded before VACUUM applies that.
+    wanted = requested_seconds(settings_now(store.snapshot())) or fitted_seconds
+    seconds = table_seconds(wanted, newest.properties)
+    # The length may have changed. One that is longer than the default must be recorded before VACUUM applies that.
     is_longer = seconds is not None and seconds * 1_000 > newest.removed_file_retention_ms
     if (HISTORY_PROPERTY in newest.properties or is_longer) and not dry_run:
-        record_history(store, table, settings)
+        record_history(store, table, wanted)
     if seconds is None:
-        return HistoryCut(after)
+        is_needed = awaits_restore(store.snapshot(), table)
+        return HistoryCut(after, warning=_damage_warning(log) if is_needed else None)
     files = log.list_files()
     versions = unbroken_versions(files, newest.version)
     expired = expired_commits(files, versions, now_ms - seconds * 1_000)
@@ -126,12 +134,15 @@ def cut_history(
     due_ms = None if following is None else following.modified_ms + seconds * 1_000
     if _is_damaged(store.snapshot(), table, newest, files):
         return HistoryCut(after, warning=_damage_warning(log))
-    cut = _Cut(store, table, newest, files, dry_run)
+    cut = _Cut(store, table, newest, files, seconds, dry_run)
     # A table that was restored from a backup can have fewer versions than at the last cut.
     unread = range(max(expired.start, after + 1 if after <= newest.version else 0), expired.stop)
     through = cut.delete_replaced_files(unread, is_stopped)
     if not dry_run and not is_stopped() and CHECKPOINT_PROTECTION not in newest.properties:
-        cut.delete_commits(min(through, expired.stop - 1), thins=seconds <= SHORT_HISTORY_SECONDS)
+        is_short = seconds <= SHORT_HISTORY_SECONDS
+        cut.delete_commits(min(through, expired.stop - 1), thins=is_short)
+        if is_short:
+            delete_replaced_checksums(log, newest, now_ms)
     return HistoryCut(through, cut.freed_bytes, due_ms, cut.warning)
 
 
@@ -145,11 +156,11 @@ def _is_damaged(
         has_lost_commit and snapshot.store.delta(table).has_lost_commit(newest.version)
     ) or newest.empty_commit:
         return True
-    return table is COMMITLOG and has_lost_rows(snapshot)
+    return awaits_restore(snapshot, table)
 
 
 def _damage_warning(log: TableLog) -> str:
-    return f"{log.path} is damaged, so it keeps its history beyond historyReservedTime. Run `commitlake validate`"
+    return f"{log.path} is damaged, so it keeps all its history, which a repair may need. Run `commitlake validate`"
 
 
 class _Cut:
@@ -161,6 +172,7 @@ class _Cut:
         table: Table,
         newest: DeltaSnapshot,
         files: Mapping[str, LogFile],
+        seconds: int,
         dry_run: bool,
     ) -> None:
         self._store = store
@@ -168,6 +180,7 @@ class _Cut:
         self._log = store.delta(table)
         self._newest = newest
         self._files = files
+        self._seconds = seconds
         self._dry_run = dry_run
         self.freed_bytes = 0
         self.warning: str | None = None
@@ -271,7 +284,8 @@ class _Cut:
     def _record(self) -> None:
         """Record the history in the table before anything is deleted. Time travel and slow writers look for it."""
         self._store.expect_writable()
-        record_history(self._store, self._table, settings_now(self._store.snapshot()))
+        requested = requested_seconds(settings_now(self._store.snapshot()))
+        record_history(self._store, self._table, requested or self._seconds)
 
 
 def _is_inside_table(name: str) -> bool:

@@ -27,7 +27,7 @@ COMMITS_PER_OLD_CHECKPOINT = 1_000
 # A running job may still read a checkpoint for this long after the next one was written.
 IN_USE_MS = 24 * 3_600_000
 # A data file that is not yet committed keeps Hadoop's checksum for this long.
-_UNCOMMITTED_MS = 3_600_000
+UNCOMMITTED_MS = 3_600_000
 # How many checkpoints, and how many files of each, are examined for a sign that a version is unreadable.
 _EXAMINED_CHECKPOINTS, _EXAMINED_FILES = 3, 20
 
@@ -89,6 +89,11 @@ def thin_log(table: TableLog, newest: DeltaSnapshot, now_ms: int) -> None:
 
     unused = dropwhile(is_in_use, sorted(redundant, reverse=True))
     _delete(table, [*map(checkpoint_file, unused), *old_checksums(names, newest.version)])
+    delete_replaced_checksums(table, newest, now_ms)
+
+
+def delete_replaced_checksums(table: TableLog, newest: DeltaSnapshot, now_ms: int) -> None:
+    """On a local disk, delete Hadoop's checksums of old commits and of replaced data files. Each fills a block."""
     if table.local_log is not None:
         for checksum in _hadoop_checksums(Path(table.local_log), newest, now_ms):
             checksum.unlink(missing_ok=True)
@@ -153,5 +158,5 @@ def _hadoop_checksums(log: Path, newest: DeltaSnapshot, now_ms: int) -> Iterator
                 yield checksum
             elif name.startswith(("part-", "deletion_vector_")) and name not in current:
                 with suppress(FileNotFoundError):
-                    if checksum.stat().st_mtime * 1000 < now_ms - _UNCOMMITTED_MS:
+                    if checksum.stat().st_mtime * 1000 < now_ms - UNCOMMITTED_MS:
                         yield checksum

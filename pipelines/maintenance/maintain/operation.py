@@ -12,6 +12,8 @@ from commitlake.pipelines.maintenance.erase.operation import resume_erasures
 from commitlake.pipelines.maintenance.maintain.checkpoint_interval import fit_checkpoint_interval
 from commitlake.pipelines.maintenance.maintain.compact_log import compact_log
 from commitlake.pipelines.maintenance.maintain.history import cut_history
+from commitlake.pipelines.maintenance.maintain.history_length import fit_history
+from commitlake.pipelines.maintenance.maintain.lease import maintenance_lease, sole_maintenance
 from commitlake.pipelines.maintenance.maintain.purge import Purge, segment_bytes_below
 from commitlake.pipelines.maintenance.maintain.targets import maintain_targets
 from commitlake.pipelines.maintenance.maintain.upkeep import (
@@ -23,12 +25,11 @@ from commitlake.pipelines.maintenance.maintain.upkeep import (
 )
 from commitlake.pipelines.maintenance.retention.expire import expire, would_expire
 from commitlake.pipelines.maintenance.retention.losses import GroupLosses, added_losses
-from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, is_delete_hour
+from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, Retention, is_delete_hour
 from commitlake.pipelines.maintenance.retention.remainders import expire_remainders
 from commitlake.pipelines.maintenance.retention.topics import TopicExpiry, expire_topics, explain_topic_expiry
 from commitlake.pipelines.storage.dispatch.runs import mergeable, plan_merge, runs_of
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.floors import read_floors
 from commitlake.pipelines.storage.store.former_replicas import (
     other_directories,
     read_former_replicas,
@@ -79,20 +80,20 @@ def maintain(
 ) -> MaintainResult:
     """Apply retention, compact and sort files, vacuum and write Delta checkpoints, also for materialized tables.
 
-    Retention re-appends pending messages, then deletes whole segments, oldest first. It does not wait for lagging
-    consumer groups, but warns about their losses. Safe to run concurrently with other jobs; an interrupted run resumes.
-    It also expires single topics if `topicExpiryEnable` is set, finishes interrupted erasures, and completes those that
-    are seven days old. With `historyReservedTime`, it deletes the older versions of the store's tables.
+    Retention re-appends pending messages, then deletes whole segments, oldest first. It waits for slaves, materialized
+    tables and consumer groups, but dead letters expire like other messages. Single topics expire if `topicExpiryEnable` is
+    set, whether or not the groups have read them. It also finishes erasures, and deletes the versions of the store's tables
+    that are older than the history. Safe to run concurrently with other jobs; an interrupted run resumes.
 
     Args:
-        retention_hours: Delete segments older than this now. Default: apply `fileReservedTime`, if it is set, during
-            the `deleteWhen` hours.
-        force: Apply `fileReservedTime` at any hour, and accept a clock far in the future. If the setting is unset,
-            72 hours apply, except in an imported store or with `topicExpiryEnable`.
+        retention_hours: Delete segments older than this now, even if a group has not read them. Default: apply
+            `fileReservedTime`, if it is set, during the `deleteWhen` hours.
+        force: Apply `fileReservedTime`, if it is set, at any hour, and accept a clock far in the future.
         dry_run: Report what would be deleted and compacted, without writing.
         forget_replica: Id of a decommissioned slave to unregister, so that it no longer blocks retention and
             erasures. For a replica that has not rejoined after a failover, its URI.
         scheduled: Do no maintenance outside the `deleteWhen` hours, so that a scheduler can call this every hour.
+            In those hours, first wait for a maintenance that another job is running.
         purge: Delete expired and replaced files now instead of after seven days, even on a full disk, and compact
             nothing. This ends time travel, and a running query or lagging stream that needs such a file fails.
 
@@ -115,26 +116,29 @@ def maintain(
         )
         return MaintainResult(0, 0, 0, 0)
     is_time = force or retention_hours is not None or is_delete_hour(store.settings, context.now_ms)
-    hours = hours_kept(context, retention_hours, force)
+    retention = retention_of_run(context, retention_hours, is_time)
     if purging is not None:
-        return _expire_and_purge(context, hours, is_time, purging)
-    return _maintain(context, hours, is_time, dry_run)
+        return _expire_and_purge(context, retention, is_time, purging)
+    if dry_run:
+        return _maintain(context, retention, is_time, dry_run)
+    with sole_maintenance(context) if scheduled else maintenance_lease(context):
+        return _maintain(context, retention, is_time, dry_run)
 
 
 def maintain_as_scheduled(context: JobContext) -> MaintainResult:
-    """Do at any hour what `maintain` does in a `deleteWhen` hour. Unlike `force`, this implies no default retention."""
+    """Do at any hour what `maintain` does in a `deleteWhen` hour."""
     _expect_plausible_clock(context)
-    settings = context.store.settings
-    hours = int(settings["fileReservedTime"]) if "fileReservedTime" in settings.given else None
-    return _maintain(context, hours, is_time=True, dry_run=False)
+    return _maintain(context, Retention.of(context.store.settings), is_time=True, dry_run=False)
 
 
-def _expire_and_purge(context: JobContext, hours: int | None, is_time: bool, purge: Purge) -> MaintainResult:
+def _expire_and_purge(
+    context: JobContext, retention: Retention | None, is_time: bool, purge: Purge
+) -> MaintainResult:
     """Purge before each step that needs space. Compaction is left to a later run, because it needs the most."""
     purge.of_store()
     purge.of_targets()
     result, log_start = _apply_retention(
-        context, hours, is_time, purge.dry_run, partial(purge.of_store, [COMMITLOG])
+        context, retention, is_time, purge.dry_run, partial(purge.of_store, [COMMITLOG])
     )
     if purge.dry_run:
         context.info("dry run: nothing was changed")
@@ -146,12 +150,12 @@ def _expire_and_purge(context: JobContext, hours: int | None, is_time: bool, pur
 
 def _apply_retention(
     context: JobContext,
-    hours: int | None,
+    retention: Retention | None,
     is_time: bool,
     dry_run: bool,
     after_deletion: Callable[[], None] = lambda: None,
 ) -> tuple[MaintainResult, int]:
-    """Resume erasures, and keep segments for `hours`, or forever if that is None. Single topics expire only if `is_time`.
+    """Resume erasures, and delete the segments that `retention` lets go, if any. Single topics expire only if `is_time`.
 
     Returns the counts and, in a dry run, the offset below which segments would be deleted.
     """
@@ -159,7 +163,7 @@ def _apply_retention(
     if not dry_run:
         context.commit(plan_label_truncated)  # while the log still shows which listed records it lacks
         completed = resume_erasures(context).completed
-    expired = would_expire(context, hours) if dry_run else expire(context, hours, after_deletion)
+    expired = would_expire(context, retention) if dry_run else expire(context, retention, after_deletion)
     explain_topic_expiry(context, is_time)
     early = expire_topics(context, dry_run, expired.log_start) if is_time else TopicExpiry()
     if not dry_run:
@@ -171,19 +175,23 @@ def _apply_retention(
     return result, expired.log_start
 
 
-def _maintain(context: JobContext, hours: int | None, is_time: bool, dry_run: bool) -> MaintainResult:
+def _maintain(
+    context: JobContext, retention: Retention | None, is_time: bool, dry_run: bool
+) -> MaintainResult:
     """Apply retention, and then compact, vacuum and checkpoint every table."""
     store = context.store
-    result, _ = _apply_retention(context, hours, is_time, dry_run)
+    result, _ = _apply_retention(context, retention, is_time, dry_run)
     compacted, freed = compact_log(context, dry_run), 0
     tables = [table for table in TABLES if is_delta_table(context.spark, store.path(table))]
+    # The history follows the files' times, so --now does not apply.
+    history_seconds = fit_history(store, time.time_ns() // 1_000_000, dry_run)
     with context.progress("maintaining", len(tables), "tables") as advance:
         for table in tables:
             if table in DERIVED:
                 compacted += _compact_derived(context, table, dry_run)
             elif table not in (COMMITLOG, JOB_RUNS):
                 compacted += compact_table(store, table, dry_run)
-            freed += _clean_up(context, table, dry_run)
+            freed += _clean_up(context, table, history_seconds, dry_run)
             advance(1)
     target_files, target_bytes = maintain_targets(context, dry_run)
     compacted, freed = compacted + target_files, freed + target_bytes
@@ -198,15 +206,16 @@ def _maintain(context: JobContext, hours: int | None, is_time: bool, dry_run: bo
     return replace(result, files_compacted=compacted, bytes_freed=freed)
 
 
-def _clean_up(context: JobContext, table: Table, dry_run: bool) -> int:
+def _clean_up(context: JobContext, table: Table, history_seconds: int | None, dry_run: bool) -> int:
     """Checkpoint a table and delete its old files. Returns the bytes of the data files among them."""
     store = context.store
     if not dry_run:
         checkpoint(store, table)
-    # The history follows the files' times, so --now does not apply.
-    cut = cut_history(store, table, time.time_ns() // 1_000_000, dry_run=dry_run)
+    now_ms = time.time_ns() // 1_000_000
+    cut = cut_history(store, table, now_ms, fitted_seconds=history_seconds, dry_run=dry_run)
     if cut.warning is not None:
         context.warn_once(cut.warning)
+        return cut.freed_bytes
     vacuumed = vacuum(store, table, dry_run, context.now_ms)
     if dry_run:
         return max(cut.freed_bytes, vacuumed)  # both count the files that were replaced over a week ago
@@ -247,51 +256,21 @@ def _expect_plausible_clock(context: JobContext) -> None:
         )
 
 
-def hours_kept(context: JobContext, retention_hours: int | None, force: bool) -> int | None:
-    """Return the retention period in hours, or None if this run deletes no segments.
-
-    Unlike a broker, which defaults to 72 hours, a store keeps everything until retention is requested. `force` requests
-    that default, except in an imported store, whose broker may have had a longer retention, and with
-    `topicExpiryEnable`, where it requests the expiry of single topics.
-    """
+def retention_of_run(context: JobContext, retention_hours: int | None, is_time: bool) -> Retention | None:
+    """Return the retention that this run applies, or None if it deletes no segments."""
     settings = context.store.settings
     if retention_hours is not None:
-        return retention_hours
-    if "fileReservedTime" not in settings.given and not (force and _has_default_retention(context)):
+        return Retention(retention_hours, unread_hours=retention_hours)
+    if (retention := Retention.of(settings)) is None:
         context.info(
             "segment retention is off because fileReservedTime is not set; use --retention-hours N to delete old segments"
         )
-        return None
-    if "fileReservedTime" not in settings.given:
-        context.warn(
-            f"fileReservedTime is not set, so --force applies the default of {settings['fileReservedTime']} hours. "
-            "Choose the period with --retention-hours or `commitlake settings set fileReservedTime=HOURS`"
+    elif not is_time:
+        context.info(
+            f"retention skipped: deleteWhen is {settings['deleteWhen']} o'clock ({settings['timeZone']}); use --force to "
+            "apply it now"
         )
-    if force or is_delete_hour(settings, context.now_ms):
-        return int(settings["fileReservedTime"])
-    context.info(
-        f"retention skipped: deleteWhen is {settings['deleteWhen']} o'clock ({settings['timeZone']}); use --force or "
-        "--retention-hours to apply it now"
-    )
-    return None
-
-
-def preview_default_retention(context: JobContext, *, scheduled: bool) -> int:
-    """Report what `force` would delete because no retention is set, and return the number of segments."""
-    settings = context.store.settings
-    if not _has_default_retention(context) or (scheduled and not is_delete_hour(settings, context.now_ms)):
-        return 0
-    return would_expire(context, int(settings["fileReservedTime"])).segments
-
-
-def _has_default_retention(context: JobContext) -> bool:
-    """Return whether `force` applies RocketMQ's default retention. See `hours_kept`."""
-    settings = context.store.settings
-    return not (
-        "fileReservedTime" in settings.given
-        or settings["topicExpiryEnable"]
-        or read_floors(context.store.snapshot())
-    )
+    return retention if is_time else None
 
 
 def _compact_derived(context: JobContext, table: Table, dry_run: bool) -> int:

@@ -19,6 +19,7 @@ from commitlake.pipelines.lake.targets.feed_directory import open_registered
 from commitlake.pipelines.lake.targets.registry import own_registrations
 from commitlake.pipelines.maintenance.erase.optimize_output import possible_output, with_sources
 from commitlake.pipelines.maintenance.erase.purge import UnusedFiles
+from commitlake.pipelines.maintenance.maintain.restores import awaits_restore
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.old_files import FENCE_PROPERTY, StoredFile, data_files, delete_files
 from commitlake.pipelines.storage.store.store import StoreTables
@@ -81,6 +82,9 @@ class Purge:
         unused = _unused(store, table, listed)
         if not unused or not self._is_intact(path):
             return
+        if awaits_restore(store.snapshot(), table):
+            self._warn_of_damage(path)
+            return
         if not self.dry_run:
             store.expect_writable()
             try:
@@ -120,10 +124,13 @@ class Purge:
         has_lost_commit = any(each.version is not None for each in files.log_damage())
         if not has_lost_commit and files.can_do_without_checkpoint() and not files.damaged_data():
             return True
+        self._warn_of_damage(path)
+        return False
+
+    def _warn_of_damage(self, path: str) -> None:
         self.context.warn_once(
             f"{path} is damaged and was not purged, because a repair may need its old files. Run `commitlake validate`"
         )
-        return False
 
     def _delete_replaced(self, path: str, listed: Sequence[StoredFile]) -> Sequence[StoredFile]:
         """Delete the listed files that a commit has removed, and return the other unused ones."""

@@ -24,8 +24,13 @@ from commitlake.pipelines.maintenance.recovery.truncation import (
 )
 from commitlake.pipelines.maintenance.retention.losses import GroupLosses, describe_losses, group_losses
 from commitlake.pipelines.maintenance.retention.pending import count_pending, next_pending, plan_reappends
-from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, ExpiryCandidates, expiring
-from commitlake.pipelines.messaging.delay.revive import has_pop_checkpoints
+from commitlake.pipelines.maintenance.retention.policy import (
+    HOUR_MS,
+    ExpiryCandidates,
+    Retention,
+    expiring,
+    has_unrevived_messages,
+)
 from commitlake.pipelines.storage.dispatch.entries import consume_queue_entries
 from commitlake.pipelines.storage.dispatch.layout import arranged
 from commitlake.pipelines.storage.dispatch.runs import file_groups, joined_runs
@@ -46,6 +51,7 @@ from commitlake.pipelines.times import format_time
 from commitlake.schemas import (
     COMMITLOG,
     CONSUME_QUEUE,
+    CONSUMER_OFFSETS,
     DERIVED,
     PROGRESS,
     QUEUE_BOUNDS,
@@ -76,18 +82,18 @@ class ExpiryOutcome:
 
 
 def expire(
-    context: JobContext, retention_hours: int | None, after_deletion: Callable[[], None] = lambda: None
+    context: JobContext, retention: Retention | None, after_deletion: Callable[[], None] = lambda: None
 ) -> ExpiryOutcome:
-    """Delete segments older than `retention_hours`, and complete any interrupted deletion.
+    """Delete segments older than `retention`, and complete any interrupted deletion.
 
-    If `retention_hours` is None, only the latter is done. `after_deletion` is called once segments have left the log,
+    If `retention` is None, only the latter is done. `after_deletion` is called once segments have left the log,
     before the derived tables are rewritten.
     """
     store, rolled = context.store, 0
-    if retention_hours is not None:
+    if retention is not None:
         parts = commit_in_parts(
             context.commit,
-            lambda snapshot, _: plan_expiry(snapshot, context.now_ms, retention_hours, context.run_id),
+            lambda snapshot, _: plan_expiry(snapshot, context.now_ms, retention, context.run_id),
             ("rolled",),
         )
         rolled = parts["rolled"]
@@ -107,10 +113,10 @@ def expire(
     return ExpiryOutcome(segments, rolled, losses)
 
 
-def would_expire(context: JobContext, retention_hours: int | None) -> ExpiryOutcome:
+def would_expire(context: JobContext, retention: Retention | None) -> ExpiryOutcome:
     """Report what retention would delete and re-append, counting at most MAX_COPIES_PER_APPEND scheduled messages."""
     snapshot = context.store.snapshot()
-    found = None if retention_hours is None else _expiring(snapshot, context.now_ms, retention_hours)
+    found = None if retention is None else _expiring(snapshot, context.now_ms, retention)
     segments, rolled = set(expired_segments(snapshot)), 0
     if found is not None and found.segments:
         segments |= {segment.start for segment in found.segments}
@@ -126,9 +132,9 @@ def would_expire(context: JobContext, retention_hours: int | None) -> ExpiryOutc
 
 
 def _report_retained(context: JobContext, found: ExpiryCandidates) -> None:
-    """Say why a segment stays although it is old enough. A slave that has stopped would keep it until the disk is full."""
+    """Say why a segment stays although it is old enough. A stopped slave or group would keep it until the disk is full."""
     if found.kept_by is not None:
-        (context.warn if found.awaits_slave else context.info)(found.kept_by)
+        (context.warn if found.is_stalled else context.info)(found.kept_by)
 
 
 def _describe_deletion(snapshot: Snapshot, last_segment: int) -> str:
@@ -151,11 +157,10 @@ def _report_losses(
     losses = group_losses(snapshot, max(segments)) if segments else {}
     for warning in describe_losses(losses, dry_run):
         context.warn(warning)
-    # A mirror's broker, or a slave's master, revives its own messages.
-    if segments and not (is_mirror(snapshot) or is_slave(snapshot)) and has_pop_checkpoints(snapshot):
+    if segments and has_unrevived_messages(snapshot):
         context.warn(
-            "imported POP checkpoints have not been processed, and retention does not keep their unacknowledged messages. "
-            "Run `commitlake deliver` before `maintain` to revive them"
+            "imported POP checkpoints have not been processed, and this retention does not keep their unacknowledged "
+            "messages. Run `commitlake deliver` before `maintain` to revive them"
         )
     return losses
 
@@ -181,14 +186,14 @@ class ExpiryStep(TypedDict):
     candidates: ExpiryCandidates
 
 
-def plan_expiry(snapshot: Snapshot, now_ms: int, retention_hours: int, run_id: str) -> Plan[ExpiryStep]:
+def plan_expiry(snapshot: Snapshot, now_ms: int, retention: Retention, run_id: str) -> Plan[ExpiryStep]:
     """Plan the next retention step: move undelivered messages out of the old segments, or else expire the segments.
 
     Scheduled messages and open transactions are re-appended in batches. Then the log start offset advances.
 
     The result has `rolled` (messages re-appended), `more` (whether to plan again) and `candidates`.
     """
-    found = _expiring(snapshot, now_ms, retention_hours)
+    found = _expiring(snapshot, now_ms, retention)
     result: ExpiryStep = {"rolled": 0, "more": False, "candidates": found}
     log_offsets = read_log_offsets(snapshot)
     if not found.segments or found.log_start <= log_offsets.min_offset:
@@ -210,11 +215,11 @@ def plan_expiry(snapshot: Snapshot, now_ms: int, retention_hours: int, run_id: s
     return Plan((*checkpoints, replace(bounds_write(snapshot, later), may_lose=False)), result)
 
 
-def _expiring(snapshot: Snapshot, now_ms: int, retention_hours: int) -> ExpiryCandidates:
+def _expiring(snapshot: Snapshot, now_ms: int, retention: Retention) -> ExpiryCandidates:
     # Pin these before the log, so that they are never ahead of it.
-    for table in (PROGRESS, *DERIVED, QUEUE_BOUNDS):
+    for table in (CONSUMER_OFFSETS, PROGRESS, *DERIVED, QUEUE_BOUNDS):
         snapshot.version(table)
-    found = expiring(snapshot, now_ms, retention_hours)
+    found = expiring(snapshot, now_ms, retention)
     if not (is_slave(snapshot) or is_mirror(snapshot)) or not found.segments:
         return found
     # Slaves and mirrors cannot append, so they wait until their source has settled the pending messages.

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from functools import reduce
 
-from pyspark.sql import Column, DataFrame
+from pyspark.sql import Column, DataFrame, Row
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.formatting import plural
@@ -42,19 +42,12 @@ def losses_where(snapshot: Snapshot, expires: Column) -> GroupLosses:
     Unread messages are counted like consumer lag, before any subscription filter. Erased messages, those that have expired
     already and redriven dead letters do not count.
     """
-    # The views take seconds to plan and scan the log several times, so those that can find nothing are left out.
     reader = ViewReader(snapshot)
-    has_retries, has_dead_letters = (
-        reader.frame(COMMITLOG.name)
-        .where(expires)
-        .agg(*(F.bool_or(F.col("topic").startswith(each)) for each in (RETRY_PREFIX, DEAD_LETTER_PREFIX)))
-        .collect()[0]
-    )
-    parts = []
-    if has_retries or not snapshot.is_empty(CONSUMER_OFFSETS):
-        parts.append(_unread(snapshot, reader, expires))
-    if has_retries:
-        parts.append(_surveyed_retries(reader, expires))
+    has_retries, has_dead_letters = _has_failed_messages(reader, expires)
+    parts = [
+        each.select("group", "kind", "messages")
+        for each in _unread_parts(snapshot, reader, expires, has_retries)
+    ]
     if has_dead_letters or not snapshot.is_empty(FAILURES):  # an oversized dead letter stays in its own topic
         parts.append(_dead_letters(reader, expires))
     if not parts:
@@ -68,13 +61,39 @@ def losses_where(snapshot: Snapshot, expires: Column) -> GroupLosses:
     return losses
 
 
+def unread_by_segment(snapshot: Snapshot, reader: ViewReader, expires: Column) -> DataFrame | None:
+    """Count the unread messages and retries among the log rows that match `expires`, as `losses_where` does.
+
+    Returns rows of `group`, `topic`, `segment`, `kind` and `messages`, or None if there can be none.
+    """
+    parts = _unread_parts(snapshot, reader, expires, _has_failed_messages(reader, expires)[0])
+    return reduce(DataFrame.unionByName, parts).where("messages > 0") if parts else None
+
+
+def _has_failed_messages(reader: ViewReader, expires: Column) -> Row:
+    """Return whether the rows include retries, and whether they include dead letters.
+
+    The views take seconds to plan and scan the log several times, so those that can find nothing are left out.
+    """
+    found = (F.bool_or(F.col("topic").startswith(each)) for each in (RETRY_PREFIX, DEAD_LETTER_PREFIX))
+    return reader.frame(COMMITLOG.name).where(expires).agg(*found).collect()[0]
+
+
+def _unread_parts(
+    snapshot: Snapshot, reader: ViewReader, expires: Column, has_retries: bool
+) -> list[DataFrame]:
+    if has_retries:
+        return [_unread(snapshot, reader, expires), _surveyed_retries(reader, expires)]
+    return [] if snapshot.is_empty(CONSUMER_OFFSETS) else [_unread(snapshot, reader, expires)]
+
+
 def _unread(snapshot: Snapshot, reader: ViewReader, expires: Column) -> DataFrame:
-    """Count each queue's expiring messages from a group's offset on, or from `surveyed_to` in a retry queue."""
+    """Count each queue's expiring messages per segment, from a group's offset on, or from `surveyed_to` in a retry queue."""
     erased = F.collect_list(F.when(is_erased(), F.col("queue_offset"))).alias("erased")
     queues = (
         reader.frame(COMMITLOG.name)
         .where(expires & has_queue_entry() & ~in_deleted_queue(snapshot) & ~is_expired_early())
-        .groupBy("topic", "queue_id")
+        .groupBy("segment", "topic", "queue_id")
         .agg(F.min("queue_offset").alias("start"), F.max(next_in_queue()).alias("end"), erased)
     )
     spark, offsets = snapshot.store.spark, reader.frame(CONSUMER_OFFSETS.name)
@@ -93,6 +112,8 @@ def _unread(snapshot: Snapshot, reader: ViewReader, expires: Column) -> DataFram
         .join(surveyed, ["group", "topic", "queue_id"], "left")
         .select(
             "group",
+            "topic",
+            "segment",
             F.when(F.col("topic").startswith(RETRY_PREFIX), "retries").otherwise("unread").alias("kind"),
             (F.col("end") - first - F.size(F.filter("erased", lambda offset: offset >= first))).alias(
                 "messages"
@@ -107,7 +128,7 @@ def _surveyed_retries(reader: ViewReader, expires: Column) -> DataFrame:
     return (
         log.sparkSession.sql(UNREAD_SURVEYED_SQL, consumer_offsets=offsets, commitlog=log)
         .where(expires)
-        .select(F.substr("topic", F.lit(len(RETRY_PREFIX) + 1)).alias("group"))
+        .select(F.substr("topic", F.lit(len(RETRY_PREFIX) + 1)).alias("group"), "topic", "segment")
         .join(reader.frame(SUBSCRIPTION_GROUPS.name), "group", "left_semi")
         .withColumns({"kind": F.lit("retries"), "messages": F.lit(1)})
     )

@@ -11,17 +11,54 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.formatting import duration
 from commitlake.pipelines.lake.status import target_statuses
+from commitlake.pipelines.maintenance.retention.groups import (
+    WAIT_SETTING,
+    awaited_groups,
+    describe_unread,
+    first_unread_segments,
+)
+from commitlake.pipelines.messaging.delay.revive import has_pop_checkpoints
 from commitlake.pipelines.storage.log.claims import claims_taken
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.rocketmq.times import LAST_MS
 from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append
 from commitlake.pipelines.storage.store.replicas import Replica, read_slaves
-from commitlake.pipelines.storage.store.role import is_slave
+from commitlake.pipelines.storage.store.role import is_mirror, is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.times import time_zone
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, DERIVED
 
 HOUR_MS = 3_600_000
+
+
+@dataclass(frozen=True)
+class Retention:
+    """The age at which segments expire.
+
+    Attributes:
+        unread_hours: The age at which one expires although a group has not read it. None if it never does.
+    """
+
+    hours: int
+    unread_hours: int | None
+
+    @classmethod
+    def of(cls, settings: Settings) -> "Retention | None":
+        """Return the retention that a store's settings ask for. Unlike a broker, a store has none by default.
+
+        >>> Retention.of(Settings.of({"fileReservedTime": "72", "unreadReservedTime": "24"}))
+        Retention(hours=72, unread_hours=96)
+        >>> Retention.of(Settings.of({"fileReservedTime": "72"})), Retention.of(Settings.of({}))
+        (Retention(hours=72, unread_hours=None), None)
+        """
+        if "fileReservedTime" not in settings.given:
+            return None
+        hours, wait_hours = settings["fileReservedTime"], settings[WAIT_SETTING]
+        return cls(hours, None if wait_hours < 0 else hours + wait_hours)
+
+    def awaits_groups(self, age_ms: int) -> bool:
+        """Return whether a segment of this age stays for a group that has not read it."""
+        return self.unread_hours is None or age_ms < self.unread_hours * HOUR_MS
 
 
 @dataclass(frozen=True)
@@ -45,13 +82,13 @@ class ExpiryCandidates:
 
     Attributes:
         kept_by: The reason why the next segment is retained although it is old enough, if it is.
-        awaits_slave: Whether that reason is a slave.
+        is_stalled: Whether that reason is a slave or a group, which may never return.
     """
 
     segments: tuple[SegmentSummary, ...]
     log_start: int
     kept_by: str | None = None
-    awaits_slave: bool = False
+    is_stalled: bool = False
 
 
 def is_delete_hour(settings: Settings, now_ms: int) -> bool:
@@ -66,28 +103,31 @@ def is_delete_hour(settings: Settings, now_ms: int) -> bool:
     return hour in {int(each) for each in settings["deleteWhen"].split(";")}
 
 
-def expiring(snapshot: Snapshot, now_ms: int, retention_hours: int) -> ExpiryCandidates:
-    """Select the segments that are at least `retention_hours` old, stopping at the first that must be retained.
+def expiring(snapshot: Snapshot, now_ms: int, retention: Retention) -> ExpiryCandidates:
+    """Select the segments that are at least as old as the retention, stopping at the first that must be retained.
 
-    A segment is retained if it is the active one, is not fully dispatched, replicated or materialized, or holds a message
-    whose topic has a longer retention (`topicReservedTime`).
+    A segment is retained if it is the active one, is not fully dispatched, replicated, materialized or consumed, or holds
+    a message whose topic has a longer retention (`topicReservedTime`).
     """
     *older, last = segments_of(snapshot) or [SegmentSummary(0, 0, 0)]
     followed = min(last_derived_append(snapshot, table) for table in DERIVED)
     acked = lowest_acked(snapshot)
-    old = [each for each in older if each.stored_ms <= now_ms - retention_hours * HOUR_MS]
+    old = [each for each in older if each.stored_ms <= now_ms - retention.hours * HOUR_MS]
     needed = _first_kept_for_a_topic(snapshot, now_ms, old) if old else None
     unknown = _first_unreplicated_claim(snapshot, acked, old) if old and acked is not None else None
     target = min(target_statuses(snapshot) if old else (), key=lambda each: each.next_offset, default=None)
+    unread = _first_kept_for_a_group(
+        snapshot, [each for each in old if retention.awaits_groups(now_ms - each.stored_ms)]
+    )
     chosen: list[SegmentSummary] = []
     for segment, next_segment in zip(older, [*older, last][1:], strict=True):
-        if segment.stored_ms > now_ms - retention_hours * HOUR_MS:
+        if segment.stored_ms > now_ms - retention.hours * HOUR_MS:
             break
-        kept_by, awaits_slave = None, False
+        kept_by, is_stalled = None, False
         if segment.last_append > followed:
             kept_by = "it is not fully dispatched; run `commitlake dispatch`"
         elif acked is not None and next_segment.start > acked and not is_slave(snapshot):
-            kept_by, awaits_slave = describe_slowest_slave(snapshot, now_ms), True
+            kept_by, is_stalled = describe_slowest_slave(snapshot, now_ms), True
         elif target is not None and next_segment.start > target.next_offset:
             state = target.problem or f"it ends at byte {target.next_offset}"
             kept_by = (
@@ -100,17 +140,58 @@ def expiring(snapshot: Snapshot, now_ms: int, retention_hours: int) -> ExpiryCan
                 f"message at byte {unknown.source_offset} (see the replicas table). Run `commitlake replicate` for it, or "
                 "`maintain --forget-replica ID` on the master if it is decommissioned"
             )
-            awaits_slave = True
+            is_stalled = True
         elif needed is not None and segment.start == needed[0]:
             hours = snapshot.store.settings.topic_hours[needed[1]]
             kept_by = f"topic {needed[1]} keeps its messages for {hours} hours (topicReservedTime)"
+        elif unread is not None and segment.start == unread[0]:
+            kept_by, is_stalled = unread[1], True
         if kept_by is not None:
             return ExpiryCandidates(
-                tuple(chosen), segment.start, f"segment {segment.start} is retained: {kept_by}", awaits_slave
+                tuple(chosen), segment.start, f"segment {segment.start} is retained: {kept_by}", is_stalled
             )
         chosen.append(segment)
     stays = [*older, last][len(chosen)]
     return ExpiryCandidates(tuple(chosen), stays.start)
+
+
+def _first_kept_for_a_group(snapshot: Snapshot, segments: Sequence[SegmentSummary]) -> tuple[int, str] | None:
+    """Return the first of `segments` that a consumer group still needs, and the reason, or None."""
+    if not segments:
+        return None
+    if has_unrevived_messages(snapshot):
+        return segments[0].start, (
+            "it may have messages that an imported POP consumer has not acknowledged. Run `commitlake deliver` to turn "
+            "them into retries"
+        )
+    unread = first_unread_segments(snapshot, segments[0].start, segments[-1].start)
+    return (unread[0].segment, describe_unread(snapshot, unread)) if unread else None
+
+
+def retention_waits(
+    snapshot: Snapshot, oldest_unread: Sequence[tuple[str, str, int]], now_ms: int
+) -> list[tuple[str, str, int]]:
+    """Select the unread messages that are old enough to expire, and whose groups retention waits for.
+
+    Args:
+        oldest_unread: Rows of a group, a topic, and the store time of the group's oldest unread message there.
+
+    Returns:
+        Those rows, with the time at which the message reached the end of its retention.
+    """
+    if (retention := Retention.of(snapshot.store.settings)) is None:
+        return []
+    ends = (
+        (group, topic, stored_ms + retention.hours * HOUR_MS) for group, topic, stored_ms in oldest_unread
+    )
+    overdue = [each for each in ends if each[2] <= now_ms]
+    groups = awaited_groups(snapshot) if overdue else set()
+    return [each for each in overdue if each[0] in groups]
+
+
+def has_unrevived_messages(snapshot: Snapshot) -> bool:
+    """Return whether imported POP checkpoints await `deliver`. A mirror's broker, or a slave's master, revives its own."""
+    return not (is_mirror(snapshot) or is_slave(snapshot)) and has_pop_checkpoints(snapshot)
 
 
 def _first_kept_for_a_topic(

@@ -15,17 +15,15 @@ from commitlake.pipelines.engine.spark_internals.delta_log import is_delta_table
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import moment, plural
-from commitlake.pipelines.maintenance.maintain.history_cost import history_warning
 from commitlake.pipelines.maintenance.recovery.damaged import damaged_tables
 from commitlake.pipelines.monitoring.doctor.check import Check, CheckFunction, bad, ok, warn
-from commitlake.pipelines.monitoring.execution.run import system_time_ms
 from commitlake.pipelines.storage.store.commit_safety import (
     REMEDY,
     declares_single_writer,
     unsafe_commit_reason,
 )
 from commitlake.pipelines.storage.store.floors import read_floors
-from commitlake.pipelines.storage.store.history import HISTORY_SETTING
+from commitlake.pipelines.storage.store.history import HISTORY_SETTING, kept_seconds
 from commitlake.pipelines.storage.store.lock import LOCK_FILE
 from commitlake.pipelines.storage.store.progress import last_derived_append
 from commitlake.pipelines.storage.store.role import is_mirror
@@ -174,13 +172,17 @@ def retention(store: StoreTables) -> Check:
 
 
 def history(store: StoreTables) -> Check:
-    """Report how long the tables keep their earlier versions. Warn if that is expensive, or if nothing deletes them."""
-    if (warning := history_warning(store, system_time_ms())) is not None:
-        return warn("history", warning.finding, warning.remedy)
-    if HISTORY_SETTING not in store.settings.given:
+    """Report how long the tables keep their earlier versions."""
+    if (seconds := kept_seconds(store)) is None:
         return ok("history", "the tables keep their earlier versions for a week")
-    hours = store.settings[HISTORY_SETTING]
-    return ok("history", f"the tables keep their earlier versions for {hours:g} h ({HISTORY_SETTING})")
+    cause = (
+        HISTORY_SETTING
+        if HISTORY_SETTING in store.settings.given
+        else f"fitted to the rate of commits; set {HISTORY_SETTING} for more"
+    )
+    return ok(
+        "history", f"the tables keep their earlier versions for {round(seconds / 3_600, 2):g} h ({cause})"
+    )
 
 
 def writing(store: StoreTables) -> Check:

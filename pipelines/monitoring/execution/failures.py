@@ -8,7 +8,7 @@ from commitlake.pipelines.engine.spark_internals.jvm import is_java_failure
 from commitlake.pipelines.errors import StoreError, describe_failure, with_period
 from commitlake.pipelines.maintenance.recovery.damaged import damaged_tables, describe_damage
 from commitlake.pipelines.monitoring.execution.run import BaseRun
-from commitlake.pipelines.storage.store.history import HISTORY_SETTING
+from commitlake.pipelines.storage.store.history import HISTORY_SETTING, kept_seconds
 from commitlake.pipelines.storage.store.store import StoreTables
 
 # Exceptions that indicate a programming error. Their text is often only a key or a name.
@@ -80,8 +80,8 @@ def as_store_error(run: BaseRun, failure: BaseException) -> StoreError:
     error = classify(run.job, failure)
     if error.code == "PATH_NOT_FOUND" and _is_beyond_history(run, failure):
         return StoreError(
-            f"{error} This store deletes replaced files after {HISTORY_SETTING}. Run the job again, and raise that setting "
-            "if the job takes longer.",
+            f"{error} This store deletes replaced files at the end of its history. Run the job again, and raise "
+            f"{HISTORY_SETTING} if the job takes longer.",
             code=error.code,
         )
     return error
@@ -90,7 +90,7 @@ def as_store_error(run: BaseRun, failure: BaseException) -> StoreError:
 def _is_beyond_history(run: BaseRun, failure: BaseException) -> bool:
     """Return whether a missing file is in a store with a short history."""
     with suppress(Exception):
-        return run.store.uri in _text(failure) and HISTORY_SETTING in run.store.settings.given
+        return run.store.uri in _text(failure) and kept_seconds(run.store) is not None
     return False
 
 

@@ -9,7 +9,11 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.storage.rocketmq.setting_names import OLD_SPELLINGS
 from commitlake.pipelines.storage.rocketmq.settings import KNOWN_NAMES, SETTINGS, Settings
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.history import HISTORY_SETTING, update_recorded_histories
+from commitlake.pipelines.storage.store.history import (
+    HISTORY_SETTING,
+    requested_seconds,
+    update_recorded_histories,
+)
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.result import PYTHON_ONLY, OperationResult
 from commitlake.pipelines.storage.store.role import SLAVE, settings_now
@@ -79,10 +83,17 @@ def change_settings(
         context.info(f"{name}: {before or 'not set'} -> {after or 'not set'}")
     if "fileReservedTime" in differences and "fileReservedTime" not in new_values:
         context.info("while fileReservedTime is unset, scheduled maintenance keeps all messages")
+    elif "fileReservedTime" in differences:
+        context.info(
+            "retention waits for consumer groups as long as unreadReservedTime allows, but dead letters expire like other "
+            "messages"
+        )
+    if "topicExpiryEnable" in differences and context.store.settings["topicExpiryEnable"]:
+        context.info("a topic's own expiry does not wait for consumer groups")
     if (
         HISTORY_SETTING in changes and not dry_run
     ):  # even if unchanged, because an earlier run may have been interrupted
-        update_recorded_histories(context.store, context.store.settings)
+        update_recorded_histories(context.store, requested_seconds(context.store.settings))
     for line in Settings.of(new_values).ignored_setting_notices:
         context.info(line)
     for warning in plan.result["warnings"]:

@@ -99,9 +99,16 @@ SETTINGS: Mapping[str, Setting] = {
     ),
     "fileReservedTime": Setting(
         72,
-        "Retention in hours. `maintain` deletes older segments only if this is set explicitly. Also the age at which "
-        "an unresolved half message is discarded.",
+        "Retention in hours. `maintain` deletes older segments only if this is set explicitly. It waits for "
+        "consumer groups (see unreadReservedTime), but dead letters expire like other messages.",
         whole_number(0),
+    ),
+    # Not a RocketMQ setting: a broker deletes unread messages.
+    "unreadReservedTime": Setting(
+        -1,
+        "Hours beyond fileReservedTime for which retention waits for a group's unread messages and retries. -1 means no "
+        "limit, and 0 deletes them as a broker does. Retention never waits for broadcasting clients or a mirror's groups.",
+        whole_number(-1),
     ),
     # Not a RocketMQ setting: a broker has one retention for all topics.
     "topicReservedTime": Setting(
@@ -110,7 +117,8 @@ SETTINGS: Mapping[str, Setting] = {
     # Not a RocketMQ setting either.
     "topicExpiryEnable": Setting(
         False,
-        "Whether `maintain` also expires a topic's messages once they are older than its topicReservedTime.",
+        "Whether `maintain` also expires a topic's messages once they are older than its topicReservedTime. That "
+        "does not wait for consumer groups.",
         true_or_false,
     ),
     # Not a RocketMQ setting either.
@@ -123,8 +131,9 @@ SETTINGS: Mapping[str, Setting] = {
     # Not a RocketMQ setting either.
     "historyReservedTime": Setting(
         168,
-        "Hours, such as 1 or 0.25, for which the store's tables keep their earlier Delta versions. If this is set "
-        "explicitly, running jobs and `maintain` delete older versions. Messages are not affected.",
+        "Hours, such as 1 or 0.25, for which the store's tables keep their earlier Delta versions. Unless this is set "
+        "explicitly, the week is shortened until the tables have about 40,000 versions in all, but never below an hour. "
+        "Messages are not affected.",
         decimal_number(0.05, 720),
     ),
     "deleteWhen": Setting(

@@ -1,6 +1,6 @@
 """Judge a change whose writer was so slow that the commits since its base have been deleted.
 
-An erasure and a short `historyReservedTime` delete old commit files, oldest first. The table's state then has to show what
+An erasure and a short history delete old commit files, oldest first. The table's state then has to show what
 those commits did.
 """
 
@@ -53,7 +53,7 @@ def was_committed(table: TableLog, change: TableChange, attempted_ms: int) -> bo
     if all(length_of(table.spark, f"{table.path}/{name}") is not None for name in added):
         return False
     raise StoreError(
-        f"This job was paused for longer than the history of {table.path}, which historyReservedTime sets, so it "
+        f"This job was paused for longer than the history of {table.path} (see historyReservedTime), so it "
         "cannot tell whether its last commit succeeded. It has not repeated that commit. Run the job again; a put with "
         "the same batch id skips the messages that are already stored.",
         code="COMMIT_OUTCOME_UNKNOWN",

@@ -18,12 +18,19 @@ class LeaseRenewal:
         label: What to call the leases in a warning.
         clock: Returns the time that the leases follow, in epoch milliseconds.
         renews_lapsed: Keep other runs away even after every lease has lapsed. The run must still take them anew.
+        holder: The name under which the leases are held. Default: the run's id.
     """
 
     def __init__(
-        self, context: JobContext, label: str, clock: Callable[[], int], renews_lapsed: bool = False
+        self,
+        context: JobContext,
+        label: str,
+        clock: Callable[[], int],
+        renews_lapsed: bool = False,
+        holder: str | None = None,
     ) -> None:
         self._context = context
+        self._holder = holder
         self._label = label
         self._clock = clock
         self._renews_lapsed = renews_lapsed
@@ -68,7 +75,7 @@ class LeaseRenewal:
             now_ms = self._clock()
             valid = [name for name, end_ms in self._ends_ms.items() if now_ms < end_ms]
             if valid or (self._ends_ms and self._renews_lapsed):
-                renew(self._context.store, self._context.run_id, now_ms + LOCK_MS)
+                renew(self._context.store, self._holder or self._context.run_id, now_ms + LOCK_MS)
                 self._ends_ms = self._ends_ms | dict.fromkeys(valid, now_ms + LOCK_MS)
 
     def _keep_renewing(self) -> None:

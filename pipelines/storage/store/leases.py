@@ -100,6 +100,11 @@ def renewed_until(store: OpenStore, holder: str) -> int | None:
     return max(ends, default=None)
 
 
+def holders_named(store: OpenStore, prefix: str) -> list[str]:
+    """List the runs that have renewed a lease, and whose names start with a prefix."""
+    return [name for name in _names(store, store.path_of(RENEWALS)) if name.startswith(prefix)]
+
+
 def forget_renewals(store: StoreTables, holder: str) -> None:
     """Delete the marker files with which the run `holder` extended its locks."""
     store.remove(f"{store.path_of(RENEWALS)}/{holder}")

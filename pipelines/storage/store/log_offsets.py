@@ -18,10 +18,13 @@ from commitlake.pipelines.storage.rocketmq.times import LAST_MS
 from commitlake.pipelines.storage.store.floors import in_deleted_queue, read_floors
 from commitlake.pipelines.storage.store.holes import holes_of_log
 from commitlake.pipelines.storage.store.plan import Write
-from commitlake.pipelines.storage.store.planned import expect_last_append_intact, expect_no_rows_lost
+from commitlake.pipelines.storage.store.planned import (
+    expect_last_append_intact,
+    expect_no_rows_lost,
+    restore_statements,
+)
 from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.pipelines.storage.store.snapshot import Snapshot, app_id
-from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.schemas import COMMITLOG, CUTS, QUEUE_BOUNDS
 from commitlake.schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_CLOCK_QUEUE, LOG_TOPIC
 
@@ -118,8 +121,8 @@ def pending_truncation_message(offset: int) -> str:
     return f"A truncation of the log at byte {offset} is pending; its job was interrupted or is still running"
 
 
-def expect_nothing_expired_since_bounds(snapshot: Snapshot) -> None:
-    """Raise StoreError if retention has deleted messages that the offset checkpoint in `queue_bounds` does not cover.
+def has_expired_since_bounds(snapshot: Snapshot) -> bool:
+    """Return whether retention has deleted messages that the offset checkpoint in `queue_bounds` does not cover.
 
     The next offset of their queues can then no longer be computed. Retention updates `queue_bounds` before it deletes, so
     this only happens if that table was restored to an older state.
@@ -127,21 +130,25 @@ def expect_nothing_expired_since_bounds(snapshot: Snapshot) -> None:
     first, (begins, ends) = _cached_log_offsets(snapshot)[1], _log_bounds(snapshot)
     # Nothing was deleted if the log continues at the recorded end offset.
     if first is None or first <= ends or holes_of_log(snapshot):
-        return
+        return False
     if begins < ends:
         # Segments expire oldest first, so the rows that queue_bounds covers would be gone too.
         segments = [int(file.partition["segment"] or 0) for file in snapshot.all_files(COMMITLOG)]
-        has_expired = min(segments, default=0) >= ends
-    else:
-        # The first segments of an imported log may have been empty.
-        segment_bytes = snapshot.store.settings.segment_bytes
-        has_expired = first >= ends - ends % segment_bytes + segment_bytes and not read_floors(snapshot)
-    if has_expired:
+        return min(segments, default=0) >= ends
+    # The first segments of an imported log may have been empty.
+    segment_bytes = snapshot.store.settings.segment_bytes
+    return first >= ends - ends % segment_bytes + segment_bytes and not read_floors(snapshot)
+
+
+def expect_nothing_expired_since_bounds(snapshot: Snapshot) -> None:
+    """Raise StoreError if `has_expired_since_bounds`."""
+    if has_expired_since_bounds(snapshot):
+        first, (_, ends) = _cached_log_offsets(snapshot)[1], _log_bounds(snapshot)
         raise StoreError(
             "The offset checkpoint table queue_bounds was restored to an earlier state, so new messages would reuse "
             f"offsets. It records a log end at byte {ends}, but the log has expired up to byte {first}. Nothing was "
-            "written. In Spark SQL, find the version before the restore with `DESCRIBE HISTORY`, then run `RESTORE TABLE "
-            f"{delta_table(snapshot.store.path(QUEUE_BOUNDS))} TO VERSION AS OF N`. If there is no such version, restore "
+            "written. In Spark SQL, find the version N before the restore with `DESCRIBE HISTORY`. Run "
+            f"{restore_statements(snapshot.store.path(QUEUE_BOUNDS), 'N')}. If there is no such version, restore "
             "the whole store from a backup taken after the messages expired.",
             code="QUEUE_BOUNDS_STALE",
         )

@@ -16,6 +16,7 @@ from commitlake.pipelines.engine.spark_internals.delta_commits import AddedRows,
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.engine.spark_internals.lost_rows import LostRows
 from commitlake.pipelines.errors import StoreError, capitalized
+from commitlake.pipelines.storage.store.connect import TIME_TRAVEL_LIMIT
 from commitlake.pipelines.storage.store.plan import PlannedContents, Write
 from commitlake.pipelines.storage.store.snapshot import Snapshot, app_id
 from commitlake.pipelines.storage.store.sql_text import delta_table
@@ -127,10 +128,17 @@ def _describe_loss(path: str, lost: LostRows | None) -> str | None:
         return None
     return (
         f"the log has lost rows: version {lost.version} of commitlog, a {lost.operation}, removed them, and their "
-        "offsets would be reused; undo it in Spark SQL with `RESTORE TABLE "
-        f"{delta_table(path)} TO VERSION AS OF {lost.version - 1}`. If the data files no longer exist, restore the whole "
-        "store from a backup"
+        f"offsets would be reused; undo it in Spark SQL with {restore_statements(path, lost.version - 1)}. If the data "
+        "files no longer exist, restore the whole store from a backup"
     )
+
+
+def restore_statements(path: str, version: int | str) -> str:
+    """Return the SQL statements that restore a table, for a message.
+
+    Delta otherwise refuses a version that is older than the table's history, although the store has kept its files.
+    """
+    return f"`SET {TIME_TRAVEL_LIMIT} = false` and then `RESTORE TABLE {delta_table(path)} TO VERSION AS OF {version}`"
 
 
 def expect_last_append_intact(snapshot: Snapshot) -> None:

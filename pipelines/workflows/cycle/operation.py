@@ -1,21 +1,28 @@
 """The run_cycle operation."""
 
 from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
 
 from pyspark.sql import DataFrame
 
 from commitlake.pipelines.brokers.remoting.errors import PartialFailureError
+from commitlake.pipelines.engine.runtime.query_size import note_large_read
+from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.messaging.inputs.files import InputPaths
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.inputs.requests import RequestSource
 from commitlake.pipelines.messaging.transaction.state_source import CHECK_TIMEOUT_SECONDS, Checkers
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.workflows import upkeep
 from commitlake.pipelines.workflows.cycle.consumers_file import ConsumersFile
 from commitlake.pipelines.workflows.cycle.rounds import Cycle
 from commitlake.pipelines.workflows.cycle.rounds import CycleResult as CycleResult
 from commitlake.pipelines.workflows.cycle.service import QueueService
-from commitlake.pipelines.workflows.housekeeping import housekeeping_afterwards
+from commitlake.pipelines.workflows.housekeeping import Housekeeping, housekeeping_afterwards
+from commitlake.pipelines.workflows.repeating.runner import Round
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
+from commitlake.pipelines.workflows.step_reports import reporting_backoff, step_failure
 
 
 def run_cycle(
@@ -36,7 +43,7 @@ def run_cycle(
     materialize: bool = False,
     inbox: str | None = None,
     consumers: str | None = None,
-    maintain: bool = False,
+    maintain: bool = True,
 ) -> CycleResult:
     """Put new messages, then run a round: dispatch, deliver, end and check transactions, and dispatch again.
 
@@ -59,7 +66,8 @@ def run_cycle(
         materialize: Finally refresh the registered materialized tables. One that fails is logged and counted.
         inbox: A local directory to which `Producer` sends. Its files are put first, and then deleted.
         consumers: A TOML file that lists consumer groups. After the round, they consume their messages concurrently.
-        maintain: Run the daily maintenance and compact small files, if either is due.
+        maintain: Run the daily maintenance and compact small files, if either is due. The maintenance applies any
+            retention that is set, and is left to another job that is already running it.
 
     Raises:
         BadInput: If an argument or input is invalid, or the store is a slave.
@@ -81,14 +89,44 @@ def run_cycle(
         materialize=materialize,
         inbox=inbox,
     )
-    if consumers is None and not maintain:
-        return cycle.run(context)
-    file = None if consumers is None else ConsumersFile.read(consumers)
+    if consumers is None:
+        outcome = run_single_cycle(context, cycle, maintain)
+    else:
+        outcome = _run_with_groups(context, cycle, ConsumersFile.read(consumers), maintain)
+    assert outcome.result is not None
+    if (failure := outcome.failure) is not None:
+        raise PartialFailureError(str(failure), code=failure.code, result=outcome.result) from failure
+    return outcome.result
+
+
+def run_single_cycle(
+    context: JobContext, cycle: Cycle, maintain: bool, cycle_context: JobContext | None = None
+) -> Round[CycleResult]:
+    """Run a cycle without consumer groups, and then the maintenance and compaction that are due.
+
+    Args:
+        cycle_context: Runs the cycle instead of `context`, in a session of its own.
+    """
+    if not maintain:
+        return Round(cycle.run(cycle_context or context))
+    housekeeping, backoff = Housekeeping(context, maintains=True), reporting_backoff(context, False)
+    with housekeeping.running():
+        result = cycle.run(cycle_context or context)
+        make_active(context.spark)
+        if upkeep.is_due_in_cycle(context.store.snapshot(), context.now_ms):
+            note_large_read(context.spark)
+            step = partial(upkeep.maintain_and_record, context, "run_cycle")
+            result = replace(result, maintain=backoff.attempt("the maintenance", step))
+        elif result.dispatch.queue_entries:  # the log has grown
+            housekeeping.finish()
+    return Round(result, step_failure(backoff) or housekeeping.failure)
+
+
+def _run_with_groups(
+    context: JobContext, cycle: Cycle, file: ConsumersFile, maintain: bool
+) -> Round[CycleResult]:
     service = QueueService(context, Schedule(None), cycle, file, maintain)
     with housekeeping_afterwards(context, maintain), service.running():
         first, last = service.run_round().result, service.finish()
     assert first is not None
-    result = first if last.result is None else first.followed_by(last.result)
-    if last.failure is not None:
-        raise PartialFailureError(str(last.failure), code=last.failure.code, result=result) from last.failure
-    return result
+    return Round(first if last.result is None else first.followed_by(last.result), last.failure)

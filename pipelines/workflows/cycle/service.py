@@ -1,5 +1,6 @@
 """The queue as a service: each round runs a cycle, and starts the consumer groups and the maintenance as steps."""
 
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
@@ -42,6 +43,8 @@ from commitlake.schemas import Table
 _MAINTENANCE, _COMPACTION = "the maintenance", "the compaction"
 # Up to this interval, the groups start before a cycle's deliveries, which then may have to wait for the next cycle.
 EARLY_POLLS_SECONDS = 2.0
+# How long the service leaves the maintenance to another job that is running it, before it looks again.
+OTHERS_MAINTENANCE_SECONDS = 60.0
 
 # Prefixes of the codes of errors in an input's files rather than in the command. They must not prevent a restart.
 _FILE_ERRORS = ("INPUT_", "INGEST", "INVALID_ROWS", "DELTA_SOURCE_", "DELTA_HISTORY_", "BATCH_NOT_RESUMABLE")
@@ -56,7 +59,7 @@ class QueueService(RepeatingJob[CycleResult]):
         schedule: Schedule,
         cycle: Cycle,
         file: ConsumersFile | None = None,
-        maintain: bool = False,
+        maintain: bool = True,
     ) -> None:
         listed = () if file is None else file.consumers
         self._schedule = schedule
@@ -94,6 +97,7 @@ class QueueService(RepeatingJob[CycleResult]):
         self._deferral = Deferral(on_append) if self._is_repeating and listed else None
         self._traffic = TrafficLog(context)
         self._maintained: MaintainResult | None = None
+        self._maintains_at = time.monotonic()
         self._last: CycleResult | None = None
         self._input_errors: list[StoreError] = []
 
@@ -252,8 +256,9 @@ class QueueService(RepeatingJob[CycleResult]):
         if {_MAINTENANCE, _COMPACTION}.intersection(steps.uncollected):
             return
         snapshot, unmerged = self._own.store.snapshot(), list(self._unmerged.values())
+        may_maintain = self.maintains and time.monotonic() >= self._maintains_at
         is_due = {
-            _MAINTENANCE: self.maintains and upkeep.is_maintenance_due(snapshot, context.now_ms),
+            _MAINTENANCE: may_maintain and upkeep.is_due_in_cycle(snapshot, context.now_ms),
             _COMPACTION: bool(unmerged),
         }
         for name in (name for name in is_due if not is_due[name]):
@@ -269,5 +274,7 @@ class QueueService(RepeatingJob[CycleResult]):
         for table in merged:
             self._unmerged.pop(table.name, None)
 
-    def _apply_maintenance(self, result: MaintainResult) -> None:
+    def _apply_maintenance(self, result: MaintainResult | None) -> None:
         self._maintained = result
+        if result is None:
+            self._maintains_at = time.monotonic() + OTHERS_MAINTENANCE_SECONDS

@@ -11,11 +11,15 @@ from commitlake.pipelines.workflows.sync.refreshes import Refresher
 
 @dataclass(frozen=True)
 class Maintained:
-    """The daily maintenance has run, after a dispatch and a refresh of the left-out tables at `released`."""
+    """The daily maintenance has run, after a dispatch and a refresh of the left-out tables at `released`.
+
+    Attributes:
+        result: None if another job has run it instead.
+    """
 
     released: frozenset[str]
     dispatched: upkeep.Dispatched
-    result: MaintainResult
+    result: MaintainResult | None
 
 
 def maintain(context: JobContext, refresher: Refresher, left_out: Collection[str]) -> Maintained:

@@ -32,7 +32,7 @@ def _queue_service(
     messages: Any = None,
     *,
     consumers: str | None = None,
-    maintain: bool = False,
+    maintain: bool = True,
     **options: Any,
 ) -> QueueService:
     file = None if consumers is None else ConsumersFile.read(consumers)

@@ -11,6 +11,7 @@ import pytest
 from commitlake.pipelines.brokers.export_store.export import Export
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.maintenance.retention.expire import plan_expiry
+from commitlake.pipelines.maintenance.retention.policy import Retention
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.floors import LOG_END_WATERMARK
 from commitlake.pipelines.storage.store.store import StoreTables
@@ -115,7 +116,7 @@ def test_rolled_timer_is_delivered_once_after_restore(
         restored(one, tmp_path, START_MS)
         one.job("maintain", START_MS + 60_000, "--retention-hours", 0, "--force")
     else:
-        commit(one.store, lambda at: plan_expiry(at, START_MS + 60_000, 0, "killed"))
+        commit(one.store, lambda at: plan_expiry(at, START_MS + 60_000, Retention(0, 0), "killed"))
     one.put(START_MS + 60_000, {**timed, "born_timestamp": START_MS - 2})  # sent once more, with the same key
     two = restored(one, tmp_path, START_MS + 120_000)
     waiting = [each.store.scheduled_messages.count() for each in (one, two)]

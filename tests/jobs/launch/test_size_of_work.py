@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from commitlake.jobs.launch.cli import run as run_command
-from commitlake.jobs.launch.size_of_work import MODERATE_BYTES, SMALL_BYTES, is_moderate, is_small
+from commitlake.jobs.launch.size_of_work import MODERATE_BYTES, SMALL_BYTES, Workload, is_moderate, is_small
 from commitlake.pipelines.errors import BadInput
 
 
@@ -38,6 +38,11 @@ def test_metadata_jobs_are_always_small(store: Path) -> None:
     assert is_small("query", str(store), {"key": "k"})
     assert not is_small("sql", str(store), {"statement": "SELECT 1"})
     assert not is_small("validate", str(store), {})
+
+
+def test_cycle_that_may_maintain_a_large_store_keeps_the_settings_for_large_data(store: Path) -> None:
+    assert Workload.of("run_cycle", str(store), {"maintain": True}) == Workload(is_small=False, is_short=True)
+    assert Workload.of("run_cycle", str(store), {"maintain": False}) == Workload(is_small=True, is_short=True)
 
 
 def test_tick_is_small_with_little_new_or_pending_work(store: Path, tmp_path: Path) -> None:

@@ -1,33 +1,43 @@
 """`historyReservedTime` deletes old versions and replaced files, and nothing else."""
 
 import os
+import re
 import shutil
 from pathlib import Path
 
 import duckdb
 import pytest
 from deltalake import DeltaTable
+from pyspark.errors import AnalysisException
 
 from commitlake import Store
+from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.engine.spark_internals.delta_checkpoints import DeltaCheckpoint
 from commitlake.pipelines.engine.spark_internals.delta_commits import checkpoint_file, commit_file
 from commitlake.pipelines.engine.spark_internals.delta_log import HISTORY_PROPERTY, LogFile, forget_logs
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.engine.spark_internals.sessions import cloned
+from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.maintenance.maintain import history, tiers
 from commitlake.pipelines.maintenance.maintain.history import cut_history, expired_commits, first_checkpoint
-from commitlake.pipelines.maintenance.maintain.history_cost import choose_warning, history_warning
+from commitlake.pipelines.maintenance.maintain.purge import Purge
 from commitlake.pipelines.maintenance.maintain.upkeep import vacuum
 from commitlake.pipelines.replication.replicate.master_settings import adopted
 from commitlake.pipelines.storage.rocketmq.settings import Settings, setting_violation
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.history import TOMBSTONE_RETENTION, property_changes
+from commitlake.pipelines.storage.store.connect import TIME_TRAVEL_LIMIT
+from commitlake.pipelines.storage.store.history import (
+    TOMBSTONE_RETENTION,
+    property_changes,
+    record_history,
+    requested_seconds,
+)
 from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.planned import expect_no_rows_lost
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.table_commit import set_properties
 from commitlake.schemas import COMMITLOG, CUTS
 from tests.harness import START_MS
 from tests.histories import SHORT, checkpoint_twice, commit_versions, cut_everything, in_hours
-from tests.old_logs import age_table
 from tests.stored import table_rows
 
 OURS = {HISTORY_PROPERTY: "3600", TOMBSTONE_RETENTION: "interval 3600 seconds"}
@@ -78,7 +88,7 @@ def test_history_below_an_hour_warns(hours, warns):
     ],
 )  # fmt: skip
 def test_properties_follow_the_setting_unless_a_user_has_set_them(settings, properties, changes):
-    assert property_changes(Settings.of(settings), properties) == changes
+    assert property_changes(requested_seconds(Settings.of(settings)), properties) == changes
 
 
 @pytest.mark.parametrize(
@@ -106,37 +116,7 @@ def test_log_starts_at_an_intact_checkpoint_before_the_last(limit, damaged, expe
     assert (chosen and tuple(each.version for each in chosen)) == expected
 
 
-@pytest.mark.parametrize(
-    ("commits", "hours", "is_maintained", "advice"),
-    [
-        (19_000, None, True, None),
-        (200_000, None, True, "historyReservedTime=1"),
-        (200_000, 1, True, None),
-        (200_000, 168, True, "historyReservedTime=1"),
-        (900, None, False, None),
-        (2_000, None, False, "--maintain"),
-        (2_000, 1, False, "--maintain"),
-    ],
-)
-def test_only_a_costly_history_warns(commits, hours, is_maintained, advice):
-    warning = choose_warning("store", commits, hours, is_maintained)
-    assert warning is None if advice is None else advice in warning.remedy
-
-
-def test_warning_projects_the_cost():
-    assert "24.0 GB in 3,200,000 files" in choose_warning("store", 200_000, None, True).finding
-
-
-@pytest.mark.slow
-def test_busy_store_warns_until_it_has_a_short_history(store):
-    age_table(store.spark, Path(store.path(CUTS)), 1_000, days=0.05)
-    backdate(store, CUTS, [500], hours=0.2)
-    assert "60,000 Delta commits a day" in history_warning(store, in_hours(0)).finding
-    Store(store.spark, store.uri).change_settings(SHORT)
-    assert history_warning(store, in_hours(0)) is None
-
-
-def test_default_history_is_not_cut(store):
+def test_default_week_is_not_cut(store):
     replace_rows(store, 1, 2)
     assert cut_history(store, CUTS, in_hours(1_000)).freed_bytes == 0
     assert (len(data_files(store)), HISTORY_PROPERTY in store.delta(CUTS).newest().properties) == (2, False)
@@ -312,16 +292,32 @@ def test_files_that_a_repair_needs_stay(harness, monkeypatch):
 
 
 @pytest.mark.slow
-def test_rows_that_another_tool_has_removed_can_still_be_restored(harness):
+def test_printed_restore_works_after_the_history_has_passed(harness):
     scenario = harness(**SHORT)
-    store = scenario.store
+    store, session = scenario.store, cloned(scenario.store.spark)
+    session.conf.unset(TIME_TRAVEL_LIMIT)  # as in a user's own session
     for _ in range(2):
         scenario.append({})
+    record_history(store, COMMITLOG, 3_600)
     table = f"delta.`{store.path(COMMITLOG)}`"
-    store.spark.sql(f"ALTER TABLE {table} SET TBLPROPERTIES ('delta.appendOnly' = 'false')")
-    store.spark.sql(f"DELETE FROM {table} WHERE append_seq = 1")
-    assert cut_history(store, COMMITLOG, in_hours(2)).warning is not None
+    session.sql(f"ALTER TABLE {table} SET TBLPROPERTIES ('delta.appendOnly' = 'false')")
+    session.sql(f"DELETE FROM {table} WHERE append_seq = 1")
+    backdate(store, COMMITLOG, commit_versions(store, COMMITLOG), hours=2)
+    assert cut_history(store, COMMITLOG, in_hours(0)).warning is not None
+    Purge(Run("maintain", store.uri, quiet=True), dry_run=False).of_store([COMMITLOG])
     assert len(data_files(store, COMMITLOG)) == 2
+
+    with pytest.raises(StoreError) as raised:
+        expect_no_rows_lost(store.snapshot())
+    *settings, restore = re.search(
+        r"`(SET [^`]+)` and then `(RESTORE .* OF \d+)`", str(raised.value)
+    ).groups()
+    with pytest.raises(AnalysisException, match="TIME_TRAVEL_BEYOND"):
+        session.sql(restore)
+    for statement in (*settings, restore):
+        session.sql(statement)
+    assert scenario.put(START_MS, {"topic": "T"})["appended"] == 1
+    assert len(scenario.rows()) == 3
 
 
 @pytest.mark.slow

@@ -10,9 +10,10 @@ import pytest
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.maintenance.maintain.operation import hours_kept
+from commitlake.pipelines.maintenance.maintain.operation import retention_of_run
 from commitlake.pipelines.maintenance.retention import expire
 from commitlake.pipelines.maintenance.retention.pending import next_pending, rolled_copies
+from commitlake.pipelines.maintenance.retention.policy import Retention
 from commitlake.pipelines.replication.replicate.acks import plan_ack, plan_first_ack
 from commitlake.pipelines.storage.log.park import parked_rows
 from commitlake.pipelines.storage.rocketmq.settings import Settings
@@ -155,7 +156,7 @@ def test_readers_below_the_log_start_move_to_it(harness: Callable[..., StoreHarn
         "tests.messaging.consume.odd_listeners:ok",
     )
     assert one.job(*read, "--max-messages", 4).result["consumed"] == 4
-    assert "unread messages of group g" in one.job("maintain", FOUR).stderr
+    assert "unread messages of group g" in one.job("maintain", FOUR, "--retention-hours", 72).stderr
     start, end = [
         one.store.topic_status.where("topic = 'T' AND queue_id = 0").select(name).first()[0]
         for name in ("min_offset", "max_offset")
@@ -370,7 +371,7 @@ def test_segment_is_kept_for_a_reporting_slave(harness: Callable[..., StoreHarne
     commit(one.store, lambda at: plan_ack(at, "1", uri, SEGMENT, START_MS))
     kept = one.job("maintain", FOUR, "--dry-run")
     assert kept.result["segments_expired"] == 1
-    cycle = one.job("run_cycle", FOUR, "--maintain")
+    cycle = one.job("run_cycle", FOUR)
     for warned in (kept, cycle):
         assert "--forget-replica 1" in warned.stderr
 
@@ -405,32 +406,24 @@ def test_segment_is_kept_for_longer_topic_retention(harness: Callable[..., Store
 
 @pytest.mark.quick
 @pytest.mark.parametrize(
-    ("given", "asked", "hours"),
+    ("given", "retention_hours", "is_time", "expected"),
     [
-        ({}, (None, False), None),
-        ({}, (None, True), 72),
-        ({}, (5, False), 5),
-        ({"fileReservedTime": "48"}, (None, False), 48),
-        ({"fileReservedTime": "48", "deleteWhen": "05"}, (None, False), None),
-        ({"fileReservedTime": "48", "deleteWhen": "05"}, (None, True), 48),
+        ({}, None, False, None),
+        ({}, None, True, None),
+        ({"unreadReservedTime": "0"}, None, True, None),
+        ({}, 5, True, Retention(5, unread_hours=5)),
+        ({"fileReservedTime": "48"}, None, True, Retention(48, unread_hours=None)),
+        ({"fileReservedTime": "48"}, None, False, None),
+        ({"fileReservedTime": "48"}, 5, True, Retention(5, unread_hours=5)),
+        ({"fileReservedTime": "48", "unreadReservedTime": "0"}, None, True, Retention(48, unread_hours=48)),
     ],
 )
 def test_store_without_retention_keeps_everything_by_default(
-    given: dict[str, str], asked: tuple[int | None, bool], hours: int | None
+    given: dict[str, str], retention_hours: int | None, is_time: bool, expected: Retention | None
 ) -> None:
-    run = mock.Mock(now_ms=FOUR, store=mock.Mock(settings=Settings.of(given)))
-    with mock.patch("commitlake.pipelines.maintenance.maintain.operation.read_floors", return_value={}):
-        assert hours_kept(run, *asked) == hours
-    assert run.info.called == (hours is None)
-
-
-@pytest.mark.parametrize(("given", "hours"), [({}, None), ({"fileReservedTime": "720"}, 720)])
-def test_force_applies_no_default_retention_to_an_import(given: dict[str, str], hours: int | None) -> None:
-    run = mock.Mock(now_ms=FOUR, store=mock.Mock(settings=Settings.of(given)))
-    with mock.patch(
-        "commitlake.pipelines.maintenance.maintain.operation.read_floors", return_value={"timer": 0}
-    ):
-        assert hours_kept(run, None, force=True) == hours
+    run = mock.Mock(store=mock.Mock(settings=Settings.of(given)))
+    assert retention_of_run(run, retention_hours, is_time) == expected
+    assert run.info.called == (expected is None)
 
 
 @pytest.mark.nightly

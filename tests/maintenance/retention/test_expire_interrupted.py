@@ -11,9 +11,11 @@ import pytest
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.maintenance.maintain.history import cut_history
 from commitlake.pipelines.maintenance.recovery.truncation import commit_log_deletion, is_append_only
 from commitlake.pipelines.maintenance.retention import expire
 from commitlake.pipelines.maintenance.retention.expire import plan_delete_segments, plan_expiry
+from commitlake.pipelines.maintenance.retention.policy import Retention
 from commitlake.pipelines.maintenance.validate.caches import plan_bounds
 from commitlake.pipelines.messaging.produce import counted_input, put, put_input
 from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
@@ -27,6 +29,7 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import DERIVED, QUEUE_BOUNDS
 from tests.conftest import MadeOnce, write_jsonl
 from tests.harness import START_MS, StoreHarness, apply_retention
+from tests.histories import in_hours
 from tests.lake.scenario import read_with_delta_rs
 from tests.maintenance.retention.test_expire import (
     FOUR,
@@ -76,6 +79,7 @@ def test_bounds_restored_to_before_expiry_are_rejected(
         assert rejected.result["error_code"] == "QUEUE_BOUNDS_STALE"
         with pytest.raises(StoreError, match="has expired"):
             plan_bounds(one.store.snapshot(), one.store.settings)
+        assert cut_history(one.store, QUEUE_BOUNDS, in_hours(2), fitted_seconds=3_600).warning is not None
     restore_bounds(one, late)
     one.job("put_messages", FOUR, *new)
     assert (one.rows()[-1].topic, one.rows()[-1].queue_offset) == ("A", 5)
@@ -144,7 +148,7 @@ def test_put_planned_before_expiry_keeps_the_new_log_start(
     offsets_read: list[LogOffsets] = []
 
     def put_counted(*counted: Any) -> dict[str, Any]:
-        commit(one.store, lambda at: plan_expiry(at, FOUR, 72, "run"))
+        commit(one.store, lambda at: plan_expiry(at, FOUR, Retention(72, 72), "run"))
         begun.append(read_log_offsets(one.store.snapshot()).min_offset)
         return go_on(*counted)
 
@@ -252,7 +256,7 @@ def test_killed_maintain_recovers(
 @pytest.mark.slow
 def test_mismatched_append_stops_expiry(with_old_messages: StoreHarness) -> None:
     one = with_old_messages
-    commit(one.store, lambda at: plan_expiry(at, FOUR, 72, "run"))
+    commit(one.store, lambda at: plan_expiry(at, FOUR, Retention(72, 72), "run"))
     not_as_planned = RuntimeError("not as planned")
     with (
         mock.patch.object(expire, "expect_last_append_intact", side_effect=not_as_planned),

@@ -11,7 +11,7 @@ from tests.stored import table_rows
 
 @pytest.mark.slow
 def test_dry_run_and_run_report_the_same_losses(harness: Callable[..., StoreHarness]) -> None:
-    store = harness(**SETTINGS)
+    store = harness(**SETTINGS, unreadReservedTime="0")
     store.put(START_MS, *[{"topic": "T", "queue_id": 0}] * 5)
     store.job("dispatch", START_MS)
     listen = ("--topic", "T", "--listener", "tests.messaging.consume.odd_listeners:ok")

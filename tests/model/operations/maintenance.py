@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, replace
 
-from tests.model.deployment import BINLOG, ORDERS, SEGMENT_RECORDS, SYNCED, Deployment
+from tests.model.deployment import BINLOG, GROUP, ORDERS, SEGMENT_RECORDS, SYNCED, Deployment
 from tests.model.operations.base import TARGETS, Operation, Outcome
 
 
@@ -44,7 +44,7 @@ class Maintain(Operation):
 
 @dataclass(frozen=True)
 class Cut(Operation):
-    """With `historyReservedTime`, a running job merges the log's files and deletes the earlier versions. No row changes."""
+    """With a short history, a running job merges the log's files and deletes the earlier versions. No row changes."""
 
     name, writes = "cut", {"log", "positions", "erasures"}
 
@@ -89,10 +89,15 @@ class ExpireTopic(Maintain):
 
 @dataclass(frozen=True)
 class Retention(Maintain):
-    """`maintain` also deletes the segments that are at least `days` old."""
+    """`maintain` also deletes the segments that are at least `days` old.
+
+    Attributes:
+        waits: The period is a setting, so retention waits for the groups. With `--retention-hours` it does not.
+    """
 
     name = "retention"
     days: int
+    waits: bool = False
 
     @classmethod
     def choose(cls, model, chance):
@@ -100,7 +105,16 @@ class Retention(Maintain):
         start = step.new_start(model)
         # Retention does not wait for an earlier master's lake, and `sync` does not continue one after a gap.
         passes_lake = any(target.position_in(model.master) <= start for target in model.lake.values())
-        return step if start > model.master.start and not passes_lake else None
+        if start <= model.master.start or passes_lake:
+            return None
+        # The model does not know whether a group has passed the orders that expired unread on an earlier master.
+        is_known = not any(model.master.skipped(group) for group in step.awaited(model))
+        return replace(step, waits=is_known and chance.random() < 0.5)
+
+    @staticmethod
+    def awaited(model: Deployment) -> set[str]:
+        """Return the groups that have offsets, unless they are deleted."""
+        return model.master.readers.keys() & {"relay", *([GROUP] if model.master.has_group else [])}
 
     def new_start(self, model: Deployment) -> int:
         log, start, replicated = model.master.log, model.master.start, model.replicated_to()
@@ -110,12 +124,16 @@ class Retention(Maintain):
         ]
         # A reader is past a segment's padding only once it has a record of the next segment.
         limit = min(replicated - 1, model.materialized_to() - 1, *needed)
+        for group in self.awaited(model) if self.waits else ():
+            limit = min([limit, *(index for index, _ in model.master.waiting(group))])
         while (end := start + SEGMENT_RECORDS) <= limit and log[end - 1].day <= model.day - self.days:
             start = end
         return start
 
     def apply(self, model, observed):
-        model.master.start = self.new_start(model)
+        start = self.new_start(model)
+        model.note("retention waits for a group", start < replace(self, waits=False).new_start(model))
+        model.master.start = start
         return super().apply(model, observed)
 
 

@@ -7,7 +7,6 @@ import pytest
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.maintenance.maintain.history import cut_history
 from commitlake.pipelines.storage.store import history, table_commit
-from commitlake.pipelines.storage.store.role import settings_now
 from commitlake.schemas import CONSUMER_OFFSETS
 from tests.histories import SHORT, commit_versions, in_hours
 from tests.storage.store.test_table_commit import (
@@ -25,7 +24,7 @@ def store(new_store, monkeypatch):
     """A store whose checkpoints list no removed files, as if each writer had paused for longer than the history."""
     monkeypatch.setattr(history, "_interval", lambda _: "interval 0 seconds")
     store = new_store(**SHORT)
-    history.record_history(store, CONSUMER_OFFSETS, settings_now(store.snapshot()))
+    history.record_history(store, CONSUMER_OFFSETS, 3_600)
     return store
 
 
