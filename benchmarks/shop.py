@@ -78,7 +78,10 @@ def is_paid(order: int) -> bool:
 
 
 class Shop:
-    """The shop's files in the directory `work`, and the processes that serve it. `root` is the URI of an HDFS."""
+    """The shop's files in the directory `work`, and the processes that serve it. `root` is the URI of an HDFS.
+
+    `program` has the arguments with which Python starts the service's command line.
+    """
 
     def __init__(
         self,
@@ -88,6 +91,7 @@ class Shop:
         asked: argparse.Namespace,
         s3: FaultProxy | None,
         root: str | None = None,
+        program: Sequence[str] = ("-m", "commitlake"),
     ) -> None:
         self._work, self._s3, self.variables = work, s3, dict(os.environ)
         self._python, self._producer = str(asked.python), Producer(work / "inbox")
@@ -109,7 +113,7 @@ class Shop:
         if way == "streaming":
             self._command = [asked.python, str(PROJECT / "benchmarks" / "shop_streaming.py"), self.store]
             return
-        self._command = [asked.python, "-m", "commitlake", "run_cycle", "--store", self.store, "--maintain"]
+        self._command = [asked.python, *program, "run_cycle", "--store", self.store]
         self._command += ["--every", str(asked.every), "--consumers", "consumers.toml", "--inbox", "inbox"]
         self.run_job("create_store")
 

@@ -1,16 +1,19 @@
-"""Measure what the shop of shop.py costs in the long run, on a store that already has a week of its messages.
+"""Compute what a week of the shop of shop.py costs with the README's command, from a real run that has levelled off.
 
-    .venv/bin/python benchmarks/shop_week.py [--history 0.25] [--minutes 90] [--messages 12000000] [--every 1]
+    .venv/bin/python benchmarks/shop_week.py [--minutes 8] [--versions 500] [--messages 1728000] [--every 1]
     .venv/bin/python benchmarks/shop_week.py --s3 --minutes 25 --messages 0 --kills 1 --slave --stream
 
-The run is real, and its history is short so that the costs level off within it. The benchmark prints them at intervals.
-It fails if a message is lost, early or reordered, or if the slave or the stream lacks one. `--history 0` keeps the default.
+The store has no settings, and starts with a day's messages. The service keeps `--versions` versions instead of 40,000, so
+that its history levels off within minutes. The benchmark prints the costs at intervals. It fails if a message is lost,
+early or reordered, or if the slave or the stream lacks one.
 
-From the measured rates it then computes the costs with an hour of history and with the default week:
+The week's peak is the sum of:
 
-- Each commit leaves its own file and its data files for the length of the history. The default week ends on the eighth day.
-- With a short history, a table also keeps the commits since its last two checkpoints, and Hadoop's checksums of data files.
-- With the default week, a busy table keeps one checkpoint per 1,000 commits, which lists a week of replaced files.
+- A week of messages, each as large as those at the start.
+- The rest of the store at its peak, once every busy table has been cut.
+- The further versions of the real limit. Each has its commit, its data files and, for an hour, Hadoop's checksums of those.
+- Their checkpoints, one per 100 commits, each of which lists the replaced files of the whole history.
+- The files that the daily maintenance replaces: a day of the log, and at worst all of the derived tables.
 """
 
 import argparse
@@ -44,13 +47,35 @@ from benchmarks.shop import (
     first_calls,
     is_delayed,
 )
+from commitlake.pipelines.maintenance.maintain.checkpoint_interval import SHORT_HISTORY_COMMITS
+from commitlake.pipelines.maintenance.maintain.history_length import MAX_VERSIONS, MIN_SECONDS, SPARSE_SHARE
+from commitlake.pipelines.maintenance.maintain.old_checkpoints import UNCOMMITTED_MS
 from tests.s3.server import minio
 
 RATE, GROUPS, SAMPLES, MESSAGES_PER_FILE = 20, 3, 18, 500_000
-WEEK_MINUTES, KEPT_MINUTES = 7 * 1_440, 8 * 1_440
+DAY_MESSAGES, BLOCK_BYTES = RATE * 86_400, 4_096
+# A table with this many commits a minute has enough checkpoints to be cut within a run.
+BUSY_COMMITS = 25
 # A checkpoint's bytes for each replaced file that it lists.
 TOMBSTONE_BYTES = 26
 
+SERVICE = """
+from commitlake.jobs.launch.cli import main
+from commitlake.pipelines.maintenance.maintain import history_length
+history_length.MAX_VERSIONS, history_length.MIN_SECONDS = {versions}, 10
+main()
+"""
+FILL = """
+import sys, commitlake
+uri, directory, *groups = sys.argv[1:]
+store = commitlake.Store(commitlake.spark_session(), uri)
+store.put_messages(directory)
+store.dispatch()
+store.maintain()
+store.maintain(purge=True)
+for group in groups:
+    store.reset_offsets(group=group, topic="orders", skip_accumulation=True)
+"""
 STREAM = """
 import json, signal, sys, threading, commitlake
 def note(rows, _):
@@ -75,15 +100,20 @@ if missing := master.exceptAll(slave).count():
 
 @dataclass(frozen=True)
 class TableRates:
-    """What a table gets per minute: commits, small data files, and the disk space of both."""
+    """What a table gets per minute: commits, small data files, and the disk space of both.
+
+    Attributes:
+        checkpoint_bytes: The disk space of its latest checkpoint.
+    """
 
     commits: float
     data_files: float
     size_bytes: float
+    checkpoint_bytes: int
 
 
-def fill(shop: Shop, work: Path, count: int) -> None:
-    """Put, dispatch and compact earlier orders, and move the groups past them."""
+def fill(shop: Shop, work: Path, count: int) -> Counter[str]:
+    """Put, dispatch and compact earlier orders, and move the groups past them. Returns each table's bytes of data."""
     directory, noise = work / "earlier", np.random.default_rng(0)
     directory.mkdir()
     for first in range(0, count, MESSAGES_PER_FILE):
@@ -100,11 +130,11 @@ def fill(shop: Shop, work: Path, count: int) -> None:
             "queue_id": (numbers % CUSTOMERS % 4).astype("int32"),
         }
         pq.write_table(pa.table(columns), directory / f"{first:09d}.parquet", compression="zstd")
-    shop.run_job("put_messages", "--input", str(directory))
-    for job in ("dispatch", "maintain"):
-        shop.run_job(job)
-    for group in shop.groups:
-        shop.run_job("reset_offsets", "--group", group, "--topic", "orders", "--skip-accumulation")
+    shop.run_python("-c", FILL, shop.store, str(directory), *shop.groups)
+    store, sizes = Path(shop.store), Counter[str]()
+    for file in store.rglob("*part-*.parquet*"):  # with Hadoop's checksums
+        sizes[file.relative_to(store).parts[0]] += file.stat().st_blocks * 512
+    return sizes
 
 
 @contextmanager
@@ -163,27 +193,38 @@ def table_rates(store: Path, since: float, until: float) -> dict[str, TableRates
     for table in sorted(log.parent for log in store.glob("*/_delta_log")):
         commits, data = new_sizes(table.glob("_delta_log/0*.json")), new_sizes(table.rglob("part-*.parquet"))
         if commits:
+            checkpoints = sorted(table.glob("_delta_log/0*.checkpoint.parquet"))
+            checkpoint_bytes = checkpoints[-1].stat().st_blocks * 512 if checkpoints else 0
             rates[table.name] = TableRates(
-                len(commits) / minutes, len(data) / minutes, sum(commits + data) / minutes
+                len(commits) / minutes, len(data) / minutes, sum(commits + data) / minutes, checkpoint_bytes
             )
     return rates
 
 
-def default_week(rates: Mapping[str, TableRates]) -> tuple[float, float]:
-    """Compute the files and bytes of the default history at its peak."""
-    files = sum(each.commits + each.data_files for each in rates.values()) * KEPT_MINUTES
-    checkpoints = (
-        each.commits * KEPT_MINUTES / 1_000 * each.data_files * WEEK_MINUTES * TOMBSTONE_BYTES
-        for each in rates.values()
-    )
-    return files, sum(each.size_bytes for each in rates.values()) * KEPT_MINUTES + sum(checkpoints)
+def uncut_since(store: Path, limit: int) -> float:
+    """Return the time of one of the newest commits, from which on the history has every file."""
+    times = []
+    for file in store.glob("*/_delta_log/0*.json"):
+        with suppress(FileNotFoundError):
+            times.append(file.stat().st_mtime)
+    return sorted(times)[-round(SPARSE_SHARE * limit) :][0]
 
 
-def longer_history(rates: Mapping[str, TableRates], minutes: float) -> tuple[float, float]:
-    """Compute the files and bytes that further minutes of a short history add."""
-    checksums = sum(each.data_files for each in rates.values())
-    files = sum(each.commits + each.data_files for each in rates.values()) + checksums
-    return files * minutes, (sum(each.size_bytes for each in rates.values()) + 4_096 * checksums) * minutes
+def further_history(rates: Mapping[str, TableRates], versions: int) -> tuple[float, float]:
+    """Compute the files and bytes that the real limit adds to a history of `versions`."""
+    per_minute = sum(each.commits for each in rates.values())
+    minutes, measured_minutes = max(MAX_VERSIONS / per_minute, MIN_SECONDS / 60), versions / per_minute
+    more = minutes - measured_minutes
+    files = size_bytes = 0.0
+    for each in rates.values():
+        checksums = each.data_files * max(min(minutes, UNCOMMITTED_MS / 60_000) - measured_minutes, 0)
+        # A history that has yet to be shortened has twice as many.
+        checkpoints = 2 * each.commits * more / SHORT_HISTORY_COMMITS
+        listed_bytes = each.data_files * more * TOMBSTONE_BYTES / 2
+        files += (each.commits + each.data_files) * more + checksums + 2 * checkpoints
+        size_bytes += each.size_bytes * more + checksums * BLOCK_BYTES
+        size_bytes += checkpoints * (each.checkpoint_bytes + listed_bytes + BLOCK_BYTES)
+    return files, size_bytes
 
 
 def delays_of(shop: Shop, since: float) -> list[float]:
@@ -201,12 +242,16 @@ def watch(shop: Shop, asked: argparse.Namespace) -> list[Counter[str]]:
     for number in range(1, SAMPLES + 1):
         time.sleep(max(0, samples[0]["seconds"] + asked.minutes * 60 * number / SAMPLES - time.time()))
         earlier, used = samples[-1], shop.usage()
+        for log in () if asked.s3 else Path(shop.store).glob("*/_delta_log"):
+            versions = [int(name[:20]) for name in os.listdir(log) if name[20:] == ".json"]
+            used["versions"] += len(versions)
+            used[f"first version of {log.parent.name}"] = min(versions, default=0)
         samples.append(used)
         minutes = (used["seconds"] - earlier["seconds"]) / 60
         stored = (
             f"{(used['S3 requests'] - earlier['S3 requests']) / minutes:,.0f} requests per minute"
             if asked.s3
-            else f"{used['new files']:,} files, {used['MB of disk']:,.0f} MB of disk"
+            else f"{used['versions']:,} versions, {used['new files']:,} files, {used['MB of disk']:,.0f} MB of disk"
         )
         print(
             f"after {(used['seconds'] - samples[0]['seconds']) / 60:.1f} minutes: {stored}, {used['memory']:,.0f} MB of "
@@ -221,30 +266,55 @@ def watch(shop: Shop, asked: argparse.Namespace) -> list[Counter[str]]:
 
 
 def print_costs(
-    asked: argparse.Namespace, samples: Sequence[Counter[str]], rates: Mapping[str, TableRates]
+    asked: argparse.Namespace,
+    samples: Sequence[Counter[str]],
+    rates: Mapping[str, TableRates],
+    filled: Counter[str],
 ) -> None:
-    """Print the peaks of the run's last two thirds, and the costs that follow from its rates."""
-    late = samples[len(samples) // 3 :]
-    files, disk_mb, memory_mb = (
-        max(each[name] for each in late) for name in ("new files", "MB of disk", "memory")
-    )
-    print(
-        f"peaks after the first third: {files:,} files, {disk_mb:,.0f} MB of disk, {memory_mb:,.0f} MB of memory"
-    )
+    """Print the run's peaks, and the week that follows from them and its rates."""
+    memory_mb = max(each["memory"] for each in samples[len(samples) // 3 :])
+    print(f"peak after the first third: {memory_mb:,.0f} MB of memory")
     keep("shop: memory of a long run", memory_mb, "MB")
     if not rates:
         return
     print("commits per minute: " + ", ".join(f"{name} {each.commits:.1f}" for name, each in rates.items()))
-    if 0 < asked.history <= 1:
-        more_files, more_bytes = longer_history(rates, (1 - asked.history) * 60)
+    busy = [name for name, each in rates.items() if each.commits >= BUSY_COMMITS]
+    level = [each for each in samples if busy and all(each[f"first version of {name}"] for name in busy)]
+    if len(level) < SAMPLES / 4:
         print(
-            f"with an hour of history: {files + more_files:,.0f} files, {disk_mb + more_bytes / 1e6:,.0f} MB"
+            "the history has not levelled off for a quarter of the run; raise --minutes or lower --versions"
         )
-        keep("shop: disk space with an hour of history", disk_mb + more_bytes / 1e6, "MB")
-    week_files, week_bytes = default_week(rates)
+    else:
+        print_week(asked, level, rates, filled)
+
+
+def print_week(
+    asked: argparse.Namespace,
+    level: Sequence[Counter[str]],
+    rates: Mapping[str, TableRates],
+    filled: Counter[str],
+) -> None:
+    """Print the parts of the week's peak and their sum. `level` has the samples since the history levelled off."""
+    low, high = (choose(each["versions"] for each in level) for choose in (min, max))
     print(
-        f"the default week adds {week_files / 1e6:.2f} million files and {week_bytes / 1e9:.1f} GB to the messages"
+        f"level for {(level[-1]['seconds'] - level[0]['seconds']) / 60:.1f} minutes, at {low:,} to {high:,} versions"
     )
+    per_day = DAY_MESSAGES / max(asked.messages, 1)
+    derived_bytes = filled.total() - filled["commitlog"]
+    parts = {
+        "a week of messages": (0, 7 * per_day * filled.total()),
+        "the rest of the store, as measured": (
+            max(each["new files"] for each in level),
+            1e6 * max(each["MB of disk"] for each in level) - filled.total(),
+        ),
+        f"the history up to {MAX_VERSIONS:,} versions": further_history(rates, asked.versions),
+        "replaced by the daily maintenance": (0, per_day * (filled["commitlog"] + 7 * derived_bytes)),
+    }
+    files, size_bytes = (sum(part[index] for part in parts.values()) for index in (0, 1))
+    for name, part in (parts | {"the week's peak": (files, size_bytes)}).items():
+        print(f"{name}: {part[1] / 1e9:.2f} GB" + (f", {part[0]:,.0f} files" if part[0] else ""))
+    keep("shop: disk space of a week", size_bytes / 1e6, "MB")
+    keep("shop: files of a week", files, "files")
 
 
 def audit(shop: Shop, since: float) -> None:
@@ -276,12 +346,12 @@ def compare_slave(shop: Shop, slave: str) -> None:
 
 def measure(work: Path, asked: argparse.Namespace) -> None:
     with ExitStack() as stack:
-        shop = Shop(work, "service", GROUPS, asked, stack.enter_context(minio(work)) if asked.s3 else None)
+        s3 = stack.enter_context(minio(work)) if asked.s3 else None
+        shop = Shop(
+            work, "service", GROUPS, asked, s3, program=("-c", SERVICE.format(versions=asked.versions))
+        )
         slave, rates = f"{os.path.dirname(shop.store)}/slave", dict[str, TableRates]()
-        if asked.history:
-            shop.run_job("settings", "set", f"historyReservedTime={asked.history}")
-        if asked.messages:
-            fill(shop, work, asked.messages)
+        filled = fill(shop, work, asked.messages) if asked.messages else Counter[str]()
         if asked.slave:
             stack.enter_context(
                 beside(
@@ -304,9 +374,9 @@ def measure(work: Path, asked: argparse.Namespace) -> None:
                 stack.enter_context(beside(shop, "-c", STREAM, shop.store))
             samples = watch(shop, asked)
             if not asked.s3:
-                minutes = min(asked.minutes, 60 * (asked.history or 168))
-                rates = table_rates(Path(shop.store), time.time() - 60 * minutes, time.time())
-        print_costs(asked, samples, rates)
+                since = max(samples[0]["seconds"], uncut_since(Path(shop.store), asked.versions))
+                rates = table_rates(Path(shop.store), since, time.time())
+        print_costs(asked, samples, rates, filled)
         audit(shop, samples[0]["seconds"])
         if asked.stream:
             wait_for_stream(shop, work / "streamed")
@@ -319,13 +389,15 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     options.add_argument("--every", type=float, default=1)
-    options.add_argument("--minutes", type=float, default=90)
-    options.add_argument("--history", type=float, default=0.25, help="historyReservedTime; 0 leaves it unset")
+    options.add_argument("--minutes", type=float, default=8)
     options.add_argument(
-        "--messages", type=int, default=12_000_000, help="how many the store has at the start"
+        "--versions", type=int, default=500, help="the limit of the history, instead of 40,000"
     )
     options.add_argument(
-        "--warm-up", type=float, default=120, help="seconds after the start that do not count"
+        "--messages", type=int, default=DAY_MESSAGES, help="how many the store has at the start"
+    )
+    options.add_argument(
+        "--warm-up", type=float, default=45, help="seconds after the start that do not count"
     )
     options.add_argument("--kills", type=int, default=0)
     options.add_argument("--s3", action="store_true", help="keep the store in a local MinIO")
