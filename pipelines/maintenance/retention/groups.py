@@ -16,7 +16,6 @@ from commitlake.pipelines.storage.views.read import ViewReader
 from commitlake.pipelines.storage.views.retries import IS_POSITION_SQL
 from commitlake.schemas import CONSUMER_OFFSETS
 
-WAIT_SETTING = "unreadReservedTime"
 _GROUPS_NAMED = 5
 
 
@@ -34,7 +33,7 @@ def awaited_groups(snapshot: Snapshot) -> set[str]:
 
     A broadcasting client can leave without a trace, and the groups of a mirror consume from its broker.
     """
-    if snapshot.store.settings[WAIT_SETTING] == 0 or is_mirror(snapshot):
+    if snapshot.store.settings["unreadReservedTime"] == 0 or is_mirror(snapshot):
         return set()
     groups = {row.group for row in snapshot.rows(CONSUMER_OFFSETS) if not row.client_id}
     groups = {group for group in groups if not group.startswith(RESERVED_GROUP_PREFIX)}
@@ -68,7 +67,7 @@ def describe_unread(snapshot: Snapshot, unread: Sequence[UnreadSegment]) -> str:
         remedies += f", or to give up only this topic, {leave}"
     text = (
         f"group {first.group} has not read its messages of {first.topic}. Run the group. If it is abandoned, {remedies}. "
-        f"To limit the wait for all groups, set {WAIT_SETTING}"
+        "To limit the wait for all groups, set unreadReservedTime"
     )
     if not others:
         return text

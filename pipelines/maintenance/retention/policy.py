@@ -12,7 +12,6 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.formatting import duration
 from commitlake.pipelines.lake.status import target_statuses
 from commitlake.pipelines.maintenance.retention.groups import (
-    WAIT_SETTING,
     awaited_groups,
     describe_unread,
     first_unread_segments,
@@ -53,7 +52,7 @@ class Retention:
         """
         if "fileReservedTime" not in settings.given:
             return None
-        hours, wait_hours = settings["fileReservedTime"], settings[WAIT_SETTING]
+        hours, wait_hours = settings["fileReservedTime"], settings["unreadReservedTime"]
         return cls(hours, None if wait_hours < 0 else hours + wait_hours)
 
     def awaits_groups(self, age_ms: int) -> bool:
