@@ -42,6 +42,16 @@ groups:
             Group {{ $labels.group }} has been failing or in one call on {{ $labels.broker_name }} for 5 minutes.
             Read the warnings of the job that runs it.
 
+      - alert: CommitlakeGroupAbandoned
+        expr: commitlake_retention_wait_seconds > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Retention on {{ $labels.broker_name }} waits for group {{ $labels.group }} to read {{ $labels.topic }}, so the store grows.
+            Run the group, or commitlake topics delete-group if it is abandoned. unreadReservedTime limits the wait.
+
       # An idle slave still reports once a minute.
       - alert: CommitlakeSlaveStopped
         expr: time() - commitlake_replica_last_report_timestamp_seconds > 900

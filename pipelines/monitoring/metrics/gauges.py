@@ -16,6 +16,10 @@ GAUGES: Mapping[str, tuple[str, tuple[str, ...]]] = {
         "Age of the oldest dispatched message that a group has not consumed. Absent without lag.",
         ("group", "topic"),
     ),
+    "retention_wait_seconds": (
+        "How long a group's oldest unread message has outlived fileReservedTime. Absent unless retention waits for it.",
+        ("group", "topic"),
+    ),
     "consumer_last_success_timestamp_seconds": (
         "The time of the last progress of a group of the job that serves the metrics, or 0. Being idle counts, and a hung "
         "call freezes it.",
@@ -112,6 +116,8 @@ def _samples(store: StoreReadings) -> Iterator[tuple]:
     yield from (("consumer_lag_messages", *row) for row in store.consumer_lag)
     for group, topic, stored_ms in store.oldest_unread:
         yield "consumer_oldest_unread_message_age_seconds", group, topic, age_seconds(Backlog(1, stored_ms))
+    for group, topic, since_ms in store.retention_waits:
+        yield "retention_wait_seconds", group, topic, age_seconds(Backlog(1, since_ms))
     yield "rejected_messages", store.rejected_messages
     if store.quarantined_files is not None:
         yield "inbox_quarantined_files", store.quarantined_files

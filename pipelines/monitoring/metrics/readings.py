@@ -15,6 +15,7 @@ from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.lake.listing import describe_tables
 from commitlake.pipelines.lake.status import backlogs, target_statuses
 from commitlake.pipelines.maintenance.erase.journal import COMPLETE, read_erasures
+from commitlake.pipelines.maintenance.retention.policy import retention_waits
 from commitlake.pipelines.messaging.consume.offsets.retry_positions import is_position_row
 from commitlake.pipelines.messaging.transaction.check_failures import count_failing
 from commitlake.pipelines.reading.query.queues import coverage_if_behind, read_queues
@@ -77,6 +78,7 @@ class StoreReadings:
         proofs: Rows of (feed's URI, table, time of its last proof or None, period or None).
         complete: Rows of (name of a table in the lake, status, time through which it is complete or None).
         oldest_unread: Rows of (group, topic, store time of the oldest unconsumed message).
+        retention_waits: Rows of (group, topic, since when retention has waited for that message).
         quarantined_files: The files in the quarantine of the serving job's inbox; None without one.
         kept_files: The files that this inbox keeps until they are replicated; None without one.
     """
@@ -100,6 +102,7 @@ class StoreReadings:
     complete: Sequence[tuple[str, str, int | None]] = ()
     oldest_unread: Sequence[tuple[str, str, int]] = ()
     failing_checks: Sequence[tuple[str, int]] = ()
+    retention_waits: Sequence[tuple[str, str, int]] = ()
     rejected_messages: int = 0
     quarantined_files: int | None = None
     kept_files: Backlog | None = None
@@ -131,6 +134,7 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
     has_dead = any(each.startswith(DEAD_LETTER_PREFIX) for each in topics) or not snapshot.is_empty(FAILURES)
 
     progress = _consumer_lag(snapshot) if has_groups else []
+    oldest_unread = _oldest_unread(snapshot, progress)
     scheduled = summarize_scheduled(snapshot).values()
     halves = (
         aggregate("half_messages", (), "count(*)", "min(born_timestamp)")[0] if HALF_TOPIC in topics else ()
@@ -146,7 +150,8 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
         transactions=Backlog(*halves),
         failing_checks=_failing_checks(snapshot, reader),
         consumer_lag=[row[:3] for row in progress],
-        oldest_unread=_oldest_unread(snapshot, progress),
+        oldest_unread=oldest_unread,
+        retention_waits=retention_waits(snapshot, oldest_unread, now_ms),
         rejected_messages=0
         if snapshot.is_empty(REJECTED_MESSAGES)
         else aggregate(REJECTED_MESSAGES.name, (), "count(*)")[0][0],

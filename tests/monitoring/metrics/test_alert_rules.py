@@ -38,7 +38,7 @@ FAILING = StoreReadings(
     slaves=[("1", 5, -NOW_MS)],
     group_successes={"g": 0}, rejected_messages=2, quarantined_files=1, oldest_unread=[("g", "T", 0)],
     failing_checks=[("billing", 2)],
-    kept_files=Backlog(3, -NOW_MS - 7_200_000),
+    kept_files=Backlog(3, -NOW_MS - 7_200_000), retention_waits=[("g", "T", -2 * NOW_MS)],
 )  # fmt: skip
 
 

@@ -130,6 +130,12 @@ def test_unread_rejected_and_quarantined_messages_are_measured(spark, harness, t
     readings = take_readings(queue.snapshot(), START_MS + 9_000)
     assert (readings.oldest_unread, readings.rejected_messages) == ([("g", "T", START_MS + 1_000)], 1)
     assert count_quarantined(str(inbox)) == 1
+    queue.change_settings({"fileReservedTime": 1})
+    waits = [
+        take_readings(queue.snapshot(), START_MS + later_ms).retention_waits
+        for later_ms in (9_000, 7_200_000)
+    ]
+    assert waits == [[], [("g", "T", START_MS + 3_601_000)]]
 
 
 def test_port_in_use_is_bad_input(store):
