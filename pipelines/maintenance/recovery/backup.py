@@ -41,7 +41,7 @@ from commitlake.pipelines.storage.store.backup_switch import (
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.format_raise import is_raised_after, raise_format
 from commitlake.pipelines.storage.store.format_version import FORMAT_VERSION
-from commitlake.pipelines.storage.store.history import HISTORY_SETTING
+from commitlake.pipelines.storage.store.history import HISTORY_SETTING, kept_seconds
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.old_files import (
@@ -269,10 +269,10 @@ class Backup:
 
     def _copy_error(self, name: str, failure: Exception) -> StoreError:
         cause = with_period(failure)
-        if HISTORY_SETTING in self.store.settings.given and "FileNotFound" in cause:
+        if "FileNotFound" in cause and kept_seconds(self.store) is not None:
             cause = (
-                f"it has been deleted, probably because the backup took longer than {HISTORY_SETTING}. Run the backup "
-                "again; it keeps the files that it has copied."
+                f"it has been deleted, probably because the backup took longer than the history ({HISTORY_SETTING}). Run "
+                "the backup again; it keeps the files that it has copied."
             )
         return StoreError(f"{name} could not be copied to {self.to}: {cause}", code="BACKUP_COPY_FAILED")
 

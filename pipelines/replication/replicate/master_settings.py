@@ -91,9 +91,8 @@ def _longest_retention(own: Settings, masters: Settings) -> Mapping[str, str | N
         }
     return {
         "fileReservedTime": max(both, key=_segment_hours).given.get("fileReservedTime"),
-        "historyReservedTime": max(both, key=lambda each: each["historyReservedTime"]).given.get(
-            "historyReservedTime"
-        ),
+        "historyReservedTime": max(both, key=_history_hours).given.get("historyReservedTime"),
+        "unreadReservedTime": max(both, key=_unread_hours).given.get("unreadReservedTime"),
         "replacedFileReservedTime": replaced.given.get("replacedFileReservedTime"),
         "topicExpiryEnable": expiry.given.get("topicExpiryEnable"),
         "topicReservedTime": ";".join(f"{topic}:{hours}" for topic, hours in topics.items()) or None,
@@ -102,6 +101,15 @@ def _longest_retention(own: Settings, masters: Settings) -> Mapping[str, str | N
 
 def _segment_hours(settings: Settings) -> float:
     return settings["fileReservedTime"] if "fileReservedTime" in settings.given else float("inf")
+
+
+def _history_hours(settings: Settings) -> tuple[float, bool]:
+    """Order histories by the hours that they guarantee. The default guarantees one, and keeps more if it can."""
+    return (settings["historyReservedTime"], False) if "historyReservedTime" in settings.given else (1, True)
+
+
+def _unread_hours(settings: Settings) -> float:
+    return settings["unreadReservedTime"] if settings["unreadReservedTime"] >= 0 else float("inf")
 
 
 def adoption_warnings(own: Settings, masters: Settings) -> list[str]:
