@@ -36,7 +36,7 @@ STORY: tuple[tuple[str, *tuple[str, ...]], ...] = (
         "Put. A cycle appends the messages of a new order, 1091, to the commit log. It also delivers due messages,\n"
         "checks open transactions, and dispatches the log to the consume queues. --now keeps the story's clock.",
         f"""run_cycle --store {{dir}}/store --input {{dir}}/messages.jsonl \\
-    --checker shop=commitlake.sample.shop:check_payment --now {TAKEOVER}""",
+    --checker shop=commitlake.sample.shop:check_payment --no-maintain --now {TAKEOVER}""",
     ),
     (
         "Delay. Each order has a payment timeout, which consumers cannot see until it is due.",

@@ -38,4 +38,5 @@ def expire_first_segment(store: StoreHarness) -> None:
     filler = store.input(*[{"topic": "filler", "body": "x" * 2_500}] * 2)
     put(store, filler, batch_id="filler")
     store.job("dispatch", START_MS)
-    assert store.job("maintain", START_MS + 100 * 3_600_000, "--force").result["segments_expired"] >= 1
+    expired = store.job("maintain", START_MS + 100 * 3_600_000, "--retention-hours", 72).result
+    assert expired["segments_expired"] >= 1
