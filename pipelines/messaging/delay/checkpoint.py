@@ -5,7 +5,13 @@ A lost checkpoint costs only time, because the log records which messages were d
 
 from dataclasses import dataclass, replace
 
-from commitlake.pipelines.messaging.delay.deliver import FOLLOWER, DeliveryCursor, DeliveryStep, plan_deliver
+from commitlake.pipelines.messaging.delay.deliver import (
+    FOLLOWER,
+    DeliveryCursor,
+    DeliveryStep,
+    plan_deliver,
+    settled_ms,
+)
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import NOTHING_SEEN, ClockProgress, seen_by, seen_write
@@ -44,14 +50,22 @@ class DeferredCheckpoint:
         self._planned: tuple[ClockProgress, ClockProgress] | None = None
 
     def plan_deliver(
-        self, snapshot: Snapshot, now_ms: int, run_id: str, after: DeliveryCursor | None
+        self,
+        snapshot: Snapshot,
+        now_ms: int,
+        run_id: str,
+        after: DeliveryCursor | None,
+        timers_until_ms: int | None = None,
     ) -> Plan[DeliveryStep]:
         """Like the function of this name. Call `note_commit` once the plan is committed."""
         stored, self._planned = seen_by(snapshot, FOLLOWER), None
-        plan = plan_deliver(snapshot, now_ms, run_id, after, known=self._seen_in(snapshot))
+        plan = plan_deliver(
+            snapshot, now_ms, run_id, after, known=self._seen_in(snapshot), timers_until_ms=timers_until_ms
+        )
         if plan.afterwards is None or after is not None or stored == NOTHING_SEEN:
             return plan
-        self._planned = ClockProgress(snapshot.transaction_version(COMMITLOG), now_ms), stored
+        clock_ms = settled_ms(now_ms, plan.result["held_due_ms"])
+        self._planned = ClockProgress(snapshot.transaction_version(COMMITLOG), clock_ms), stored
         return replace(plan, afterwards=None)
 
     def note_commit(self, snapshot: Snapshot) -> None:

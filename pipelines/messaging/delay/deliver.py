@@ -81,6 +81,7 @@ class DeliveryStep(TypedDict):
     skipped: int
     too_large: tuple[tuple[int, int], ...]
     stopped: DeliveryCursor | None
+    held_due_ms: int | None
 
 
 def plan_deliver(
@@ -90,36 +91,54 @@ def plan_deliver(
     after: DeliveryCursor | None = None,
     limit: int = MAX_COPIES_PER_APPEND,
     known: ClockProgress | None = None,
+    timers_until_ms: int | None = None,
 ) -> Plan[DeliveryStep]:
     """Plan one commit that appends up to `limit` due messages to their target topics, earliest first.
 
     Args:
         after: The cursor from the run's previous append.
         known: A later checkpoint than the stored one.
+        timers_until_ms: Hold back the timers that are due after this time. Delay levels and retries cannot be cancelled,
+            so they are delivered regardless.
 
     Returns:
         A plan whose result has `delivered` (excluding POP checkpoints and acknowledgements), `hops` (messages that began
         the next stage of a multi-level delay), `skipped` (such as cancelled timers), `too_large` (oversized messages,
-        left out so that they do not block others) and `stopped` (the next cursor, or None when done).
+        left out so that they do not block others), `stopped` (the next cursor, or None when done) and `held_due_ms` (the
+        due time of the earliest timer that was held back).
     """
     known = known or seen_by(snapshot, FOLLOWER)
-    nothing: DeliveryStep = {"delivered": 0, "hops": 0, "skipped": 0, "too_large": (), "stopped": None}
+    nothing: DeliveryStep = {
+        "delivered": 0,
+        "hops": 0,
+        "skipped": 0,
+        "too_large": (),
+        "stopped": None,
+        "held_due_ms": None,
+    }
     if after is None and not _may_be_due(snapshot, now_ms, known):
         return Plan((), nothing)
     candidates = due_messages(snapshot, now_ms, known)
+    held_due_ms = None
+    if timers_until_ms is not None:
+        is_held = (F.col("kind") == "timer") & (F.col("due_ms") > timers_until_ms)
+        held_due_ms = candidates.where(is_held).agg(F.min("due_ms")).toArrow()[0][0].as_py()
+        candidates, nothing["held_due_ms"] = candidates.where(~is_held), held_due_ms
     if after is not None:
         candidates = candidates.where(_follows(after.due_ms, after.physical_offset))
     # About 40 bytes per row. The extra row shows whether another append is needed.
     found = candidates.orderBy("due_ms", "source_offset").limit(limit + 1).toArrow()
     is_last = found.num_rows <= limit
     first_append = snapshot.transaction_version(COMMITLOG) if after is None else after.first_append
-    all_seen = partial(seen_write, job=FOLLOWER, seen=ClockProgress(first_append, now_ms))
+    all_seen = partial(
+        seen_write, job=FOLLOWER, seen=ClockProgress(first_append, settled_ms(now_ms, held_due_ms))
+    )
     chunk = found.slice(0, limit)
     if not chunk.num_rows:
         # An idle run does not update progress, because that would not make the next run cheaper.
         writes = () if after is None else (all_seen(snapshot),)
         return Plan(writes, nothing)
-    # Earlier runs read nothing due after their clock, so this run's only chunk contains its timer slots completely.
+    # Earlier runs read no timer due after their clock, so this run's only chunk contains its timer slots completely.
     is_whole = after is None and is_last and chunk.column("due_ms")[0].as_py() > known.clock_ms
     chosen, left = _delivery_order(chunk), None
     if _only_claims_settle(snapshot, chunk, is_whole):
@@ -158,9 +177,15 @@ def plan_deliver(
             "skipped": planned.passed_over + len(planned.too_large),
             "too_large": planned.too_large,
             "stopped": stopped,
+            "held_due_ms": held_due_ms,
         },
         afterwards=all_seen if is_last else None,
     )
+
+
+def settled_ms(now_ms: int, held_due_ms: int | None) -> int:
+    """Return the clock of a run's checkpoint. The log shows which later messages the run has delivered."""
+    return now_ms if held_due_ms is None else held_due_ms - 1
 
 
 def _may_be_due(snapshot: Snapshot, now_ms: int, since: ClockProgress) -> bool:

@@ -1,12 +1,12 @@
 """The deliver operation: append due scheduled messages to their target topics."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
 from commitlake.pipelines.messaging.delay.checkpoint import DeferredCheckpoint
-from commitlake.pipelines.messaging.delay.deliver import next_due_ms, plan_deliver
+from commitlake.pipelines.messaging.delay.deliver import DeliveryStep, next_due_ms, plan_deliver
 from commitlake.pipelines.messaging.delay.revive import plan_revive, unread_revive_ranges
 from commitlake.pipelines.storage.log.append import commit_append
 from commitlake.pipelines.storage.log.copies import warn_of_oversized
@@ -14,7 +14,8 @@ from commitlake.pipelines.storage.log.log_time import warn_if_log_is_ahead
 from commitlake.pipelines.storage.metadata.group_offsets import plan_advance_offsets
 from commitlake.pipelines.storage.store.commit_in_parts import commit_in_parts
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.result import SUMMED, OperationResult
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.result import PYTHON_ONLY, SUMMED, OperationResult
 from commitlake.pipelines.storage.store.role import expect_master, is_mirror
 
 
@@ -26,11 +27,14 @@ class DeliverResult(OperationResult):
         delivered: Messages appended to their target topics, including revived POP messages.
         skipped: Due messages not delivered, such as cancelled timers and those a broker delivered before the import.
         next_due_ms: When the next pending message is due; None if there is none.
+        held_due_ms: The due time of the earliest timer that waits for the backlog of a cycle's inbox. The result line
+            does not have it.
     """
 
     delivered: int = field(metadata=SUMMED)
     skipped: int = field(metadata=SUMMED)
     next_due_ms: int | None
+    held_due_ms: int | None = field(default=None, compare=False, metadata=PYTHON_ONLY)
 
 
 def deliver(context: JobContext) -> DeliverResult:
@@ -54,13 +58,14 @@ def next_delivery_ms(context: JobContext, delivered: DeliverResult) -> int | Non
 
 
 def deliver_due(
-    context: JobContext, checkpoint: DeferredCheckpoint | None = None, until_ms: int | None = None
+    context: JobContext, checkpoint: DeferredCheckpoint | None = None, timers_until_ms: int | None = None
 ) -> DeliverResult:
     """Like `deliver`, but save the queries for `next_due_ms`, which then covers only POP messages.
 
     Args:
         checkpoint: Keeps the progress, which is otherwise committed after the messages.
-        until_ms: Leave the messages that are due after this time, because their cancellations may still be on the way.
+        timers_until_ms: Hold back the timers that are due after this time, because their cancellations may still be on
+            the way.
     """
     snapshot = context.store.snapshot()
     expect_master(snapshot)
@@ -68,11 +73,9 @@ def deliver_due(
         context.info("The store is a mirror, so its broker delivers scheduled messages until `promote`.")
         return DeliverResult(0, 0, None)
     warn_if_log_is_ahead(context, snapshot)
-    plan = plan_deliver if checkpoint is None else checkpoint.plan_deliver
-
-    def clock_ms() -> int:
-        return context.now_ms if until_ms is None else min(context.now_ms, until_ms)
-
+    plan: Callable[..., Plan[DeliveryStep]] = plan_deliver if checkpoint is None else checkpoint.plan_deliver
+    if timers_until_ms is not None:
+        plan = partial(plan, timers_until_ms=timers_until_ms)
     with context.progress("delivering", None) as advance:
 
         def after_each(part: Mapping[str, Any]) -> None:
@@ -83,7 +86,7 @@ def deliver_due(
 
         result = commit_in_parts(
             partial(commit_append, context),
-            lambda snapshot, stopped: plan(snapshot, clock_ms(), context.run_id, stopped),
+            lambda snapshot, stopped: plan(snapshot, context.now_ms, context.run_id, stopped),
             ("delivered", "skipped", "hops"),
             left="stopped",
             after_each=after_each,
@@ -92,7 +95,9 @@ def deliver_due(
         context.info(f"{result['hops']:,} messages advanced to the next level of their list")
     snapshot = context.store.snapshot()
     revived, next_revive_ms = _revive(context) if unread_revive_ranges(snapshot) else (0, None)
-    return DeliverResult(result["delivered"] + revived, result["skipped"], next_revive_ms)
+    return DeliverResult(
+        result["delivered"] + revived, result["skipped"], next_revive_ms, result["held_due_ms"]
+    )
 
 
 def _revive(context: JobContext) -> tuple[int, int | None]:
