@@ -142,7 +142,10 @@ def _tags(expression: str | None) -> frozenset[str]:
             f"The option tag is {expression!r}; expected tags with || between them. Use `where` for other conditions."
         )
     for tag, advice in parsed.likely_mistakes.items():
-        warnings.warn(f"the option tag names the single tag {tag!r}. {advice}", stacklevel=2)
+        # A stream's checkpoint would move past the messages that were meant.
+        raise _invalid(
+            f"The option tag names the single tag {tag!r}. {advice}. If a tag has that name, select it with `where` instead."
+        )
     return parsed.tags
 
 

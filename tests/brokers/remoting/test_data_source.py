@@ -55,6 +55,8 @@ def test_batch_range(options, more, expected):
         {"failOnDataLoss": "no"},
         {"tag": "||"},
         {"tag": "amount > 5"},
+        {"tag": "paid,shipped"},
+        {"tag": "paid*"},
         {"maxOffsetsPerTrigger": "0"},
         {"topic": "Missing"},
     ],
