@@ -5,14 +5,13 @@ invalid one cannot fail the file that it would share with others.
 """
 
 import random
-import re
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from commitlake.pipelines.brokers.gateway.limits import MAX_BODY_BYTES, MAX_LINES_BYTES
+from commitlake.pipelines.brokers.gateway.limits import MAX_BODY_BYTES, MAX_GROUP_BYTES, MAX_LINES_BYTES
 from commitlake.pipelines.brokers.gateway.protocol import (
     DENIED,
     ILLEGAL,
@@ -21,14 +20,18 @@ from commitlake.pipelines.brokers.gateway.protocol import (
     SEND_BATCH,
     TOO_LATE,
     UNKNOWN_MESSAGE_ID,
+    UNSUPPORTED,
     Refusal,
     join_properties,
     parse_properties,
     parse_recall_handle,
     recall_handle,
 )
+from commitlake.pipelines.brokers.gateway.requests import integer, is_true, malformed, required
 from commitlake.pipelines.brokers.remoting.batches import batch_messages
 from commitlake.pipelines.brokers.remoting.frames import Frame
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.messaging.inbox.directory import GATEWAY_NUMBER
 from commitlake.pipelines.messaging.inbox.store_rules import StoreRules, TopicRule
 from commitlake.pipelines.messaging.inbox.writing import content_of
 from commitlake.pipelines.messaging.produce.message_row import SYSTEM_TOPIC, cancellation_row
@@ -46,7 +49,6 @@ from commitlake.pipelines.storage.rocketmq.limits import (
 from commitlake.pipelines.storage.rocketmq.names import (
     LIGHT_PREFIX,
     belongs_to_group,
-    group_name_violation,
     is_system_topic,
     topic_name_violation,
 )
@@ -63,7 +65,7 @@ _SET_BY_PRODUCERS = _SCHEDULING | {
 # The store trusts these. They are removed rather than refused, because a consumed message that is forwarded has some.
 STORE_PROPERTIES = frozenset(RESERVED_PROPERTIES) - _SET_BY_PRODUCERS | {
     "__transactionId__", "TRANSACTION_CHECK_TIMES", "ORIGIN_GROUP", "INNER_NUM", "INNER_BASE", "INNER_MULTI_DISPATCH",
-    "COMMITLAKE_PUBLISHED_BY", DISCARDED_BY,
+    "COMMITLAKE_PUBLISHED_BY", DISCARDED_BY, GATEWAY_NUMBER,
 }  # fmt: skip
 _LONG_NAMES = {
     "a": "producerGroup", "b": "topic", "e": "queueId", "f": "sysFlag", "g": "bornTimestamp", "h": "flag",
@@ -72,7 +74,6 @@ _LONG_NAMES = {
 # Upper bounds of a record's fixed fields with the blank record after it, and of the properties that a put adds to a
 # delayed or half message, apart from its topic and key.
 _RECORD_BYTES, _PARKING_BYTES = 128, 160
-_INTEGER = re.compile(r"-?[0-9]{1,19}")
 
 
 class Send(NamedTuple):
@@ -146,7 +147,7 @@ class Admission:
             )
 
     def send(self, request: Frame, born_host: str, now_ms: int) -> Send:
-        """Accept a single message or a batch. Raises Refusal, or ValueError or KeyError if the request is malformed."""
+        """Accept a single message or a batch. Raises Refusal."""
         fields = request.fields
         if request.code != SEND:
             fields = {name: fields[short] for short, name in _LONG_NAMES.items() if short in fields}
@@ -158,10 +159,10 @@ class Admission:
             "queueOffset": -1,
             "TRACE_ON": "false",
         }
-        if request.code == SEND_BATCH or fields.get("batch") == "true":
+        if request.code == SEND_BATCH or is_true(fields.get("batch")):
             return self._batch(shared, request.body, reply, now_ms)
-        flag = _integer(fields["flag"], "flag", -INT_MAX - 1, INT_MAX)
-        group, text = fields["producerGroup"], fields.get("properties", "")
+        flag = integer(required(fields, "flag"), "flag", -INT_MAX - 1, INT_MAX)
+        group, text = required(fields, "producerGroup"), fields.get("properties", "")
         message = self._message(shared, flag, request.body, text, group, now_ms)
         if message.due_ms is not None and message.due_ms > now_ms:
             reply["recallHandle"] = recall_handle(
@@ -171,22 +172,28 @@ class Admission:
         return Send(content_of([message.row]), 1, reply, half, message.removed, shared["topic"])
 
     def recall(self, request: Frame, now_ms: int) -> Send:
-        """Accept a request to cancel a timed message. Raises as `send` does, or BadInput."""
-        topic, unique_key, due_ms = parse_recall_handle(request.fields["recallHandle"])
+        """Accept a request to cancel a timed message. Raises Refusal."""
+        try:
+            topic, unique_key, due_ms = parse_recall_handle(required(request.fields, "recallHandle"))
+        except ValueError:
+            raise malformed("its recall handle is not one of this gateway") from None
         self._writable_rule(topic)
-        if topic != request.fields["topic"]:
+        if topic != required(request.fields, "topic"):
             raise Refusal(ILLEGAL, f"the recall handle belongs to topic {topic}")
         if due_ms <= now_ms:
             raise Refusal(TOO_LATE, "the message is due already, so it cannot be recalled")
-        row = cancellation_row(topic, unique_key, now_ms)
+        try:
+            row = cancellation_row(topic, unique_key, now_ms)
+        except BadInput as failure:
+            raise malformed(failure) from None
         if due_ms < LAST_MS:  # Java keeps the key of a reused message, so the key alone can name several
             row["properties"] = {RECALLED_DUE_MS: str(due_ms)}
         return Send(content_of([row]), 1, {"msgId": unique_key})
 
     def _shared_columns(self, fields: Mapping[str, str], born_host: str) -> dict[str, Any]:
-        topic = fields["topic"]
+        topic = required(fields, "topic")
         rule = self._writable_rule(topic)
-        queue_id, sys_flag = int(fields["queueId"]), int(fields["sysFlag"])
+        queue_id, sys_flag = (integer(required(fields, name), name) for name in ("queueId", "sysFlag"))
         if queue_id >= rule.valid_queues:
             raise Refusal(
                 ILLEGAL, f"the queue id is {queue_id}; topic {topic} has queues 0 to {rule.valid_queues - 1}"
@@ -200,7 +207,7 @@ class Admission:
             # A negative id leaves the choice to the broker.
             "queue_id": queue_id if queue_id >= 0 else random.randrange(rule.write_queues),
             "sys_flag": sys_flag & (COMPRESSED | COMPRESSION_BITS),
-            "born_timestamp": _time_ms(fields["bornTimestamp"], "bornTimestamp"),
+            "born_timestamp": _time_ms(required(fields, "bornTimestamp"), "bornTimestamp"),
             "born_host": born_host,
         }
 
@@ -209,8 +216,8 @@ class Admission:
         if shared["sys_flag"] & COMPRESSED or not body:
             raise Refusal(ILLEGAL, "a batch cannot be empty or compressed")
         content, count, removed = bytearray(), 0, frozenset[str]()
-        for flag, own_body, text in batch_messages(body):
-            message = self._message(shared, flag, own_body, text.decode(), None, now_ms)
+        for flag, own_body, text in _entries(body):
+            message = self._message(shared, flag, own_body, text.decode(errors="replace"), None, now_ms)
             content += content_of([message.row])
             count += 1
             removed |= message.removed
@@ -230,6 +237,10 @@ class Admission:
         is_delayed, due_ms = False, None
         if not _SCHEDULING.isdisjoint(properties):
             is_delayed, due_ms = self._schedule(properties, now_ms)
+        if due_ms is not None and due_ms <= now_ms and (group is None or is_half or due_ms < FIRST_MS):
+            # A broker ignores a timer that is due already, but the store would reject these messages for it.
+            properties = {name: value for name, value in properties.items() if name not in _TIMERS}
+            is_delayed, due_ms = False, None
         if is_delayed:
             # A drain counts delays from the born time, and the producer's clock may be wrong.
             row["born_timestamp"] = now_ms
@@ -238,21 +249,19 @@ class Admission:
         if is_half:
             if is_delayed:
                 raise Refusal(ILLEGAL, "a transactional message cannot be delayed or timed")
-            if violation := group_name_violation(group):
-                raise Refusal(ILLEGAL, violation)
-            properties["PGROUP"] = str(group)
+            properties["PGROUP"] = _producer_group(group)
         row["properties_raw"] = join_properties(properties)
         self._expect_record_fits(row, properties["UNIQ_KEY"] if is_half else "", is_half or is_delayed)
         return _Message(row, properties, removed, is_half, due_ms)
 
     def _schedule(self, properties: Mapping[str, str], now_ms: int) -> tuple[bool, int | None]:
         """Return whether a message asks to wait, and when its timer is due. A delay level overrides a timer."""
-        level = _integer(properties.get("DELAY", "0"), "DELAY", -INT_MAX - 1, INT_MAX)
+        level = integer(properties.get("DELAY", "0"), "DELAY", -INT_MAX - 1, INT_MAX)
         times = [
-            _time_ms(properties[name], name)
+            _time_ms(properties[name], name, least=-(2**63))
             if name == "TIMER_DELIVER_MS"
             else now_ms
-            + _integer(properties[name], name, -LAST_MS, LAST_MS) * (1000 if name.endswith("SEC") else 1)
+            + integer(properties[name], name, -LAST_MS, LAST_MS) * (1000 if name.endswith("SEC") else 1)
             for name in _TIMERS
             if name in properties
         ]
@@ -289,6 +298,8 @@ def _producer_properties(text: str) -> tuple[dict[str, str], frozenset[str]]:
         raise Refusal(
             ILLEGAL, "the property TIMER_DEL_UNIQKEY is reserved; cancel a message with recallMessage"
         )
+    if "REPLY_TO_CLIENT" in properties and "CORRELATION_ID" in properties:
+        raise Refusal(UNSUPPORTED, "request() is not supported, because no listener can reply; use send()")
     properties.pop("WAIT", None)
     removed = STORE_PROPERTIES.intersection(properties)
     # As on a broker, a forwarded message whose timer has fired is not held back again.
@@ -299,14 +310,24 @@ def _producer_properties(text: str) -> tuple[dict[str, str], frozenset[str]]:
     return properties, removed
 
 
-def _integer(text: str, name: str, least: int, most: int) -> int:
-    """Parse a number more strictly than `int`, which accepts spellings that the store does not."""
-    if not (_INTEGER.fullmatch(text) and least <= (value := int(text)) <= most):
-        raise Refusal(ILLEGAL, f"{name} is {text[:40]!r}; expected a whole number from {least} to {most}")
-    return value
+def _producer_group(name: str | None) -> str:
+    """Like a broker, accept any name that fits into a property. Only Java's client restricts its characters."""
+    if not name or "\x01" in name or "\x02" in name or len(name.encode()) > MAX_GROUP_BYTES:
+        raise Refusal(
+            ILLEGAL,
+            f"the producer group is {(name or '')[:40]!r}; expected 1 to {MAX_GROUP_BYTES} bytes, without 0x01 and 0x02",
+        )
+    return name
 
 
-def _time_ms(text: str, name: str) -> int:
-    if (time_ms := _integer(text, name, FIRST_MS, LAST_MS)) in EPOCH_SECONDS:
+def _entries(batch: bytes) -> Iterator[tuple[int, bytes, bytes]]:
+    try:
+        yield from batch_messages(batch)
+    except ValueError as failure:
+        raise malformed(failure) from None
+
+
+def _time_ms(text: str, name: str, least: int = FIRST_MS) -> int:
+    if (time_ms := integer(text, name, least, LAST_MS)) in EPOCH_SECONDS:
         raise Refusal(ILLEGAL, f"{name} is {time_ms}, which looks like epoch seconds; expected milliseconds")
     return time_ms

@@ -2,6 +2,7 @@
 
 import json
 import time
+import traceback
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
@@ -9,6 +10,7 @@ from commitlake.pipelines.brokers.gateway import protocol
 from commitlake.pipelines.brokers.gateway.admission import Send
 from commitlake.pipelines.brokers.gateway.checks import CheckBack
 from commitlake.pipelines.brokers.gateway.connection import Connection
+from commitlake.pipelines.brokers.gateway.ending import Ending
 from commitlake.pipelines.brokers.gateway.inbox_state import InboxSpace, PublishedRules
 from commitlake.pipelines.brokers.gateway.limits import (
     FLUSH_BYTES,
@@ -18,19 +20,20 @@ from commitlake.pipelines.brokers.gateway.limits import (
 )
 from commitlake.pipelines.brokers.gateway.protocol import BROKER_NAME, Refusal
 from commitlake.pipelines.brokers.gateway.readings import UNDRAINED_SECONDS, GatewayReadings, Warnings
+from commitlake.pipelines.brokers.gateway.requests import EndRequest, Heartbeat, required
 from commitlake.pipelines.brokers.gateway.transactions import Transactions
 from commitlake.pipelines.brokers.remoting.access import Keys
 from commitlake.pipelines.brokers.remoting.frames import Frame, encode_reply
 from commitlake.pipelines.brokers.remoting.server import broker_entry, queues_entry
-from commitlake.pipelines.errors import BadInput, StoreError, as_sentence, describe_parse_failure, with_period
+from commitlake.pipelines.errors import StoreError, as_sentence, with_period
 from commitlake.pipelines.flushing import flush_path
 from commitlake.pipelines.formatting import duration
 from commitlake.pipelines.messaging.inbox.writing import publish, temporary_file
-from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, ROLLED_BACK
+from commitlake.pipelines.storage.rocketmq.flags import COMMITTED
 from commitlake.pipelines.storage.rocketmq.names import DEFAULT_TOPIC, RETRY_PREFIX
 
 _SENDS = (protocol.SEND, protocol.SEND_V2, protocol.SEND_BATCH)
-_MALFORMED = (ValueError, LookupError, TypeError, AttributeError, RecursionError, BadInput)
+_NEED_RULES = (*_SENDS, protocol.RECALL, protocol.ROUTE)
 _UNSIGNED = "the request is not signed with the gateway's ROCKETMQ_ACCESS_KEY and ROCKETMQ_SECRET_KEY"
 _ONLY_PRODUCERS = (
     "the commitlake gateway serves only producers; consume with `commitlake consume` or `run_cycle`"
@@ -63,7 +66,8 @@ class Broker:
         self._inbox, self._keys, self._advertised, self._limits = inbox, keys, advertised, limits
         self._rules = PublishedRules(inbox, patterns, warn)
         self._transactions = Transactions(inbox, warn)
-        self._check_back = CheckBack(self._transactions, self.readings, self.warn)
+        self._check_back = CheckBack(self._transactions, self.readings, self.warn, _now_ms())
+        self._ending = Ending(self._transactions, self.readings, self.warn)
         self._answered: set[Connection] = set()
         self._answered_bytes = 0
         # The sends that share the next file, and the requests that only await the flush of the inbox's names.
@@ -109,11 +113,12 @@ class Broker:
             self._dispatch(connection, request)
         except Refusal as refusal:
             self._refuse(connection, _opaque(request), refusal)
-        except _MALFORMED as failure:
-            reason = f"the request is malformed: {describe_parse_failure(failure)}"
-            self._refuse(connection, _opaque(request), Refusal(protocol.ILLEGAL, reason))
         except (OSError, StoreError) as failure:
             self._refuse(connection, _opaque(request), self._note_failure(failure))
+        except Exception:  # one request must not stop the other producers
+            self.warn("internal", f"Internal error in request {request.code}: {traceback.format_exc()}")
+            reason = "the gateway has had an internal error; see its log"
+            self._refuse(connection, _opaque(request), Refusal(protocol.OUTCOME_UNKNOWN, reason))
         if len(self._content) >= FLUSH_BYTES or len(self._unflushed) >= FLUSH_REQUESTS:
             self.flush()
 
@@ -138,12 +143,12 @@ class Broker:
         """Look at the store's rules, the disk and the open transactions again."""
         self._rules.refresh()
         self.space.refresh()
-        self._write_sends()  # they precede a discard
+        self._write_sends()  # they precede a transaction that moves to the store
         if self._check_back.run(self._rules.admission.rules.settings, _now_ms(), self._answered.add):
             self._attempt(lambda: flush_path(self._inbox))
         if self._write_failure is not None:
             self._attempt(self._probe)
-        problem = self.space.shortage(0) or self._write_failure
+        problem = self._rules.problem or self.space.shortage(0) or self._write_failure
         self.readings.inbox_problem = problem and as_sentence(problem)
         self.readings.inbox_bytes = self.space.size_bytes
         self.readings.oldest_send_age_seconds = age_seconds = self.space.oldest_send_age_seconds
@@ -156,6 +161,8 @@ class Broker:
 
     def _dispatch(self, connection: Connection, request: Frame) -> None:
         code, fields = request.code, request.fields
+        if self._rules.problem and code in _NEED_RULES:
+            raise Refusal(protocol.UNAVAILABLE, self._rules.problem)
         if code == protocol.ROUTE:
             self._route(connection, request)
             return
@@ -169,14 +176,13 @@ class Broker:
         elif code == protocol.END_TRANSACTION:
             self._end_transaction(connection, request)
         elif code == protocol.HEARTBEAT:
-            heartbeat = json.loads(request.body)
-            groups = [producer["groupName"] for producer in heartbeat.get("producerDataSet") or ()]
-            self._check_back.set_groups(connection, groups)
-            if heartbeat.get("consumerDataSet"):
+            heartbeat = Heartbeat.of(request.body)
+            self._check_back.set_groups(connection, heartbeat.producer_groups)
+            if heartbeat.has_consumers:
                 raise Refusal(protocol.UNSUPPORTED, _ONLY_PRODUCERS)
             self._reply(connection, _opaque(request), protocol.OK)
         elif code == protocol.UNREGISTER:
-            self._check_back.set_groups(connection, connection.groups - {fields.get("producerGroup")})
+            self._check_back.leave(connection, fields.get("producerGroup", ""))
             self._reply(connection, _opaque(request), protocol.OK)
         elif code == protocol.CREATE_TOPIC:
             raise Refusal(
@@ -191,7 +197,7 @@ class Broker:
         The template topic's route makes an idle producer connect, so that it can be asked about transactions. It is
         read-only, or a client would use it for a missing topic, and keep its number of queues once that topic exists.
         """
-        topic, template = request.fields["topic"], self._rules.admission.rules.new_topic
+        topic, template = required(request.fields, "topic"), self._rules.admission.rules.new_topic
         if topic.startswith(RETRY_PREFIX):  # a push consumer asks for it before its first heartbeat
             raise Refusal(protocol.NO_TOPIC, f"{topic} is a consumer's retry topic, but {_ONLY_PRODUCERS}")
         try:
@@ -227,24 +233,20 @@ class Broker:
                 f"the gateway has reached its limit of {self._limits.open_transactions} open transactions"
             )
             raise Refusal(protocol.UNAVAILABLE, reason)
-        transaction_id = self._transactions.begin(send.content, send.topic, send.half, _now_ms())
+        number = self._transactions.begin(send.content, send.topic, send.half, _now_ms())
         self._note_file(len(send.content), 1)
         # The producer's first heartbeat can be 30 seconds away.
-        self._check_back.set_groups(connection, (send.half["PGROUP"], *connection.groups))
-        self._unflushed.append((connection, _opaque(request), send.reply | {"transactionId": transaction_id}))
+        self._check_back.join(connection, send.half["PGROUP"])
+        reply = send.reply | {"msgId": protocol.offset_message_id(number), "queueOffset": number}
+        self._unflushed.append(
+            (connection, _opaque(request), reply | {"transactionId": send.half["UNIQ_KEY"]})
+        )
 
     def _end_transaction(self, connection: Connection, request: Frame) -> None:
-        """The first commit or rollback counts. A later one finds no transaction."""
-        outcome = int(request.fields["commitOrRollback"])
-        transaction = self._transactions.open.get(request.fields["transactionId"])
-        if transaction is not None:
-            if transaction.group != request.fields["producerGroup"]:
-                raise Refusal(protocol.DENIED, "the transaction belongs to another producer group")
-            if outcome == COMMITTED:
-                self._write_sends()  # they have arrived earlier
-                self._transactions.commit(transaction)
-            elif outcome == ROLLED_BACK:
-                self._transactions.roll_back(transaction)
+        end = EndRequest.of(request)
+        if end.outcome == COMMITTED:
+            self._write_sends()  # they have arrived earlier
+        self._ending.apply(end, self._rules.admission.rules.settings["transactionCheckMax"], _now_ms())
         self._unflushed.append((connection, _opaque(request), {}))
 
     def _write_sends(self) -> None:

@@ -1,5 +1,6 @@
 """One client's socket, with buffers of a bounded size. No method blocks."""
 
+import re
 import socket
 import ssl
 import time
@@ -7,12 +8,15 @@ from collections.abc import Callable, Iterator
 from ipaddress import IPv6Address, ip_address
 
 from commitlake.pipelines.brokers.gateway.grpc_refusal import GREETING, NO_GRPC, PREFACE, refusal_of_call
-from commitlake.pipelines.brokers.gateway.limits import CONNECTION_BYTES, MAX_HEADER_BYTES
+from commitlake.pipelines.brokers.gateway.limits import CONNECTION_BYTES, MAX_HEADER_BYTES, PROGRESS_BYTES
 from commitlake.pipelines.brokers.remoting.errors import RemotingError
 from commitlake.pipelines.brokers.remoting.frames import PREFIX_BYTES, Frame, decode_frame, frame_lengths
 
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 _CHUNK_BYTES = 256 * 1024
+# The starts of a load balancer's PROXY header, in versions 1 and 2.
+_PROXY_HEADERS = (b"PROXY ", b"\r\n\r\n\0\r\nQ")
+_SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 class ProtocolError(Exception):
@@ -42,15 +46,16 @@ class Connection:
         needed_bytes: How much of the next frame must have arrived before parsing can go on.
         reserved_bytes: Its share of the memory for large frames.
         active_at: When it was opened, or last sent a complete frame.
+        progressed_at: When it got that share, or last completed PROGRESS_BYTES.
     """
 
     def __init__(self, opened: socket.socket, peer: str, local: str) -> None:
         self.socket, self.peer, self.local = opened, peer, local
-        self.groups: set[str] = set()
+        self.groups: set[bytes] = set()
         self.is_trusted = False
         self.unsent = bytearray()
         self.needed_bytes, self.reserved_bytes = PREFIX_BYTES, 0
-        self.active_at = self.reserved_at = time.monotonic()
+        self.active_at = self.reserved_at = self.progressed_at = time.monotonic()
         # A TLS handshake may have to wait until it can write.
         self.wants_write = False
         self._received = bytearray()
@@ -79,6 +84,8 @@ class Connection:
             return False
         if not data:
             raise EOFError
+        if len(self._received) % PROGRESS_BYTES + len(data) >= PROGRESS_BYTES:
+            self.progressed_at = time.monotonic()
         self._received += data
         return len(data) == wanted or isinstance(self.socket, ssl.SSLSocket)
 
@@ -137,6 +144,8 @@ class Connection:
             raise ProtocolError(
                 "it uses TLS, but the gateway has no --tls-cert; gRPC clients are not supported at all"
             )
+        if prefix.startswith(_PROXY_HEADERS):
+            raise ProtocolError("it starts with a PROXY header; turn off the load balancer's PROXY protocol")
         try:
             header_bytes, body_bytes = frame_lengths(prefix)
         except RemotingError:
@@ -153,12 +162,14 @@ class Connection:
                 )
         except RemotingError:
             raise ProtocolError("it sent a malformed header") from None
-        if set(map(type, frame.fields.values())) <= {str}:
+        if all(type(value) is str and value.isascii() for value in frame.fields.values()):
             return frame
-        # Like a broker, accept JSON's numbers and booleans as text.
         given: dict[str, object] = dict(frame.fields)
-        fields = {
-            name: str(value).lower() if isinstance(value, bool) else str(value)
-            for name, value in given.items()
-        }
-        return frame._replace(fields={name: text for name, text in fields.items() if given[name] is not None})
+        return frame._replace(
+            fields={name: _text(value) for name, value in given.items() if value is not None}
+        )
+
+
+def _text(value: object) -> str:
+    """Like a broker, accept JSON's numbers and booleans as text, and replace half of a surrogate pair."""
+    return str(value).lower() if isinstance(value, bool) else _SURROGATE.sub("\ufffd", str(value))

@@ -14,17 +14,18 @@ from commitlake.pipelines.brokers.gateway.limits import MAX_ROUTED_TOPICS, MIB, 
 from commitlake.pipelines.brokers.gateway.protocol import Refusal
 from commitlake.pipelines.errors import BadInput, describe_failure
 from commitlake.pipelines.formatting import listed
-from commitlake.pipelines.messaging.inbox.directory import BATCH, OWN_NAME, RULES_FILE
+from commitlake.pipelines.messaging.inbox.directory import BATCH, GATEWAY_RECORDS, OWN_NAME, RULES_FILE
 from commitlake.pipelines.messaging.inbox.store_rules import StoreRules
 
 # Counting each file as whole blocks also limits the number of tiny files.
 BLOCK_BYTES = 4096
 # The inbox is measured this often, unless that would take more than this part of a core.
 MEASURE_SECONDS, _BUSY_PART = 1.0, 0.05
+_BOOKKEEPING = frozenset((RULES_FILE, *GATEWAY_RECORDS))
 
 
 class PublishedRules:
-    """The admission by the latest rules that could be read, or by the defaults."""
+    """The admission by the latest rules that could be read."""
 
     def __init__(self, inbox: Path, patterns: Sequence[str], warn: Callable[[str], None]) -> None:
         self.admission = Admission(StoreRules(), patterns)
@@ -34,6 +35,15 @@ class PublishedRules:
         # The number of queues in each topic's last route, with the most recent route last.
         self._routed: dict[str, int] = {}
         self.refresh()
+
+    @property
+    def problem(self) -> str | None:
+        """Why no send is accepted yet. With guessed rules, the store could reject or reorder an acknowledged message."""
+        if self._content is not None:
+            return None
+        return (
+            "the store's topics and limits are unknown; run `commitlake run_cycle` with the gateway's --inbox"
+        )
 
     def route(self, topic: str) -> int:
         """Return and remember the number of queues for a topic's route. Raises Refusal if it has none."""
@@ -57,11 +67,12 @@ class PublishedRules:
         except (OSError, ValueError, LookupError, TypeError, BadInput) as failure:
             warning = f"Cannot read {self._path}: {describe_failure(failure).rstrip('.')}"
         if warning and warning != self._warning:
-            assumed = "the defaults" if self._content is None else "the last ones that it read"
-            self._warn(
-                f"{warning}. The gateway assumes {assumed}, so a message that it accepts may go to rejected_messages. "
-                "Run `commitlake run_cycle` with this --inbox."
+            effect = (
+                "refuses sends"
+                if self._content is None
+                else "assumes the last ones that it read, so a message that it accepts may go to rejected_messages"
             )
+            self._warn(f"{warning}. The gateway {effect}. Run `commitlake run_cycle` with this --inbox.")
         self._warning = warning
 
     def _queues(self, topic: str) -> int:
@@ -95,6 +106,7 @@ class InboxSpace:
         # The measured size, less what had been written by then. Only `measure_until` changes it.
         self._other_bytes, self.oldest_send_age_seconds = measure(inbox)
         self._free_bytes = 0
+        self._was_full = False
         self.refresh()
 
     @property
@@ -113,6 +125,7 @@ class InboxSpace:
     def shortage(self, more_bytes: int) -> str | None:
         """Return why the inbox has no room for this many bytes."""
         if self.size_bytes + more_bytes >= self._limits.inbox_bytes:
+            self._was_full = True
             return (
                 f"the inbox has reached its limit of {self._limits.inbox_bytes // MIB} MiB (--max-inbox-mib); check that "
                 "the service is draining it"
@@ -122,13 +135,24 @@ class InboxSpace:
         return None
 
     def measure_until(self, stopped: threading.Event) -> None:
-        """Run on another thread, because a large backlog takes seconds to list."""
-        busy_seconds = 0.0
-        while not stopped.wait(max(MEASURE_SECONDS, busy_seconds / _BUSY_PART)):
-            began, written_bytes = time.thread_time(), self._written_bytes
+        """Run on another thread, because a large backlog takes seconds to list.
+
+        A full inbox is measured again as soon as its files have changed, because sends are refused until then.
+        """
+        due_at, measured_change_ns = 0.0, None
+        while not stopped.wait(MEASURE_SECONDS):
+            change_ns = self._last_change_ns()
+            if time.monotonic() < due_at and not (self._was_full and change_ns != measured_change_ns):
+                continue
+            began, written_bytes, self._was_full = time.thread_time(), self._written_bytes, False
             size_bytes, self.oldest_send_age_seconds = measure(self._inbox)
-            self._other_bytes = size_bytes - written_bytes
-            busy_seconds = time.thread_time() - began
+            self._other_bytes, measured_change_ns = size_bytes - written_bytes, change_ns
+            due_at = time.monotonic() + (time.thread_time() - began) / _BUSY_PART
+
+    def _last_change_ns(self) -> int | None:
+        with suppress(OSError):
+            return self._inbox.stat().st_mtime_ns
+        return None
 
 
 class Measurement(NamedTuple):
@@ -141,6 +165,8 @@ def measure(directory: str | Path, *, has_waiting_sends: bool = True) -> Measure
     total, age_seconds, now = 0, 0.0, time.time()
     with suppress(OSError), os.scandir(directory) as entries:
         for entry in entries:
+            if entry.name in _BOOKKEEPING:
+                continue
             with suppress(OSError):
                 if entry.is_dir(follow_symlinks=False):
                     # The sends in other directories are stored or quarantined.

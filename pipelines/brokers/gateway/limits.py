@@ -14,9 +14,11 @@ MAX_LINES_BYTES = 24 * MIB
 FLUSH_BYTES, FLUSH_REQUESTS = 2 * MIB, 1_000
 # Each connection may buffer this much. A larger frame must first get its size from RECEIVING_BYTES.
 CONNECTION_BYTES, RECEIVING_BYTES = 32 * KIB, 48 * MIB
+PROGRESS_BYTES = 16 * KIB
 # The replies and checks that all clients together may leave unread.
 UNSENT_BYTES = 32 * MIB
-MAX_GROUPS_PER_CONNECTION = 128
+# A producer group's name may be as long as RocketMQ 4's Java client allows.
+MAX_GROUPS_PER_CONNECTION, MAX_GROUP_BYTES = 128, 255
 # The topics whose last route is remembered, and the part of its unique key that an open transaction keeps for warnings.
 MAX_ROUTED_TOPICS, SHOWN_KEY_CHARS = 10_000, 128
 
@@ -28,6 +30,7 @@ class GatewayLimits:
     Attributes:
         idle_seconds: How long a connection may go without a complete frame. Clients send a heartbeat every 30 seconds.
         frame_seconds: How long a frame may hold its share of RECEIVING_BYTES.
+        stall_seconds: While other frames wait for memory, how long that frame may take for each PROGRESS_BYTES.
     """
 
     inbox_bytes: int = 4096 * MIB
@@ -36,3 +39,4 @@ class GatewayLimits:
     open_transactions: int = 10_000
     idle_seconds: float = 120
     frame_seconds: float = 30
+    stall_seconds: float = 1

@@ -23,7 +23,7 @@ from commitlake.pipelines.brokers.remoting.server import LOOPBACK
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.messaging.inbox.directory import (
     GATEWAY_LOCK_FILE,
-    create_directory,
+    create_inbox,
     inbox_path,
     reporting_file_errors,
 )
@@ -76,7 +76,7 @@ def open_gateway(options: GatewayOptions, warn: Callable[[str], None]) -> Iterat
     limits = _within_descriptors(options.limits, warn)
     with ExitStack() as cleanup:
         with reporting_file_errors(inbox, "The gateway has not started."):
-            create_directory(inbox)
+            create_inbox(inbox)
             _lock(cleanup.enter_context((inbox / GATEWAY_LOCK_FILE).open("ab")).fileno(), inbox)
             broker = Broker(inbox, options.keys, options.topics, options.advertise, limits, warn)
         with _reporting_port_errors(options):

@@ -24,8 +24,14 @@ OK, OUTCOME_UNKNOWN, UNSUPPORTED, ILLEGAL, UNAVAILABLE, DENIED, NO_TOPIC, TOO_LA
     604,
 )
 
-# An address, a port and the offset -1. Java must be able to parse the id, or it silently never ends its transactions.
-UNKNOWN_MESSAGE_ID = "0" * 16 + "F" * 16
+
+def offset_message_id(offset: int) -> str:
+    """Return a message id in a broker's form: an address and a port, which are zero here, and an offset."""
+    return f"{offset % 2**64:032X}"
+
+
+# A plain send has no offset until the service puts it.
+UNKNOWN_MESSAGE_ID = offset_message_id(-1)
 
 
 class Refusal(Exception):

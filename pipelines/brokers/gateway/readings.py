@@ -25,11 +25,13 @@ class GatewayReadings:
     files: int = 0
     checks: int = 0
     discarded: int = 0
+    moved_transactions: int = 0
     dropped_connections: int = 0
     refusals: Counter[int] = field(default_factory=Counter)
     connections: int = 0
     open_transactions: int = 0
     unreachable_transactions: int = 0
+    oldest_open_transaction_age_seconds: float = 0
     inbox_bytes: int = 0
     inbox_limit_bytes: int = 0
     oldest_send_age_seconds: float = 0

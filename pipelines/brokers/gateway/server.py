@@ -40,7 +40,7 @@ class Server:
         # The events for which each connection is registered, which are none while it waits for memory.
         self._events: dict[Connection, int] = {}
         self._waiting: dict[Connection, None] = {}
-        self._reserved_bytes = 0
+        self._reserved_bytes, self._prefers_newest = 0, False
         self._decrypted: set[Connection] = set()
         self._blocked: set[Connection] = set()
         self._is_stopping, self._tick_at = False, 0.0
@@ -127,7 +127,10 @@ class Server:
         except ProtocolError as failure:
             self._finish(connection, str(failure))
         except ssl.SSLError as failure:
-            self._close(connection, f"TLS failed ({failure.reason}); this gateway accepts only TLS")
+            self._close(
+                connection,
+                f"TLS failed ({failure.reason}); this gateway accepts only TLS, without a PROXY header",
+            )
         except (OSError, EOFError):
             self._finish(connection)
         else:
@@ -142,14 +145,17 @@ class Server:
             self._grant_memory()
 
     def _grant_memory(self) -> None:
+        """Serve both ends of the queue in turn, so that no frame starves, and a new one waits for few stalled ones."""
         while self._waiting:
-            connection = next(iter(self._waiting))
+            connection = next(reversed(self._waiting) if self._prefers_newest else iter(self._waiting))
             more_bytes = connection.needed_bytes - connection.reserved_bytes
             if self._reserved_bytes + more_bytes > RECEIVING_BYTES:
                 return
             del self._waiting[connection]
+            self._prefers_newest = not self._prefers_newest
             self._reserved_bytes += more_bytes
-            connection.reserved_bytes, connection.reserved_at = connection.needed_bytes, time.monotonic()
+            connection.reserved_bytes = connection.needed_bytes
+            connection.reserved_at = connection.progressed_at = time.monotonic()
             self._register(connection)
 
     def _release(self, connection: Connection) -> None:
@@ -191,8 +197,17 @@ class Server:
         for connection in list(self._events):
             if connection.reserved_bytes and now - connection.reserved_at > self._limits.frame_seconds:
                 self._close(connection, f"a frame has taken over {self._limits.frame_seconds:g} s to arrive")
+            elif self._waiting and self._is_stalled(connection, now):
+                self._close(
+                    connection, "it has stalled within a large frame, while others wait for its memory"
+                )
+                self._grant_memory()
             elif now - connection.active_at > self._limits.idle_seconds:
                 self._close(connection)
+
+    def _is_stalled(self, connection: Connection, now: float) -> bool:
+        is_receiving = connection.reserved_bytes > 0 and connection not in self._waiting
+        return is_receiving and now - connection.progressed_at > self._limits.stall_seconds
 
     def _finish(self, connection: Connection, problem: str | None = None) -> None:
         """Close a connection that sends no more requests, after answering its earlier ones."""

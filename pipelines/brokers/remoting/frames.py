@@ -22,6 +22,8 @@ _TWO_INTS = struct.Struct(">II")
 # Code, language, version, opaque, flag and remark length.
 _BINARY_START = struct.Struct(">hBhiiI")
 _ENCODER = json.JSONEncoder(separators=(",", ":"))
+# Like RocketMQ's parser, it allows raw control characters in a string.
+_DECODER = json.JSONDecoder(strict=False)
 # The type, flags and stream of the SETTINGS frame with which an HTTP/2 server starts.
 _HTTP2_SETTINGS = b"\x04\0\0\0\0"
 
@@ -85,17 +87,24 @@ def decode_frame(prefix: bytes, header: bytes, body: bytes) -> Frame:
     """Parse a frame that was split by `frame_lengths`."""
     try:
         return (_json_frame if prefix[4] == _JSON else _binary_frame)(header, body)
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError, struct.error):
+    except (ValueError, RecursionError, struct.error):
         raise invalid_reply("the reply has a malformed header") from None
 
 
 def _json_frame(header: bytes, body: bytes) -> Frame:
-    parsed = json.loads(header.decode())
-    code, opaque, remark = parsed["code"], parsed["opaque"], parsed.get("remark") or ""
-    fields = parsed.get("extFields") or {}
-    if not (type(code) is type(opaque) is int and type(remark) is str and type(fields) is dict):
-        raise TypeError
-    flag = parsed["flag"]
+    parsed = _DECODER.decode(header.decode(errors="replace"))
+    if not isinstance(parsed, dict):
+        raise ValueError
+    # .NET's client leaves out a number that is 0.
+    code, opaque, flag = parsed.get("code"), parsed.get("opaque", 0), parsed.get("flag", 0)
+    remark, fields = parsed.get("remark") or "", parsed.get("extFields") or {}
+    if not (
+        type(code) is int
+        and type(opaque) is type(flag) is int
+        and type(remark) is str
+        and type(fields) is dict
+    ):
+        raise ValueError
     return Frame(code, opaque, bool(flag & _REPLY_FLAG), remark, fields, body, bool(flag & _ONE_WAY_FLAG))
 
 
@@ -111,9 +120,9 @@ def _binary_frame(header: bytes, body: bytes) -> Frame:
             raise ValueError
         return header[cursor - count : cursor]
 
-    remark, fields = take(remark_bytes).decode(), {}
+    remark, fields = take(remark_bytes).decode(errors="replace"), {}
     end = int.from_bytes(take(4)) + cursor
     while cursor < end:
-        name = take(int.from_bytes(take(2))).decode()
-        fields[name] = take(int.from_bytes(take(4))).decode()
+        name = take(int.from_bytes(take(2))).decode(errors="replace")
+        fields[name] = take(int.from_bytes(take(4))).decode(errors="replace")
     return Frame(code, opaque, bool(flag & _REPLY_FLAG), remark, fields, body, bool(flag & _ONE_WAY_FLAG))

@@ -17,16 +17,26 @@ KEPT = "_kept"
 LOCK_FILE, OWNER_FILE = ".drain.lock", ".drain.owner"
 # The store's topics and limits, which a drain publishes for the gateway, and the file that a running gateway locks.
 RULES_FILE, GATEWAY_LOCK_FILE = ".drain.rules", ".gateway.lock"
+# The gateway's records of transactions that are not open. They hold no messages.
+GATEWAY_RECORDS = (".gateway.numbers", ".gateway.outcomes", ".gateway.moved")
+GATEWAY_NUMBERS_FILE, GATEWAY_OUTCOMES_FILE, GATEWAY_MOVED = GATEWAY_RECORDS
 # A drain holds a file in memory, and puts it in one append.
 MAX_FILE_BYTES = 32 * 1024**2
 
 # The names that `Producer` writes. The last part keeps the clones of a virtual machine from replacing each other's files.
 OWN_NAME = re.compile(r"(?P<producer>commitlake-[0-9a-f]{16}-)(?P<sequence>[0-9]{12})-[0-9a-f]{16}\.jsonl")
 OWN_TEMPORARY_NAME = re.compile(r"\.commitlake-[0-9a-f]{16}\.tmp")
-# An open transaction of the gateway. A drain leaves it alone.
+# An open transaction of the gateway. A drain leaves it alone. Release 0.9.0 wrote no `answered_ms`.
 GATEWAY_HALF_NAME = re.compile(
-    r"_gateway-(?P<id>[0-9a-f]{32})-(?P<received_ms>[0-9]+)-(?P<checks>[0-9]+)\.half"
+    r"_gateway-(?P<id>[0-9a-f]{1,32})-(?P<received_ms>[0-9]+)-(?P<unknowns>[0-9]+)(-(?P<answered_ms>[0-9]+))?\.half"
 )
+# The property with the number of a transaction that the gateway has moved to the store, and its producer's end request.
+GATEWAY_NUMBER = "COMMITLAKE_GATEWAY"
+LATE_END_NAME = re.compile(r"_gateway-(?P<number>[0-9]+)\.(?P<state>commit|rollback)")
+
+
+def late_end_name(number: int, commits: bool) -> str:
+    return f"_gateway-{number}.{'commit' if commits else 'rollback'}"
 
 
 def inbox_path(inbox: str | os.PathLike[str]) -> Path:
@@ -45,11 +55,16 @@ def is_drained(inbox: Path) -> bool:
     return os.path.lexists(inbox / LOCK_FILE)
 
 
-def create_directory(path: Path) -> None:
-    """Create a directory and its missing parents durably."""
+def create_inbox(path: Path) -> None:
+    """Create an inbox that is closed to other users, whatever the umask allows them. An existing one keeps its mode."""
+    create_directory(path, 0o770)
+
+
+def create_directory(path: Path, mode: int = 0o777) -> None:
+    """Create a directory and its missing parents durably. The umask applies, and `mode` only to the directory itself."""
     if not path.is_dir():
         create_directory(path.parent)
-        path.mkdir(exist_ok=True)
+        path.mkdir(mode, exist_ok=True)
         flush_path(path.parent)
 
 

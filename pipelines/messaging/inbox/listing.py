@@ -19,7 +19,7 @@ from commitlake.pipelines.messaging.inputs.file_names import is_hidden
 
 EXTENSIONS = (".jsonl", ".ndjson", ".json")
 # A file that seems unfinished is waited for this long after its last change.
-PATIENCE_SECONDS = 60
+UNFINISHED_FILE_WAIT_SECONDS = 60
 # After this time, a temporary file of `Producer` belongs to a sender that was killed.
 ABANDONED_SECONDS = 3_600
 
@@ -106,7 +106,7 @@ def tidy_other_files(inbox: Path, names: Iterable[str], warn: Warn) -> None:
             age_seconds = time.time() - os.lstat(inbox / name).st_mtime
             if is_own and age_seconds > ABANDONED_SECONDS:
                 (inbox / name).unlink()
-            elif not is_own and age_seconds > PATIENCE_SECONDS:
+            elif not is_own and age_seconds > UNFINISHED_FILE_WAIT_SECONDS:
                 warn(
                     f"Ignoring {inbox / name}: an inbox's messages must be in files named *.jsonl, directly inside it.",
                     f"ignored in {inbox}: {Path(name).suffix}",
@@ -117,7 +117,7 @@ def _is_being_written(inbox: Path, file: InboxFile, warn: Warn) -> bool:
     """Detect a writer that uses the final name from the start, as `cp` and a shell's `>` do."""
     if OWN_NAME.fullmatch(file.name):
         return False
-    is_recent = abs(time.time() - file.modified_ns / 1e9) < PATIENCE_SECONDS
+    is_recent = abs(time.time() - file.modified_ns / 1e9) < UNFINISHED_FILE_WAIT_SECONDS
     try:
         descriptor = os.open(inbox / file.name, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
     except OSError:

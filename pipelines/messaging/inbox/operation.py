@@ -14,13 +14,15 @@ from commitlake.pipelines.messaging.inbox.directory import (
     DONE,
     GATEWAY_LOCK_FILE,
     KEPT,
+    LATE_END_NAME,
     LOCK_FILE,
-    create_directory,
+    create_inbox,
     inbox_path,
     reporting_file_errors,
 )
 from commitlake.pipelines.messaging.inbox.half_files import release_abandoned
 from commitlake.pipelines.messaging.inbox.kept import KeptBatches
+from commitlake.pipelines.messaging.inbox.late_ends import apply_late_ends
 from commitlake.pipelines.messaging.inbox.listing import (
     InboxFile,
     is_message_file,
@@ -69,12 +71,15 @@ def drain_inbox(context: JobContext, inbox: str) -> InboxResult:
 
 def _drain_if_needed(context: JobContext, path: Path) -> InboxResult:
     with reporting_file_errors(path, "Its messages stay there."):
-        create_directory(path)
+        create_inbox(path)
         names = os.listdir(path)
         tidy_other_files(path, names, context.warn_once)
         if release_abandoned(path, names, context.warn_once):
             names = os.listdir(path)
-        has_work = any(name in (BATCH, DONE, KEPT) or is_message_file(name) for name in names)
+        has_work = any(
+            name in (BATCH, DONE, KEPT) or is_message_file(name) or LATE_END_NAME.fullmatch(name)
+            for name in names
+        )
         if (
             not has_work
             and is_known_owner(context.store, path)
@@ -135,6 +140,8 @@ def _drain(context: JobContext, batch: ClaimedBatch, names: Sequence[str]) -> In
         warn_of_kept(context, snapshot, kept)  # the next call fails if too few replicas are in sync
         expect_accepts_puts(snapshot)
         result = result.followed_by(_put_oldest(context, batch, kept, names, snapshot))
+    if not result.has_more:
+        apply_late_ends(context, batch.inbox, names)
     warn_of_kept(context, snapshot, kept)
     return result
 

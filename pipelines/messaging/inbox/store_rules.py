@@ -12,7 +12,7 @@ from commitlake.pipelines.storage.rocketmq.settings import Settings
 
 FORMAT = 1
 PUBLISHED_SETTINGS = (
-    "autoCreateTopicEnable", "brokerClusterName", "brokerName", "fileReservedTime", "mappedFileSizeCommitLog",
+    "autoCreateTopicEnable", "brokerClusterName", "brokerName", "mappedFileSizeCommitLog",
     "maxMessageSize", "timerMaxDelaySec", "transactionCheckInterval", "transactionCheckMax", "transactionTimeOut",
 )  # fmt: skip
 

@@ -12,13 +12,15 @@ COUNTERS = {
     "messages": "Messages that the gateway has flushed to the inbox, including half messages and recalls.",
     "files": "Files that the gateway has written. Concurrent sends share one.",
     "checks": "Transaction checks that were sent to producers.",
-    "discarded": "Transactions that were discarded without an outcome.",
+    "discarded": "Transactions that were discarded after too many UNKNOWN answers.",
+    "moved_transactions": "Transactions that were moved to the store, still open, because no producer answered.",
     "dropped_connections": "Connections that were closed for an invalid frame or a limit, other than the idle time.",
 }
 GAUGES = {
     "connections": "Open connections.",
     "open_transactions": "Transactions that await a commit or rollback.",
     "unreachable_transactions": "Transactions that are due for a check, but whose group has no connected producer.",
+    "oldest_open_transaction_age_seconds": "Age of the gateway's oldest open transaction, or 0.",
     "inbox_bytes": "Disk space that the inbox takes.",
     "inbox_limit_bytes": "The size of the inbox at which sends are refused.",
     "oldest_send_age_seconds": "How long the oldest send in the inbox has waited for the service, or 0 if none waits.",

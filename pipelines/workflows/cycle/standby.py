@@ -5,7 +5,7 @@ import os
 
 from commitlake.pipelines.engine.spark_internals.process import boot_id
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.messaging.inbox.directory import create_directory, inbox_path
+from commitlake.pipelines.messaging.inbox.directory import create_inbox, inbox_path
 from commitlake.pipelines.workflows.cycle.rounds import Cycle
 
 
@@ -17,7 +17,7 @@ def cycle_hash(cycle: Cycle, every: float | None, maintain: bool) -> str:
     inbox = None
     if cycle.inbox is not None:
         try:
-            create_directory(path := inbox_path(cycle.inbox))
+            create_inbox(path := inbox_path(cycle.inbox))
             # Not its path: containers can mount one directory at different paths, or different ones at the same.
             inbox = boot_id(), (status := os.stat(path)).st_dev, status.st_ino
         except (OSError, StoreError):  # the first cycle reports it

@@ -161,7 +161,7 @@ class _Link:
 
     def __init__(self, access: Access) -> None:
         address = access.name_servers[0]
-        advice = "Check the address, and that `commitlake gateway` is running"
+        advice = "Check the address, and that `commitlake gateway` is running. Its log says why it closes a connection"
         if access.tls_ca is None:
             advice += ". If it uses TLS, pass an `Endpoint` with `tls` or `tls_ca`"
         self._access = access

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from commitlake.api.argument_names import with_argument_names
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inbox.directory import (
-    create_directory,
+    create_inbox,
     inbox_path,
     is_drained,
     reporting_file_errors,
@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("commitlake")
 
 _GATEWAY_SCHEME = "rocketmq://"
+# One or more times HOST:PORT, as RocketMQ's clients take their name servers.
+_ADDRESSES = re.compile(r"\s*(?:(?:[\w.-]*|\[[\w:.%]+\]):[0-9]{1,5}(?:[;,/\s]+|$))+")
 _MESSAGE_ARGUMENTS = [
     name for name in inspect.signature(message_row).parameters if name not in ("now_ms", "resolve")
 ]
@@ -65,14 +67,14 @@ class Producer:
     A producer need not be closed. It warns through the logger `commitlake`.
 
     Args:
-        inbox: A directory on a local or mounted file system. It is created if necessary, and the first send warns if no
-            service has drained it yet. Prefer an absolute path, which may start with `~`. From another host, pass
-            `"rocketmq://HOST:PORT"` of a `commitlake gateway`, or an `Endpoint` if that uses TLS. The keys are read from
-            the environment.
+        inbox: A directory on a local or mounted file system. A missing one is created, closed to other users. The first
+            send warns if no service has drained it yet. Prefer an absolute path, which may start with `~`. From another
+            host, pass `"rocketmq://HOST:PORT"` of a `commitlake gateway`, or an `Endpoint` if that uses TLS. The keys are
+            read from the environment.
         max_message_bytes: The store's `maxMessageSize`, if you have changed it. Larger bodies are refused at once.
 
     Raises:
-        BadInput: If the inbox is another remote URI.
+        BadInput: If the inbox is another remote URI, or an address without `rocketmq://`.
         StoreError: If the inbox cannot be created.
     """
 
@@ -280,7 +282,7 @@ class _InboxSender:
         self._inbox = inbox_path(inbox)
         self._has_sent = False
         with reporting_file_errors(self._inbox, "Nothing was sent."):
-            create_directory(self._inbox)
+            create_inbox(self._inbox)
 
     def __str__(self) -> str:
         return str(self._inbox)
@@ -304,10 +306,10 @@ class _InboxSender:
 
 
 def _sender_for(inbox: Any, max_message_bytes: int) -> "_InboxSender | GatewaySender":
-    if isinstance(inbox, str) and re.fullmatch(r"[\w.-]+:[0-9]{1,5}", inbox) and not os.path.isdir(inbox):
+    if isinstance(inbox, str) and _ADDRESSES.fullmatch(inbox):
         raise BadInput(
-            f"The inbox is {inbox!r}, which looks like an address. For a gateway, pass '{_GATEWAY_SCHEME}{inbox}'; for a "
-            f"directory, pass './{inbox}'.",
+            f"The inbox is {inbox!r}, which looks like an address. For a gateway, pass '{_GATEWAY_SCHEME}{inbox.strip()}'; "
+            f"for a directory, pass './{inbox}'.",
             code="INVALID_PATH",
         )
     is_url = isinstance(inbox, str) and inbox.lower().startswith(_GATEWAY_SCHEME)

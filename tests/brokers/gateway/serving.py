@@ -29,7 +29,7 @@ from commitlake.pipelines.brokers.remoting.frames import (
     encode_request,
     frame_lengths,
 )
-from commitlake.pipelines.messaging.inbox.directory import RULES_FILE, replace_durably
+from commitlake.pipelines.messaging.inbox.directory import RULES_FILE, create_inbox, replace_durably
 from commitlake.pipelines.messaging.inbox.store_rules import StoreRules
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 
@@ -47,6 +47,13 @@ def publish(inbox, topics=None, **settings):
     """Publish rules as a drain does."""
     rules = StoreRules(Settings.of({name: str(value) for name, value in settings.items()}), topics or {})
     replace_durably(inbox / RULES_FILE, rules.encode())
+
+
+def publish_defaults_if_missing(inbox):
+    """A gateway accepts nothing until a drain has used its inbox."""
+    if not (inbox / RULES_FILE).exists():
+        create_inbox(inbox)
+        publish(inbox)
 
 
 class Served:
@@ -68,8 +75,10 @@ class Served:
 
 
 @contextmanager
-def serving(inbox, limits=None, **options):
+def serving(inbox, limits=None, *, has_rules=True, **options):
     """Run a gateway on a free port. `limits` has fields of GatewayLimits, and `options` those of GatewayOptions."""
+    if has_rules:
+        publish_defaults_if_missing(inbox)
     warnings = []
     limits = GatewayLimits(**{"free_bytes": 0, **(limits or {})})
     with open_gateway(GatewayOptions(inbox, port=0, limits=limits, **options), warnings.append) as gateway:
@@ -109,6 +118,7 @@ class GatewayProcess:
         self.inbox, self.keys, self.port = Path(inbox), keys, 0
         self._command = [*command, "gateway", "--inbox", inbox, "--min-free-mib", "0", *options]
         self._log = self.inbox.with_name("gateway.log")
+        publish_defaults_if_missing(self.inbox)
         self.start()
 
     def start(self):
@@ -161,6 +171,19 @@ def send_fields(topic="T", queue=0, properties=None, group="g", **others):
     return {name: str(value) for name, value in fields.items()}
 
 
+def end_fields(transaction, outcome, group="g", **others):
+    offset, given_id = (-1, transaction) if isinstance(transaction, str) else (transaction, "")
+    fields = {"commitLogOffset": offset, "tranStateTableOffset": offset, "transactionId": given_id}
+    fields |= {"commitOrRollback": outcome, "producerGroup": group, **others}
+    return {name: str(value) for name, value in fields.items()}
+
+
+def json_frame(header, body=b""):
+    """Encode a frame whose header is given as bytes, or as all of its members."""
+    header = header if isinstance(header, bytes) else json.dumps(header).encode()
+    return (4 + len(header) + len(body)).to_bytes(4) + len(header).to_bytes(4) + header + body
+
+
 def batch_of(*messages):
     """Encode pairs of a body and its properties."""
     return b"".join(batch_entry(0, body, protocol.join_properties(own).encode()) for body, own in messages)
@@ -211,19 +234,22 @@ class Client:
 
     def begin(self, body=b"x", properties=None, **fields):
         reply = self.send(body, properties={"TRAN_MSG": "true", **(properties or {})}, f=4, **fields)
-        return reply.fields["transactionId"]
+        return int(reply.fields["queueOffset"])
 
-    def end(self, transaction_id, outcome, group="g"):
-        fields = {"transactionId": transaction_id, "commitOrRollback": str(outcome), "producerGroup": group}
-        return self.request(protocol.END_TRANSACTION, fields)
+    def end(self, transaction, outcome, group="g", **others):
+        """End a transaction by its number, or by the id under which release 0.9.0 began it."""
+        return self.request(protocol.END_TRANSACTION, end_fields(transaction, outcome, group, **others))
+
+    def answer(self, transaction, outcome):
+        return self.end(transaction, outcome, fromTransactionCheck="true")
 
     def recall(self, handle, topic="T"):
         return self.request(protocol.RECALL, {"topic": topic, "recallHandle": handle})
 
     def checked(self):
-        """Return the ids of the transactions that the server has asked about so far."""
+        """Return the numbers of the transactions that the server has asked about so far."""
         self.route("T")
-        return [check.fields["transactionId"] for check in self.checks]
+        return [int(check.fields["commitLogOffset"]) for check in self.checks]
 
     def close(self):
         self._incoming.close()

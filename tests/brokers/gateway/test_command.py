@@ -117,10 +117,19 @@ def test_undrained_inbox_warns_but_stays_healthy(inbox, monkeypatch):
         os.utime(send, (time.time() - 7_201,) * 2)
         wait_until(lambda: served.readings.oldest_send_age_seconds > 7_200)
         served.await_tick()
-        assert ["has waited for 2 h" in each for each in served.warnings[1:]] == [True]
+        assert ["has waited for 2 h" in each for each in served.warnings] == [True]
         assert served.readings.inbox_problem is None
         send.unlink()
         wait_until(lambda: served.readings.oldest_send_age_seconds == 0)
+
+
+def test_new_inbox_is_closed_to_others(tmp_path):
+    before = os.umask(0o022)
+    try:
+        with serving(tmp_path / "new", has_rules=False):
+            assert (tmp_path / "new").stat().st_mode & 0o777 == 0o750
+    finally:
+        os.umask(before)
 
 
 def test_blocked_loop_is_unhealthy():

@@ -218,6 +218,7 @@ def test_full_disk_refuses_sends_until_there_is_room(version, installed, opened,
     ):
         mounted = Path(f"/proc/{gateway.process.pid}/root{inbox}")
         publish(mounted, **QUICK_CHECKS)
+        wait_until(lambda: java.do("send", topic="T", bytes=100)["code"] == 0)
         java.do("load", topic="T", threads=8)
         await_more(java)
         with (mounted / "_ballast").open("wb", buffering=0) as ballast, suppress(OSError):

@@ -6,6 +6,7 @@ import os
 import socket
 import ssl
 import struct
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from random import Random
@@ -14,12 +15,12 @@ import pytest
 
 from commitlake.pipelines.brokers.gateway import broker, inbox_state, protocol, server
 from commitlake.pipelines.brokers.gateway.connection import Connection, ProtocolError
-from commitlake.pipelines.brokers.gateway.limits import CONNECTION_BYTES, MAX_HEADER_BYTES, MIB
+from commitlake.pipelines.brokers.gateway.limits import CONNECTION_BYTES, MAX_HEADER_BYTES, MIB, GatewayLimits
 from commitlake.pipelines.brokers.gateway.protocol import ILLEGAL, OK, SEND_V2, UNAVAILABLE
 from commitlake.pipelines.brokers.remoting.frames import encode_request
 from commitlake.pipelines.messaging.inbox import writing
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED
-from tests.brokers.gateway.serving import KEYS, batch_of, send_fields, serving, wait_until
+from tests.brokers.gateway.serving import KEYS, batch_of, end_fields, send_fields, serving, wait_until
 from tests.brokers.gateway.test_sends import waiting_bodies
 from tests.brokers.remoting.real_cluster import make_certificate
 from tests.messaging.inbox.drains import left_in, waiting_rows
@@ -65,6 +66,7 @@ def test_grpc_client_learns_why_it_is_refused(served):
 
 
 def test_large_frames_wait_for_memory_while_small_ones_pass(served, inbox, monkeypatch):
+    served.server._limits = GatewayLimits(stall_seconds=600)
     monkeypatch.setattr(server, "RECEIVING_BYTES", 100_000)
     slow, waiting, small = (served.connect() for _ in range(3))
     frame = slow.encode(SEND_V2, send_fields(), b"a" * 60_000)
@@ -79,6 +81,72 @@ def test_large_frames_wait_for_memory_while_small_ones_pass(served, inbox, monke
         [b"c", b"a", b"b"],
         0,
     )
+
+
+def test_new_frame_waits_for_few_of_the_stalled_ones(served, monkeypatch):
+    monkeypatch.setattr(server, "RECEIVING_BYTES", 100_000)
+    stalled = [served.connect() for _ in range(12)]
+    served.server._limits = GatewayLimits(stall_seconds=600, frame_seconds=600)
+    for count, client in enumerate(stalled):
+        client.socket.sendall(client.encode(SEND_V2, send_fields(), bytes(60_000))[:-1])
+        wait_until(lambda: served.server._reserved_bytes and len(served.server._waiting) == count)  # noqa: B023
+    (client := served.connect()).write(SEND_V2, send_fields(), bytes(60_000))
+    wait_until(lambda: len(served.server._waiting) == 12)
+    for _ in range(2):
+        if not served.readings.messages:
+            (holder,) = (each for each in served.server._events if each.reserved_bytes)
+            wait_until(lambda: len(holder._received) == holder.reserved_bytes - 1)  # noqa: B023
+            holder.progressed_at -= 601
+            wait_until(lambda: holder not in served.server._events)  # noqa: B023
+            served.await_tick()
+    assert client.reply().code == OK
+    assert served.readings.dropped_connections <= 2
+
+
+def test_stalled_frame_keeps_its_memory_while_no_other_needs_it(inbox):
+    with serving(inbox, {"stall_seconds": 0}) as served:
+        frame = (client := served.connect()).encode(SEND_V2, send_fields(), bytes(MIB))
+        client.socket.sendall(frame[:-1])
+        served.await_tick()
+        client.socket.sendall(frame[-1:])
+        assert client.reply().code == OK
+
+
+@pytest.mark.parametrize(
+    "header",
+    [b"PROXY TCP4 127.0.0.1 127.0.0.1 1 2\r\n", b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0"],
+    ids=["version 1", "version 2"],
+)
+def test_proxy_header_is_named(served, client, header):
+    client.socket.sendall(header)
+    assert client.reply() is None
+    assert "PROXY protocol" in served.warnings[-1]
+
+
+def test_own_bug_is_no_malformed_request(served, client, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(broker.Broker, "_accept", lambda *_: None + 1)
+        assert client.send().code == protocol.OUTCOME_UNKNOWN
+    assert ("Traceback" in served.warnings[-2], "TypeError" in served.warnings[-2]) == (True, True)
+    assert client.send().code == OK
+
+
+def test_full_inbox_is_measured_again_once_its_files_change(inbox, monkeypatch):
+    """Otherwise, the pause after a measurement is many times its duration."""
+    monkeypatch.setattr(inbox_state, "MEASURE_SECONDS", 0.005)
+    monkeypatch.setattr(inbox_state, "_BUSY_PART", 1e-12)
+    (backlog := inbox / "a.jsonl").write_bytes(bytes(MIB))
+    os.utime(inbox, (0, 0))
+    space, measured = inbox_state.InboxSpace(inbox, GatewayLimits(MIB, 0)), threading.Event()
+    measure, stopped = inbox_state.measure, threading.Event()
+    monkeypatch.setattr(inbox_state, "measure", lambda path: (measure(path), measured.set())[0])
+    (thread := threading.Thread(target=space.measure_until, args=(stopped,), daemon=True)).start()
+    measured.wait()
+    assert space.shortage(0)
+    backlog.unlink()
+    wait_until(lambda: space.shortage(0) is None)
+    stopped.set()
+    thread.join()
 
 
 @pytest.mark.parametrize(("limit", "sent_bytes"), [("idle_seconds", 3), ("frame_seconds", 1_000)])
@@ -186,7 +254,7 @@ def test_tls_carries_pipelined_and_large_sends_and_refuses_plain_text(inbox, tmp
 
 
 def valid_requests():
-    half = {"transactionId": "0" * 32, "commitOrRollback": "8", "producerGroup": "g"}
+    half = end_fields(7, COMMITTED)
     return [
         (SEND_V2, send_fields(properties={"TAGS": "a", "TIMER_DELAY_SEC": "5"}), b"body"),
         (SEND_V2, send_fields(properties={"TRAN_MSG": "true"}), b"body"),

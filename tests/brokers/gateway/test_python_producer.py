@@ -197,11 +197,17 @@ def test_untrusted_certificate_names_the_python_argument(inbox, tmp_path):
     )
 
 
-@pytest.mark.parametrize("address", ["localhost:9876", "127.0.0.1:9876"])
+@pytest.mark.parametrize(
+    "address", ["localhost:9876", "127.0.0.1:9876", "[::1]:9876", "127.0.0.1:9876;127.0.0.2:9876"]
+)
 def test_address_without_a_scheme_is_refused(tmp_path, monkeypatch, address):
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(BadInput, match=f"rocketmq://{address}"):
-        Producer(address)
+    for _ in range(2):  # the second time, a directory has that name
+        with pytest.raises(BadInput) as raised:
+            Producer(address)
+        assert (raised.value.code, f"rocketmq://{address}" in str(raised.value)) == ("INVALID_PATH", True)
+        Producer(f"./{address}")
+    assert [path.name for path in tmp_path.iterdir()] == [address]
 
 
 def test_lost_reply_is_an_unknown_outcome_and_is_not_repeated(producer, inbox, monkeypatch):

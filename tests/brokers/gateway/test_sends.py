@@ -18,10 +18,20 @@ from commitlake.pipelines.brokers.gateway.protocol import (
     recall_handle,
 )
 from commitlake.pipelines.brokers.remoting.access import Keys
+from commitlake.pipelines.brokers.remoting.batches import batch_entry
 from commitlake.pipelines.brokers.remoting.routes import parse_route
 from commitlake.pipelines.messaging.inbox.directory import RULES_FILE
 from commitlake.pipelines.messaging.inbox.store_rules import TopicRule
-from tests.brokers.gateway.serving import BORN_MS, KEYS, batch_of, publish, send_fields, serving
+from tests.brokers.gateway.serving import (
+    BORN_MS,
+    KEYS,
+    batch_of,
+    json_frame,
+    publish,
+    send_fields,
+    serving,
+    wait_until,
+)
 from tests.messaging.inbox.drains import left_in, waiting_rows
 
 
@@ -121,6 +131,37 @@ def test_invalid_batch_is_refused_as_a_whole(client, inbox, body):
     assert left_in(inbox) == []
 
 
+@pytest.mark.parametrize("is_batch", ["true", "True", "1"])
+def test_each_spelling_of_the_batch_field_is_understood(client, inbox, is_batch):
+    assert client.request(SEND_V2, send_fields(m=is_batch), batch_of((b"a", {}), (b"b", {}))).code == OK
+    assert waiting_bodies(inbox) == [b"a", b"b"]
+
+
+def test_incomplete_character_is_replaced(client, inbox):
+    cut = "KEYS\x01订单".encode()[:-1]
+    assert client.request(SEND_BATCH, send_fields(), batch_entry(0, b"a", cut)).code == OK
+    header = json.dumps({"code": SEND_V2, "extFields": send_fields() | {"i": "?"}}).encode()
+    client.socket.sendall(json_frame(header.replace(b"?", cut)))
+    assert client.reply().code == client.send(properties={"KEYS": "订\ud83d"}).code == OK
+    assert [each["KEYS"] for each in waiting_properties(inbox)] == ["订\ufffd"] * 3
+
+
+@pytest.mark.parametrize(
+    "timer", [{"TIMER_DELAY_MS": "0"}, {"TIMER_DELAY_SEC": "-5"}, {"TIMER_DELIVER_MS": "-1"}]
+)
+def test_timer_that_is_due_already_is_ignored(client, inbox, timer):
+    assert client.request(SEND_BATCH, send_fields(), batch_of((b"a", timer))).code == OK
+    client.end(client.begin(properties=timer), 8)
+    assert [timer.keys() & each.keys() for each in waiting_properties(inbox)] == [set(), set()]
+    assert client.send(properties=timer).code == OK
+
+
+def test_request_for_a_reply_is_refused_by_name(client, inbox):
+    reply = client.send(properties={"CORRELATION_ID": "1", "REPLY_TO_CLIENT": "host@1", "TTL": "3000"})
+    assert (reply.code, "request()" in reply.remark, left_in(inbox)) == (protocol.UNSUPPORTED, True, [])
+    assert client.send(properties={"CORRELATION_ID": "1"}).code == OK
+
+
 def test_batch_that_would_overflow_an_inbox_file_is_refused(client, monkeypatch):
     monkeypatch.setattr(admission, "MAX_LINES_BYTES", 1_000)
     assert client.request(SEND_BATCH, send_fields(), batch_of(*[(b"a", {})] * 10)).code == ILLEGAL
@@ -209,8 +250,21 @@ def test_route_has_the_reached_or_the_advertised_address(inbox):
         assert json.loads(body)["brokerDatas"][0]["brokerAddrs"] == {"0": advertise or served.address}
 
 
+def test_nothing_is_accepted_until_the_stores_rules_are_known(inbox):
+    with serving(inbox, has_rules=False) as served:
+        client = served.connect()
+        replies = [client.route("T"), client.send(queue=3), client.recall(recall_handle("T", "K"))]
+        assert {(reply.code, "run_cycle" in reply.remark) for reply in replies} == {
+            (protocol.UNAVAILABLE, True)
+        }
+        wait_until(served.readings.health_problem)
+        publish(inbox, {"T": TopicRule(2, 2)})
+        wait_until(lambda: served.readings.health_problem() is None)
+        assert [client.send(queue=queue).code for queue in (3, 1)] == [ILLEGAL, OK]
+    assert len(waiting_rows(inbox)) == 1
+
+
 def test_rules_apply_once_they_are_published(served, client, inbox):
-    assert "assumes the defaults" in served.warnings[0]
     topics = {"T": TopicRule(2, 3), "Closed": TopicRule(1, 1, "it is read-only")}
     publish(inbox, topics, autoCreateTopicEnable="false", maxMessageSize=10)
     served.await_tick()
@@ -239,7 +293,7 @@ def test_route_with_an_outdated_number_of_queues_warns_once(served, client, inbo
     for size_bytes in (10, 11):
         publish(inbox, topics, maxMessageSize=size_bytes)
         served.await_tick()
-    (warning,) = served.warnings[1:]
+    (warning,) = served.warnings
     assert ": topic Pay from 4 to 16. " in warning
     assert "out of order" in warning
 

@@ -1,6 +1,7 @@
 """The gateway together with a store: what a drain publishes for it, and what the drain makes of its files."""
 
 import json
+import os
 import shlex
 
 import pytest
@@ -18,10 +19,11 @@ from commitlake.pipelines.messaging.inbox.publishing import store_rules
 from commitlake.pipelines.messaging.inbox.store_rules import StoreRules
 from commitlake.pipelines.messaging.produce.put_topics import PutTopics
 from commitlake.pipelines.storage.metadata.topics import first_topics
-from commitlake.pipelines.storage.rocketmq.flags import COMMITTED
+from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, PLAIN, ROLLED_BACK
 from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from tests.brokers.gateway.serving import BORN_MS, batch_of, send_fields, serving
+from tests.messaging.inbox.drains import left_in
 from tests.stored import log_records, table_rows
 
 
@@ -155,7 +157,7 @@ def edge_cases(now_ms):
 
 @pytest.mark.slow
 def test_store_rejects_nothing_that_the_gateway_has_accepted(clock, opened, inbox):
-    store = opened(mappedFileSizeCommitLog="40000", timerMaxDelaySec="3600", transactionCheckMax="0")
+    store = opened(mappedFileSizeCommitLog="40000", timerMaxDelaySec="3600")
     store.drain(inbox)
     with serving(inbox) as served:
         client = served.connect()
@@ -175,9 +177,10 @@ def test_discarded_transaction_reaches_no_checker_and_can_be_redriven(clock, ope
     store = opened(transactionCheckMax="0", clockAheadMaxSec="0")
     store.drain(inbox)
     with serving(inbox) as served:
-        served.connect().begin(b"lost", {"UNIQ_KEY": "K"}, queue=2)
+        transaction = (client := served.connect()).begin(b"lost", {"UNIQ_KEY": "K"}, queue=2)
         clock.now_ms += 6_000
         served.await_tick()
+        client.answer(transaction, PLAIN)
     store.drain(inbox, now_ms=clock.now_ms)
     later = {"now_ms": clock.now_ms + 60_000}
     store.check_transactions(checker={"g": lambda _: TransactionState.COMMIT}, **later)
@@ -189,3 +192,35 @@ def test_discarded_transaction_reaches_no_checker_and_can_be_redriven(clock, ope
     assert (last.topic, last.queue_id, bytes(last.body)) == ("T", 2, b"lost")
     store.dispatch(**later)
     store.validate(**later)
+
+
+@pytest.mark.slow
+def test_moved_transaction_is_ended_by_its_producer_an_operator_or_a_checker(clock, opened, inbox):
+    store, keys = opened(clockAheadMaxSec="0"), ("committed", "rolled back", "operator", "checker")
+    store.drain(inbox)
+    with serving(inbox) as served:
+        client, immune = served.connect(), {"CHECK_IMMUNITY_TIME_IN_SECONDS": "60", "UNIQ_KEY": "one key"}
+        numbers = {key: client.begin(key.encode(), immune, group="shop.orders") for key in keys}
+        clock.now_ms += 73 * 3_600_000
+        while served.await_tick() or served.readings.open_transactions:
+            pass
+        now = {"now_ms": clock.now_ms}
+        client.end(numbers["committed"], COMMITTED, "shop.orders")
+        client.end(numbers["rolled back"], ROLLED_BACK, "shop.orders")
+        assert store.drain(inbox, **now).appended == 4
+        operator = """
+            SELECT producer_group, physical_offset, 'COMMIT' AS state FROM half_messages WHERE body_text = 'operator'"""
+        assert store.end_transactions(store.sql(operator).rows.localCheckpoint(), **now).committed == 1
+        now["now_ms"] += 60_000
+        checked = store.check_transactions(checker={"shop.orders": lambda _: TransactionState.COMMIT}, **now)
+        assert (checked.checked, checked.committed) == (1, 1)
+        client.end(numbers["checker"], ROLLED_BACK, "shop.orders")
+    (too_late,) = left_in(inbox)
+    os.utime(inbox / too_late, (0, 0))
+    store.drain(inbox, **now)
+    assert [bytes(row.body) for row in log_records(store) if row.topic == "T"] == [
+        b"committed",
+        b"operator",
+        b"checker",
+    ]
+    assert left_in(inbox) == []

@@ -8,6 +8,7 @@ import pytest
 
 from commitlake import Store
 from commitlake.api.method import OperationMethod
+from commitlake.pipelines.messaging.inbox.directory import GATEWAY_RECORDS
 from commitlake.pipelines.messaging.inbox.listing import ready_files
 from commitlake.pipelines.messaging.inbox.operation import drain_inbox
 from commitlake.pipelines.messaging.produce import put_input
@@ -33,7 +34,7 @@ def waiting_rows(inbox: Path) -> list[dict]:
 
 def left_in(inbox: Path) -> list[str]:
     """List everything in an inbox but the drain's and the gateway's own files."""
-    own = (".drain.lock", ".drain.owner", ".drain.rules", ".gateway.lock")
+    own = (".drain.lock", ".drain.owner", ".drain.rules", ".gateway.lock", *GATEWAY_RECORDS)
     return sorted(path.name for path in inbox.iterdir() if path.name not in own)
 
 

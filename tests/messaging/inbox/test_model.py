@@ -14,7 +14,7 @@ from commitlake import Producer, TransactionState
 from commitlake.pipelines.brokers.gateway.protocol import OK, SEND_BATCH
 from commitlake.pipelines.messaging.inbox.batch import ClaimedBatch
 from commitlake.pipelines.messaging.inbox.kept import KeptBatches
-from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, ROLLED_BACK
+from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, PLAIN, ROLLED_BACK
 from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC
 from tests.brokers.gateway.serving import Client, GatewayProcess, batch_of, send_fields, wait_until
 from tests.harness import HALF, START_MS
@@ -22,7 +22,7 @@ from tests.messaging.inbox.drains import left_in
 from tests.soak.crashes import JobAborted, around_commits
 from tests.stored import log_records
 
-# The gateway discards a transaction after one unanswered check.
+# The gateway discards a transaction at its second UNKNOWN answer.
 SETTINGS = {"brokerRole": "SYNC_MASTER", "inSyncReplicas": "2", "clockAheadMaxSec": "0"}
 SETTINGS |= {"transactionCheckMax": "1", "transactionCheckInterval": "1"}
 STEPS = ("send", "begin", "begin", "end", "end", "drain", "killed drain", "check", "replicate", "failover")
@@ -135,10 +135,14 @@ class History:
         """After the first outcome, the gateway may be killed, and then it gets both outcomes again."""
         end = next(self.remote_ends)
         if end == "discard":
-            body, discarded = f"discarded {self.now_ms}", self.gateway.log.count("Discarded")
+            body = f"discarded {self.now_ms}"
             with self.connect() as client:
                 transaction = client.begin(body.encode(), {"CHECK_IMMUNITY_TIME_IN_SECONDS": "0"})
-                wait_until(lambda: self.gateway.log.count("Discarded") > discarded)
+                for _ in range(2):
+                    client.checked()
+                    client.checks.clear()
+                    wait_until(lambda: client.checked().count(transaction) > 1)  # silence uses up nothing
+                    assert client.answer(transaction, PLAIN).code == OK
             self.model.waiting.append(("discarded", body))
         else:
             if not self.remote:

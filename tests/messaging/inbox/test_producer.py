@@ -254,6 +254,21 @@ def test_tilde_is_the_home_directory(tmp_path, monkeypatch):
     assert bodies(tmp_path / "inbox") == ["b"]
 
 
+@pytest.mark.parametrize(
+    ("umask", "modes"), [(0o022, (0o750, 0o644)), (0o002, (0o770, 0o664)), (0o077, (0o700, 0o600))]
+)
+def test_new_inbox_is_closed_to_others_and_an_existing_one_keeps_its_mode(inbox, umask, modes):
+    inbox.chmod(0o755)
+    before, new = os.umask(umask), inbox / "parent" / "new"
+    try:
+        Producer(inbox)
+        Producer(new).send("T", "b")
+    finally:
+        os.umask(before)
+    found = [stat.S_IMODE(path.stat().st_mode) for path in (new, *new.iterdir(), new.parent, inbox)]
+    assert found == [*modes, 0o777 & ~umask, 0o755]
+
+
 @pytest.mark.parametrize(("directory_mode", "file_mode"), [(0o755, 0o600), (0o2770, 0o640), (0o777, 0o644)])
 def test_umask_hides_no_file_from_a_user_who_may_drain(inbox, directory_mode, file_mode):
     inbox.chmod(directory_mode)
