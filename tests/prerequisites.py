@@ -28,6 +28,7 @@ INSTALLERS = {
     "cluster48": "test_jars.sh cluster48 tests/brokers/remoting/cluster48/pom.xml",
     "cluster5": "test_jars.sh cluster5 tests/brokers/remoting/cluster5/pom.xml",
     "debezium": "test_jars.sh debezium tests/databases/debezium/pom.xml",
+    "go-client": "gateway_clients.sh go",
     "hdfs": "test_jars.sh hdfs tests/scenarios/pom.xml",
     "kafka": "test_jars.sh kafka benchmarks/peer/kafka/pom.xml",
     "minio": "minio.sh",
@@ -36,6 +37,7 @@ INSTALLERS = {
     "paimon": "test_jars.sh paimon benchmarks/peer/paimon/pom.xml",
     "postgres": "databases.sh postgres",
     "promtool": "promtool.sh",
+    "python-client": "gateway_clients.sh python",
     "rocketmq": "test_jars.sh rocketmq tests/brokers/export_store/pom.xml",
 }
 # Tests change HOME, PATH and proxies, which the installers need.

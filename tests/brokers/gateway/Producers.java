@@ -13,6 +13,7 @@ import org.apache.rocketmq.acl.common.AclClientRPCHook;
 import org.apache.rocketmq.acl.common.SessionCredentials;
 import org.apache.rocketmq.client.consumer.DefaultMQPullConsumer;
 import org.apache.rocketmq.client.exception.MQBrokerException;
+import org.apache.rocketmq.client.exception.MQClientException;
 import org.apache.rocketmq.client.producer.*;
 import org.apache.rocketmq.client.producer.selector.SelectMessageQueueByHash;
 import org.apache.rocketmq.common.message.*;
@@ -20,6 +21,7 @@ import org.apache.rocketmq.common.message.*;
 /** RocketMQ's own producer, in version 4 or 5, driven by one JSON command per line. It connects only to loopback. */
 public class Producers implements TransactionListener {
     static final PrintStream OUT = new PrintStream(System.out, true, StandardCharsets.UTF_8);
+    static final BufferedReader IN = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
     static final AclClientRPCHook KEYS = new AclClientRPCHook(
         new SessionCredentials(System.getenv("ROCKETMQ_ACCESS_KEY"), System.getenv("ROCKETMQ_SECRET_KEY")));
 
@@ -30,16 +32,13 @@ public class Producers implements TransactionListener {
     final Map<String, Boolean> outcomes = new ConcurrentHashMap<>();
     final Map<String, Integer> failures = new ConcurrentHashMap<>();
     final List<Thread> senders = new ArrayList<>();
+    final AtomicInteger exceptions = new AtomicInteger();
     volatile boolean isLoading;
 
     public static void main(String[] args) throws Exception {
         System.setOut(System.err);
         try {
-            Producers producers = new Producers("127.0.0.1:" + args[0]);
-            BufferedReader in = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
-            for (String line; (line = in.readLine()) != null; ) {
-                OUT.println("REPLY " + JSON.toJSONString(producers.execute(JSON.parseObject(line))));
-            }
+            new Producers("127.0.0.1:" + args[0]).serve();
         } catch (Throwable failure) {
             failure.printStackTrace();
         }
@@ -64,6 +63,15 @@ public class Producers implements TransactionListener {
         return started;
     }
 
+    /** Runs commands until the end of the input, or until a paused local transaction is resumed. */
+    void serve() throws Exception {
+        for (String line; (line = IN.readLine()) != null; ) {
+            JSONObject command = JSON.parseObject(line);
+            if (command.getString("do").equals("resume")) return;
+            OUT.println("REPLY " + JSON.toJSONString(execute(command)));
+        }
+    }
+
     Object execute(JSONObject command) throws Exception {
         String topic = command.getString("topic");
         switch (command.getString("do")) {
@@ -71,6 +79,7 @@ public class Producers implements TransactionListener {
             case "load" -> startLoad(topic, command.getIntValue("threads"));
             case "stop" -> joinSenders();
             case "report" -> { return Map.of("sent", new ArrayList<>(sent), "checked", checked, "outcomes", outcomes); }
+            case "transact" -> { return transactAsTold(topic, command); }
             case "rate" -> { return rate(topic, command); }
             case "send" -> { return refusal(() -> sendToLastQueue(message(topic, "one", command.getIntValue("bytes")))); }
             case "pull" -> { return refusal(() -> pull(topic)); }
@@ -84,12 +93,14 @@ public class Producers implements TransactionListener {
     record Local(boolean commits, boolean answers) {}
 
     @Override public LocalTransactionState executeLocalTransaction(Message message, Object argument) {
+        if (argument instanceof JSONObject command) return executeAsTold(command);
         Local local = (Local) argument;
         outcomes.put(MessageClientIDSetter.getUniqID(message), local.commits());
         return local.answers() ? outcomeOf(message) : LocalTransactionState.UNKNOW;
     }
 
     @Override public LocalTransactionState checkLocalTransaction(MessageExt message) {
+        if (message.getProperty("check") != null) return stateOf(message.getProperty("check"));
         checked.add(describe(message, message.getQueueId()));
         return outcomeOf(message);
     }
@@ -98,6 +109,38 @@ public class Producers implements TransactionListener {
         Boolean commits = outcomes.get(MessageClientIDSetter.getUniqID(message));
         if (commits == null) return LocalTransactionState.UNKNOW;
         return commits ? LocalTransactionState.COMMIT_MESSAGE : LocalTransactionState.ROLLBACK_MESSAGE;
+    }
+
+    /** The checker's answer is a property of the message, so that a new process gives the same one. */
+    Object transactAsTold(String topic, JSONObject command) {
+        Message message = new Message(topic, command.getString("body").getBytes(StandardCharsets.UTF_8));
+        message.putUserProperty("check", command.getString("check"));
+        try {
+            SendResult result = producer.sendMessageInTransaction(message, command);
+            return Map.of("key", result.getMsgId(), "transaction_id", result.getTransactionId(), "offset", result.getQueueOffset());
+        } catch (MQClientException failure) {
+            return Map.of("failure", failure.toString());
+        }
+    }
+
+    LocalTransactionState executeAsTold(JSONObject command) {
+        if (command.getBooleanValue("pause")) {
+            OUT.println("REPLY {\"paused\": true}");
+            try {
+                serve();
+            } catch (Exception failure) {
+                throw new IllegalStateException(failure);
+            }
+        }
+        return stateOf(command.getString("local"));
+    }
+
+    LocalTransactionState stateOf(String told) {
+        if (told.endsWith("after three exceptions") && exceptions.incrementAndGet() <= 3) {
+            throw new IllegalStateException("the database is down");
+        }
+        if (told.startsWith("COMMIT")) return LocalTransactionState.COMMIT_MESSAGE;
+        return told.equals("ROLLBACK") ? LocalTransactionState.ROLLBACK_MESSAGE : LocalTransactionState.UNKNOW;
     }
 
     void sendEachKind(String topic) throws Exception {

@@ -2,9 +2,10 @@
 
 import subprocess
 import sys
-import sysconfig
 from dataclasses import dataclass
 from pathlib import Path
+
+import typer
 
 from tests.install.conftest import UV, copy_source
 
@@ -26,7 +27,7 @@ def install_wheel(root: Path) -> InstalledWheel:
     subprocess.run([UV, "pip", "install", "--quiet", "--python", python, "--no-deps", wheel], check=True)
     # Python does not read the `.pth` files of a borrowed directory, so the checkout stays invisible.
     (packages,) = (root / "venv" / "lib").glob("*/site-packages")
-    (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
+    (packages / "dependencies.pth").write_text(str(Path(typer.__file__).parents[1]))
     found = subprocess.check_output(
         [python, "-c", "import commitlake; print(commitlake.__file__)"], cwd=root, text=True
     )

@@ -26,14 +26,18 @@ def loopback_options(directory, port):
     return [f"-D{name}={value}" for name, value in properties.items()]
 
 
-@contextmanager
 def java_producers(version, directory, port, keys=KEYS, java_options=QUICK):
-    """Yield an object whose `do` sends the commands of Producers.java. `version` is 4 or 5."""
+    """Return a context manager for an object whose `do` sends the commands of Producers.java. `version` is 4 or 5."""
     directory.mkdir(exist_ok=True)
     command = [
         "java", *java_options, *loopback_options(directory, port), "-cp", f"{jars(version)}/*",
         Path(__file__).with_name("Producers.java"), str(port),
     ]  # fmt: skip
+    return driven(command, environment_with(keys), directory, port)
+
+
+@contextmanager
+def driven(command, environment, directory, port):
     log = directory / "stderr.log"
     with (
         log.open("w") as stderr,
@@ -42,7 +46,7 @@ def java_producers(version, directory, port, keys=KEYS, java_options=QUICK):
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=stderr,
-            env=environment_with(keys),
+            env=environment,
             encoding="utf-8",
             cwd=directory,
         ) as process,
