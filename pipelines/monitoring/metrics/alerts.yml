@@ -64,13 +64,15 @@ groups:
             Run commitlake replicate for it, or maintain --forget-replica if it is decommissioned.
 
       - alert: CommitlakeTransactionStuck
-        expr: commitlake_oldest_open_transaction_age_seconds > 3600
+        expr: >-
+          commitlake_oldest_open_transaction_age_seconds > 3600
+          or commitlake_gateway_oldest_open_transaction_age_seconds > 3600
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: >-
-            A transaction on {{ $labels.broker_name }} has been open for over an hour.
+            A transaction on {{ or $labels.broker_name $labels.instance }} has been open for over an hour.
             Query half_messages, and give its producer group a checker or run end_transactions.
 
       - alert: CommitlakeCheckerFailing

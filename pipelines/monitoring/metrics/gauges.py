@@ -41,6 +41,10 @@ GAUGES: Mapping[str, tuple[str, tuple[str, ...]]] = {
         "Files in the quarantine of the inbox of the job that serves the metrics.",
         (),
     ),
+    "inbox_held_timer_age_seconds": (
+        "How late the earliest timed message is that waits for the inbox's backlog, or 0.",
+        (),
+    ),
     "inbox_kept_files": ("Files that the inbox keeps until enough replicas have their messages.", ()),
     "inbox_oldest_kept_file_age_seconds": (
         "How long the inbox has kept its oldest unreplicated file, or 0.",
@@ -124,6 +128,7 @@ def _samples(store: StoreReadings) -> Iterator[tuple]:
     if store.kept_files is not None:
         yield "inbox_kept_files", store.kept_files.messages
         yield "inbox_oldest_kept_file_age_seconds", age_seconds(store.kept_files)
+        yield "inbox_held_timer_age_seconds", age_seconds(Backlog(1, store.held_due_ms))
     for group, succeeded_ms in store.group_successes.items():
         yield "consumer_last_success_timestamp_seconds", group, succeeded_ms / 1000
     for replica, lag_bytes, reported_ms in store.slaves:

@@ -23,11 +23,13 @@ class JobReadings:
     Attributes:
         group_successes: When each of its consumer groups last succeeded, in epoch milliseconds, or 0.
         group_calls: Each group's calls since the job started.
+        held_due_ms: The due time of the earliest timer that waits for the inbox's backlog.
     """
 
     group_successes: Mapping[str, int] = field(default_factory=dict)
     group_calls: Mapping[str, CallStatistics] = field(default_factory=dict)
     inbox: str | None = None
+    held_due_ms: int | None = None
 
 
 def call_metrics(broker: str, groups: Mapping[str, CallStatistics]) -> Iterator[Metric]:

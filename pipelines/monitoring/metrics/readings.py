@@ -81,6 +81,7 @@ class StoreReadings:
         retention_waits: Rows of (group, topic, since when retention has waited for that message).
         quarantined_files: The files in the quarantine of the serving job's inbox; None without one.
         kept_files: The files that this inbox keeps until they are replicated; None without one.
+        held_due_ms: The due time of the earliest timer that waits for this inbox's backlog.
     """
 
     read_ms: int
@@ -106,6 +107,7 @@ class StoreReadings:
     rejected_messages: int = 0
     quarantined_files: int | None = None
     kept_files: Backlog | None = None
+    held_due_ms: int | None = None
 
 
 def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:

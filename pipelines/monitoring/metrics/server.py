@@ -89,7 +89,9 @@ class _LiveMetrics:
     def _gauges(self) -> list[GaugeMetricFamily]:
         if (readings := self._readings) is None:
             return gauges({})
-        readings = replace(readings, group_successes=self._own.group_successes)
+        readings = replace(
+            readings, group_successes=self._own.group_successes, held_due_ms=self._own.held_due_ms
+        )
         if not self._succeeded_ms:
             return gauges({self._broker: readings})
         # A run is added to `job_runs` only when it ends.

@@ -166,7 +166,12 @@ class QueueService(RepeatingJob[CycleResult]):
         )
 
     def readings(self) -> JobReadings:
-        return JobReadings(self._groups.successes(), self._groups.statistics(), self._cycle.inbox)
+        return JobReadings(
+            self._groups.successes(),
+            self._groups.statistics(),
+            self._cycle.inbox,
+            self._cycle.held_timers.due_ms,
+        )
 
     def _run_cycle_and_polls(self) -> CycleResult:
         if self._deferral is not None and self._deferral.applies_to(self._own.store.snapshot()):

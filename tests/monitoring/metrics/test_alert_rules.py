@@ -11,6 +11,7 @@ import pytest
 from prometheus_client.openmetrics.exposition import generate_latest
 
 from commitlake.pipelines.messaging.consume.statistics import CallDurations, CallStatistics
+from commitlake.pipelines.monitoring.metrics import gateway_metrics
 from commitlake.pipelines.monitoring.metrics.endpoint import registry_of
 from commitlake.pipelines.monitoring.metrics.gauges import GAUGES, gauges
 from commitlake.pipelines.monitoring.metrics.job_metrics import call_metrics
@@ -66,12 +67,21 @@ def exposition(readings):
 def test_rules_are_valid_and_use_existing_metrics(promtool, rules):
     checked = promtool("check", "rules", rules)
     assert checked.returncode == 0, checked
-    assert set(re.findall(r"commitlake_(\w+)", rules.read_text())) <= set(GAUGES)
+    assert set(re.findall(r"commitlake_(\w+)", rules.read_text())) <= {
+        *GAUGES,
+        *(f"gateway_{name}" for name in gateway_metrics.GAUGES),
+    }
 
 
 def test_exposition_passes_lint(promtool):
     checked = promtool("check", "metrics", stdin=exposition({"a": HEALTHY, "b": FAILING}))
     assert checked.returncode == 0, checked
+
+
+@pytest.mark.parametrize(("due_ms", "seconds"), [(None, 0.0), (NOW_MS - 13_000, 13.0)])
+def test_held_timer_has_its_age(due_ms, seconds):
+    text = exposition({"a": replace(HEALTHY, held_due_ms=due_ms)})
+    assert f'commitlake_inbox_held_timer_age_seconds{{broker_name="a"}} {seconds}' in text
 
 
 def test_served_counters_pass_lint(promtool):
@@ -106,6 +116,9 @@ def test_alerts_fire_only_for_an_unhealthy_store(promtool, rules, tmp_path):
     for period_ms, firing in ((None, ()), (86_400_000, ["CommitlakeFeedTableUnproved"])):
         never = replace(HEALTHY, proofs=[*HEALTHY.proofs, ("/lake/canal", "shop.carts", None, period_ms)])
         cases.append(case({"a": never}, firing))
+    cases.append(case({"a": HEALTHY}, ["CommitlakeTransactionStuck"]))
+    gateway = 'commitlake_gateway_oldest_open_transaction_age_seconds{instance="gateway"}'
+    cases[-1]["input_series"].append({"series": gateway, "values": "3601+0x30"})
     (tmp_path / "cases.json").write_text(json.dumps({"rule_files": [str(rules)], "tests": cases}))
     checked = promtool("test", "rules", tmp_path / "cases.json")
     assert checked.returncode == 0, checked
