@@ -92,11 +92,19 @@ def test_properties_follow_the_setting_unless_a_user_has_set_them(settings, prop
 
 
 @pytest.mark.parametrize(
-    ("own", "masters", "expected"), [("1", "2", "2"), ("2", "1", "2"), (None, "1", None)]
+    ("own", "masters", "expected"), [("1", "2", "2"), ("2", "1", "2"), (None, "1", None), ("24", None, "24")]
 )
 def test_promotion_never_shortens_the_history(own, masters, expected):
     both = (Settings.of({} if each is None else {"historyReservedTime": each}) for each in (own, masters))
     assert adopted(*both).given.get("historyReservedTime") == expected
+
+
+@pytest.mark.parametrize(
+    ("own", "masters", "expected"), [("0", "24", "24"), (None, "24", None), ("0", "-1", "-1")]
+)
+def test_promotion_never_shortens_the_wait_for_groups(own, masters, expected):
+    both = (Settings.of({} if each is None else {"unreadReservedTime": each}) for each in (own, masters))
+    assert adopted(*both).given.get("unreadReservedTime") == expected
 
 
 @pytest.mark.parametrize(("before_ms", "expected"), [(9, []), (10, [4]), (25, [4, 5]), (99, [4, 5, 6])])
