@@ -28,7 +28,8 @@ def reset_offsets(
     ] = None,
     to_offset: Annotated[int | None, typer.Option(help="Move to this queue offset.")] = None,
     skip_accumulation: Annotated[
-        bool, typer.Option("--skip-accumulation", help="Move to the end, skipping the backlog.")
+        bool,
+        typer.Option("--skip-accumulation", help="Skip the backlog, up to the end or to --to-timestamp."),
     ] = False,
     clone_from: Annotated[
         str | None, typer.Option(metavar="GROUP", help="Copy another group's offsets.")

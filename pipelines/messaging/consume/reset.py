@@ -69,7 +69,8 @@ def reset_offsets(
     """Move the offsets of a consumer group, including those of its broadcasting clients.
 
     Safe while the group is consuming: a running consumer cannot overwrite the reset. Pass exactly one of `to_timestamp`,
-    `to_offset`, `skip_accumulation` and `clone_from`, or only `dead_letter_retries`.
+    `to_offset`, `skip_accumulation` and `clone_from`, or only `dead_letter_retries`. A past time that is ahead of the
+    group would skip unread messages, so it also needs `skip_accumulation`.
 
     Messages that have failed and await a retry are not affected by the offsets. The reset warns of them.
 
@@ -79,16 +80,19 @@ def reset_offsets(
         queue_id: Reset only this queue.
         to_timestamp: Move to the first message stored at or after this time. A negative number means the end.
         to_offset: Move to this queue offset.
-        skip_accumulation: Move to the end, skipping the backlog.
+        skip_accumulation: Skip the backlog, up to the end or to `to_timestamp`.
         clone_from: Copy the offsets of this group.
         offsets_file: Reset this file of a broadcasting client instead of the store's offsets. Stop that client first.
         dry_run: Report the new offsets without setting them.
         dead_letter_retries: Turn the group's waiting retries of the topic into dead letters, which can be redriven.
 
     Raises:
-        BadInput: If the topic or queue does not exist, or the target is missing or out of range.
+        BadInput: If the topic or queue does not exist, or the target is missing, out of range or would skip
+            messages.
     """
-    moves = sum([to_timestamp is not None, to_offset is not None, skip_accumulation, clone_from is not None])
+    moves = sum(
+        [to_timestamp is not None or skip_accumulation, to_offset is not None, clone_from is not None]
+    )
     if moves > 1 or not (moves or dead_letter_retries):
         raise conflict(
             "Pass exactly one of --to-timestamp, --to-offset, --skip-accumulation and --clone-from."
@@ -105,6 +109,7 @@ def reset_offsets(
     if dead_letter_retries:
         expect_not_mirror(snapshot)
         expect_sending_back(snapshot, SubscriptionGroupConfig(group))
+    is_replay = False
     if clone_from is not None:
         targets = _cloned(snapshot, clone_from, topic, queue_id)
     elif topic is None:
@@ -113,7 +118,9 @@ def reset_offsets(
         expect_topic(snapshot, topic)
         return ResetOffsetsResult(0, dead_lettered=_dead_letter(context, group, [topic], dry_run))
     else:
+        now_ms = context.now_ms
         timestamp_ms = resolve_time(context, "--to-timestamp", to_timestamp)
+        is_replay = timestamp_ms is not None and 0 <= timestamp_ms < now_ms
         if not dry_run and _may_be_ahead(snapshot, group, topic):
             dispatch(context)
             snapshot = context.store.snapshot()
@@ -123,7 +130,7 @@ def reset_offsets(
         committed = _committed(snapshot, group, {name for name, _ in targets})
         _report(context, targets, committed)
         if not skip_accumulation:
-            _warn_of_skipped(context, targets, committed.values(), dry_run)
+            _check_skipped(context, targets, committed.values(), is_replay, dry_run)
         if not dry_run:
             context.commit(lambda snapshot: plan_reset(snapshot, group, targets, context.now_ms))
         topics = sorted({name for name, _ in targets}) if topic is None else [topic]
@@ -143,7 +150,7 @@ def reset_offsets(
         )
     _report(context, targets, {"": before})
     if not skip_accumulation:
-        _warn_of_skipped(context, targets, [before], dry_run)
+        _check_skipped(context, targets, [before], is_replay, dry_run)
     if not dry_run:
         write_broker_offsets(path, broker, targets)
     return ResetOffsetsResult(len(targets))  # a broadcasting client has no retries
@@ -272,15 +279,25 @@ def _report(
         context.info(f"… and {len(targets) - QUEUES_LISTED:,} more queues")
 
 
-def _warn_of_skipped(
-    context: JobContext, targets: Mapping[Queue, int], clients: Iterable[Mapping[Queue, int]], dry_run: bool
+def _check_skipped(
+    context: JobContext,
+    targets: Mapping[Queue, int],
+    clients: Iterable[Mapping[Queue, int]],
+    is_replay: bool,
+    dry_run: bool,
 ) -> None:
-    """Warn if the reset moves a client forward, as a replay from a time does for a group that lags further behind."""
+    """Report that the reset moves a client forward. Refuse that for a replay from a time, if the group lags further."""
     skipped = [
         sum(max(target - offsets.get(queue, target), 0) for queue, target in targets.items())
         for offsets in clients
     ]
-    if most := max(skipped, default=0):
-        context.warn(
-            f"The reset {'would move' if dry_run else 'moves'} the group forward, past {plural(most, 'unread message')}."
-        )
+    if not (most := max(skipped, default=0)):
+        return
+    unread = plural(most, "unread message")
+    if not is_replay:
+        context.warn(f"The reset {'would move' if dry_run else 'moves'} the group forward, past {unread}.")
+        return
+    text = f"The group is behind that time, so the reset would skip {unread}. To skip that backlog, add --skip-accumulation."
+    if not dry_run:
+        raise BadInput(f"{text} Nothing was reset.", code="RESET_SKIPS_MESSAGES")
+    context.warn(text)
