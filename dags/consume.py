@@ -24,7 +24,7 @@ with DAG(
         "topic": text("Topic to read. Default: all of the group's subscriptions."),
         "listener": text("MODULE:NAME of def listen(message) -> ConsumeStatus."),
         "filter_type": text("TAG, SQL92 or CLASS; default TAG."),
-        "filter": text("Filter expression. Default: the group's subscription, or all messages."),
+        "filter": text("Filter expression. Default: the filter from subscribe, or all messages."),
         "max_messages": text("Maximum number of messages to deliver.", pattern="^[0-9]*$"),
     },
     **EVERY_DAG,

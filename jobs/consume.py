@@ -44,8 +44,8 @@ def consume(
         str | None,
         typer.Option(
             "--filter",
-            help="Tags joined by ||, a SQL92 expression, or MODULE:NAME of a class. Default: the stored subscription, "
-            "or all messages.",
+            help="Tags joined by ||, a SQL92 expression, or MODULE:NAME of a class. Default: the filter that subscribe "
+            "has stored, or all messages.",
         ),
     ] = None,
     from_: Annotated[

@@ -27,16 +27,8 @@ from commitlake.pipelines.messaging.consume.queues.rebalancing import Rebalancer
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.messaging.consume.retries.survey import RetryRouting, needs_survey, survey_retries
 from commitlake.pipelines.messaging.consume.run import ConsumerRun, PollLimits, Tally
-from commitlake.pipelines.messaging.consume.subscriptions.filter_checks import (
-    FilterWatch,
-    other_filter_warning,
-)
-from commitlake.pipelines.messaging.consume.subscriptions.joining import (
-    JOINING,
-    GroupMembership,
-    join,
-    requested_subscription,
-)
+from commitlake.pipelines.messaging.consume.subscriptions.joining import JOINING, GroupMembership
+from commitlake.pipelines.messaging.consume.subscriptions.own_filter import OwnFilter
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
 from commitlake.pipelines.messaging.produce.put_traces import expect_trace_topic
 from commitlake.pipelines.messaging.retry.send_back import group_config
@@ -96,12 +88,11 @@ class Consumer:
             self.client = replace(self.client, rebalances=False)
         client, group = self.client, arguments.group
         self._locks = HeldQueues(context, group, reports_left=not client.rebalances)
-        wanted = None if arguments.filter is None else requested_subscription(group, self.subscription)
-        self.instances = GroupInstances(context, self._locks, client, wanted, cycle_hash)
+        self.instances = GroupInstances(context, self._locks, client, is_long_running, cycle_hash)
         self._rebalancer = Rebalancer(context, group, self.instances) if client.rebalances else None
         has_fixed_share = bool(client.clients and client.client_id) and not client.is_broadcasting
         self._absent = AbsentClients(context, client) if is_long_running and has_fixed_share else None
-        self._filters = FilterWatch(context)
+        self._filter = OwnFilter(context, group, self.subscription)
         self._is_stopping = False
         self._trackers: list[OffsetTracker] = []
         self._commits = (commits or SharedCommits()) if is_long_running else None
@@ -160,10 +151,6 @@ class Consumer:
         """Deliver the messages that are readable now. If that fails, the consumer releases its queues."""
         try:
             self._read(limits)
-            counts = self.tally.counts
-            # A single run cannot space its checks, so it makes one only if it has skipped every message.
-            if counts.filtered and (self._is_long_running or not counts.delivered):
-                self._filters.after_skipping()
             return self.tally.take_result(*self._waiting)
         except BaseException as failure:
             if self._context.is_interruption(failure):
@@ -184,7 +171,7 @@ class Consumer:
             self.abandon()
             raise
         try:
-            self._release()
+            self._release(self._locks.unlock)
         finally:
             self.abandon()
         self.tally.log.flush(is_last=True)
@@ -200,7 +187,8 @@ class Consumer:
         """After a failure, commit what has succeeded and release the queues. A call that still runs keeps them locked."""
         try:
             if self.push is None or self.push.halt(_PAUSE_WAIT_SECONDS):
-                self._release(is_pause=self._is_long_running and not is_last)
+                is_pause = self._is_long_running and not is_last
+                self._release(self.instances.pause if is_pause else self._locks.unlock)
         except Exception:  # the poll's failure is the one to report
             self._context.warn(
                 f"Group {self.arguments.group} could not commit its latest offsets, so some messages are delivered again."
@@ -211,7 +199,7 @@ class Consumer:
 
     def poll_for_handover(self) -> bool:
         """See `Handover`. A stopping consumer has no share, so a poll drains all its queues."""
-        if self._rebalancer is None or not self._locks.held:
+        if self._rebalancer is None or not self._locks.held or self.instances.is_waiting:
             return False
         self._read(_HANDOVER_POLL)
         return True
@@ -224,11 +212,11 @@ class Consumer:
         if kept and kept != self._locks.held and all(map(self._locks.holds, kept)):
             self._locks.lock(kept)
 
-    def _release(self, is_pause: bool = False) -> None:
-        """Commit the offsets, and release the locks. A later poll takes them again."""
+    def _release(self, unlock: Callable[[], None]) -> None:
+        """Commit the offsets, and then release the locks with `unlock`. A later poll takes them again."""
         trackers, self._trackers = self._trackers, []
         with ExitStack() as afterwards:
-            afterwards.callback(self.instances.pause if is_pause else self._locks.unlock)
+            afterwards.callback(unlock)
             for tracker in trackers:
                 afterwards.callback(tracker.commit_deferred)
             self.delivery.release()
@@ -252,9 +240,7 @@ class Consumer:
         snapshot = context.store.snapshot()
         if arguments.trace:
             expect_trace_topic(snapshot)
-        # A later poll follows the stored filter, which `subscribe` may have changed.
-        subscription = SubscriptionOptions(arguments.topic) if self.has_joined else self.subscription
-        membership = join(snapshot, arguments.group, subscription, client.is_broadcasting, context.now_ms)
+        membership = self._filter.membership(snapshot, client.is_broadcasting, self.has_joined)
         start, calls = self.start_options(membership.group), arguments.call_options(membership.group)
         hook = delivery.prepare(calls)
         # Locks also keep a second instance of a long-running consumer waiting.
@@ -270,10 +256,10 @@ class Consumer:
             sends_back,
             arguments.trace,
             locks,
+            self._filter.tags,
             limits,
             self._tail,
         )
-        self._filters.before_poll(snapshot, membership.subscriptions, membership.has_new_filter)
         selections = list(self._selections(snapshot, membership, start))
         assigned = [
             ClientQueues(
@@ -288,7 +274,7 @@ class Consumer:
         # Locating raises if a start position is invalid, so it precedes the first write.
         snapshot = context.store.snapshot()
         unread = _unread(snapshot, trackers)
-        if not self._join(snapshot, membership, trackers):
+        if self._gives_way(snapshot) or not self._join(snapshot, membership, trackers):
             self._waiting = len(unread), 0
             return
         trackers, unread, undispatched = self._prepare(snapshot, membership, trackers, unread)
@@ -297,6 +283,8 @@ class Consumer:
             self._absent.check(context.store.snapshot(), selections, self.instances.others)
         run.follows_filter = self.has_joined
         delivery.read(run, trackers, membership.class_filters)
+        if self.has_joined:
+            self._filter.record_confirmed()
         # A poll that ends early must not always serve the same topic.
         self._trackers = [*trackers[1:], *trackers[:1]]
         self._waiting = left, undispatched
@@ -306,7 +294,8 @@ class Consumer:
     ) -> list[tuple[Selection, list[Queue]]]:
         """Look for the group's other instances, and choose the queues of this poll."""
         needs_entries = (self._is_long_running or membership.changes_filter) and not self._is_stopping
-        self.instances.look(snapshot, [each.topic for each in membership.subscriptions], needs_entries)
+        topics = [each.topic for each in membership.subscriptions]
+        self.instances.look(snapshot, topics, self._filter.wanted, needs_entries)
         if self._rebalancer is not None:
             return self._rebalancer.assign(snapshot, selections, self._drain_others)
         return [
@@ -316,28 +305,39 @@ class Consumer:
     def _drain_others(self, kept: Collection[Queue]) -> Collection[Queue]:
         return () if self.push is None else self.push.drain_others(kept, self._locks.held)
 
+    def _gives_way(self, snapshot: Snapshot) -> bool:
+        """Stop reading if another instance needs messages that the stored filter skips. The buffered calls end first."""
+        if not (self.has_joined and (requests := self.instances.requests(snapshot))):
+            return False
+        if self.push is not None and self.push.is_busy:
+            for tracker in self._trackers:
+                tracker.flush()
+            return True
+
+        def unlock() -> None:
+            self.has_joined = not self.instances.give_way(requests)
+
+        self._release(unlock)
+        self.delivery.forget()
+        return True
+
     def _join(
         self, snapshot: Snapshot, membership: GroupMembership, trackers: Sequence[OffsetTracker]
     ) -> bool:
         """Store the group and its filter if necessary. Return False if instances with another filter must stop first."""
-        context, is_new = self._context, not self.has_joined
+        is_new, queues = not self.has_joined, _lock_names(trackers) if self._is_long_running else ()
         with JOINING if is_new else nullcontext():
             # One commit leases both the entries and the queues.
-            if not self.instances.enter(_lock_names(trackers) if self._is_long_running else (), is_new):
+            if not self.instances.enter(snapshot, queues, is_new):
                 self.has_joined = False  # it applies its filter again, which those instances have replaced
-                self._release()
+                self._release(lambda: self.instances.wait(snapshot))
                 self.delivery.forget()
                 return False
             if is_new:
-                membership.commit(context)
+                self._filter.commit(membership)
                 self.has_joined = not is_slave(snapshot)
-        if self.warns_of_stored_filter and self.arguments.topic is not None:
-            (used,) = membership.subscriptions
-            wanted = requested_subscription(self.arguments.group, self.subscription)
-            if not used.has_filter_of(wanted):
-                context.warn_once(
-                    other_filter_warning(context.store.uri, used, wanted), key=f"{used} {wanted}"
-                )
+        if self.warns_of_stored_filter:
+            self._filter.warn_if_replaced(snapshot, membership)
         return True
 
     def _prepare(

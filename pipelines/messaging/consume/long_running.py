@@ -132,6 +132,13 @@ class LongRunningConsumer:
     def is_idle_poll_due(self) -> bool:
         return time.monotonic() - self._poll_at >= IDLE_POLL_SECONDS
 
+    @property
+    def is_stalled(self) -> bool:
+        """Whether some of the group's messages wait for an operator, or for instances with another filter to stop."""
+        return self._consumer.instances.is_stalled or (
+            self.push is not None and self.push.held_error is not None
+        )
+
     def stands_by_for_twin(self, snapshot: Snapshot | None) -> bool:
         """Return whether services whose cycles equal this job's hold all its queues.
 

@@ -61,8 +61,10 @@ def consume(
             caller's variables. If its parameter is annotated `DataFrame`, it runs on the driver with a whole batch and
             returns the columns `physical_offset` and `status`, and optionally `delay_level` and `error`.
         topic: The topic, whose retries the run also reads. Default: every topic that the group subscribes to.
-        filter: Tags joined by `||`, a SQL92 expression, or "MODULE:NAME" of a class. It replaces the stored subscription.
-        filter_type: "TAG" (default), "SQL92" or "CLASS". Required if `filter` looks like SQL92.
+        filter: Tags joined by `||`, a SQL92 expression, or "MODULE:NAME" of a class. It replaces the stored filter.
+            Without it, a run that names its `topic` gets all messages, unless `subscribe` has stored a filter.
+        filter_type: "TAG" (default), "SQL92" or "CLASS". Without it, a filter that looks like SQL92 or has a mistyped tag
+            is refused.
         from_: Where to start a queue without an offset: "first", "last" or "timestamp". Default: "first" if the group's
             configuration allows it.
         timestamp: The earliest store time for `from_="timestamp"`.

@@ -170,6 +170,11 @@ class CallOptions:
         """Whether a queue has one call at a time."""
         return self.orderly or self.threads == 1
 
+    @property
+    def retries_forever(self) -> bool:
+        """Whether no message may be overtaken, even by becoming a dead letter."""
+        return self.orderly and self.max_reconsume_times == INT_MAX
+
     def pause_ms(self, requested_ms: int) -> int:
         """Return the pause that applies if a listener has set this one in its context.
 

@@ -98,6 +98,7 @@ class ClientReader:
             )
             return batch.without(delivered)
 
+        run.tags.expect_intended(position.source, self._selection.subscription)
         messages, size_bytes = run.remaining()
         has_retries = any(starts[queue] < ends[queue] for queue in self._shared & starts.keys())
         # With a filter or among other topics' retries, the entries needed for `messages` are unknown.

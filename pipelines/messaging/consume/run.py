@@ -17,6 +17,7 @@ from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.held import HeldQueues
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.messaging.consume.statistics import CallStatistics
+from commitlake.pipelines.messaging.consume.subscriptions.filter_checks import TagCheck
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 from commitlake.pipelines.storage.store.context import JobContext
 
@@ -92,6 +93,7 @@ class ConsumerRun:
         locks: The run's queue locks, or None if it needs none.
         tail: The end of the log, if the run reads ahead of dispatch.
         follows_filter: Whether the stored subscriptions apply, which they do not on a slave.
+        tags: Checks the tag filters before messages are skipped.
         taken_messages: The messages that count towards the limits.
     """
 
@@ -104,6 +106,7 @@ class ConsumerRun:
     sends_back: bool
     trace: bool
     locks: HeldQueues | None
+    tags: TagCheck
     poll: PollLimits = PollLimits()
     tail: LogTail | None = None
     follows_filter: bool = False

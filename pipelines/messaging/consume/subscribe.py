@@ -8,13 +8,17 @@ from commitlake.pipelines.messaging.consume.subscriptions.class_filtering import
     find_class_filter,
     plan_upload,
 )
-from commitlake.pipelines.messaging.consume.subscriptions.filter_checks import expect_tags, filter_warnings
+from commitlake.pipelines.messaging.consume.subscriptions.filter_checks import expect_not_sql92, expect_tags
+from commitlake.pipelines.messaging.consume.subscriptions.filter_notes import (
+    FilterNote,
+    Setter,
+    plan_noted_subscribe,
+)
 from commitlake.pipelines.messaging.consume.subscriptions.stored import (
     CLASS,
     TAG,
     Subscription,
     expect_subscription,
-    plan_subscribe,
 )
 from commitlake.pipelines.messaging.retry.send_back import group_config, plan_group
 from commitlake.pipelines.reading.filter.class_filters import UploadedClass, expect_uploads
@@ -46,11 +50,14 @@ def subscribe(
 ) -> SubscribeResult:
     """Create or replace a consumer group's subscription to a topic. Idempotent.
 
+    The filter applies to the group's consumers that have no filter of their own.
+
     Args:
         group: The consumer group. Created on first use.
         topic: The topic.
         filter: Tags joined by `||`, a SQL92 expression, or "MODULE:NAME" of a class.
-        filter_type: "TAG" (default), "SQL92" or "CLASS". Required if `filter` looks like SQL92.
+        filter_type: "TAG" (default), "SQL92" or "CLASS". Without it, a filter that looks like SQL92 or has a
+            mistyped tag is refused.
         filter_class: "FILE:CLASS" of a class filter to upload to the store and use instead of `filter`. Requires the
             setting filterSupportUpload.
 
@@ -68,16 +75,16 @@ def subscribe(
     subscription = Subscription(group, topic, (filter_type or TAG).upper(), filter, context.now_ms)
     expect_subscription(subscription, context.store.settings)
     if not filter_type:
-        expect_tags(snapshot, subscription)
-    for warning in filter_warnings(snapshot, subscription):
-        context.warn(warning)
+        expect_not_sql92(snapshot, subscription)
+    note = FilterNote(Setter.subscribe, is_confirmed=bool(filter_type) or expect_tags(snapshot, subscription))
     group_config(snapshot, group)  # validates the group before the first write
     if uploaded is not None:
         context.commit(lambda snapshot: plan_upload(snapshot, uploaded))
     elif subscription.expression_type == CLASS:
         find_class_filter(snapshot, group, topic, filter)
     context.commit(lambda snapshot: plan_group(snapshot, group))
-    return SubscribeResult(**context.commit(lambda snapshot: plan_subscribe(snapshot, subscription)).result)
+    committed = context.commit(lambda snapshot: plan_noted_subscribe(snapshot, subscription, note))
+    return SubscribeResult(**committed.result)
 
 
 def _read_class(topic: str, group: str, filter_class: str) -> UploadedClass:

@@ -16,6 +16,8 @@ from commitlake.schemas import QUEUE_LOCKS
 _ENTRY_QUEUE_ID = -1
 # Replaces the strategy of a rebalancing instance while it is paused.
 PAUSED = "PAUSED"
+# The requests of a waiting instance: its filter selects all that the stored one does, or that is not known.
+WIDER, OTHER = "wider", "other"
 
 
 @dataclass(frozen=True)
@@ -34,6 +36,7 @@ class GroupInstance:
         filter_hash: Identifies the filter that it was started with; empty if it has none.
         strategy: Its allocation strategy if it rebalances; otherwise empty.
         cycle_hash: Identifies the work of its service's cycles; empty if it runs none, or no other can do the same.
+        request: WIDER or OTHER while it waits to store a filter that may select messages that the stored one skips.
     """
 
     topic: str
@@ -42,6 +45,7 @@ class GroupInstance:
     filter_hash: str = ""
     strategy: str = ""
     cycle_hash: str = ""
+    request: str = ""
 
     @classmethod
     def of(cls, lock_name: tuple[str, int]) -> "GroupInstance | None":
@@ -50,7 +54,10 @@ class GroupInstance:
             return None
         topic, _, query = lock_name[0].rpartition("?")
         values = dict(parse_qsl(query))
-        return cls(topic, *(values.get(key, "") for key in ("run", "client", "filter", "strategy", "cycle")))
+        return cls(
+            topic,
+            *(values.get(key, "") for key in ("run", "client", "filter", "strategy", "cycle", "request")),
+        )
 
     @property
     def takes_share(self) -> bool:
@@ -65,6 +72,7 @@ class GroupInstance:
             "filter": self.filter_hash,
             "strategy": self.strategy,
             "cycle": self.cycle_hash,
+            "request": self.request,
         }
         query = urlencode({key: value for key, value in values.items() if value}, safe="@")
         return f"{self.topic}?{query}", _ENTRY_QUEUE_ID

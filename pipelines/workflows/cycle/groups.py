@@ -160,13 +160,12 @@ class Groups:
 
     @property
     def send_back_error(self) -> StoreError | None:
-        """An error that names a group whose failed send-back holds some of its queues."""
+        """An error that names a group of which some queues wait, while the others continue."""
         for name, push in self._pushes():
-            if (error := push.send_back_error) is not None:
-                text = (
-                    f"Some queues of {name} wait, because their failed messages cannot be sent back. {error}"
+            if (error := push.held_error) is not None:
+                return StoreError(
+                    f"Some queues of {name} wait. {error}", code=error.code, remedy=error.remedy
                 )
-                return StoreError(text, code=error.code, remedy=error.remedy)
         return None
 
     def start_polls(self) -> None:
@@ -334,10 +333,10 @@ class Groups:
 
     def _note_success(self, member: _Member) -> None:
         """A group's last success is no later than the start of its oldest running call."""
-        if (push := member.consumer.push) is None:
-            member.succeeded_ms = self._context.now_ms
-        elif push.send_back_error is None:
-            member.succeeded_ms = self._context.now_ms - int(push.oldest_call_seconds * 1_000)
+        if not member.consumer.is_stalled:
+            push = member.consumer.push
+            seconds = 0 if push is None else push.oldest_call_seconds
+            member.succeeded_ms = self._context.now_ms - int(seconds * 1_000)
 
     def _warn_if_slow(self, member: _Member) -> None:
         is_slow = time.monotonic() - member.started_at >= SLOW_SECONDS

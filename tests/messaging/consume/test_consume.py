@@ -366,8 +366,7 @@ def test_filters_select_messages_despite_hash_collisions(
     some = ("--filter-type", "SQL92", "--filter", "n >= 0", "--max-messages", 2)
     consume(store, START_MS, listeners.name("accept"), *some, group="h", consumed=2)
     first = {entry[3] for entry in listeners.handed()}
-    # The subscription is the group's: the next run need not repeat it.
-    result = consume(store, START_MS, listeners.name("accept"), group="h", consumed=1, filtered=1)
+    result = consume(store, START_MS, listeners.name("accept"), *some, group="h", consumed=1, filtered=1)
     assert first | {entry[3] for entry in listeners.handed()} == {"Aa", "BB", "C"}
     assert result["consumed"] == 1
 

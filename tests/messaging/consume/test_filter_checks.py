@@ -1,14 +1,25 @@
-"""Warnings about a tag filter that skips the messages it was meant to select."""
+"""A tag filter that would skip the messages it was meant to select is refused."""
+
+import shlex
 
 import pytest
 
-from commitlake.pipelines.messaging.consume.subscriptions import filter_checks, stored_tags
-from commitlake.pipelines.messaging.consume.subscriptions.filter_checks import filter_warnings
-from commitlake.pipelines.messaging.consume.subscriptions.stored import TAG, Subscription
+from commitlake import BadInput
+from commitlake.pipelines.messaging.consume.offsets.committed import read_offsets
+from commitlake.pipelines.messaging.consume.subscriptions import stored_tags
+from commitlake.pipelines.messaging.consume.subscriptions.filter_checks import expect_tags
+from commitlake.pipelines.messaging.consume.subscriptions.stored import (
+    Subscription,
+    plan_subscribe,
+    read_subscriptions,
+)
+from commitlake.pipelines.storage.store.commit import commit
 from tests.harness import START_MS
 from tests.messaging.consume.test_rebalancing import group  # noqa: F401
 
 pytestmark = pytest.mark.slow
+GROUP = ("--group", "g", "--topic", "T")
+ACCEPT = ("--listener", "tests.storage.store.listeners:accept")
 
 
 @pytest.fixture
@@ -19,85 +30,88 @@ def queries(monkeypatch):
     return made
 
 
-def warnings(one, expression, name="g"):
-    subscription = Subscription(name, "T", expression_type=TAG, expression=expression)
-    return list(filter_warnings(one.store.snapshot(), subscription))
+def refusal(one, expression, name="g"):
+    try:
+        expect_tags(one.store.snapshot(), Subscription(name, "T", expression=expression))
+    except BadInput as error:
+        return str(error)
+    return None
 
 
 def put_tags(one, *tags):
     one.put(START_MS, *({"topic": "T", "queue_id": 0, "tags": tag} for tag in tags))
 
 
-def test_pasted_filter_warns_and_keeps_rocketmqs_matching(harness):
+def test_mistyped_tag_is_refused_unless_the_type_is_given(harness):
     one = harness()
     put_tags(one, "paid", "refunded", None)
-    options = ("--group", "g", "--topic", "T", "--filter", "paid\u00a0||\u00a0refunded")
-    listener = ("--from", "first", "--listener", "tests.storage.store.listeners:accept")
     one.job("dispatch", START_MS)
-    run = one.job("consume", START_MS, *options, *listener)
-    assert (run.result["consumed"], run.stderr.count("U+00A0")) == (0, 2)
+    for expression in ("Paid", "paid\u00a0||\u00a0refunded", "paid,refunded"):
+        for command in (("subscribe", START_MS), ("consume", START_MS, *ACCEPT)):
+            run = one.job(*command, *GROUP, "--filter", expression, exit_status=2)
+            assert run.result["error_code"] == "TAG_NOT_FOUND"
+    assert (read_subscriptions(one.store.snapshot()), read_offsets(one.store.snapshot(), "g")) == ([], {})
+    run = one.job("consume", START_MS, *ACCEPT, *GROUP, "--filter", "Paid", "--filter-type", "TAG")
+    assert (run.result["consumed"], run.result["filtered"], "warning" in run.stderr) == (0, 3, False)
+
+
+def test_stored_filter_that_was_never_checked_skips_nothing(harness, commitlake):
+    one = harness()
+    put_tags(one, "paid")
+    one.job("dispatch", START_MS)
+    commit(one.store, lambda snapshot: plan_subscribe(snapshot, Subscription("g", "T", expression="Paid")))
+    error = one.job("consume", START_MS, *ACCEPT, *GROUP, exit_status=2).stderr
+    assert not any(each.next_offset for each in read_offsets(one.store.snapshot(), "g").values())
+    commitlake(*shlex.split(error.split("`")[1])[1:])
+    assert one.job("consume", START_MS, *ACCEPT, *GROUP).result["filtered"] == 1
 
 
 def test_only_a_tag_that_no_message_has_is_suspected(harness, monkeypatch):
     monkeypatch.setattr(stored_tags, "RECENT_MESSAGES", 3)
     one = harness()
-    assert (warnings(one, "Paid"), len(warnings(one, "\uff0a"))) == ([], 1)
+    assert (refusal(one, "Paid"), bool(refusal(one, "\uff0a"))) == (None, True)
     put_tags(one, "PAID", "old\uff08a\uff09", "x", "x", "paid")
     one.job("dispatch", START_MS)
     put_tags(one, "not\u00a0dispatched")
 
-    assert warnings(one, "paid || PAID || old\uff08a\uff09 || not\u00a0dispatched || new") == []
-    first, second = warnings(one, "Paid || not dispatched")
-    assert "'paid'" in first
-    assert "U+00A0" in second
+    assert refusal(one, "paid || PAID || old\uff08a\uff09 || not\u00a0dispatched || new") is None
+    assert "'paid'" in refusal(one, "Paid")
+    assert "U+00A0" in refusal(one, "not dispatched")
 
 
 def test_groups_share_the_queries(harness, queries):
     one = harness()
     put_tags(one, "paid")
-    assert (warnings(one, "*"), queries) == ([], [])
-    assert not any(warnings(one, f"paid || new{number}", f"g{number}") for number in range(50))
+    assert (refusal(one, "*"), queries) == (None, [])
+    assert not any(refusal(one, f"paid || new{number}", f"g{number}") for number in range(50))
     assert queries == [1]
 
 
-def test_single_run_samples_only_for_a_new_filter_or_after_skipping_everything(harness, queries):
+def test_single_runs_sample_until_the_topic_has_had_their_tags(harness, queries):
     one = harness()
 
-    def consume(expression, *tags):
-        """Return whether the run has sampled the tags, and whether it has warned."""
-        put_tags(one, *tags)
+    def has_sampled(tag):
+        put_tags(one, tag)
         one.job("dispatch", START_MS)
         queries.clear()
-        options = ("--group", "g", "--topic", "T", "--filter", expression)
-        run = one.job("consume", START_MS, *options, "--listener", "tests.storage.store.listeners:accept")
-        return bool(queries), "'refunded'" in run.stderr
+        one.job("consume", START_MS, *ACCEPT, *GROUP, "--filter", "paid || refunded")
+        return bool(queries)
 
-    assert consume("paid", "paid") == (True, False)
-    assert consume("paid", "paid", "other") == (False, False)
-    assert consume("paid || Refunded", "paid") == (True, False)
-    assert consume("paid || Refunded", "refunded") == (True, True)
+    assert [has_sampled(tag) for tag in ("paid", "refunded", "other")] == [True, True, False]
 
 
-def test_service_that_starts_on_an_empty_topic_warns_once_it_skips(group, queries, monkeypatch):  # noqa: F811
-    monkeypatch.setattr(filter_checks, "FIRST_PAUSE_SECONDS", 3600)
+def test_running_group_stops_before_it_skips_the_first_such_message(group, queries):  # noqa: F811
     instance = group.instance("a", rebalance=False, filter="new || Paid")
     instance.poll()
-    group.put((0, "new"))
-    instance.poll()
-    assert (queries, instance.warnings) == ([], [])
-    group.put((0, "new"), (0, "paid"))
-    instance.poll()
-    assert ["'paid'" in each for each in instance.warnings] == [True]
-    queries.clear()
-    group.put((0, "paid"))
-    assert (instance.poll().filtered, queries) == (1, [])
-
-
-def test_service_stops_sampling_once_it_has_seen_its_tags(group, queries, monkeypatch):  # noqa: F811
-    monkeypatch.setattr(filter_checks, "FIRST_PAUSE_SECONDS", 0)
-    instance = group.instance("a", rebalance=False, filter="paid")
-    instance.poll()
-    for tag in ("new", "paid", "new"):
-        group.put((0, "other"), (0, tag))
+    for _ in range(2):
+        queries.clear()
+        group.put((0, "new"), (0, "other"), dispatch=False)
         instance.poll()
-    assert (len(queries), instance.warnings) == (2, [])
+    assert queries == []  # the log's tail has shown the tags
+    group.put((0, "paid"), dispatch=False)
+    with pytest.raises(BadInput) as error:
+        instance.poll()
+    assert (error.value.code, instance.held) == ("TAG_NOT_FOUND", [])
+    instance.stop()
+    group.instance("a", rebalance=False, filter="new || paid").poll()
+    assert group.calls() == ["a new", "a new", "a paid"]

@@ -1,5 +1,6 @@
-"""A message whose call gets the whole job killed ends as a dead letter, and no other message pays for it."""
+"""A message whose call gets the whole job killed becomes a dead letter or stops its queue. No other message pays for it."""
 
+import shlex
 import time
 from pathlib import Path
 
@@ -7,6 +8,7 @@ import pytest
 
 from commitlake.pipelines.messaging.consume.push import death_watch
 from commitlake.pipelines.messaging.consume.push.death_watch import DeathWatch
+from tests.messaging.consume.instances import settle
 from tests.messaging.consume.test_rebalancing import group, wait_until  # noqa: F401
 
 pytestmark = pytest.mark.slow
@@ -40,7 +42,10 @@ def dead_letters(job):
 
 @pytest.mark.parametrize(
     ("options", "deaths"),
-    [({"max_reconsume_times": 1, "consume_threads": 2}, 2), ({"orderly": True, "rebalance": True}, 3)],
+    [
+        ({"max_reconsume_times": 1, "consume_threads": 2}, 2),
+        ({"orderly": True, "rebalance": True, "max_reconsume_times": 16}, 3),
+    ],
 )
 def test_message_is_named_by_the_third_start_and_becomes_a_dead_letter(job, options, deaths):
     job.put((0, "first"), (0, "huge"), (0, "next"))
@@ -53,6 +58,29 @@ def test_message_is_named_by_the_third_start_and_becomes_a_dead_letter(job, opti
     last.poll()
     assert (job.calls().count("a huge"), job.calls()[-1], records(job)) == (2 + deaths, "a next", [])
     assert dead_letters(job) == [("huge", f"the whole job was killed during its call, {deaths} times")]
+
+
+@pytest.mark.parametrize("remedy", ["call again", "dead letter"])
+def test_orderly_group_without_a_limit_stops_only_that_queue(job, commitlake, remedy):
+    job.put((0, "first"), (0, "huge"), (0, "next"))
+    for _ in range(5):
+        job.run_until_killed(orderly=True)
+    job.put((1, "other"))
+    job.new_calls()
+    last = job.instance("a", rebalance=False, orderly=True)
+    settle(last)
+    error = last.consumer.push.held_error
+    assert (error.code, last.consumer.is_stalled, dead_letters(job)) == ("QUEUE_STOPPED", True, [])
+    assert [each for each in job.new_calls() if each != "a first"] == ["a other"]
+
+    job.release()
+    reset, limit = str(error).split("`")[1::2]
+    assert commitlake(*shlex.split(reset if remedy == "call again" else limit)[1:]).exit_status == 0
+    settle(last)
+    assert (last.consumer.is_stalled, job.calls()[-1], records(job)) == (False, "a next", [])
+    assert (job.new_calls(), len(dead_letters(job))) == (
+        (["a huge", "a next"], 0) if remedy == "call again" else (["a next"], 1)
+    )
 
 
 @pytest.mark.parametrize("cause", ["SIGTERM", "reboot"])

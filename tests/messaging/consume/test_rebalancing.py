@@ -14,11 +14,15 @@ from commitlake.pipelines.messaging.consume.offsets.committed import read_offset
 from commitlake.pipelines.messaging.consume.options import ClientOptions
 from commitlake.pipelines.messaging.consume.push.delivery import PushDelivery
 from commitlake.pipelines.messaging.consume.queues import absent_clients, rebalancing
-from commitlake.pipelines.messaging.consume.queues.instances import blocking_holders, filter_hash
+from commitlake.pipelines.messaging.consume.queues.instances import (
+    blocking_holders,
+    open_requests,
+    request_of,
+)
 from commitlake.pipelines.messaging.consume.queues.rebalancing import allocation_options
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription
 from commitlake.pipelines.storage.store import leases
-from commitlake.pipelines.storage.store.consumer_leases import GroupInstance
+from commitlake.pipelines.storage.store.consumer_leases import OTHER, WIDER, GroupInstance
 from commitlake.pipelines.storage.store.leases import QueueLock, read_locks
 from commitlake.pipelines.workflows.repeating import schedule
 from tests.messaging.consume.instances import RunningInstances, settle
@@ -138,23 +142,48 @@ def test_any_client_name_survives_its_entry():
 @pytest.mark.parametrize(
     ("wanted", "stored", "name", "is_blocked"),
     [
-        (None, PAID, GroupInstance("T", "r", "c", filter_hash(PAID)).lock_name, False),
-        (PAID, PAID, GroupInstance("T", "r", "c", filter_hash(PAID)).lock_name, False),
+        (None, PAID, GroupInstance("T", "r", "c", PAID.filter_hash).lock_name, False),
+        (PAID, PAID, GroupInstance("T", "r", "c", PAID.filter_hash).lock_name, False),
         (PAID, replace(PAID, sub_version=5), GroupInstance("T", "r", "c").lock_name, False),
         (PAID, PAID, ("T", 0), False),
         (BOTH, PAID, GroupInstance("T", "r", "c").lock_name, True),
         (BOTH, PAID, ("T", 0), True),  # a single run, or an instance of an earlier release
         (BOTH, PAID, ("T@client", 0), True),
         (BOTH, PAID, RETRIES, True),
-        (BOTH, PAID, GroupInstance("U", "r", "c", filter_hash(PAID)).lock_name, False),
-        (PAID, PAID, GroupInstance("T", "r", "c", filter_hash(BOTH)).lock_name, True),
-        (PAID, None, GroupInstance("T", "r", "c", filter_hash(BOTH)).lock_name, True),
+        (BOTH, PAID, GroupInstance("U", "r", "c", PAID.filter_hash).lock_name, False),
+        (PAID, PAID, GroupInstance("T", "r", "c", BOTH.filter_hash).lock_name, True),
+        (PAID, None, GroupInstance("T", "r", "c", BOTH.filter_hash).lock_name, True),
+        (BOTH, PAID, GroupInstance("T", "r", "c", BOTH.filter_hash, request=WIDER).lock_name, False),
+        (PAID, PAID, GroupInstance("T", "r", "c", BOTH.filter_hash, request=WIDER).lock_name, True),
     ],
 )
 def test_filter_waits_for_the_runs_that_it_would_affect(wanted, stored, name, is_blocked):
     assert blocking_holders(wanted, stored, {name: QueueLock("r", None, 0)}) == (
         {"r"} if is_blocked else set()
     )
+
+
+@pytest.mark.parametrize(
+    ("wanted", "stored", "expected"),
+    [
+        (BOTH, PAID, WIDER),
+        (Subscription("g", "T"), Subscription("g", "T", "SQL92", "n > 5"), WIDER),
+        (PAID, BOTH, ""),
+        (replace(BOTH, expression="refunded||paid"), BOTH, ""),
+        (PAID, Subscription("g", "T"), ""),
+        (PAID, None, ""),
+        (replace(PAID, expression="refunded"), PAID, OTHER),
+        (Subscription("g", "T", "SQL92", "n > 1"), Subscription("g", "T", "SQL92", "n > 5"), OTHER),
+    ],
+)
+def test_waiting_instance_makes_a_request_if_it_could_miss_messages(wanted, stored, expected):
+    assert request_of(wanted, stored) == expected
+
+
+def test_request_is_open_until_its_filter_is_stored():
+    waiting = GroupInstance("T", "r", "c", BOTH.filter_hash, request=WIDER)
+    others = {waiting.lock_name: QueueLock("r", None, 0)}
+    assert (open_requests([PAID], others), open_requests([BOTH], others)) == ([waiting], [])
 
 
 @pytest.mark.slow
@@ -298,59 +327,83 @@ def test_handover_does_not_wait_for_the_interval(group, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rebalance", [False, True])
-def test_instance_with_another_filter_waits_until_the_others_have_stopped(group, rebalance):
+def test_instance_with_a_wider_filter_takes_over_and_none_is_skipped(group, rebalance):
     old, standby = (group.instance("a", rebalance, filter=PAID.expression) for _ in range(2))
-    new = group.instance("b", rebalance, filter=BOTH.expression)
-    settle(old, standby, new)
+    settle(old, standby)
     once = group.store.consume(group="g", topic="T", listener=f"{group.module}:b", filter="refunded")
+    new = group.instance("b", rebalance, filter=BOTH.expression)
+    new.poll()
     group.put((0, "refunded"), (0, "paid"))
-    for instance in (new, old, standby):
-        instance.poll()
-    old.stop()
-    settle(new, standby)
-    assert (group.new_calls(), once.consumed, new.held) == (["a paid"], 0, [])
-    assert (old.warnings, len(new.warnings)) == ([], 1)
-    assert "skips the messages that 'paid' does not select" in new.warnings[0]
+    settle(old, standby, new)
+    assert (group.new_calls(), once.consumed, old.held, standby.held) == (["b paid", "b refunded"], 0, [], [])
 
-    standby.stop()
     group.put((0, "refunded"))
     restarted = group.instance("a", rebalance, filter=PAID.expression)
-    settle(new, restarted)
+    settle(restarted, old, standby, new)
     assert (group.new_calls(), restarted.held) == (["b refunded"], [])
+    assert not any(each.consumer.is_stalled for each in group.running)
 
+    for instance in (old, standby, restarted):
+        instance.stop()
     group.store.subscribe(group="g", topic="T", filter="other")
     settle(new)
-    assert ["stored TAG filter 'other'" in each for each in new.warnings] == [False, True]
+    assert "stored TAG filter 'other'" in new.warnings[-1]
 
 
 @pytest.mark.slow
-def test_command_in_the_warning_applies_the_new_filter_at_once(group, commitlake):
-    old, new = group.instance("a", filter=PAID.expression), group.instance("b", filter=BOTH.expression)
+def test_running_call_ends_before_its_instance_gives_way(group):
+    old, new = group.instance("a", filter=PAID.expression), group.instance("b")
+    group.hold("paid")
+    group.put((0, "paid"))
+    wait_until(lambda: old.poll(0) and group.calls())
+    new.poll()
+    group.put((0, "untagged"), (1, "refunded"))
+    old.poll(0)
+    new.poll()
+    assert (group.new_calls(), new.held) == (["a paid"], [])
+    group.release()
+    wait_until(lambda: old.poll() and not old.held)
     settle(old, new)
-    commitlake(*shlex.split(new.warnings[0].split("`")[1])[1:])
-    group.put((0, "refunded"))
+    assert group.new_calls() == ["b refunded", "b untagged"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("remedy", "calls"),
+    [("stop old", ["b refunded"]), ("stop new", ["a paid"]), ("subscribe", ["a refunded"])],
+)
+def test_group_reads_nothing_while_its_instances_need_different_messages(group, commitlake, remedy, calls):
+    old, new = group.instance("a", filter=PAID.expression), group.instance("b", filter="refunded")
     settle(old, new)
-    assert group.calls() == ["a refunded"]
+    group.put((0, "refunded"), (0, "paid"))
+    settle(old, new)
+    assert (group.calls(), old.consumer.is_stalled, new.consumer.is_stalled) == ([], True, True)
+    if remedy == "subscribe":
+        commitlake(*shlex.split(new.warnings[0].split("`")[1])[1:])
+    else:
+        (old if remedy == "stop old" else new).stop()
+    settle(*group.running)
+    assert (group.calls(), any(each.consumer.is_stalled for each in group.running)) == (calls, False)
 
 
 @pytest.mark.slow
 def test_paused_instance_keeps_its_filter_in_effect(group):
-    old, new = group.instance("a", filter=PAID.expression), group.instance("b", filter=BOTH.expression)
+    old, new = group.instance("a", filter=BOTH.expression), group.instance("b", filter=PAID.expression)
     settle(old, new)
     group.store.update_group("g", consume_enable=False)
     with pytest.raises(BadInput):
         old.poll()
     group.store.update_group("g", consume_enable=True)
-    group.put((0, "refunded"), (0, "paid"))
+    group.put((0, "refunded"), (0, "other"))
     settle(new)
     assert (new.held, old.held) == ([], [])
-    same = group.instance("b", filter=PAID.expression)
+    same = group.instance("b", filter=BOTH.expression)
     settle(same)
     assert (len(same.held), same.warnings) == (4, [])
     same.stop()
-    group.put((0, "refunded"), (0, "paid"))
+    group.put((0, "refunded"), (0, "other"))
     settle(new, old)
-    assert group.calls() == ["b paid", "a paid"]
+    assert group.calls() == ["b refunded", "a refunded"]
 
 
 @pytest.mark.slow

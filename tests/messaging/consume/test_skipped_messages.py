@@ -3,6 +3,7 @@
 import pytest
 
 from commitlake import BadInput, Store
+from commitlake.pipelines.messaging.consume.offsets.committed import read_offsets
 from commitlake.pipelines.messaging.consume.outcomes import ConsumeCounts
 from tests.harness import START_MS
 from tests.messaging.consume.listeners import Listeners
@@ -32,10 +33,8 @@ def test_sql92_filter_needs_its_type(harness, listeners, caplog):
     api.stream(topic, filter="amount > 99")
     assert "SQL92" in caplog.text
 
-    # As stored by release 0.2.
-    assert "SQL92" in store.job("subscribe", START_MS, *untyped, "--filter-type", "TAG").stderr
-    stored = store.job("consume", START_MS, "--group", "g", *listener)
-    assert (stored.result["filtered"], "SQL92" in stored.stderr) == (1, True)
+    assert store.job("subscribe", START_MS, *untyped, "--filter-type", "TAG").stderr == ""
+    assert store.job("consume", START_MS, "--group", "g", *listener).result["filtered"] == 1
 
     store.put(START_MS, {"topic": topic, "tags": "v=1"})
     assert store.job("subscribe", START_MS, "--group", "g", "--topic", topic, "--filter", "v=1").stderr == ""
@@ -61,6 +60,27 @@ def test_skipped_messages_are_counted_in_warnings(harness, listeners):
     reset = ("reset_offsets", START_MS, "--group", "late", "--topic", "T", "--queue-id", 0, "--to-offset")
     assert store.job(*reset, 0).stderr == ""
     assert "past 2 unread messages" in store.job(*reset, 2, "--dry-run").stderr
+
+
+@pytest.mark.slow
+def test_replay_from_a_time_skips_no_backlog_without_consent(harness):
+    store = harness()
+    for minute in range(3):
+        store.put(START_MS + minute * 60_000, {"topic": "T", "queue_id": 0})
+    now_ms, group = START_MS + 150_000, ("--group", "g", "--topic", "T")
+    store.job("dispatch", now_ms)
+    store.job("reset_offsets", now_ms, *group, "--to-offset", 0)
+
+    def offset():
+        return read_offsets(store.store.snapshot(), "g")["T", 0].next_offset
+
+    replay = ("reset_offsets", now_ms, *group, "--to-timestamp", "-1m")
+    assert "2 unread messages" in store.job(*replay, "--dry-run").stderr
+    assert (store.job(*replay, exit_status=2).result["error_code"], offset()) == ("RESET_SKIPS_MESSAGES", 0)
+    store.job(*replay, "--skip-accumulation")
+    assert offset() == 2
+    store.job("reset_offsets", now_ms, *group, "--to-timestamp", "now")
+    assert offset() == 3
 
 
 @pytest.mark.slow

@@ -1,7 +1,7 @@
 """`run_cycle --consumers`: groups keep consuming while operators change the store."""
 
-import shlex
 import time
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -15,6 +15,8 @@ from commitlake.pipelines.messaging.consume.offsets.committed import read_offset
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.push import buffer, reader
 from commitlake.pipelines.messaging.consume.push.delivery import PushDelivery
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription, plan_subscribe
+from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.leases import read_locks
 from commitlake.pipelines.workflows import backoff, upkeep
 from commitlake.pipelines.workflows.cycle import groups
@@ -384,16 +386,33 @@ def test_single_cycles_skip_nothing_of_an_awaited_topic(queue, project):
 
 
 @pytest.mark.slow
-def test_stored_filter_that_the_file_lacks_is_reported(queue, commitlake, project):
-    put(queue, "untagged")
+def test_filter_deleted_from_the_file_ends_but_one_from_subscribe_stays(queue, commitlake, project):
+    put(queue, "before")
     command = "run_cycle", "--store", queue.uri, "--consumers", project.file
-    project.with_groups(g={"filter": "untagged || paid", "filter_type": "TAG"}, plain={})
+    queue.subscribe(group="subscribed", topic="T", filter="paid")
+    # Stored without a note of who has set it, as by release 0.9.0.
+    for name in ("upgraded", "unknown"):
+        earlier = Subscription(name, "T", expression="paid")
+        commit(queue.snapshot().store, partial(plan_subscribe, subscription=earlier))
+    paid = {"filter": "paid"}
+    project.with_groups(own=paid, subscribed=paid, upgraded=paid)
     assert "stored" not in commitlake(*command).stderr
-    project.with_groups(g={}, plain={})
+    put(queue, "after")
+    project.with_groups(own={}, subscribed={}, upgraded={}, unknown={})
     (warning,) = [line for line in commitlake(*command).stderr.splitlines() if "stored TAG filter" in line]
-    assert "'untagged || paid'" in warning
-    commitlake(*shlex.split(warning.split("`")[1])[1:])
-    assert "stored" not in commitlake(*command).stderr
+    calls = [project.calls(name) for name in ("own", "upgraded", "subscribed", "unknown")]
+    assert (calls, "Group unknown" in warning) == ([["after"], ["after"], [], []], True)
+
+
+@pytest.mark.slow
+def test_mistyped_tag_stops_only_its_group(queue, project):
+    queue.send("T", "body", tags="paid")
+    with running(queue, project.with_groups(typo={"filter": "Paid"}, g={"filter": "paid"})) as service:
+        service.settle()
+        successes = service.job.readings().group_successes
+        assert (service.failure.code, successes["typo"], successes["g"] > 0) == ("TAG_NOT_FOUND", 0, True)
+        service.finish()
+    assert (project.calls("g"), read_offsets(queue.snapshot(), "typo")) == (["body"], {})
 
 
 @pytest.mark.slow

@@ -26,6 +26,7 @@ from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.log.message_columns import message_columns
 from commitlake.pipelines.storage.log.redactions import last_redaction
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX
+from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.direct_reads import MAX_DIRECT_FILES
 from commitlake.pipelines.storage.store.floors import deleted_topics
@@ -46,10 +47,12 @@ class PulledRange:
     Attributes:
         rows: The matching messages, sorted by offset, in the columns for a listener. None if there is none.
         already: The offsets of the matching messages that are left out, because the group has sent them back.
+        tags: The tags of all the range's messages, if they are from the tail and a tag filter applies.
     """
 
     rows: pa.RecordBatch | None
     already: np.ndarray
+    tags: pa.Array | None = None
 
 
 @dataclass(frozen=True)
@@ -81,6 +84,8 @@ class _Query:
             "is_message": is_message,
             "origin": F.when(topic.startswith(RETRY_PREFIX), F.expr(retry_origin_sql(group))),
         }
+        if self.filters:
+            added["tag"] = property_value(F.col("properties"), "TAGS")
         for each in map(Selection, self.filters):
             matches = F.when(topic == each.subscription.topic, each.of_row()).otherwise(True)
             added[self.match_column(each)] = F.coalesce(matches, F.lit(False))
@@ -139,7 +144,9 @@ class LogTail:
             listed = rows.select(range(rows.schema.get_field_index("is_message"))).drop_columns(QUEUE_COLUMNS)
             kept = listed.filter(matches & ~is_taken)  # a copy, so that a slow queue keeps only its own rows
             already = _values(rows, "queue_offset")[matches & is_taken]
-            pulled.append(PulledRange(kept if kept.num_rows else None, already))
+            is_tag_filtered = selection.has_codes and each.queue[0] == selection.subscription.topic
+            tags = rows.column("tag") if is_tag_filtered else None
+            pulled.append(PulledRange(kept if kept.num_rows else None, already, tags))
         return pulled
 
     def first_retries(

@@ -70,7 +70,7 @@ class FailureLog:
         """Name a suspect before its call, whatever the rate, because this may be the job's last line."""
         cause = (
             f"the service was killed during its call, {plural(deaths, 'time')}. Such a kill counts as an attempt, and "
-            "the message becomes a dead letter after three at most"
+            "the message is not called again after three at most"
             if deaths
             else "it was among the messages in progress when the service was killed again. It keeps its attempts"
         )

@@ -1,5 +1,6 @@
 """The pulled messages of one queue, from their pull until their offset is committed (RocketMQ's ProcessQueue)."""
 
+import math
 import sys
 from bisect import insort
 from collections.abc import Sequence
@@ -34,6 +35,23 @@ class BufferLimits:
         """Size the buffers of some queues for a listener's pace, and for `one_round` messages that it takes at once."""
         messages = max(MIN_MESSAGES, 2 * one_round, int(messages_per_second * BUFFERED_SECONDS / queues))
         return cls(messages, min(MAX_QUEUE_BYTES, MAX_BYTES // queues))
+
+
+@dataclass
+class CallSpeed:
+    """The messages and the call time of a listener, in sums in which recent calls weigh most."""
+
+    messages: float = 0.0
+    seconds: float = 0.0
+
+    def add(self, messages: int, seconds: float, threads: int) -> None:
+        kept = math.exp(-seconds / threads)
+        self.messages = self.messages * kept + messages
+        self.seconds = self.seconds * kept + seconds
+
+    def per_second(self, threads: int) -> float:
+        """Return the messages per second that one process manages; 0 before its first call."""
+        return threads * self.messages / max(self.seconds, 1e-9)
 
 
 @dataclass
@@ -145,6 +163,11 @@ class QueueBuffer:
     def next_waiting(self) -> int:
         """The offset of the message that `take` returns first. One must be waiting."""
         return _first_offset((self._suspects or self._waiting)[0])
+
+    @property
+    def next_physical_offset(self) -> int:
+        """The physical offset of the message at `next_waiting`."""
+        return (self._suspects or self._waiting)[0].column("physical_offset")[0].as_py()
 
     def span_of(self, holder: object) -> tuple[int, int]:
         """Return the half-open range of a holder's unfinished offsets."""

@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 
 from commitlake.pipelines.engine.spark_internals.files import names_in, read_bytes, write_bytes
 from commitlake.pipelines.engine.spark_internals.process import boot_id
@@ -56,7 +57,8 @@ class DeathWatch:
         elif not (self._records or self._watched):
             self._seen = locks.held, takeovers
             return
-        spans = {name: (each.buffer.settled_to, each.end) for name, each in pool.queues().items()}
+        queues = pool.queues()
+        spans = {name: (each.buffer.settled_to, each.end) for name, each in queues.items()}
         offsets = {name: offset for name, (offset, _) in spans.items()}
         self._forget_settled(offsets)
         if locks.takeovers != takeovers:
@@ -69,7 +71,10 @@ class DeathWatch:
             if name in offsets and offsets[name] < end and not (is_late and offsets[name] > first)
         }
         self._is_recording = bool(self._watched or self._records)
-        pool.mark_suspects(find_suspects(self._records.values(), self._boot_id), self._is_recording)
+        generations = {name: each.generation for name, each in queues.items()}
+        pool.mark_suspects(
+            find_suspects(self._records.values(), self._boot_id, generations), self._is_recording
+        )
         self._seen = locks.held, locks.takeovers
         self.record()
 
@@ -83,7 +88,9 @@ class DeathWatch:
             chunks = pool.chunks() if is_recording else []
             continues = is_recording and pool.has_calls_left
             ranges = frozenset(each for chunk in chunks for each in chunk.ranges)
-            record = CallRecord(self._boot_id, ranges, chunks[0].alone if chunks else None)
+            record = CallRecord(self._boot_id, ranges)
+            if chunks and chunks[0].alone is not None:
+                record = replace(record, alone=chunks[0].alone, generation=chunks[0].queues[0].generation)
             written = self._written
             # A range whose calls have ended may stay until the next write, because it blames no message.
             is_covered = (

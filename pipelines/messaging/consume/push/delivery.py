@@ -27,6 +27,7 @@ from commitlake.pipelines.messaging.consume.push.listener import NamedListener, 
 from commitlake.pipelines.messaging.consume.push.pool import MessagePool
 from commitlake.pipelines.messaging.consume.push.processes import GroupProcesses, Launcher
 from commitlake.pipelines.messaging.consume.push.reader import BufferedReader
+from commitlake.pipelines.messaging.consume.push.suspects import stop_error
 from commitlake.pipelines.messaging.consume.push.work import CallSettings
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.run import ConsumerRun, Tally
@@ -78,6 +79,8 @@ class PushDelivery(Delivery):
         self._watch = watch
         self._schedule = schedule
         self._readers: list[BufferedReader] = []
+        # As of the last poll, because closing the processes empties the buffers.
+        self._stop_error: StoreError | None = None
 
     @classmethod
     def start(
@@ -123,9 +126,13 @@ class PushDelivery(Delivery):
         return self._processes.oldest_call_seconds()
 
     @property
-    def send_back_error(self) -> StoreError | None:
-        """The failure that holds some queues, while the others continue."""
-        return next(filter(None, (each.send_back_error for each in self._pool.queues().values())), None)
+    def held_error(self) -> StoreError | None:
+        """The reason why some queues wait, while the others continue."""
+        for queue in self._pool.queues().values():
+            if (error := queue.send_back_error) is not None:
+                text = f"Their failed messages cannot be sent back. {error}"
+                return StoreError(text, code=error.code, remedy=error.remedy)
+        return self._stop_error
 
     def prepare(self, options: CallOptions) -> RunningHook:
         return RunningHook(self._processes.facts.hook_methods, self._call_hook_later)
@@ -153,6 +160,7 @@ class PushDelivery(Delivery):
 
     def forget(self) -> None:
         self._readers = []
+        self._stop_error = None
         self._pool.discard_others(())
 
     def drain_others(self, kept: Collection[Queue], held: Collection[Queue]) -> set[Queue]:
@@ -211,6 +219,10 @@ class PushDelivery(Delivery):
         self._watch.update(run.locks)
         for reader in readers:
             reader.flush()
+        stopped = sorted((each.queue, offset) for each, offset in pool.stopped().items())
+        self._stop_error = (
+            stop_error(self._context.store.uri, run.group.group, *stopped[0]) if stopped else None
+        )
         if run.limits == RunLimits():  # a limit is a rate per interval
             pool.call_on_room(self._schedule.wake)
         self._raise_failure()

@@ -16,9 +16,9 @@ from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.listeners.results import MAX_ERROR_CHARS, error_chars
 from commitlake.pipelines.messaging.consume.push.assignment import Capacity, ProcessLoad, assign
-from commitlake.pipelines.messaging.consume.push.buffer import BufferLimits
+from commitlake.pipelines.messaging.consume.push.buffer import BufferLimits, CallSpeed
 from commitlake.pipelines.messaging.consume.push.call_gate import GATE
-from commitlake.pipelines.messaging.consume.push.suspects import CalledRange, Suspects
+from commitlake.pipelines.messaging.consume.push.suspects import Suspects
 from commitlake.pipelines.messaging.consume.push.work import (
     BufferedQueue,
     CallSettings,
@@ -63,8 +63,7 @@ class MessagePool:
         self._on_room: Callable[[], None] | None = None
         self._processes = 1
         self._error_chars = 0
-        # Recent calls weigh most in these sums.
-        self._messages = self._seconds = 0.0
+        self._speed = CallSpeed()
 
     @property
     def settings(self) -> CallSettings:
@@ -230,10 +229,20 @@ class MessagePool:
             return queue.buffer.next_offset
 
     def backlog(self) -> dict[BufferedQueue, int]:
-        """Return the number of waiting messages of each queue that has unfinished ones."""
+        """Return the number of messages that wait for a call, for each queue that has unfinished ones."""
         with self._lock:
+            unfinished, stopped = (
+                [each for each in self._queues.values() if each.buffer.messages],
+                self.stopped(),
+            )
+            return {each: 0 if each in stopped else each.buffer.waiting_messages for each in unfinished}
+
+    def stopped(self) -> dict[BufferedQueue, int]:
+        """Return the offset at which each queue waits for an operator. See `BufferedQueue.is_stopped`."""
+        with self._lock:
+            options = self._settings.options
             return {
-                each: each.buffer.waiting_messages for each in self._queues.values() if each.buffer.messages
+                each: each.buffer.next_waiting for each in self._queues.values() if each.is_stopped(options)
             }
 
     def wants_pull(self, ends: Mapping[BufferedQueue, int]) -> bool:
@@ -393,11 +402,6 @@ class MessagePool:
         with self._lock:
             return self._hook_calls.popleft() if self._hook_calls else None
 
-    @property
-    def _pace(self) -> float:
-        """The messages per second that one process has recently managed; 0 before its first call."""
-        return self._settings.options.threads * self._messages / max(self._seconds, 1e-9)
-
     def _stopping_since(self) -> float:
         return min(self._stopped_at(), self._finishing_since)
 
@@ -414,7 +418,9 @@ class MessagePool:
             bool(each.buffer.messages) or each.buffer.pulled_to < each.end for each in self._queues.values()
         )
         return BufferLimits.of(
-            self._pace * self._processes, max(active, 1), options.batch_size * options.threads
+            self._speed.per_second(options.threads) * self._processes,
+            max(active, 1),
+            options.batch_size * options.threads,
         )
 
     def _takeable(self) -> Iterator[BufferedQueue]:
@@ -428,6 +434,7 @@ class MessagePool:
                 each.buffer.waiting_messages
                 and not (self._settings.options.is_serial and each.name in busy)
                 and now < each.held_until()
+                and not each.is_stopped(self._settings.options)
                 and each.buffer.waiting_below(each.limit(self.is_winding_down))
             ):
                 yield each
@@ -451,7 +458,8 @@ class MessagePool:
         waiting = [
             math.ceil(each.buffer.waiting_below(each.limit(self.is_winding_down)) / size) for each in ready
         ]
-        series_calls = math.ceil(max(min(self._pace * CHUNK_SECONDS, most) / size, options.threads))
+        pace = self._speed.per_second(options.threads)
+        series_calls = math.ceil(max(min(pace * CHUNK_SECONDS, most) / size, options.threads))
         assignment = assign(loads, waiting, Capacity(options.threads, options.is_serial, series_calls))
         # Recalled messages would stay uncalled if no call may be taken any more.
         if (now := time.monotonic()) < self._calls_until and not self.is_winding_down:
@@ -468,9 +476,7 @@ class MessagePool:
 
     def _note_calls(self, messages: int, seconds: float) -> None:
         """Learn the listener's pace from calls that have ended, and ask for a pull if they have made room."""
-        kept = math.exp(-seconds / self._settings.options.threads)
-        self._messages = self._messages * kept + messages
-        self._seconds = self._seconds * kept + seconds
+        self._speed.add(messages, seconds, self._settings.options.threads)
         if self._on_room is not None and self.wants_pull({each: each.end for each in self._queues.values()}):
             callback, self._on_room = self._on_room, None
             callback()
@@ -487,10 +493,6 @@ class MessagePool:
         if not GATE.enter(chunk, is_alone):
             return None
         for each, count in messages.items():
-            chunk.parts.append(each.buffer.take(chunk, count, each.limit(self.is_winding_down)))
-            chunk.epochs.append(each.buffer.epoch)
-            chunk.ranges.append(CalledRange(each.name, *each.buffer.span_of(chunk)))
-        if is_alone:
-            chunk.alone = chunk.parts[0][0].column("physical_offset")[0].as_py()
+            chunk.take(each, count, each.limit(self.is_winding_down), is_alone)
         self._chunks.add(chunk)
         return chunk

@@ -255,6 +255,8 @@ class BufferedReader(ClientReader):
         )
         if found is None or sum(each.rows.nbytes for each in found if each.rows is not None) > max_bytes:
             return None
+        tags = [each.tags for each in found if each.tags is not None]
+        run.tags.expect_intended(self._position.source, self._selection.subscription, tags)
         return dict(zip(ranges, found, strict=True))
 
     def _read_log(
@@ -313,7 +315,15 @@ class BufferedReader(ClientReader):
         held_until = (lambda: math.inf) if locks is None else partial(locks.held_until, name, basis.lease)
         buffer = QueueBuffer(self._position.starts[queue])
         attached = self._pool.attach(
-            BufferedQueue(name, queue, buffer, self._selection.retry_topics, held_until, self._ends[queue])
+            BufferedQueue(
+                name,
+                queue,
+                buffer,
+                self._selection.retry_topics,
+                held_until,
+                self._ends[queue],
+                basis.stored.generation,
+            )
         )
         self.queues[queue] = attached
         self._bases[attached] = basis

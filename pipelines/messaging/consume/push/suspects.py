@@ -10,9 +10,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from commitlake.pipelines.errors import Command, StoreError
 from commitlake.pipelines.messaging.consume.queues import Queue
 
-# A message becomes a dead letter after this many deaths, even if it has attempts left. Each stops every group.
+# A message is not called again after this many deaths, because each stops every group. It becomes a dead letter even if it
+# has attempts left. In an orderly group without a retry limit, it stops its queue instead.
 MAX_DEATHS = 3
 _FORMAT = 1
 
@@ -32,11 +34,13 @@ class CallRecord:
     Attributes:
         boot_id: Changes when the run's machine restarts.
         alone: The physical offset of the only message, if no other call runs in the whole job.
+        generation: The generation of that message's queue. A reset raises it, and so gives the message new attempts.
     """
 
     boot_id: str
     ranges: frozenset[CalledRange]
     alone: int | None = None
+    generation: int = 0
 
     @classmethod
     def parse(cls, text: str) -> "CallRecord | None":
@@ -47,7 +51,7 @@ class CallRecord:
                 CalledRange((name, queue_id), start, end) for name, queue_id, start, end in stored["ranges"]
             )
             return (
-                cls(stored["boot_id"], frozenset(ranges), stored["alone"])
+                cls(stored["boot_id"], frozenset(ranges), stored["alone"], stored.get("generation", 0))
                 if stored["format"] == _FORMAT
                 else None
             )
@@ -56,7 +60,8 @@ class CallRecord:
 
     def as_json(self) -> str:
         ranges = [[*each.name, each.start, each.end] for each in sorted(self.ranges)]
-        return json.dumps({"format": _FORMAT, "boot_id": self.boot_id, "ranges": ranges, "alone": self.alone})
+        stored = {"format": _FORMAT, "boot_id": self.boot_id, "ranges": ranges}
+        return json.dumps(stored | {"alone": self.alone, "generation": self.generation})
 
     def without_settled(self, offsets: Mapping[Queue, int]) -> "CallRecord":
         """Remove the ranges that the offsets of their queues have passed."""
@@ -83,13 +88,19 @@ class Suspects:
         )
 
 
-def find_suspects(records: Iterable[CallRecord], boot_id: str) -> dict[Queue, Suspects]:
-    """Return the suspects of each queue. A death counts only if its machine is this one and has not restarted since."""
+def find_suspects(
+    records: Iterable[CallRecord], boot_id: str, generations: Mapping[Queue, int]
+) -> dict[Queue, Suspects]:
+    """Return the suspects of each queue, given the queues' generations.
+
+    A death counts only if its machine is this one and has not restarted since, and its queue has not been reset.
+    """
     ranges, deaths = defaultdict[Queue, list[CalledRange]](list), defaultdict[Queue, Counter[int]](Counter)
     for record in records:
         for each in record.ranges:
             ranges[each.name].append(each)
-            if record.alone is not None and record.boot_id == boot_id:
+            is_current = record.boot_id == boot_id and record.generation == generations.get(each.name)
+            if record.alone is not None and is_current:
                 deaths[each.name][record.alone] += 1
     return {name: Suspects(tuple(own), deaths[name]) for name, own in ranges.items()}
 
@@ -101,3 +112,17 @@ def is_fatal(deaths: int, reconsume_times: int, max_reconsume_times: int) -> boo
     ([False, False, True], [False, True])
     """
     return deaths >= MAX_DEATHS or (deaths > 0 and reconsume_times + deaths > max_reconsume_times)
+
+
+def stop_error(store_uri: str, group: str, queue: Queue, offset: int) -> StoreError:
+    """Build the error of a queue that is stopped at a message, with the commands that resume it."""
+    topic, queue_id = queue
+    words = "--group", group, "--topic", topic, "--queue-id", str(queue_id), "--to-offset", str(offset)
+    limit = Command.of("topics", store_uri, "update-group", group, "--retry-max-times", "16")
+    return StoreError(
+        f"Queue {queue_id} of {topic} is stopped at offset {offset}, because the whole job was killed during that "
+        f"message's call, {MAX_DEATHS} times, and the group is orderly without a retry limit. Fix the listener or give the "
+        f"job more memory, and then run {Command.of('reset_offsets', store_uri, *words)} to call it again. To skip it, "
+        f"pass --to-offset {offset + 1} instead. To make it a dead letter, give the group a limit: {limit}.",
+        code="QUEUE_STOPPED",
+    )

@@ -15,7 +15,7 @@ from commitlake.pipelines.engine.plugins.journal import Journal
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.options import CallOptions
 from commitlake.pipelines.messaging.consume.push.buffer import Progress, QueueBuffer
-from commitlake.pipelines.messaging.consume.push.suspects import CalledRange, Suspects
+from commitlake.pipelines.messaging.consume.push.suspects import MAX_DEATHS, CalledRange, Suspects
 from commitlake.pipelines.messaging.consume.queues import Queue
 
 # Calls of the user's hook: what binds them, and their numbers.
@@ -30,6 +30,7 @@ class BufferedQueue:
         name: The queue's lock name, which differs for each topic that shares a retry queue.
         held_until: Returns the `time.monotonic` from which no call may start.
         end: The end offset that the last poll has found.
+        generation: The generation of the queue's committed offset.
         tries: Earlier failed attempts of orderly messages, by offset.
         suspects: The messages that may have got the job killed.
         served_at: When a call last ended.
@@ -42,6 +43,7 @@ class BufferedQueue:
     retry_topics: Sequence[str] = ()
     held_until: Callable[[], float] = lambda: math.inf
     end: int = 0
+    generation: int = 0
     tries: Mapping[int, int] = field(default_factory=dict)
     entries_per_message: float = 1.0
     suspects: Suspects = field(default_factory=Suspects)
@@ -53,6 +55,12 @@ class BufferedQueue:
         """Whether the next waiting message must be called alone."""
         first = self.buffer.next_waiting if self.suspects.ranges else -1
         return self.suspects.first_from(first) == first
+
+    def is_stopped(self, options: CallOptions) -> bool:
+        """Return whether the next message has got the job killed too often, and may not become a dead letter."""
+        if not (self.suspects.deaths and options.retries_forever and self.buffer.waiting_messages):
+            return False
+        return self.suspects.deaths.get(self.buffer.next_physical_offset, 0) >= MAX_DEATHS
 
     def limit(self, is_winding_down: bool) -> int:
         """Return the offset from which the waiting messages may not be taken now."""
@@ -97,6 +105,14 @@ class Chunk:
         if self.options.is_serial:
             return sum(map(bool, held))
         return sum(math.ceil(messages / self.options.batch_size) for messages in held)
+
+    def take(self, queue: BufferedQueue, count: int, limit: int, is_alone: bool) -> None:
+        """Take up to `count` messages below the offset `limit` from the next of the `queues`."""
+        self.parts.append(queue.buffer.take(self, count, limit))
+        self.epochs.append(queue.buffer.epoch)
+        self.ranges.append(CalledRange(queue.name, *queue.buffer.span_of(self)))
+        if is_alone:
+            self.alone = self.parts[0][0].column("physical_offset")[0].as_py()
 
     def stop(self) -> None:
         self.stop_at = -math.inf

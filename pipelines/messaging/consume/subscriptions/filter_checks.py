@@ -1,68 +1,104 @@
-"""Detect filters that are probably not the intended ones, because a group commits past the messages that they reject."""
+"""Refuse filters that are probably not the intended ones, because a group commits past the messages that they reject."""
 
-import math
-import time
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 
+import pyarrow as pa
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput, Command
-from commitlake.pipelines.messaging.consume.subscriptions.stored import TAG, Subscription
+from commitlake.pipelines.messaging.consume.subscriptions.filter_notes import read_note
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription
 from commitlake.pipelines.messaging.consume.subscriptions.stored_tags import StoredTags
 from commitlake.pipelines.reading.filter.tags import TagFilter
 from commitlake.pipelines.storage.rocketmq.properties import property_value
-from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
-# While a consumer skips messages, the pause between two samples of the stored tags doubles from the first to the longest.
-FIRST_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 10.0, 3_600.0
 
+class TagCheck:
+    """Checks a consumer's tag filters before each read, until the topic has had a message with each of their tags.
 
-class FilterWatch:
-    """Warns of a consumer's mistyped tags. Sampling the stored tags takes a query, so it needs a reason."""
+    Args:
+        own: The filter that the consumer was started with, if any.
+        is_as_written: That filter was given with its type, so it needs no check.
+    """
 
-    def __init__(self, context: JobContext) -> None:
-        self._context = context
-        self._subscriptions: Sequence[Subscription] = ()
-        # Those with a tag that no sample has had so far.
-        self._unconfirmed: list[Subscription] = []
-        self._due_at = -math.inf
-        self._pause_seconds = FIRST_PAUSE_SECONDS
+    def __init__(self, own: Subscription | None, is_as_written: bool) -> None:
+        self._own = own
+        # The keys of these three have no `sub_version`.
+        self._confirmed = {own} if own is not None and is_as_written else set()
+        self._unconfirmed: set[Subscription] = set()
+        self._seen = defaultdict[Subscription, set[str]](set)
 
-    def before_poll(self, snapshot: Snapshot, subscriptions: Sequence[Subscription], are_new: bool) -> None:
-        """Check a filter once if it is not stored yet, or if its text alone suggests a mistake."""
-        filters = [replace(each, sub_version=0) for each in subscriptions if each.expression_type == TAG]
-        if filters == self._subscriptions:
+    def begin_poll(self, snapshot: Snapshot, subscriptions: Sequence[Subscription]) -> None:
+        """Look up which of a poll's filters still need the check."""
+        self._unconfirmed = {
+            _key(each)
+            for each in subscriptions
+            if each.tags is not None and each.tags.tags and not read_note(snapshot, each).is_confirmed
+        }
+
+    def is_confirmed(self, subscription: Subscription) -> bool:
+        return _key(subscription) in self._confirmed
+
+    def unrecorded(self) -> list[Subscription]:
+        """Return the filters that were confirmed after the poll began."""
+        return list(self._unconfirmed & self._confirmed)
+
+    def expect_intended(
+        self, snapshot: Snapshot, subscription: Subscription, found: Sequence[pa.Array] | None = None
+    ) -> None:
+        """See `expect_tags`.
+
+        Args:
+            found: The tags of all the messages that are being read. With them, only a suspicion costs a query.
+        """
+        key, tags = _key(subscription), subscription.tags
+        if tags is None or key not in self._unconfirmed or key in self._confirmed:
             return
-        self._subscriptions = filters
-        self._unconfirmed = [each for each in filters if TagFilter.parse(each.expression).tags]
-        self._due_at = -math.inf
-        self._pause_seconds = FIRST_PAUSE_SECONDS
-        for each in list(self._unconfirmed):
-            if are_new or TagFilter.parse(each.expression).likely_mistakes:
-                self._check(snapshot, each)
-
-    def after_skipping(self) -> None:
-        """Check the filters again if that is due, because the topic may have had no such messages before."""
-        if time.monotonic() < self._due_at:
-            return
-        for each in list(self._unconfirmed):
-            self._check(self._context.store.snapshot(), each)
-        self._due_at = time.monotonic() + self._pause_seconds
-        self._pause_seconds = min(2 * self._pause_seconds, MAX_PAUSE_SECONDS)
-
-    def _check(self, snapshot: Snapshot, subscription: Subscription) -> None:
-        stored = StoredTags(snapshot, subscription.topic)
-        if all(map(stored.is_recent, TagFilter.parse(subscription.expression).tags)):
-            self._unconfirmed.remove(subscription)
-            return
-        for warning in filter_warnings(snapshot, subscription):
-            self._context.warn_once(warning)
+        read = {tag for each in found or () for tag in each.unique().drop_null().to_pylist()}
+        seen = self._seen[key]
+        seen |= read & tags.tags
+        is_suspected = found is None or bool((tags.likely_mistakes | tags.near_misses(read)).keys() - seen)
+        if seen == tags.tags or (
+            is_suspected and expect_tags(snapshot, subscription, seen | read, is_stored=key != self._own)
+        ):
+            self._confirmed.add(key)
 
 
-def expect_tags(snapshot: Snapshot, subscription: Subscription) -> None:
+def expect_tags(
+    snapshot: Snapshot, subscription: Subscription, seen: Collection[str] = (), is_stored: bool = False
+) -> bool:
+    """Raise BadInput if no message has a tag that looks mistyped. Return whether the topic has had all the tags.
+
+    Args:
+        seen: Tags that the topic is known to have.
+        is_stored: The filter is not among the caller's arguments.
+    """
+    if (tags := subscription.tags) is None or not tags.tags:
+        return True
+    stored = StoredTags(snapshot, subscription.topic)
+    if not (missing := sorted(tag for tag in tags.tags if tag not in seen and not stored.is_recent(tag))):
+        return True
+    advice = tags.likely_mistakes | tags.near_misses([*stored.recent(), *seen])
+    for tag in missing:
+        if tag in advice and not stored.has(tag):
+            remedy = (
+                f"run {subscribe_command(snapshot.store.uri, subscription)}"
+                if is_stored
+                else 'add --filter-type TAG, or filter_type = "TAG" in a consumers file'
+            )
+            raise BadInput(
+                f"Group {subscription.group} subscribes to the tag {tag!r}, which no message of {subscription.topic} has. "
+                f"{advice[tag]}. Correct the filter. If it is meant as written, {remedy}.",
+                code="TAG_NOT_FOUND",
+            )
+    return all(tag in advice for tag in missing)
+
+
+def expect_not_sql92(snapshot: Snapshot, subscription: Subscription) -> None:
     """Raise BadInput if a filter that was given without a type reads as SQL92, unless the topic has such a tag."""
     for tag in TagFilter.parse(subscription.expression).resembling_sql92:
         if not _has_tag(snapshot, subscription.topic, tag):
@@ -74,34 +110,26 @@ def expect_tags(snapshot: Snapshot, subscription: Subscription) -> None:
             )
 
 
-def filter_warnings(snapshot: Snapshot, subscription: Subscription) -> Iterator[str]:
-    """Describe each tag of a subscription that is probably a mistake and that no message of the topic has."""
-    if subscription.expression_type != TAG:
-        return
-    if not (tags := TagFilter.parse(subscription.expression)).tags:
-        return
-    stored = StoredTags(snapshot, subscription.topic)
-    if all(map(stored.is_recent, tags.tags)):
-        return
-    for tag, advice in (tags.likely_mistakes | tags.near_misses(stored.recent())).items():
-        if not stored.has(tag):
-            yield (
-                f"Group {subscription.group} subscribes to the tag {tag!r}, which no message of {subscription.topic} has. "
-                f"{advice}. Once the filter is corrected, `commitlake reset_offsets` rewinds the group to the "
-                "skipped messages."
-            )
+def subscribe_command(uri: str, wanted: Subscription) -> Command:
+    """Return the command that stores a filter as written."""
+    words = (
+        [] if wanted.selects_all else ["--filter-type", wanted.expression_type, "--filter", wanted.expression]
+    )
+    return Command.of("subscribe", uri, "--group", wanted.group, "--topic", wanted.topic, *words)
 
 
 def other_filter_warning(uri: str, stored: Subscription, wanted: Subscription) -> str:
     """Describe a stored filter that applies instead of the one that a consumer was started with."""
-    is_unfiltered = wanted.has_filter_of(Subscription(wanted.group, wanted.topic))
-    words = [] if is_unfiltered else ["--filter-type", wanted.expression_type, "--filter", wanted.expression]
-    remedy = Command.of("subscribe", uri, "--group", stored.group, "--topic", stored.topic, *words)
+    is_unfiltered, remedy = wanted.selects_all, subscribe_command(uri, wanted)
     own = "has no filter" if is_unfiltered else f"has the filter {wanted.expression!r}"
     return (
         f"Group {stored.group} reads {stored.topic} with the stored {stored.expression_type} filter {stored.expression!r}, "
         f"although its consumer {own}. To {'remove' if is_unfiltered else 'replace'} the stored filter, run {remedy}."
     )
+
+
+def _key(subscription: Subscription) -> Subscription:
+    return replace(subscription, sub_version=0)
 
 
 def _has_tag(snapshot: Snapshot, topic: str, tag: str) -> bool:

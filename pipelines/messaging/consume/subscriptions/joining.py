@@ -8,13 +8,17 @@ from dataclasses import dataclass
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.consume.options import SubscriptionOptions
 from commitlake.pipelines.messaging.consume.subscriptions.class_filtering import find_class_filter
-from commitlake.pipelines.messaging.consume.subscriptions.filter_checks import expect_tags
+from commitlake.pipelines.messaging.consume.subscriptions.filter_checks import expect_not_sql92
+from commitlake.pipelines.messaging.consume.subscriptions.filter_notes import (
+    FilterNote,
+    Setter,
+    plan_noted_subscribe,
+)
 from commitlake.pipelines.messaging.consume.subscriptions.stored import (
     CLASS,
     TAG,
     Subscription,
     expect_subscription,
-    plan_subscribe,
     read_subscriptions,
     stored_subscription,
 )
@@ -59,22 +63,27 @@ class GroupMembership:
         """Whether `commit` would store a topic's first filter, or replace it with another."""
         return self.changes_filter or (self.new_subscription is not None and self.replaced is None)
 
-    def commit(self, context: JobContext) -> None:
-        """Store the group and subscription if they are new. Does nothing on a slave, whose metadata is the master's."""
+    def commit(self, context: JobContext, is_confirmed: bool = False) -> None:
+        """Store the group and subscription if they are new. Does nothing on a slave, whose metadata is the master's.
+
+        Args:
+            is_confirmed: See `FilterNote`.
+        """
         if is_slave(context.store.snapshot()):
             return
         with JOINING:
             if self.group.group not in read_groups(context.store.snapshot()):
                 context.commit(lambda snapshot: plan_group(snapshot, self.group.group))
             if self.new_subscription is not None:
-                context.commit(self._plan_subscription)
+                note = FilterNote(Setter.consumer, is_confirmed)
+                context.commit(lambda snapshot: self._plan_subscription(snapshot, note))
 
-    def _plan_subscription(self, snapshot: Snapshot) -> Plan:
+    def _plan_subscription(self, snapshot: Snapshot, note: FilterNote) -> Plan:
         """A subscription that another job has stored since `join` is newer, and stays."""
         new = self.new_subscription
         assert new is not None
         is_current = stored_subscription(snapshot, new.group, new.topic) in (None, self.replaced)
-        return plan_subscribe(snapshot, new) if is_current else Plan()
+        return plan_noted_subscribe(snapshot, new, note) if is_current else Plan()
 
 
 def join(
@@ -131,7 +140,7 @@ def new_subscription(
     new = requested_subscription(group, options, now_ms)
     expect_subscription(new, snapshot.store.settings)
     if not options.filter_type:
-        expect_tags(snapshot, new)
+        expect_not_sql92(snapshot, new)
     return new
 
 

@@ -1,5 +1,6 @@
 """Store subscriptions and translate their filters to Spark conditions (docs/rocketmq/consume-filter-ha.md 2.1, 4)."""
 
+import hashlib
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TypedDict
@@ -36,6 +37,32 @@ class Subscription:
 
     def has_filter_of(self, other: "Subscription") -> bool:
         return (self.expression_type, self.expression) == (other.expression_type, other.expression)
+
+    @property
+    def filter_hash(self) -> str:
+        """A short name for the filter."""
+        return hashlib.sha256(f"{self.expression_type} {self.expression}".encode()).hexdigest()[:16]
+
+    @property
+    def tags(self) -> TagFilter | None:
+        """The parsed filter, if its type is TAG."""
+        return TagFilter.parse(self.expression) if self.expression_type == TAG else None
+
+    @property
+    def selects_all(self) -> bool:
+        return self.tags is not None and self.tags.matches_all
+
+    def covers(self, other: "Subscription") -> bool:
+        """Return whether the filter is known to select every message that another one does.
+
+        >>> paid, both = (Subscription("g", "T", TAG, each) for each in ("paid", "paid || refunded"))
+        >>> both.covers(paid), paid.covers(both)
+        (True, False)
+        """
+        if self.selects_all or self.has_filter_of(other):
+            return True
+        own, others = self.tags, other.tags
+        return own is not None and others is not None and not others.matches_all and others.tags <= own.tags
 
 
 def read_subscriptions(snapshot: Snapshot) -> list[Subscription]:
@@ -111,8 +138,7 @@ class Selection:
 
     @cached_property
     def _tags(self) -> TagFilter | None:
-        one = self.subscription
-        return TagFilter.parse(one.expression) if one.expression_type == TAG else None
+        return self.subscription.tags
 
     @cached_property
     def _parsed(self) -> Node | None:

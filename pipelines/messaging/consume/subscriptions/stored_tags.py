@@ -47,7 +47,8 @@ class StoredTags:
             )
             return sorted(filter(None, (row[0] for row in rows.select(_tag()).collect())))
 
-        return self._cached(query, "recent")
+        version = self._snapshot.table_id(COMMITLOG), frozenset(self._recent_offsets())
+        return self._snapshot.store.cache.get_or_compute(("tags", self._topic, "recent"), version, query)
 
     def has(self, tag: str) -> bool:
         """Return whether any message has a tag's hash. Unless a recent one has, this scans the topic's consume queues."""

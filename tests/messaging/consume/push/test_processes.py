@@ -21,6 +21,7 @@ from commitlake.pipelines.messaging.consume.push.buffer import QueueBuffer
 from commitlake.pipelines.messaging.consume.push.listener import ListenerFacts, NamedListener
 from commitlake.pipelines.messaging.consume.push.pool import MessagePool
 from commitlake.pipelines.messaging.consume.push.processes import GroupProcesses, Launcher
+from commitlake.pipelines.messaging.consume.push.suspects import MAX_DEATHS, CalledRange, Suspects
 from commitlake.pipelines.messaging.consume.push.work import BufferedQueue, CallSettings
 from commitlake.pipelines.messaging.consume.run import Tally
 from tests.messaging.consume.push.rows import pulled
@@ -249,6 +250,15 @@ def test_timeout_fails_only_its_message(group, threads):
     own.add("slow", "a")
     own.settle()
     assert (own.offsets(), own.failures(), own.calls()) == ([2], {0: "TIME_OUT"}, ["slow", "a"])
+
+
+def test_message_that_kills_the_job_stops_only_its_queue_if_none_may_be_overtaken(group):
+    own = group(orderly=True)
+    stopped = own.add("a", "huge", "b", suspects=Suspects((CalledRange(("T", 0), 1, 2),), {1: MAX_DEATHS}))
+    own.add("c", queue=1)
+    own.settle()
+    assert (sorted(own.calls()), own.offsets(), own.failures()) == (["a", "c"], [1, 1], {})
+    assert (own.pool.stopped(), own.pool.backlog()) == ({stopped: 1}, {stopped: 0})
 
 
 def test_invalid_result_fails_its_message_and_stops_the_calls(group):

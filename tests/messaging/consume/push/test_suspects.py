@@ -1,6 +1,7 @@
 """Which deaths count against a message, and which calls may run together."""
 
 import sys
+from dataclasses import replace
 
 import pytest
 
@@ -17,9 +18,17 @@ def alone(boot_id):
 
 
 def test_death_counts_only_with_one_call_and_without_a_reboot():
-    suspects = find_suspects([SERIES, alone("boot"), alone("earlier boot"), alone("boot")], "boot")
+    suspects = find_suspects(
+        [SERIES, alone("boot"), alone("earlier boot"), alone("boot")], "boot", {QUEUE: 0, OTHER: 0}
+    )
     assert (suspects[QUEUE].deaths, suspects[OTHER].deaths) == ({600: 2}, {})
     assert [suspects[QUEUE].first_from(each) for each in (0, 7, 8)] == [5, 7, sys.maxsize]
+
+
+def test_reset_of_the_queue_forgets_its_deaths():
+    later = replace(alone("boot"), generation=1)
+    assert find_suspects([alone("boot"), later], "boot", {QUEUE: 1})[QUEUE].deaths == {600: 1}
+    assert CallRecord.parse(later.as_json()) == later
 
 
 def test_record_survives_its_file_and_shrinks_as_queues_pass_it():
