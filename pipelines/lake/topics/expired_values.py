@@ -19,6 +19,7 @@ from commitlake.pipelines.lake.targets.position import ABSENT
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR, MESSAGE, column_names
 from commitlake.pipelines.storage.body_schemas.shapes import Shape
+from commitlake.pipelines.storage.body_schemas.widening import IS_STORED
 from commitlake.pipelines.storage.store.sql_text import quoted_name
 
 # A double holds every decimal number with this many digits.
@@ -69,6 +70,12 @@ def _magnitudes(value: Column, data_type: t.DataType) -> list[Column]:
 
 def shape_of(data_type: t.DataType, largest: Iterator[Decimal | None]) -> Shape:
     """Return the shape of a column's values, given the greatest magnitude of each integer or decimal in it."""
+    shape = _shape_of_values(data_type, largest)
+    shape.traits.update(f"{IS_STORED} {kind}" for kind in shape.kinds)
+    return shape
+
+
+def _shape_of_values(data_type: t.DataType, largest: Iterator[Decimal | None]) -> Shape:
     match data_type:
         case t.StructType():
             fields = {each.name: shape_of(each.dataType, largest) for each in data_type}

@@ -14,15 +14,16 @@ from commitlake.pipelines.formatting import listed
 from commitlake.pipelines.lake.targets.columns import only_adds_fields
 from commitlake.pipelines.lake.targets.position import for_topic
 from commitlake.pipelines.lake.targets.target import Target
+from commitlake.pipelines.lake.topics.established import EstablishedColumns
 from commitlake.pipelines.lake.topics.expired_values import expired_shape
 from commitlake.pipelines.lake.topics.rows import stored_messages
 from commitlake.pipelines.storage.body_schemas.compatibility import type_changes
-from commitlake.pipelines.storage.body_schemas.inferred import record_inferred
+from commitlake.pipelines.storage.body_schemas.inferred import record_established, record_inferred
 from commitlake.pipelines.storage.body_schemas.options import flag
 from commitlake.pipelines.storage.body_schemas.proposal import detected_options
 from commitlake.pipelines.storage.body_schemas.sampling import SAMPLE_SIZE, newest_bodies, summarize_rows
 from commitlake.pipelines.storage.body_schemas.shapes import Sample, Shape
-from commitlake.pipelines.storage.body_schemas.versions import read_histories
+from commitlake.pipelines.storage.body_schemas.versions import SchemaVersion, read_histories
 from commitlake.pipelines.storage.body_schemas.widening import MAX_ID_COLUMNS, id_columns, widen
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
@@ -73,30 +74,41 @@ def widen_inferred_schema(
         return summarize_rows(stored_messages(snapshot, topic, since, end), charset, known.fields)
 
     options_for = partial(_options_for, snapshot, topic, log_start, start, known_options)
+    established = EstablishedColumns(snapshot, known, target, log_start, range(start, end))
+    widened_by = partial(widen, known.fields, is_established=established.has)
     found = examined or examine(start)
-    widened, options, recent = widen(known.fields, found.root), options_for(found), None
+    widened, options, recent = widened_by(found.root), options_for(found), None
     if (widened.fields, options) != (known.fields, known_options):
         recent = summarize_rows(newest_bodies(snapshot, topic)[0], charset).root
-        widened = widen(known.fields, found.root, recent)
+        widened = widened_by(found.root, recent)
         # Earlier values may rule out the wider type or the character set.
         if start > log_start and (
             options != known_options or not only_adds_fields(known.fields, widened.fields)
         ):
             found = examine(log_start)
-            widened, options = widen(known.fields, found.root, recent), options_for(found)
+            widened, options = widened_by(found.root, recent), options_for(found)
     if target is not None and (expired := expired_shape(target, widened.fields, log_start)):
         found.root.merge(expired)
-        widened = widen(known.fields, found.root, recent)
+        widened = widened_by(found.root, recent)
     if (widened.fields, options) == (known.fields, known_options):
         _warn_of_left_out(context, topic, widened.left_out)
+        if established.paths != known.established:
+            record_established(context, known, established.paths)
         return False
     was_left_out = MAX_ID_COLUMNS <= len(id_columns(known.fields)) < len(id_columns(widened.fields))
-    if record_inferred(context, topic, widened.fields, options, known, log_start if was_left_out else start):
-        if added := type_changes(known.fields, widened.fields)[0]:
-            context.info(f"{topic}: added {listed(added)}")
-        for name in options.keys() - known_options.keys():
-            context.info(f"{topic}: now read with {flag(name)} {options[name]}".removesuffix(" True"))
+    from_offset = log_start if was_left_out else start
+    if record_inferred(context, topic, widened.fields, options, known, from_offset, established.paths):
+        _report_additions(context, known, widened.fields, options)
     return True
+
+
+def _report_additions(
+    context: JobContext, known: SchemaVersion, fields: StructType, options: dict[str, Any]
+) -> None:
+    if added := type_changes(known.fields, fields)[0]:
+        context.info(f"{known.topic}: added {listed(added)}")
+    for name in options.keys() - known.options.non_default().keys():
+        context.info(f"{known.topic}: now read with {flag(name)} {options[name]}".removesuffix(" True"))
 
 
 def _options_for(

@@ -1,6 +1,6 @@
 """Record the schemas that `sync` infers. They define typed views like any others, but widen as bodies change."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -16,7 +16,7 @@ from commitlake.pipelines.storage.body_schemas.operation import (
 )
 from commitlake.pipelines.storage.body_schemas.options import BodyFormat
 from commitlake.pipelines.storage.body_schemas.parsing import parse_schema
-from commitlake.pipelines.storage.body_schemas.versions import SchemaVersion, read_histories
+from commitlake.pipelines.storage.body_schemas.versions import FieldPath, SchemaVersion, read_histories
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -29,6 +29,7 @@ def record_inferred(
     options: Mapping[str, Any],
     known: SchemaVersion | None = None,
     from_offset: int = 0,
+    established: Collection[FieldPath] = (),
 ) -> bool:
     """Record an inferred schema, unless another job has changed the topic's schema. Return whether it was recorded.
 
@@ -41,7 +42,7 @@ def record_inferred(
     options = {**options, "quoted_numbers": True}  # as `widen` assumes
     ddl = with_options_line(", ".join(StructType([each]).toDDL() for each in fields), options)
     parsed = parse_schema(context, topic, BodyFormat.json, fields.json().encode(), None, options)
-    proposed = replace(parsed, schema=ddl).as_inferred(from_offset)
+    proposed = replace(parsed, schema=ddl).as_inferred(from_offset).with_established(established)
 
     def plan(snapshot: Snapshot) -> Plan:
         histories = read_histories(snapshot)
@@ -52,6 +53,18 @@ def record_inferred(
         return plan_history(snapshot, with_version(histories, proposed, snapshot.store.uri))
 
     return context.commit(plan).wrote
+
+
+def record_established(context: JobContext, known: SchemaVersion, paths: Collection[FieldPath]) -> None:
+    """Note the columns that keep their types, unless another job has changed the schema. This makes no new version."""
+
+    def plan(snapshot: Snapshot) -> Plan:
+        *earlier, latest = read_histories(snapshot).get(known.topic, [None])
+        if latest != known:
+            return Plan()
+        return plan_history(snapshot, [*filter(None, earlier), known.with_established(paths)])
+
+    context.commit(plan)
 
 
 def forget_inferred(context: JobContext, known: SchemaVersion) -> bool:

@@ -106,7 +106,7 @@ def _description(version: SchemaVersion) -> str:
     options = version.options
     charset, characters = JAVA_CHARSETS.get(options.charset, ("UTF-8", ""))
     text = [MARK, charset, f"(?:{characters})*+", utf8_sign(options.charset), options.unquoted_keys]
-    values = [options.time_zone, FRACTION_DIGITS[options.epoch_unit], options.allow_rounding]
+    values = [options.time_zone or "", FRACTION_DIGITS[options.epoch_unit], options.allow_rounding]
     quoted = QUOTED_NUMBER if options.quoted_numbers else "(?!)"
     return json.dumps([*text, *values, quoted, *_type_items(version.fields)], separators=(",", ":"))
 

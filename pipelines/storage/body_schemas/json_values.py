@@ -144,7 +144,8 @@ def _timestamp(slot: Slot, options: BodyOptions) -> Scalar:
     is_number = f"startswith({raw}, '{MARK}')"
     number = f"try_cast(IF({matches(raw, _DECIMAL)}, {_unquoted(raw)}, NULL) AS DECIMAL(18, {scale}))"
     # .NET writes its unset time without an offset, and it is the same in every zone.
-    suffix = "'Z'" if zone == "UTC" else f"IF(startswith({raw}, '0001-01-01'), 'Z', ' {zone}')"
+    zone_sql = "NULL" if zone is None else f"' {zone}'"
+    suffix = "'Z'" if zone == "UTC" else f"IF(startswith({raw}, '0001-01-01'), 'Z', {zone_sql})"
     # Java omits zero seconds, and Spark accepts an offset only after the seconds.
     with_seconds = replaced(raw, "(?<=[T ][0-9]{2}:[0-9]{2})(?![0-9:])", ":00")
     text = (
@@ -159,7 +160,11 @@ def _timestamp(slot: Slot, options: BodyOptions) -> Scalar:
     too_large = f"is outside the years 1 to 9999 as epoch {options.epoch_unit}; see --epoch-unit"
     typed = _typed(slot, sql, *_truncation(slot, is_finer, options), *_clock_changes(slot, zone))
     is_too_large = f"{_is_rejected(slot)} AND {matches(raw, f'^{MARK}-?[0-9]')}"
-    return Scalar(sql, [Check(is_too_large, too_large, raw), *typed.checks])
+    checks = [Check(is_too_large, too_large, raw)]
+    if zone is None:
+        is_local = f"{_is_rejected(slot)} AND {matches(raw, LOCAL_TIME)}"
+        checks.append(Check(is_local, "has no UTC offset; record the schema with --time-zone", raw))
+    return Scalar(sql, [*checks, *typed.checks])
 
 
 def _wall_clock(raw: str) -> str:
@@ -171,9 +176,9 @@ def _truncation(slot: Slot, is_finer: str, options: BodyOptions) -> Iterator[Che
         yield Check(is_finer, "is more precise than microseconds, which needs --allow-rounding", slot.raw)
 
 
-def _clock_changes(slot: Slot, zone: str) -> Iterator[Check]:
+def _clock_changes(slot: Slot, zone: str | None) -> Iterator[Check]:
     """Yield the check for a local time that a change of the zone's offset skips or repeats."""
-    if zone == "UTC" or zone.startswith(("+", "-")):
+    if zone is None or zone == "UTC" or zone.startswith(("+", "-")):
         return
 
     def local(micros: str) -> str:

@@ -74,7 +74,8 @@ def set_body_schema(
             schema. For Protobuf: the bytes of a FileDescriptorSet.
         format: `json`, `avro` or `protobuf`.
         message: The Protobuf message type, if the descriptor set has several.
-        time_zone: Zone of JSON timestamps that have no offset, such as `2026-01-31 09:30:00`. Default: UTC.
+        time_zone: Zone of JSON timestamps that have no offset, such as `2026-01-31 09:30:00`. Without it, a body
+            with such a time gets a `body_error`.
         epoch_unit: Unit of JSON timestamps that are numbers: `seconds` (default), `milliseconds` or `microseconds`.
         charset: Character set of JSON bodies: `utf-8` (default), `gbk`, `iso-8859-1` or `windows-1252`.
         unquoted_keys: Accept the unquoted numeric keys that fastjson writes.

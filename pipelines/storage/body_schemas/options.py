@@ -48,9 +48,13 @@ _ID_BITS: Mapping[str, int] = {Framing.confluent: 31, Framing.rocketmq: 63}
 
 @dataclass(frozen=True)
 class BodyOptions:
-    """The options of one schema version. `set_body_schema` documents them."""
+    """The options of one schema version. `set_body_schema` documents them.
 
-    time_zone: str = "UTC"
+    Attributes:
+        time_zone: None if the fields have a TIMESTAMP, and the user has named no zone.
+    """
+
+    time_zone: str | None = "UTC"
     epoch_unit: str = "seconds"
     charset: str = "utf-8"
     unquoted_keys: bool = False
@@ -60,7 +64,11 @@ class BodyOptions:
     quoted_numbers: bool = False
 
     def non_default(self) -> dict[str, Any]:
-        """Return the options that differ from their defaults."""
+        """Return the options that the user would give to get these."""
+        return given_options(**self.to_stored())
+
+    def to_stored(self) -> dict[str, Any]:
+        """Return the options that differ from those of a version that has recorded none."""
         defaults = asdict(BodyOptions())
         return {name: value for name, value in asdict(self).items() if value != defaults[name]}
 
@@ -100,7 +108,7 @@ def reinterpretations(old: BodyOptions, new: BodyOptions, *, has_timestamps: boo
     """Describe the changed options that would give existing bodies other values."""
     for name in ("framing", "charset", *(("time_zone", "epoch_unit") if has_timestamps else ())):
         before, after = getattr(old, name), getattr(new, name)
-        if before != after:
+        if before != after and (name, before) != ("time_zone", None):
             yield f"{flag(name)} changed from {before or 'none'} to {after or 'none'}"
 
 

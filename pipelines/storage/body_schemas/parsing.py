@@ -14,6 +14,7 @@ from commitlake.pipelines.engine.spark_internals.jvm import java_causes
 from commitlake.pipelines.errors import BadInput, StoreError, with_period
 from commitlake.pipelines.storage.body_schemas.avro_bodies import from_avro_sql
 from commitlake.pipelines.storage.body_schemas.avro_schemas import normalize_avro_schema
+from commitlake.pipelines.storage.body_schemas.conversion import scalar_types
 from commitlake.pipelines.storage.body_schemas.decoding import decode_sql
 from commitlake.pipelines.storage.body_schemas.jars import enable_decoding, enable_format
 from commitlake.pipelines.storage.body_schemas.json_bodies import options_in_ddl, parse_json_schema
@@ -52,7 +53,8 @@ def parse_schema(
     spark = context.spark
     inherited = previous.options if previous and previous.format == format else BodyOptions()
     in_text = options_in_ddl(_as_text(content)) if format == BodyFormat.json else {}
-    chosen = replace(inherited, registry_id=None).updated({**in_text, **(options or {})}, format)
+    given = {**in_text, **(options or {})}
+    chosen = replace(inherited, registry_id=None).updated(given, format)
     enable_format(spark, format)
     with _schema_errors(format):
         if format == BodyFormat.protobuf:
@@ -74,6 +76,8 @@ def parse_schema(
                 "The schema has no fields; expected a record or object, such as `id BIGINT, amount DOUBLE`."
             )
         _expect_usable_names(fields)
+        if format == BodyFormat.json and "time_zone" not in given and _needs_first_zone(fields, previous):
+            chosen = replace(chosen, time_zone=None)
         version = SchemaVersion(
             topic, 1, str(format), text, context.now_ms, message, fields.json(), default_view_name(topic)
         ).with_options(chosen)
@@ -89,9 +93,18 @@ def is_usable_name(name: str) -> bool:
     return bool(name) and "${" not in name
 
 
-def _expect_known_zone(spark: SparkSession, zone: str) -> None:
+def _needs_first_zone(fields: t.StructType, previous: SchemaVersion | None) -> bool:
+    """Return whether these are the topic's first fields with a TIMESTAMP, and it has no zone to pass on to them."""
+    if previous is not None and previous.format == BodyFormat.json:
+        has_zone = previous.options.time_zone != "UTC" or t.TimestampType() in scalar_types(previous.fields)
+        if has_zone:
+            return False
+    return t.TimestampType() in scalar_types(fields)
+
+
+def _expect_known_zone(spark: SparkSession, zone: str | None) -> None:
     """Reject a zone that Python knows and the JVM does not."""
-    if zone == "UTC":
+    if zone in ("UTC", None):
         return
     if spark.sql(f"SELECT try_cast('2026-01-01 00:00:00 {zone}' AS TIMESTAMP_LTZ) IS NULL").collect()[0][0]:
         raise BadInput(

@@ -1,7 +1,7 @@
 """Read the recorded versions of body schemas."""
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -17,8 +17,12 @@ from commitlake.schemas import BODY_SCHEMAS
 _OPTIONS_KEY = "commitlake.options"
 # In the same place, marks a version that `sync` inferred.
 _INFERRED_KEY = "commitlake.inferredFrom"
+# In the same place, the columns of an inferred schema that have kept their type against a stray value.
+_ESTABLISHED_KEY = "commitlake.established"
 # Release 0.2 recorded no options, and rounded.
 _OPTIONS_IF_ABSENT = {"allow_rounding": True}
+# The names that lead to a field. None stands for the items of an array or the values of a map.
+FieldPath = tuple[str | None, ...]
 
 
 class InvalidSchemaError(BadInput):
@@ -44,7 +48,7 @@ class SchemaVersion:
     def fields(self) -> StructType:
         """The Spark schema of the decoded body. All fields are nullable, except the required fields of a JSON body."""
         document = json.loads(self.spark_schema)
-        for key in (_OPTIONS_KEY, _INFERRED_KEY):
+        for key in (_OPTIONS_KEY, _INFERRED_KEY, _ESTABLISHED_KEY):
             document["fields"][0]["metadata"].pop(key, None)
         return StructType.fromJson(document)
 
@@ -60,6 +64,12 @@ class SchemaVersion:
         offset: int | None = json.loads(self.spark_schema)["fields"][0]["metadata"].get(_INFERRED_KEY)
         return offset
 
+    @cached_property
+    def established(self) -> frozenset[FieldPath]:
+        """The columns of an inferred version that are known to keep their type."""
+        metadata = json.loads(self.spark_schema)["fields"][0]["metadata"]
+        return frozenset(map(tuple, json.loads(metadata.get(_ESTABLISHED_KEY, "[]"))))
+
     @property
     def definition(self) -> tuple[str, str, str, str | None, str]:
         """A value that is equal for two versions if they decode bodies identically."""
@@ -69,16 +79,20 @@ class SchemaVersion:
             text,
             self.fields.json(),
             self.message_name,
-            json.dumps(self.options.non_default()),
+            json.dumps(self.options.to_stored()),
         )
 
     def with_options(self, options: BodyOptions) -> "SchemaVersion":
         """Return a copy that has these options."""
-        return self._with_metadata(_OPTIONS_KEY, options.non_default())
+        return self._with_metadata(_OPTIONS_KEY, options.to_stored())
 
     def as_inferred(self, from_offset: int) -> "SchemaVersion":
         """Return a copy that has this `inferred_from`."""
         return self._with_metadata(_INFERRED_KEY, from_offset)
+
+    def with_established(self, paths: Collection[FieldPath]) -> "SchemaVersion":
+        """Return a copy that has these `established` columns."""
+        return self._with_metadata(_ESTABLISHED_KEY, json.dumps(sorted(paths, key=repr))) if paths else self
 
     def _with_metadata(self, key: str, value: object) -> "SchemaVersion":
         document = json.loads(self.spark_schema)

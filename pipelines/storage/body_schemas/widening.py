@@ -2,9 +2,12 @@
 
 Types only ever move towards STRING, which holds any value, so a body that once fitted keeps fitting. A field gets its column
 with its first value that is neither null nor empty, because a guessed type could not be narrowed later.
+
+An established column never becomes a STRING, which sorts differently. A body that contradicts it gets a `body_error`.
 """
 
 import re
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
@@ -21,6 +24,7 @@ from commitlake.pipelines.storage.body_schemas.proposal import (
     number_type,
 )
 from commitlake.pipelines.storage.body_schemas.shapes import MAX_KEYS, Shape
+from commitlake.pipelines.storage.body_schemas.versions import FieldPath
 
 _NUMBERS = {"integer", "fraction"}
 _BIGINT_DIGITS = 19
@@ -31,6 +35,20 @@ MAX_ID_COLUMNS = 100
 _ID = re.compile("[0-9].*[0-9]|.@", re.DOTALL)
 # Stands for the further ones in the result of `unknown_parts`. No column can have this name.
 _MORE_IDS = "${ids}"
+# A column is established by this many earlier values. Values that arrive with the strays must also outnumber them.
+ESTABLISHED_VALUES, _VALUES_PER_STRAY = 100, 9
+# The trait of a shape that stands for a table's rows, which cannot get a `body_error` afterwards.
+IS_STORED = "stored"
+_FAMILIES = {
+    t.NumericType: _NUMBERS,
+    t.BooleanType: {"boolean"},
+    t.ArrayType: {"array"},
+    t.StructType: {"object"},
+    t.MapType: {"object"},
+}
+
+# Returns whether a known column is established, given the number of values that contradict it.
+EstablishedTest = Callable[[FieldPath, int], bool]
 
 
 @dataclass
@@ -45,24 +63,53 @@ class Widened:
     left_out: list[str] = field(default_factory=list)
 
 
-def widen(known: t.StructType, found: Shape, recent: Shape | None = None) -> Widened:
+def widen(
+    known: t.StructType,
+    found: Shape,
+    recent: Shape | None = None,
+    is_established: EstablishedTest = lambda path, strays: False,
+) -> Widened:
     """Add the new fields of `found` after the `known` ones, and widen the types that do not hold its values.
 
     Args:
         found: The bodies, or only their parts that `unknown_parts` returns.
         recent: Whole bodies, which show whether the keys of a growing struct are data. It then becomes a map.
     """
-    widener = _Widener()
-    return Widened(widener.struct_of(known, found, recent or Shape(), ""), widener.left_out)
+    widener = _Widener(is_established)
+    return Widened(widener.struct_of(known, found, recent or Shape(), ()), widener.left_out)
+
+
+def values_to_outweigh(strays: int) -> int:
+    """Return how many values of one type establish a column, if they arrive together with some of other types."""
+    return max(ESTABLISHED_VALUES, _VALUES_PER_STRAY * strays)
+
+
+def _only(found: Shape, kinds: set[str]) -> tuple[Shape, int]:
+    """Leave out the values of other kinds, and count them. A quoted number counts as a number."""
+    kept = Shape()
+    kept.merge(found)
+    if kinds == _NUMBERS and found.quoted:
+        kept.merge(found.quoted)
+    kept.kinds = Counter({kind: count for kind, count in kept.kinds.items() if kind in kinds})
+    return kept, found.kinds.total() - kept.kinds.total()
+
+
+def _can_stray(found: Shape, kinds: set[str]) -> bool:
+    return not any(found.traits[f"{IS_STORED} {kind}"] for kind in found.kinds.keys() - kinds)
+
+
+def _dotted(path: FieldPath) -> str:
+    return ".".join(name for name in path if name is not None)
 
 
 class _Widener:
     """Chooses types, and collects the fields that it leaves out."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_established: EstablishedTest) -> None:
+        self._is_established = is_established
         self.left_out: list[str] = []
 
-    def struct_of(self, known: t.StructType, found: Shape, recent: Shape, prefix: str) -> t.StructType:
+    def struct_of(self, known: t.StructType, found: Shape, recent: Shape, prefix: FieldPath) -> t.StructType:
         types = {each.name: each.dataType for each in known}
         spellings = {name.lower(): name for name in types}
         for name in sorted(found.fields, key=lambda name: -found.fields[name].kinds.total()):
@@ -71,8 +118,9 @@ class _Widener:
         if ids:
             self.left_out.append(f"the top-level keys that look like ids, after the first {MAX_ID_COLUMNS}")
         for name, shape in found.fields.items():
-            path = prefix + name
-            data_type = self._type_of(types.get(name), shape, recent.fields.get(name, Shape()), path)
+            at = (*prefix, name)
+            path = _dotted(at)
+            data_type = self._type_of(types.get(name), shape, recent.fields.get(name, Shape()), at)
             if data_type is None or name in ids:
                 continue
             if not is_usable_name(name) or not name.isprintable():
@@ -85,7 +133,26 @@ class _Widener:
             self.left_out.append(f"the top-level fields after the first {MAX_KEYS:,}")
         return t.StructType([t.StructField(name, data_type) for name, data_type in types.items()])
 
-    def _type_of(self, known: t.DataType | None, found: Shape, recent: Shape, path: str) -> t.DataType | None:
+    def _type_of(
+        self, known: t.DataType | None, found: Shape, recent: Shape, path: FieldPath
+    ) -> t.DataType | None:
+        holding = self._holding(known, found, recent, path)
+        if not isinstance(holding, t.StringType) or isinstance(known, t.StringType):
+            return holding
+        for data_type, kinds in _FAMILIES.items():
+            if not (known is None or isinstance(known, data_type)) or not _can_stray(found, kinds):
+                continue
+            kept, strays = _only(found, kinds)
+            # Quoted numbers do not count here, so that text which is mostly digits, such as postal codes, stays text.
+            is_common = sum(found.kinds[kind] for kind in kinds) >= values_to_outweigh(strays)
+            if is_common or (known is not None and self._is_established(path, strays)):
+                wider = self._holding(known, kept, recent, path)
+                return known if known is not None and isinstance(wider, t.StringType) else wider
+        return holding
+
+    def _holding(
+        self, known: t.DataType | None, found: Shape, recent: Shape, path: FieldPath
+    ) -> t.DataType | None:
         # A field that has only ever had strings, such as postal codes, is text.
         if isinstance(known, t.NumericType) or found.kinds.keys() & _NUMBERS:
             found = found.unquoted()
@@ -93,14 +160,14 @@ class _Widener:
         if not kinds:
             if known is None and found.traits["reference"]:
                 self.left_out.append(
-                    f"{path}, which has only fastjson's {KEY} to an enclosing or unknown object"
+                    f"{_dotted(path)}, which has only fastjson's {KEY} to an enclosing or unknown object"
                 )
             return known
         if kinds == {"object"} and isinstance(known, t.StructType | t.MapType | None):
             return self._object_type(known, found, recent, path)
         if kinds == {"array"} and isinstance(known, t.ArrayType | None):
             known_items = None if known is None else known.elementType
-            items = self._type_of(known_items, found.items or Shape(), recent.items or Shape(), path)
+            items = self._type_of(known_items, found.items or Shape(), recent.items or Shape(), (*path, None))
             return None if items is None else t.ArrayType(items)
         if kinds == {"boolean"} and isinstance(known, t.BooleanType | None):
             return t.BooleanType()
@@ -109,20 +176,20 @@ class _Widener:
         return t.StringType()
 
     def _object_type(
-        self, known: t.StructType | t.MapType | None, found: Shape, recent: Shape, path: str
+        self, known: t.StructType | t.MapType | None, found: Shape, recent: Shape, path: FieldPath
     ) -> t.DataType | None:
         if isinstance(known, t.MapType):
             values: t.DataType | None = known.valueType
         else:
             before, struct = len(self.left_out), known or t.StructType()
-            grown = self.struct_of(struct, found, recent, f"{path}.")
+            grown = self.struct_of(struct, found, recent, path)
             whole = found if known is None else recent
             has_new_data_keys = len(grown) > len(struct) and bool(whole.fields) and has_data_keys(whole)
             if not (found.overflow or len(grown) > MAX_KEYS or has_new_data_keys):
                 return grown or None
             del self.left_out[before:]  # any text can be a key
             values = _common_type([each.dataType for each in struct])
-        values = self._type_of(values, all_values(found), all_values(recent), path)
+        values = self._type_of(values, all_values(found), all_values(recent), (*path, None))
         return None if values is None else t.MapType(t.StringType(), values)
 
 

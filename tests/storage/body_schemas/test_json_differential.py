@@ -227,7 +227,9 @@ def test_times_and_bytes(spark):
         ]
     cases += [(json.dumps({"day": str(day)}), {"day": day}) for day in (date.min, date.max)]
     bodies, expected = zip(*cases, strict=True)
-    history = history_of(spark, "json", "at TIMESTAMP, local TIMESTAMP_NTZ, day DATE, raw BINARY")
+    history = history_of(
+        spark, "json", "at TIMESTAMP, local TIMESTAMP_NTZ, day DATE, raw BINARY", time_zone="UTC"
+    )
     assert differences(bodies, decode_to_dicts(spark, history, bodies), expected) == []
 
 

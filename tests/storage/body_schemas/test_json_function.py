@@ -30,6 +30,7 @@ ORDER = (
 )
 OPTIONS = {
     "defaults": {},
+    "utc": {"time_zone": "UTC"},
     "fastjson": {
         "charset": "gbk",
         "unquoted_keys": True,
@@ -90,6 +91,7 @@ def order_body(rng, options):
     """Return a body as a service writes it, which fits ORDER."""
     at = datetime(2026, 1, 1) + timedelta(milliseconds=rng.randrange(10**9))
     times = [str(at), f"{at.isoformat()}Z", f"{at:%Y-%m-%dT%H:%M}+08:00", 1769860800]
+    times = times if "time_zone" in options else times[1:]
     line = {"n": rng.randrange(9), "price": rng.choice([1, 19.9, "0.25", None]), "w": [0.1, None, -2e30]}
     order = {
         "id": rng.randrange(-(2**63), 2**63),

@@ -58,7 +58,7 @@ def test_errors_name_the_cause_and_the_value(spark):
 
 
 def test_incomplete_times_are_not_guessed(spark):
-    history = history_of(spark, "json", "at TIMESTAMP, local TIMESTAMP_NTZ, day DATE")
+    history = history_of(spark, "json", "at TIMESTAMP, local TIMESTAMP_NTZ, day DATE", time_zone="UTC")
     unclear = [
         "2026",
         "2026-01",
@@ -88,6 +88,26 @@ def test_incomplete_times_are_not_guessed(spark):
         '{"at": "2026-01-31"}': {"at": NOON.replace(hour=0)},
     }
     assert_decodes(spark, history, expected)
+
+
+def test_time_without_an_offset_needs_a_zone(spark):
+    local, schema = '{"paid_at": "2026-01-31 20:00:00"}', "id INT, paid_at TIMESTAMP"
+    expected = {
+        local: "paid_at has no UTC offset; record the schema with --time-zone",
+        '{"paid_at": "2026-01-31"}': "--time-zone",
+        '{"paid_at": "2026-01-31T12:00:00Z"}': {"paid_at": NOON},
+        '{"paid_at": 1769860800}': {"paid_at": NOON},
+        '{"id": 1, "paid_at": "0001-01-01T00:00:00"}': {"id": 1},
+    }
+    # The second version adds the column, and a third can still name the zone.
+    history = history_of(spark, "json", "id INT", schema, (schema, {"time_zone": "+08:00"}))
+    assert [each.options.time_zone for each in history] == ["UTC", None, "+08:00"]
+    assert_decodes(spark, history[:2], expected)
+    assert_decodes(spark, history, {local: {"paid_at": NOON}})
+    # A schema of release 0.9.0 has no zone either, and keeps UTC.
+    recorded = history_of(spark, "json", (schema, {"time_zone": "UTC"}), f"{schema}, at TIMESTAMP")
+    assert [each.options.to_stored() for each in recorded] == [{}, {}]
+    assert recorded[-1].options.time_zone == "UTC"
 
 
 def test_java_options_in_any_session(spark, request):

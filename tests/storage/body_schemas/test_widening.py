@@ -5,6 +5,7 @@ import json
 import pytest
 from pyspark.sql.types import StructType
 
+from commitlake.pipelines.lake.topics.expired_values import shape_of
 from commitlake.pipelines.storage.body_schemas.shapes import summarize
 from commitlake.pipelines.storage.body_schemas.widening import unknown_parts, widen
 
@@ -118,3 +119,53 @@ def test_wide_records_and_many_kinds_of_events_get_every_column():
 def test_known_values_are_not_summarized():
     body = '{"id": 1, "price": 2.5, "tags": ["a"], "buyer": {"vip": true}}'
     assert shape([body], one_by_one([body])).fields == {}
+
+
+def type_after(known_values, new_values, is_established):
+    """Return the type of the field v after more values. The test of establishment records its questions."""
+    known = widen(StructType(), shape(f'{{"v": {each}}}' for each in known_values)).fields
+    asked = []
+
+    def answer(path, strays):
+        asked.append((path, strays))
+        return is_established
+
+    found = shape((f'{{"v": {each}}}' for each in new_values), known)
+    return widen(known, found, is_established=answer).fields["v"].dataType.simpleString(), asked
+
+
+@pytest.mark.parametrize(
+    ("known", "new", "kept", "path"),
+    [
+        ("1", ['"n/a"'], "bigint", ("v",)),
+        ("1", ['"n/a"', "2.5"], "double", ("v",)),
+        ("1", ['"n/a"', '"2.5"'], "double", ("v",)),
+        ("true", ["1"], "boolean", ("v",)),
+        ("[1]", ['["n/a"]'], "array<bigint>", ("v", None)),
+        ('{"a": 1}', ['"none"'], "struct<a:bigint>", ("v",)),
+        ('{"a": 1}', ['{"a": "n/a"}'], "struct<a:bigint>", ("v", "a")),
+    ],
+)
+def test_established_column_keeps_its_type(known, new, kept, path):
+    assert type_after([known], new, True) == (kept, [(path, 1)])
+    assert "string" in type_after([known], new, False)[0]
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        (["1"] * 200 + ['"n/a"'], "bigint"),
+        (["1"] * 99 + ['"n/a"'], "string"),
+        (["1"] * 200 + ['"A-1"'] * 100, "string"),
+        (['"10115"'] * 200 + ['"007"', "1"], "string"),
+    ],
+)
+def test_new_column_ignores_a_few_strays_among_many_values(values, expected):
+    fields = widen(StructType(), shape(f'{{"v": {each}}}' for each in values)).fields
+    assert fields["v"].dataType.simpleString() == expected
+
+
+def test_text_of_expired_rows_is_no_stray():
+    found = shape(['{"v": 1}'] * 200)
+    found.merge(shape_of(StructType().add("v", "string"), iter(())))
+    assert widen(StructType(), found).fields["v"].dataType.simpleString() == "string"

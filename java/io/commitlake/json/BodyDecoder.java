@@ -57,9 +57,9 @@ final class BodyDecoder {
                     Pattern.compile(items.nextTextValue()),
                     Pattern.compile(items.nextTextValue()));
             unquotedKeys = items.nextBooleanValue() && !isExact;
-            ZoneId zone = ZoneId.of(items.nextTextValue(), ZoneId.SHORT_IDS);
+            String zone = items.nextTextValue();
             scalars = new Scalars(
-                    zone.getRules(),
+                    zone.isEmpty() ? null : ZoneId.of(zone, ZoneId.SHORT_IDS).getRules(),
                     items.nextIntValue(0),
                     items.nextBooleanValue() && !isExact,
                     Pattern.compile(items.nextTextValue()));

@@ -19,7 +19,7 @@ import java.util.regex.Pattern;
 /**
  * Converts the parser's current token to the value that body_schemas/json_values.py and time_range.py give it.
  *
- * @param zone the zone of a time without an offset
+ * @param zone the zone of a time without an offset, or null if the schema has none
  * @param epochScale the decimal places of an epoch number down to microseconds
  * @param quotedNumber matches the strings that count as numbers
  */
@@ -123,7 +123,7 @@ record Scalars(ZoneRules zone, int epochScale, boolean allowRounding, Pattern qu
             ZoneOffset offset = WrittenTime.parse(quoted(json)).offset();
             return offset == null
                     || value instanceof Instant instant
-                            && (offset.equals(ZoneOffset.UTC) || offset.equals(zone.getOffset(instant)));
+                            && (offset.equals(ZoneOffset.UTC) || zone != null && offset.equals(zone.getOffset(instant)));
         }
         if (value instanceof byte[] bytes) {
             return Base64.getEncoder().encodeToString(bytes).equals(json.getText());
@@ -135,6 +135,7 @@ record Scalars(ZoneRules zone, int epochScale, boolean allowRounding, Pattern qu
         if (local.toLocalDate().equals(UNSET_DATE)) {
             return ZoneOffset.UTC;
         }
+        Declined.unless(zone != null);
         List<ZoneOffset> offsets = zone.getValidOffsets(local);
         Declined.unless(offsets.size() == 1);
         return offsets.get(0);
