@@ -233,10 +233,16 @@ loading.Loader._put = lambda *arguments: (put(*arguments), pathlib.Path({str(tmp
 
     assert not list(tmp_path.glob("store/_staging/*"))
 
-    # A load says that it may bring back an erased person.
-    store.erase("contains(body_text, 'buyer7@example.com')", "ticket 1")
+    # A load could bring back an erased person, so it waits for a request.
+    shop.run.sql("UPDATE orders SET buyer = 'erased@example.com' ORDER BY id LIMIT 1")
+    shop.settle()
+    store.sync(cluster.address, to=str(lake), snapshot=shop.url)
+    store.erase("contains(body_text, 'erased@example.com')", "ticket 1")
     shop.run.sql("ALTER TABLE orders ADD seen DATETIME DEFAULT CURRENT_TIMESTAMP")
     shop.settle()
+    assert store.sync(cluster.address, to=str(lake), snapshot=shop.url).loaded_tables == 0
+    assert problems(store, lake) == {"shop.orders": "FEED_SCHEMA_CHANGED"}
+    store.materialize(to=str(lake / "canal"), reload="shop.orders")
     with ExitStack() as stack:
         SyncJob(
             Run("sync", store.uri, at_end=stack), cluster.address, str(lake), snapshot=shop.url

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 
-from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.errors import Command, StoreError
 from commitlake.pipelines.formatting import duration, listed, plural
 from commitlake.pipelines.lake.feeds.formats import sources
 from commitlake.pipelines.lake.feeds.formats.loads import LoadedTable
@@ -39,6 +39,7 @@ from commitlake.pipelines.workflows.snapshots.choice import (
     next_load_ms,
     tables_to_load,
 )
+from commitlake.pipelines.workflows.snapshots.erasures import may_lack_erased_rows
 from commitlake.pipelines.workflows.snapshots.groups import grouped, share_of_range
 from commitlake.pipelines.workflows.snapshots.loading import Loader, TableLoad
 from commitlake.pipelines.workflows.snapshots.watching import RECHECK_SECONDS, DatabaseAnswers, DatabaseWatch
@@ -342,11 +343,13 @@ class _Step:
         if (whole := describe(loader.connection, name)) is None:
             self._refused[name] = time.monotonic(), found
             return None
-        known = stored_plan(name, Target(context.spark, table_uri(self._uri, name)), LOG_START)
+        target = Target(context.spark, table_uri(self._uri, name))
+        known = stored_plan(name, target, LOG_START)
         table = as_canal_sends_it(whole, known.state)
         left_out = listed([each for each in whole.columns if each not in table.columns])
         has_partial_images = lacks_columns(server, server.tables.get(name, TableRisks()))
-        if (refusal := _refusal(loader, table, whole, known, found, has_partial_images)) is not None:
+        refusal = _refusal(loader, table, whole, known, found, has_partial_images)
+        if (refusal := refusal or self._erasure_refusal(target, name, found)) is not None:
             when = (
                 f"within {duration(1000 * RECHECK_SECONDS)}"
                 if self._request.is_repeating
@@ -365,6 +368,18 @@ class _Step:
         if lossy or any(each.kind == UNCONVERTIBLE for each in found):
             edit_state(context, self._uri, partial(note_unconvertible, name, lossy))
         return TableLoad(table, whole, legacy_text)
+
+    def _erasure_refusal(self, target: Target, name: TableName, found: Sequence[Problem]) -> str | None:
+        """Only the user can know that MySQL no longer has the erased rows, so such a table is loaded on request."""
+        store = self._context.store
+        is_requested = any(each.kind == RELOAD for each in found)
+        if is_requested or not may_lack_erased_rows(store.snapshot(), self._uri, target, name):
+            return None
+        pattern = ".".join(name).replace(",", "*")
+        request = Command.of("materialize", store.uri, "--to", self._uri, "--reload", pattern)
+        return (
+            f"a load could bring back erased rows. Delete those people's rows in MySQL too, and run {request}"
+        )
 
 
 def _refusal(

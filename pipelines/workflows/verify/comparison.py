@@ -25,20 +25,18 @@ from commitlake.pipelines.engine.spark_internals.sessions import make_active, mo
 from commitlake.pipelines.errors import StoreError, describe_failure, with_period
 from commitlake.pipelines.formatting import listed
 from commitlake.pipelines.lake.feeds.formats.loads import LoadedTable
-from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
-from commitlake.pipelines.lake.feeds.model.units import NEVER
 from commitlake.pipelines.lake.feeds.writing.tables import stored_state
 from commitlake.pipelines.lake.targets.feed_directory import TableName, state_uri, table_uri
 from commitlake.pipelines.lake.targets.resumption import rebuild_command
 from commitlake.pipelines.lake.targets.rewriting import is_small
 from commitlake.pipelines.lake.targets.sessions import target_session
 from commitlake.pipelines.lake.targets.target import Target
-from commitlake.pipelines.maintenance.erase.source_tables import has_erased_messages
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.workflows.mysql.catalog import dated_changes, describe, garbled_label_column
 from commitlake.pipelines.workflows.mysql.charsets import unconvertible_columns
 from commitlake.pipelines.workflows.mysql.source import MysqlSource, connected, query_errors
 from commitlake.pipelines.workflows.mysql.visibility import await_visibility
+from commitlake.pipelines.workflows.snapshots.erasures import may_lack_erased_rows
 from commitlake.pipelines.workflows.verify.columns import pair_columns
 from commitlake.pipelines.workflows.verify.sides import Sides, Suspects, kept
 from commitlake.pipelines.workflows.verify.structures import Structures, has_several_servers, read_structures
@@ -161,7 +159,8 @@ class Comparer:
             return replace(
                 verdict,
                 problem=f"Its rows cannot be matched without {listed(table.key or [*skipped])}.",
-                may_be_erased=bool(found.differences) and self._has_erasures(target, name),
+                may_be_erased=bool(found.differences)
+                and may_lack_erased_rows(self.context.store.snapshot(), self.uri, target, name),
             )
 
         def pin() -> Target:
@@ -193,7 +192,11 @@ class Comparer:
         if not is_converted:
             verdict = replace(verdict, timestamp_columns=_timestamp_columns(sides, verdict))
         is_lacking = bool(verdict.missing or verdict.unsettled)
-        return replace(verdict, may_be_erased=is_lacking and self._has_erasures(pin(), name))
+        return replace(
+            verdict,
+            may_be_erased=is_lacking
+            and may_lack_erased_rows(self.context.store.snapshot(), self.uri, pin(), name),
+        )
 
     def _settle(
         self, sides: Sides, pin: Callable[[], Target], suspects: Suspects
@@ -225,18 +228,6 @@ class Comparer:
             if suspects.keys == []:
                 break
         return reduce(DataFrame.union, settled, rows.select(*_COLUMNS)), stall
-
-    def _has_erasures(self, target: Target, name: TableName) -> bool:
-        """A message can be erased before the table gets its row."""
-        if target.has_erased_rows:
-            return True
-        feed, state = Target(target.spark, state_uri(self.uri)), stored_state(target)
-        assert state is not None
-        # Until Canal mentions a table that was loaded, any of its topics may be the table's.
-        topics = feed.topics if state.extent.topics == [LOADS_TOPIC] else state.extent.topics
-        renamed_at = 0 if state.history.renamed_at == NEVER else state.extent.barrier_offset
-        snapshot = self.context.store.snapshot()
-        return has_erased_messages(snapshot, name, topics, state.extent.start_offset, renamed_at)
 
 
 def _columns_changed() -> StoreError:
