@@ -91,6 +91,13 @@ def materialize(
             help="Declare a feed's unreadable message harmless, with the earlier ones of its topic.",
         ),
     ] = None,
+    accept_gaps: Annotated[
+        bool,
+        typer.Option(
+            "--accept-gaps",
+            help="Accept the gaps that `tables` reports: lost, skipped or reordered messages, and rows that predate a feed.",
+        ),
+    ] = False,
     reload: Annotated[
         list[str] | None,
         typer.Option(
@@ -144,7 +151,7 @@ def materialize(
         "partition_by": partition_by, "changes": changes, "time_zone": time_zone, "tables": tables,
         "rebuild": rebuild, "take_over": take_over, "unregister": unregister, "ignore_unreadable": ignore_unreadable,
         "source": source or None, "reload": reload or None, "cancel_reload": cancel_reload or None,
-        "deletion_vectors": deletion_vectors, "omit_bodies": omit_bodies,
+        "deletion_vectors": deletion_vectors, "omit_bodies": omit_bodies, "accept_gaps": accept_gaps,
     }  # fmt: skip
     if every is None:
         return workflow.materialize(run, topic, to=to, database=database, **options)

@@ -52,8 +52,8 @@ def choose_name(
     return next(own, None) or next((name for name in allowed if name not in entries), None)
 
 
-def feed_sources(feed: Target) -> dict[str, Sequence[str]]:
-    """Return the tables of a feed that exist and are selected."""
+def feed_sources(feed: Target, *, dropped: bool = False) -> dict[str, Sequence[str]]:
+    """Return the selected tables of a feed that exist, or those that the database has `dropped` or renamed."""
     directory, patterns = (
         feed.uri.removesuffix(f"/{STATE_DIRECTORY}"),
         feed.definition.tables if feed.definition else (),
@@ -61,7 +61,7 @@ def feed_sources(feed: Target) -> dict[str, Sequence[str]]:
     return {
         table_uri(directory, name): name
         for name, entry in FeedState.of(feed).tables.items()
-        if entry.is_written and not entry.is_dropped and is_selected(name, patterns)
+        if entry.is_written and entry.is_dropped == dropped and is_selected(name, patterns)
     }
 
 
@@ -73,19 +73,24 @@ class LakeCatalog:
         self._context, self._database = context, database.lower()
         # By location, the tables that are known to have an entry.
         self._names: dict[str, str] = {}
+        # The locations of the dropped tables that are known to have none.
+        self._unnamed: set[str] = set()
 
-    def register(self, sources: Sources) -> None:
-        """Add the entries that are missing. It never changes an existing one.
+    def register(self, sources: Sources, dropped: Sources | None = None) -> None:
+        """Add the entries that are missing, and remove those of `dropped` tables, so that queries of them fail.
 
         Raises:
             StoreError: If the catalog fails, or other tables have taken both names of one. The rest are then registered.
         """
-        if not (missing := sorted(sources.keys() - self._names.keys())):
+        missing = sorted(sources.keys() - self._names.keys())
+        gone = {uri: source for uri, source in (dropped or {}).items() if uri not in self._unnamed}
+        if not missing and not gone:
             return
         listed = record_names(self._context)
         allowed = {uri: allowed_names(sources[uri], uri, listed) for uri in missing}
         try:
             entries = self._entries()
+            self._remove(gone, entries, listed)
             for uri in missing:
                 if (name := choose_name(sources[uri], uri, entries, allowed[uri])) is not None:
                     self._add(name, uri, sources[uri], entries, allowed[uri])
@@ -112,6 +117,18 @@ class LakeCatalog:
         if uri in self._names:
             self._context.spark.sql(f"DROP TABLE IF EXISTS `{self._database}`.`{self._names[uri]}`")
             del self._names[uri]
+
+    def _remove(self, gone: Sources, entries: dict[str, str | None], listed: Mapping[str, str]) -> None:
+        for uri, source in gone.items():
+            name = choose_name(source, uri, entries, allowed_names(source, uri, listed))
+            if name is not None and name in entries:
+                self._context.spark.sql(f"DROP TABLE IF EXISTS `{self._database}`.`{name}`")
+                self._context.info(
+                    f"{'.'.join(source)}: dropped or renamed, so {self._database}.{name} was removed"
+                )
+                del entries[name]
+            self._names.pop(uri, None)
+            self._unnamed.add(uri)
 
     def _entries(self) -> dict[str, str | None]:
         spark = self._context.spark
@@ -143,3 +160,4 @@ class LakeCatalog:
                     f"{uri} is named {self._database}.{name}, because another table has the name {usual}"
                 )
         self._names[uri] = name
+        self._unnamed.discard(uri)

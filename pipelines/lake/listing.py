@@ -18,13 +18,16 @@ from commitlake.pipelines.lake.completeness import (
     complete_through,
     time_limits,
 )
+from commitlake.pipelines.lake.dropped import drop_advice
 from commitlake.pipelines.lake.feeds.model import problems, table_status
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState
+from commitlake.pipelines.lake.feeds.replays import first_offset_since
 from commitlake.pipelines.lake.feeds.writing.stored_rows import stored_state
 from commitlake.pipelines.lake.names import FoundTable, OpenFeed, named_tables
 from commitlake.pipelines.lake.refusals import find_refusals
 from commitlake.pipelines.lake.status import UnreadMessages, resumes_at, unread_messages
-from commitlake.pipelines.lake.targets.feed_directory import is_feed, open_for_status
+from commitlake.pipelines.lake.targets import doubts
+from commitlake.pipelines.lake.targets.feed_directory import STATE_DIRECTORY, is_feed, open_for_status
 from commitlake.pipelines.lake.targets.foreign_changes import DAMAGED
 from commitlake.pipelines.lake.targets.resumption import MODIFIED, rebuild_command
 from commitlake.pipelines.lake.targets.target import Target
@@ -38,6 +41,7 @@ from commitlake.pipelines.storage.store.result import PYTHON_ONLY, OperationResu
 from commitlake.pipelines.storage.store.role import is_mirror, is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.threads import map_files
+from commitlake.schemas import COMMITLOG
 
 
 @dataclass(frozen=True)
@@ -98,12 +102,17 @@ class _Inspected:
     Attributes:
         reader: The target that has its position, which is the table itself or its feed. None if that is unknown.
         stopped_at: The offset from which it needs messages, if it is behind its feed.
+        read_ms: For a table of a feed, the time of its last load or proof, or 0.
+        start_offset: That table's `TableEntry.start_offset`.
     """
 
     table: LakeTable
     reader: Target | None = None
     stopped_at: int | None = None
     source: FeedSource | None = None
+    read_ms: int = 0
+    start_offset: int = -1
+    drop_advice: str = ""
 
 
 # A table, and the limits of the time through which it is complete.
@@ -160,8 +169,11 @@ def _compare_with_log(
         table, waiting = each.table, {at[0]: unread[at] for at in own}
         if each.reader is not None:
             table = _with_refusal(_with_lag(table, waiting, evidence.now_ms), refusals.get(each.reader.uri))
+            table = _with_doubts(table, _doubts_of(snapshot, each, each.reader))
         if table.status == "ok":
             limits = time_limits(evidence, waiting, each.source)
+        elif table.status == "dropped":
+            limits = [TimeLimit(None, f"The status is dropped. {each.drop_advice}")]
         else:
             limits = [TimeLimit(None, f"The status is {table.status}. {table.problem or ''}".rstrip())]
         described.append((replace(table, complete_ms=complete_through(limits)), limits))
@@ -187,6 +199,36 @@ def _with_refusal(table: LakeTable, refusal: StoreError | None) -> LakeTable:
     if refusal is None or table.status in ("stopped", "dropped"):
         return table
     return replace(table, status="stopped", code=refusal.code, problem=with_period(refusal))
+
+
+def _doubts_of(snapshot: Snapshot, inspected: _Inspected, reader: Target) -> list[doubts.Doubt]:
+    table, store_uri = inspected.table, snapshot.store.uri
+    losses = doubts.unaccepted_losses(snapshot, reader, table.topics)
+    if inspected.source is None:
+        return doubts.topic_table_doubts(doubts.DoubtMarks.of(reader), losses, store_uri, table.uri)
+    gaps_ms = {
+        topic: each.gap_ms
+        for topic, each in losses.items()
+        if each.gap_ms >= inspected.read_ms
+        and not _is_stored_after(snapshot, inspected.start_offset, each.gap_ms)
+    }
+    return doubts.feed_table_doubts(gaps_ms, store_uri, reader.uri.removesuffix(f"/{STATE_DIRECTORY}"))
+
+
+def _is_stored_after(snapshot: Snapshot, offset: int, time_ms: int) -> bool:
+    if offset < 0:
+        return False
+    first = snapshot.cached(
+        f"first offset after {time_ms}", (COMMITLOG,), partial(first_offset_since, snapshot, time_ms + 1)
+    )
+    return first is not None and offset >= first
+
+
+def _with_doubts(table: LakeTable, found: Sequence[doubts.Doubt]) -> LakeTable:
+    if not found or table.status in ("stopped", "dropped"):
+        return table
+    problem = " ".join([*filter(None, [table.problem]), *(each.text for each in found)])
+    return replace(table, status="inexact", code=table.code or found[0].code, problem=problem)
 
 
 def _inspect(store_uri: str, spark: SparkSession, named: tuple[str, FoundTable]) -> _Inspected | None:
@@ -236,6 +278,7 @@ def _inspect_feed_table(
             state, found.source, definition, table_status.FeedLocation(store_uri, directory)
         )
         table = replace(table, code=problems.CAUSES[own[0].kind].code, problem=text)
+    advice = drop_advice(feed.target.spark, found) if entry.is_dropped else ""
     is_rebuilding = state.must_replay or entry.must_replay
     source = FeedSource(definition, entry.source, found.source[0], is_rebuilding=is_rebuilding)
     if entry.is_written:
@@ -245,11 +288,10 @@ def _inspect_feed_table(
         if (stored := stored_state(target)) is not None:
             source = replace(source, filling=stored.filling)
     stopped_at = 0 if is_rebuilding else entry.stop.offset if entry.stop else None
+    read_ms = max(entry.loaded.ended_ms if entry.loaded else 0, table.proved_ms or 0)
     if entry.topics == [LOADS_TOPIC]:
-        source = replace(
-            source, read_ms=max(entry.loaded.ended_ms if entry.loaded else 0, table.proved_ms or 0)
-        )
-    return _Inspected(table, feed.target, stopped_at, source)
+        source = replace(source, read_ms=read_ms)
+    return _Inspected(table, feed.target, stopped_at, source, read_ms, entry.start_offset, advice)
 
 
 def _with_contents(table: LakeTable, target: Target, remedy: str) -> LakeTable:

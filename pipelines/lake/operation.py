@@ -4,6 +4,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from commitlake.pipelines.errors import BadInput, StoreError, as_store_error
+from commitlake.pipelines.formatting import listed
+from commitlake.pipelines.lake.acceptance import accept_known_gaps
 from commitlake.pipelines.lake.catalog import LakeCatalog, feed_sources
 from commitlake.pipelines.lake.feeds.operation import materialize_feed
 from commitlake.pipelines.lake.feeds.request import split_list
@@ -67,6 +69,7 @@ def materialize(
     reload: str | Sequence[str] | None = None,
     omit_bodies: bool | None = None,
     cancel_reload: str | Sequence[str] | None = None,
+    accept_gaps: bool = False,
 ) -> MaterializeResult:
     """Write a topic's new messages to a plain Delta table with typed columns, creating and registering it if needed.
 
@@ -107,6 +110,8 @@ def materialize(
         omit_bodies: Set `message.body` and `message.body_text` to NULL in new rows whose columns hold the whole JSON
             body. Changing it needs no rebuild. Default: as before, or off for a new target.
         cancel_reload: Patterns for the tables whose requested reload is withdrawn.
+        accept_gaps: Accept what `tables` has reported so far about a topic's lost messages, an upsert's skipped and
+            reordered changes, or rows that predate a feed. A table is then `ok` until it has a new gap.
 
     Raises:
         BadInput: If an option is invalid, or `to` holds other data or belongs to another store.
@@ -124,7 +129,9 @@ def materialize(
     feed_options = (changes, time_zone, tables, ignore_unreadable, source, reload, cancel_reload)
     has_options, has_feed_options = _has_any(options.values()), _has_any(feed_options)
     has_any = has_options or has_feed_options or deletion_vectors is not None
-    _expect_location(to, unregister, changes_target=rebuild or take_over or has_any)
+    _expect_location(to, unregister, changes_target=rebuild or take_over or has_any or accept_gaps)
+    if to is not None and accept_gaps:
+        accept_known_gaps(context, to, take_over)
     catalog = None if database is None else LakeCatalog(context, database)
     if catalog is not None:
         expect_feed(context, to, changes)
@@ -152,7 +159,7 @@ def materialize(
                 deletion_vectors=deletion_vectors,
             )
         return _finished(context, result, catalog, to)
-    topic = _single_topic(context, topic, has_feed_options)
+    topic = _single_topic(topic, has_feed_options)
     if to is None:
         return _finished(context, _refresh_all(context, topic), catalog, to)
     if unregister:
@@ -175,14 +182,16 @@ def _expect_location(to: str | None, unregister: bool, changes_target: bool) -> 
         raise BadInput("--unregister takes only --to.", code="CONFLICTING_OPTIONS")
 
 
-def _single_topic(
-    context: JobContext, topic: str | Sequence[str] | None, has_feed_options: bool
-) -> str | None:
+def _single_topic(topic: str | Sequence[str] | None, has_feed_options: bool) -> str | None:
     """Return the topic of a run that does not name a change feed."""
     if topic is not None and not isinstance(topic, str):
-        if len(topic) > 1:
-            context.warn(f"only a change feed has several topics, so the last one is used: {topic[-1]!r}")
-        topic = topic[-1] if topic else None
+        if len({*topic}) > 1:
+            raise BadInput(
+                f"--topic is given for {listed([*dict.fromkeys(topic)])}, but only a change feed has several topics. "
+                "Run `materialize` once per topic, each with its own --to, or create a feed with --changes.",
+                code="CONFLICTING_OPTIONS",
+            )
+        topic = topic[0] if topic else None
     if has_feed_options or len(split_list(topic or ())) > 1:
         raise BadInput(
             "--time-zone, --tables, --source, --reload, --cancel-reload, --ignore-unreadable and several topics are for "
@@ -224,8 +233,11 @@ def register_feeds(context: JobContext, catalog: LakeCatalog, to: str | None) ->
     """Add the tables of one feed, or of all, to the catalog."""
     snapshot = context.store.snapshot()
     uris = [each.uri for each in own_registrations(snapshot)] if to is None else [resolve(snapshot, to).uri]
-    feeds = filter(None, (open_feed(context.spark, uri) for uri in uris))
-    catalog.register({uri: name for feed in feeds for uri, name in feed_sources(feed).items()})
+    feeds = list(filter(None, (open_feed(context.spark, uri) for uri in uris)))
+    catalog.register(
+        {uri: name for feed in feeds for uri, name in feed_sources(feed).items()},
+        {uri: name for feed in feeds for uri, name in feed_sources(feed, dropped=True).items()},
+    )
 
 
 def is_feed_location(context: JobContext, to: str) -> bool:

@@ -7,6 +7,7 @@ from functools import cached_property
 from pyspark.sql import DataFrame
 
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.lake.dropped import drop_advice, is_dropped
 from commitlake.pipelines.lake.names import FoundTable, named_tables
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.reading.query import sql as statements
@@ -59,7 +60,11 @@ class _RegisteredTables:
         return {name: each.uri for tables in self._by_broker.values() for name, each in tables.items()}
 
     def read(self, name: str, as_of: Mapping[str, str]) -> DataFrame | None:
-        uris = {broker: tables[name].uri for broker, tables in self._by_broker.items() if name in tables}
+        found = {broker: tables[name] for broker, tables in self._by_broker.items() if name in tables}
+        if found and not as_of and all(map(is_dropped, found.values())):
+            advice = drop_advice(self._context.spark, next(iter(found.values())))
+            raise BadInput(f"{name} no longer has rows. {advice}", code="TABLE_DROPPED")
+        uris = {broker: each.uri for broker, each in found.items()}
         if len(uris) > 1 and "versionAsOf" in as_of:
             raise BadInput(
                 f"{name} has one table per broker, each with its own version numbers. Use TIMESTAMP AS OF instead.",

@@ -14,6 +14,7 @@ from commitlake.pipelines.lake.feeds.model.table_status import (
     monitored_tables,
     table_problems,
 )
+from commitlake.pipelines.lake.targets.doubts import NONE, DoubtMarks
 from commitlake.pipelines.lake.targets.feed_directory import is_feed, open_for_status, open_registered
 from commitlake.pipelines.lake.targets.position import Position, truncated_to
 from commitlake.pipelines.lake.targets.registry import Registration, own_registrations
@@ -36,6 +37,7 @@ class TargetStatus:
         table_problems: Why tables of that feed may differ from their sources. Only its first topic has them.
         proofs: The name of each table of that feed, the time of its last proof, and the period of its scheduled
             comparisons. Either can be None. Only its first topic has them.
+        body_error_ms: When a topic's table last got a message whose body could not be decoded, if it ever has.
     """
 
     uri: str
@@ -46,6 +48,7 @@ class TargetStatus:
     is_feed: bool = False
     table_problems: tuple[TableProblems, ...] = ()
     proofs: tuple[tuple[str, int | None, int | None], ...] = ()
+    body_error_ms: int | None = None
 
 
 @dataclass(frozen=True)
@@ -136,7 +139,9 @@ def _status(snapshot: Snapshot, registration: Registration) -> TargetStatus | No
         return TargetStatus(uri, topic, problem=f"it cannot be read ({describe_failure(failure)})")
     offset = resumes_at(snapshot, position)
     if state is None:
-        return TargetStatus(uri, topic, bool(target.definition.upsert_key), offset)
+        error_ms = DoubtMarks.of(target).body_error_ms
+        status = TargetStatus(uri, topic, bool(target.definition.upsert_key), offset)
+        return status if error_ms == NONE else replace(status, body_error_ms=error_ms)
     described = table_problems(state, target.definition, FeedLocation(snapshot.store.uri, uri))
     needed = 0 if state.awaits_replay else state.needed_from(offset)  # a replay reads the whole log
     proofs = tuple(

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from datetime import datetime
 
 from commitlake.pipelines.errors import BadInput, StoreError, with_period
-from commitlake.pipelines.formatting import listed, moment, nearest, plural
+from commitlake.pipelines.formatting import listed, moment, nearest
 from commitlake.pipelines.lake.completeness import first_obstacle
 from commitlake.pipelines.lake.feeds.request import split_list
 from commitlake.pipelines.lake.listing import DescribedTable, LakeTable, TablesResult, describe_tables
@@ -13,9 +13,7 @@ from commitlake.pipelines.lake.missing_tables import TopicReaders, topic_readers
 from commitlake.pipelines.lake.names import catalog_names, named_tables
 from commitlake.pipelines.patterns import is_pattern, matches
 from commitlake.pipelines.reading.query.lake_references import DATABASE
-from commitlake.pipelines.storage.log.archive_positions import read_last_gap_ms, read_losses
 from commitlake.pipelines.storage.store.context import JobContext, resolve_time
-from commitlake.schemas import ARCHIVE_POSITIONS
 
 DEFAULT_TIMEOUT_SECONDS, POLL_SECONDS = 3600.0, 10.0
 
@@ -85,7 +83,6 @@ def _wait(context: JobContext, patterns: Sequence[str], until_ms: int, timeout: 
         obstacles = [*(_no_such_table(context, name) for name in missing), *_obstacles(awaited, until_ms)]
         obstacles = obstacles or _missing_tables(context, readers, patterns, until_ms)
         if awaited and not obstacles:
-            _warn_of_losses(context, {topic for table, _ in awaited for topic in table.topics})
             return [table for table, _ in described]
         obstacles = obstacles or ["The store has no table to wait for."]
         if (remaining := deadline - time.monotonic()) <= 0:
@@ -121,19 +118,3 @@ def _obstacles(described: Sequence[DescribedTable], until_ms: int) -> list[str]:
         if (obstacle := first_obstacle(limits, until_ms)) is not None:
             names.setdefault(obstacle, []).append(table.name)
     return [f"{listed(own)}: {obstacle}" for obstacle, own in names.items()]
-
-
-def _warn_of_losses(context: JobContext, topics: set[str]) -> None:
-    snapshot = context.store.snapshot()
-    for topic in () if snapshot.is_empty(ARCHIVE_POSITIONS) else sorted(topics):
-        messages, noticed_ms = read_losses(snapshot, topic)
-        if messages:
-            context.warn(
-                f"the cluster deleted {plural(messages, 'message')} of {topic} that the store never got, most recently "
-                f"before {moment(noticed_ms)} UTC"
-            )
-        if (gap_ms := read_last_gap_ms(snapshot, topic)) is not None:
-            context.warn(
-                f"a queue of {topic} was removed from the cluster or restarted with --recover, most recently before "
-                f"{moment(gap_ms)} UTC, so the store may lack some of its earlier messages"
-            )

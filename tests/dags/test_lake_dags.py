@@ -25,11 +25,13 @@ def test_failed_sync_announces_its_changes_and_the_report_follows(airflow, store
         "database": "shop", "table": "orders", "type": "INSERT", "isDdl": False, "es": time.time_ns() // 10**6,
         "pkNames": ["id"], "mysqlType": {"id": "int", "status": "varchar(9)"}, "data": [{"id": "1", "status": "paid"}],
     }  # fmt: skip
+    create = change | {"type": "CREATE", "isDdl": True, "data": None}
+    create["sql"] = "CREATE TABLE orders (id int PRIMARY KEY, status varchar(9))"
     given = {"store": store.uri, "profile": "spark-conf/test.conf"}
     with fake_cluster() as cluster:
-        for topic, body in (("Binlog", json.dumps(change)), ("Taken", "text")):
+        for topic, *bodies in (("Binlog", json.dumps(create), json.dumps(change)), ("Taken", "text")):
             cluster.create(topic, brokers="a")
-            cluster.a.add(topic, 0, body)
+            cluster.a.add(topic, 0, *bodies)
         asked = [["sync", given | {"namesrv": cluster.address, "lake": str(lake)}], ["nightly_report", given]]
         (sync, report), output = installed.ask("run", str(folder), json.dumps(asked))
 

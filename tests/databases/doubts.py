@@ -29,12 +29,22 @@ def unprovable_tables(recording, routing, has_outage=False):
 
 def doubtful_tables(recording, routing):
     """Return, by table, why it may be reported although it must be equal."""
-    if recording.tool.startswith("canal"):
-        return {}
     messages = recording.routings[routing]
+    if recording.tool.startswith("canal"):
+        return _older_than_the_feed(messages)
     reasons = _defaults_that_may_be_null(messages) | _repeated_at_one_position(messages)
     _follow_renames(reasons, messages)
     return reasons
+
+
+def _older_than_the_feed(messages):
+    """Canal sends no existing rows, so only a table that it saw being created is known to have had none."""
+    statements = (each for each in messages if re.search(r"\b(CREATE|RENAME)\b", each.statement or "", re.I))
+    named = {name.rpartition(".")[2].lower() for each in statements for name in _named_tables(each)}
+    older = {
+        each.table for each in messages if each.rows and each.table.rpartition(".")[2].lower() not in named
+    }
+    return dict.fromkeys(older, "no message shows that it was empty when the feed began")
 
 
 def _defaults_that_may_be_null(messages):

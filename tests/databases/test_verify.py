@@ -99,7 +99,7 @@ def test_verify_finds_exactly_the_rows_that_differ(shop, cluster, spark, commitl
     assert (found["visits"].equal, found["visits"].missing) == (3, 1)
     state = FeedState.of(open_feed(spark, str(lake / "canal")))
     assert (sorted(state.proved_ms), state.periods_ms) == ([("shop", "carts"), ("shop", "kinds")], {})
-    assert problems(store, lake)["shop.items"] == "FEED_TABLE_DIFFERS"
+    assert problems(store, lake)["shop.items"] == "FEED_SOURCE_UNSUPPORTED", "its statement has a cascade"
 
     run = commitlake(
         *arguments, lake / "debezium", "--tables", "*.kinds", "--output", "json", "--require-proof"

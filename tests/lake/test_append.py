@@ -116,6 +116,7 @@ def test_invalid_options_create_nothing(harness):
         (("--upsert-key", "nothing"), "INVALID_TARGET_COLUMN"),
         (("--upsert-key", "id", "--delete-where", "id"), "INVALID_PREDICATE"),
         (("--topic", "Odrers"), "TOPIC_NOT_FOUND"),
+        (("--topic", "Other", "--topic", "Orders"), "CONFLICTING_OPTIONS"),
         (("--to", f"{orders.store.uri}/orders"), "TARGET_OVERLAPS"),
         (("--to", "nowhere.orders"), "DATABASE_NOT_FOUND"),
         (("--unregister",), "TARGET_NOT_FOUND"),

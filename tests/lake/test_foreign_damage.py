@@ -26,6 +26,7 @@ from commitlake.pipelines.maintenance.maintain.targets import maintain_targets
 from commitlake.pipelines.storage.store.table_commit import set_properties
 from tests.lake import trino
 from tests.lake.feeds.messages import Feed, person
+from tests.lake.feeds.recordings import apart_from_start
 from tests.lake.marking import (
     as_released,
     expected_rows,
@@ -150,7 +151,7 @@ def test_feed_continues_after_trino_doubles_rows(harness):
             feed.refresh(deletion_vectors=True)
         optimize(Target(feed.store.spark, table))
         feed.append(person("DELETE", people[1]))
-        assert [each.status for each in feed.refresh().tables] == ["ok"]
+        assert [each.status for each in apart_from_start(feed.refresh())] == ["ok"]
     assert sorted(scan(table)["id"].to_pylist()) == list(range(2, 20))
 
 

@@ -20,7 +20,7 @@ from commitlake.pipelines.monitoring.report.overview import Overview
 from commitlake.pipelines.monitoring.report.render import render
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from tests.harness import START_MS
-from tests.lake.feeds.messages import Feed, canal_ddl, canal_rows, person
+from tests.lake.feeds.messages import Feed, canal_ddl, canal_rows, created, person
 from tests.monitoring.metrics.test_metrics import samples
 from tests.workflows.sync.test_sync import spark_jobs
 
@@ -43,6 +43,7 @@ def test_tables_have_status_rows_lag_and_proof(harness, spark, tmp_path):
     feed = Feed(harness())
     store = feed.store
     assert store.tables().tables == ()
+    feed.append(created(), created("gone"))
     feed.append(person("INSERT", (1, "ann"), (2, "bob"), (3, "cy")), person("INSERT", (1, "x"), table="gone"))
     feed.append({"id": 1}, topic="Orders")
     feed.refresh(deletion_vectors=True)
@@ -168,7 +169,7 @@ def test_sql_reads_tables_by_their_catalog_names(harness, spark, tmp_path, monke
 def test_table_that_needs_a_rebuild_is_stopped(harness, spark, tmp_path):
     feed = Feed(harness())
     store = feed.store
-    feed.append(person("INSERT", (1, "ann")))
+    feed.append(created(), person("INSERT", (1, "ann")))
     feed.refresh()
     for topic in ("Orders", "Carts"):
         feed.append({"id": 1}, topic=topic)

@@ -111,6 +111,6 @@ def test_failure_is_reported_again_only_after_a_recovery(capsys):
 @pytest.mark.parametrize(("pattern", "warnings"), [("shop.nope*", 1), ("shop.ord*", 0)])
 def test_selection_without_tables_is_reported(pattern, warnings):
     context, definition = Mock(), Definition("Feed", changes="canal", tables=(pattern,))
-    state = FeedState({("shop", "orders"): TableEntry(is_written=True)})
+    state = FeedState({("shop", "orders"): TableEntry(is_written=True, has_start=True)})
     feed_result(context, "lake", definition, state, state, RefreshTotals(), 0)
     assert context.warn_once.call_count == warnings

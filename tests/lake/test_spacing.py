@@ -11,7 +11,7 @@ from commitlake.pipelines.lake.status import target_statuses
 from commitlake.pipelines.lake.targets import cleanup, replaced, spacing, upkeep
 from commitlake.pipelines.lake.targets.replaced import Replaced, allowed_bytes
 from commitlake.pipelines.lake.targets.spacing import Rewrite, RewriteSpacing, intervals
-from tests.lake.feeds.messages import Feed, canal_ddl, person
+from tests.lake.feeds.messages import Feed, canal_ddl, created, person
 from tests.lake.scenario import Scenario
 
 MB, GB = 10**6, 10**9
@@ -57,6 +57,7 @@ def test_large_feed_table_waits_while_the_others_continue(harness, monkeypatch, 
         feed.append(person("INSERT", (key, "a")), person("INSERT", (key, "b"), table="u"))
         return materialize_feed(context, feed.to, ["Feed"], changes="canal", **options)
 
+    feed.append(created(), created("u"))
     change(1)
     complete = change(2, spacing=spaced).next_offset
     for key in (3, 4):

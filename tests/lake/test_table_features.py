@@ -8,6 +8,7 @@ from deltalake import DeltaTable
 from commitlake.pipelines.engine.spark_internals import delta_transaction
 from commitlake.pipelines.errors import StoreError
 from tests.lake.feeds.messages import Feed, canal_ddl, canal_rows, person
+from tests.lake.feeds.recordings import apart_from_start
 from tests.lake.scenario import Scenario
 
 pytestmark = pytest.mark.slow
@@ -41,5 +42,5 @@ def test_table_that_its_first_datetime_stopped_resumes(harness, monkeypatch, cap
         with pytest.raises(StoreError):
             feed.refresh()
     assert "DELTA_FEATURES_REQUIRE_MANUAL_ENABLEMENT" in caplog.text
-    assert [table.status for table in feed.refresh().tables] == ["ok"]
+    assert [table.status for table in apart_from_start(feed.refresh())] == ["ok"]
     assert feed.rows(columns=("id", "paid")) == [(1, None), (2, PAID)]

@@ -71,12 +71,13 @@ def find_losses(log: FeedLog, state: FeedState, end: int) -> dict[str, tuple[int
     for topic in log.definition.topics:
         (count, noticed_ms), known = read_losses(log.snapshot, topic), losses.get(topic)
         # The losses of a new topic may be much older than the round.
-        noticed_at = _first_offset_since(log.snapshot, noticed_ms) if known is None and count else None
+        noticed_at = first_offset_since(log.snapshot, noticed_ms) if known is None and count else None
         losses[topic] = updated_loss(known, count, end, noticed_at)
     return losses
 
 
-def _first_offset_since(snapshot: Snapshot, time_ms: int | None) -> int | None:
+def first_offset_since(snapshot: Snapshot, time_ms: int | None) -> int | None:
+    """Return the offset of the first message that was stored at or after a time."""
     later = snapshot.read(COMMITLOG, between("store_timestamp", time_ms))
     offset: int | None = later.agg(F.min("physical_offset")).collect()[0][0]
     return offset

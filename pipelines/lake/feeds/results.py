@@ -7,14 +7,13 @@ from dataclasses import dataclass, field, replace
 from commitlake.pipelines.errors import StoreError, describe_failure
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.feeds.model import problems, table_status
-from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC, FeedState, Problem, is_selected
+from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, Problem, is_selected
 from commitlake.pipelines.lake.feeds.model.notices import (
     awaits_load,
     load_notices,
     new_problem_warnings,
     unattributed_warnings,
 )
-from commitlake.pipelines.lake.feeds.model.traits import TRAITS
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_directory import TableName, table_uri
 from commitlake.pipelines.lake.targets.result import FeedTable, MaterializeResult, describe_rows
@@ -96,10 +95,6 @@ def _notices(
     earlier, affected = (table_status.problems_by_table(each, definition) for each in (before, state))
     if solved := [name for name in earlier if not (name in affected or awaits_load(earlier[name]))]:
         yield f"no problems remain in {table_status.labels(solved)}"
-    new = sorted(name for name in totals.written if name not in before.tables)
-    unseen = [name for name in new if not state.tables[name].has_start]
-    if unseen and not TRAITS[definition.changes].sends_snapshots and LOADS_TOPIC not in definition.topics:
-        yield f"any rows that predate the feed are missing from {table_status.labels(unseen)}; `sync --snapshot` loads them"
     if totals.written:
         rows = describe_rows(totals.written.total(), totals.deleted.total())
         yield f"{uri}: {rows} in {plural(len(totals.written), 'table')}"

@@ -9,8 +9,9 @@ from typing import Any
 
 from commitlake.pipelines.errors import StoreError
 
-# Release 0.4.0 wrote version 1, which has no key for the version, 0.5.0 version 2, 0.6.0 version 3 and 0.7.0 version 4.
-VERSION = 5
+# Release 0.4.0 wrote version 1, which has no key for the version.
+# 0.5.0 wrote 2, 0.6.0 wrote 3, 0.7.0 wrote 4 and 0.9.0 wrote 5.
+VERSION = 6
 
 
 def dump(stored: dict[str, Any]) -> str:

@@ -6,7 +6,7 @@ expired messages are kept, because they cannot be derived again.
 """
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -21,6 +21,7 @@ from commitlake.pipelines.errors import BadInput, Command
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.targets.columns import OFFSET, VERSION
 from commitlake.pipelines.lake.targets.definition import Definition
+from commitlake.pipelines.lake.targets.doubts import NONE, DoubtMarks, topic_table_doubts
 from commitlake.pipelines.lake.targets.position import (
     Position,
     fingerprint_before,
@@ -42,9 +43,11 @@ from commitlake.pipelines.lake.targets.sessions import size_of_range
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.targets.target import Target, TargetChange, change_target, row_count
 from commitlake.pipelines.lake.targets.upkeep import after_refresh
+from commitlake.pipelines.lake.topics.body_errors import count_body_errors, errors_of
 from commitlake.pipelines.lake.topics.deleted_keys import DeletedKeys, erased_offsets
 from commitlake.pipelines.lake.topics.inferred_schema import widen_inferred_schema
 from commitlake.pipelines.lake.topics.notices import renaming_notice, retyping_notice, unused_warning
+from commitlake.pipelines.lake.topics.overtaking import after_outages, first_overtaken, may_be_overtaken
 from commitlake.pipelines.lake.topics.rewinding import (
     KeptRows,
     has_inferred_schema,
@@ -67,8 +70,9 @@ from commitlake.pipelines.lake.topics.upsert import (
     with_history,
 )
 from commitlake.pipelines.storage.body_schemas.decoding import decoded_by_java
-from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR, MESSAGE
+from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR
 from commitlake.pipelines.storage.body_schemas.versions import read_histories
+from commitlake.pipelines.storage.log.archive_positions import Outages
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.direct_reads import is_always_null
 from commitlake.pipelines.storage.store.epochs import read_epochs
@@ -109,6 +113,7 @@ class RefreshCounts:
     skipped: int = 0
     truncated_to: int | None = None
     reinterpreted_from: int | None = None
+    first_unordered: int | None = None
 
 
 def refresh(context: JobContext, uri: str, request: RefreshRequest) -> RefreshCounts:
@@ -189,6 +194,7 @@ class _Plan:
         log: Its start is that of the topic's retained messages.
         is_rebuild: Whether no row of a retained message stays, as in a new target.
         replays: Whether it reads all retained messages.
+        outages: The topic's `Outages.changes`, as of a time before the log was read. 0 unless the log's order matters.
     """
 
     snapshot: Snapshot
@@ -199,6 +205,8 @@ class _Plan:
     replays: bool
     start: int
     end: int
+    marks: DoubtMarks
+    outages: int
 
     @property
     def is_small_append(self) -> bool:
@@ -248,7 +256,10 @@ def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest)
     with sql_errors():  # the user's expressions can fail on a message
         write = _upsert if definition.upsert_key else _append
         counts, errors = write(plan, change, messages, rows, schema, kept)
-        body_errors, new_errors = (0, 0) if errors is None else _count_body_errors(errors, target, plan.start)
+        undecoded = count_body_errors(errors, target, plan.start, plan.marks.accepted_to)
+        marks = _doubt_marks(plan, change, schema, (undecoded.first_offset, counts.first_unordered))
+    marks = replace(marks, body_error_ms=context.now_ms) if undecoded.new else marks
+    change.versions |= marks.versions_after(plan.marks)
     change.commit(_end_position(plan))
     context.wrote = True
     if spacing is not None and definition.upsert_key:
@@ -257,11 +268,14 @@ def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest)
 
     _report_columns(context, snapshot, target, definition, schema)
     _warn_of_lost_rows(context, plan, target)
-    if warning := unused_warning(target.uri, definition, new_errors, counts.skipped):
+    if warning := unused_warning(target.uri, definition, undecoded.new, counts.skipped):
         context.warn(warning)
+    if marks.reordered_at not in (NONE, plan.marks.reordered_at):
+        (*_, doubt) = topic_table_doubts(marks, {}, context.store.uri, target.uri)
+        context.warn(f"{target.uri} is inexact. {doubt.text}")
     return replace(
         counts,
-        body_errors=body_errors,
+        body_errors=undecoded.count,
         truncated_to=found.truncated_to,
         reinterpreted_from=found.reinterpreted_from,
     )
@@ -272,6 +286,8 @@ def _plan(context: JobContext, target: Target, request: RefreshRequest) -> _Plan
     definition, position = requested_definition(target, context.store, request), target.position
     # The log is pinned after the target, so that a deletion from the log and then the target makes this change conflict.
     snapshot = context.store.snapshot()
+    follows_log = definition.upsert_key and not definition.order_by
+    outages = Outages.read(snapshot, [definition.topic]).changes[definition.topic] if follows_log else 0
     log = read_log_offsets(snapshot)
     is_rebuild = request.rebuild or not position.has_started
     is_known = target.belongs_to(context.store.uri) and unapplied_truncation(snapshot, log, target) is None
@@ -289,7 +305,9 @@ def _plan(context: JobContext, target: Target, request: RefreshRequest) -> _Plan
     resumed_at = position.offset if decision.rewinds_to is None else decision.rewinds_to
     start = log.min_offset if replays else max(log.min_offset, resumed_at)
     end = max(start, confirm_offset(snapshot, log.next_offset))
-    return _Plan(snapshot, log, definition, decision, is_rebuild, replays, start, end)
+    return _Plan(
+        snapshot, log, definition, decision, is_rebuild, replays, start, end, DoubtMarks.of(target), outages
+    )
 
 
 def _is_up_to_date(plan: _Plan, target: Target) -> bool:
@@ -344,7 +362,7 @@ def _append(
     added = change.add(rows)
     counts = RefreshCounts(plan.end, row_count(added))
     if plan.definition.select:
-        return counts, _body_errors(messages)
+        return counts, errors_of(messages)
     if is_always_null(change.spark, change.target.uri, added, BODY_ERROR):
         return counts, None
     columns = StructType([schema[OFFSET], schema[BODY_ERROR]])
@@ -369,13 +387,11 @@ def _upsert(
     if carried is not None and plan.is_rebuild and definition.delete_where:
         deleted_keys.include_matching(carried)
         carried, dropped = without_deletions(target, carried, definition.delete_where)
-    applied = apply_changes(change, changes, definition, deleted_keys, kept.files, carried, schema)
+    applied = apply_changes(
+        change, changes, definition, deleted_keys, kept.files, carried, schema, plan.marks.accepted_to
+    )
     counts = RefreshCounts(plan.end, applied.written, applied.deleted + dropped, skipped=applied.skipped)
-    return counts, _body_errors(messages)
-
-
-def _body_errors(messages: DataFrame) -> DataFrame:
-    return messages.select(F.col(MESSAGE)["physical_offset"].alias(OFFSET), BODY_ERROR)
+    return replace(counts, first_unordered=applied.first_unordered), errors_of(messages)
 
 
 def _common_end(plan: _Plan) -> int:
@@ -415,13 +431,23 @@ def _changes(
     return with_history(changes, history, key_columns(rows, definition), start)
 
 
-def _count_body_errors(errors: DataFrame, target: Target, start: int) -> tuple[int, int]:
-    """Count the bodies that could not be decoded, and those of them for which the target has no such row yet."""
-    errors = errors.where(F.col(BODY_ERROR).isNotNull())
-    count = errors.count()
-    if not count or start >= target.position.offset or BODY_ERROR not in target.rows.columns:
-        return count, count
-    return count, errors.join(target.rows.where(F.col(BODY_ERROR).isNotNull()), OFFSET, "left_anti").count()
+def _doubt_marks(
+    plan: _Plan, change: TargetChange, schema: StructType, skipped: Iterable[int | None]
+) -> DoubtMarks:
+    """Return the marks after a refresh that could not apply the messages at the offsets `skipped`."""
+    definition, marks = plan.definition, plan.marks
+    if not definition.upsert_key:
+        return marks.rederived_from(0)
+    reordered = None
+    if not definition.order_by:
+        new = range(max(plan.start, marks.accepted_to), plan.end)
+        if new and may_be_overtaken(marks, plan.outages, plan.replays):
+            earlier = plan.start if plan.replays else max(marks.ordered_to, plan.log.min_offset)
+            reordered = first_overtaken(plan.snapshot, change.spark, definition, schema, earlier, new)
+        if plan.end == plan.log.next_offset:  # otherwise the last messages of an outage may be ahead
+            marks = after_outages(marks, plan.outages, plan.start)
+    marks = marks.rederived_from(plan.start) if plan.replays else marks
+    return marks.with_findings(min((each for each in skipped if each is not None), default=None), reordered)
 
 
 def _warn_of_lost_rows(context: JobContext, plan: _Plan, target: Target) -> None:

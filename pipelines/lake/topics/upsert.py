@@ -37,11 +37,16 @@ _DELETED, _DELETED_AT = "_commitlake_deleted", "_commitlake_deleted_at"
 
 @dataclass(frozen=True)
 class UpsertCounts:
-    """Keys inserted or updated, keys deleted, and rows that could not be applied."""
+    """Keys inserted or updated, keys deleted, and rows that could not be applied.
+
+    Attributes:
+        first_unordered: The offset of the first message from `accepted_to` on that has a key, but a NULL order.
+    """
 
     written: int
     deleted: int
     skipped: int
+    first_unordered: int | None
 
 
 def key_columns(rows: DataFrame, definition: Definition) -> list[str]:
@@ -61,7 +66,6 @@ def as_changes(rows: DataFrame, definition: Definition, log_start: int) -> DataF
         BadInput: If the key, `order_by` or `delete_where` is invalid.
     """
     required = (*key_columns(rows, definition), *order_columns(rows, definition))
-    has_null = reduce(Column.__or__, (_column(name).isNull() for name in required))
     is_deletion = F.lit(False)
     if definition.delete_where:
         expect_predicate(rows.sparkSession, "--delete-where", definition.delete_where)
@@ -71,7 +75,7 @@ def as_changes(rows: DataFrame, definition: Definition, log_start: int) -> DataF
         return rows.withColumns(
             {
                 IS_DELETION: is_deletion,
-                IS_SKIPPED: has_null | (F.col(VERSION) < log_start),
+                IS_SKIPPED: _has_null(required) | (F.col(VERSION) < log_start),
                 _SEQUENCE: F.monotonically_increasing_id(),  # the order of the rows of one message
             }
         )
@@ -114,6 +118,7 @@ def apply_changes(
     files: Sequence[AddAction],
     carried: DataFrame | None,
     schema: StructType,
+    accepted_to: int,
 ) -> UpsertCounts:
     """Add to `change` the files that result from applying the output of `as_changes`.
 
@@ -127,7 +132,9 @@ def apply_changes(
     newest = newest_changes(changes, keys, order_by).persist(StorageLevel.DISK_ONLY)
     cached = [newest]
     try:
-        total, skipped = newest.agg(F.count("*"), F.count_if(IS_SKIPPED)).collect()[0]
+        is_unordered = ~_has_null(keys) & _has_null(order_by) & (F.col(OFFSET) >= accepted_to)
+        summary = F.count("*"), F.count_if(IS_SKIPPED), F.min(F.when(is_unordered, F.col(OFFSET)))
+        total, skipped, first_unordered = newest.agg(*summary).collect()[0]
         is_small = total <= MAX_BROADCAST_KEYS
         effective = newest.where(~F.col(IS_SKIPPED))
         if deleted_keys.rows is not None:
@@ -159,7 +166,7 @@ def apply_changes(
             writer.add_stored(others(carried), change.target.size_bytes - sum(file.size for file in files))
         writer.replace(outdated, lambda old: others(old.to(schema)), keeps_order=is_small)
         writer.write()
-        return UpsertCounts(written, deleted, skipped)
+        return UpsertCounts(written, deleted, skipped, first_unordered)
     finally:
         for frame in cached:
             frame.unpersist()
@@ -198,6 +205,10 @@ def _order(order_by: Sequence[str]) -> Column:
     """The sort key of a change. An original ranks above its own copies, so that those change nothing."""
     chosen = (_column(name).alias(f"order_{index}") for index, name in enumerate(order_by))
     return F.struct(*chosen, F.col(VERSION).alias("version"), (-F.col(OFFSET)).alias("earliness"))
+
+
+def _has_null(names: Sequence[str]) -> Column:
+    return reduce(Column.__or__, (_column(name).isNull() for name in names), F.lit(False))
 
 
 def _column(name: str) -> Column:

@@ -25,11 +25,12 @@ class LakeContents:
 
 
 def update_catalog(spark: SparkSession, catalog: LakeCatalog, contents: LakeContents) -> None:
-    """Add the entries of new tables, and drop those of retired ones."""
-    sources = dict(contents.tables)
+    """Add the entries of new tables, and drop those of retired and dropped ones."""
+    sources, dropped = dict(contents.tables), dict[str, Sequence[str]]()
     for uri in contents.feeds:
         if feed := open_feed(spark, uri):
             sources |= feed_sources(feed)
+            dropped |= feed_sources(feed, dropped=True)
     for uri in contents.retired - sources.keys():
         catalog.unregister(uri)
-    catalog.register(sources)
+    catalog.register(sources, dropped)

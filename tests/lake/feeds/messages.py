@@ -18,6 +18,13 @@ def canal_ddl(sql, table="t"):
     return canal_rows("ALTER", None, table=table, key=None) | {"isDdl": True, "sql": sql, "mysqlType": None}
 
 
+def created(table="t"):
+    """Return the statement that creates the table of `person`."""
+    return canal_ddl(f"CREATE TABLE {table} (id int PRIMARY KEY, name varchar(20))", table) | {
+        "type": "CREATE"
+    }
+
+
 def person(kind, *rows, table="t", **more):
     data = [{"id": str(key), "name": name} for key, name in rows]
     return canal_rows(kind, data, table=table, id="int", name="varchar(20)", **more)

@@ -3,13 +3,14 @@
 import gzip
 import json
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import date, datetime
 from decimal import Decimal
 from functools import cache
 
 from deltalake import DeltaTable
 
+from commitlake.pipelines.lake.feeds.model.problems import CAUSES, NO_START
 from tests.paths import PROJECT
 
 DIRECTORY = PROJECT / "tests" / "data" / "changes"
@@ -60,11 +61,21 @@ class Recording:
     def assert_matches(self, directory, result):
         """Check that each table equals the database, or is reported as it should be."""
         expected = INEXACT.get(self.name, {})
-        reported = {each.table: each.code for each in result.tables if each.problem}
+        reported = {each.table: each.code for each in apart_from_start(result) if each.problem}
         assert reported == {name: code for name, (code, _) in expected.items()}, result.tables
         for name, table in self.tables.items():
             if expected.get(name, (None, True))[1]:
                 assert_equals_source(f"{directory}/{name.replace('.', '/')}", table)
+
+
+def apart_from_start(result):
+    """Return a refresh's tables as if Canal's had been empty before their first message, as those of most tests were."""
+    return [
+        replace(each, status="ok", code=None, problem=None)
+        if (each.problem or "").startswith(CAUSES[NO_START].text)  # it follows any other problem
+        else each
+        for each in result.tables
+    ]
 
 
 def log_row(topic, body, key=None):

@@ -16,7 +16,7 @@ from commitlake.pipelines.monitoring.metrics.readings import take_readings
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from tests.harness import START_MS
 from tests.lake.feeds.messages import Feed, canal_ddl, canal_rows, person
-from tests.lake.feeds.recordings import log_row
+from tests.lake.feeds.recordings import apart_from_start, log_row
 from tests.lake.feeds.test_operations import differences
 
 pytestmark = pytest.mark.slow
@@ -190,7 +190,7 @@ def test_table_that_is_selected_too_late_is_reported(harness, monkeypatch):
     retained = feed.refresh().next_offset
     feed.append(*(person("INSERT", (3, "c"), table=name) for name in ("once", "never")))
     monkeypatch.setattr(FeedLog, "complete_from", lambda *_: retained)
-    found = {each.table: each.code for each in feed.refresh(tables="*").tables if each.code}
+    found = {each.table: each.code for each in apart_from_start(feed.refresh(tables="*")) if each.code}
     assert found == dict.fromkeys(("shop.once", "shop.never"), "FEED_ROWS_MISSING")
 
 

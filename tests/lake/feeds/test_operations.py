@@ -16,11 +16,13 @@ from commitlake.pipelines.lake.feeds.comparison import compare_feed
 from commitlake.pipelines.lake.feeds.writing import tables
 from commitlake.pipelines.lake.status import target_statuses
 from commitlake.pipelines.lake.targets import rewriting
+from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.maintenance.maintain.targets import maintain_targets
 from commitlake.pipelines.maintenance.validate.targets import target_rows_match
+from commitlake.pipelines.workflows.snapshots.erasures import may_lack_erased_rows
 from tests.harness import START_MS
-from tests.lake.feeds.messages import Feed, canal_ddl, canal_rows, person, postgres_row
-from tests.lake.feeds.recordings import log_row, recording
+from tests.lake.feeds.messages import Feed, canal_ddl, canal_rows, created, person, postgres_row
+from tests.lake.feeds.recordings import apart_from_start, log_row, recording
 
 pytestmark = pytest.mark.slow
 
@@ -42,7 +44,7 @@ def test_stopped_table_holds_retention_and_resumes(harness):
     assert [each.next_offset for each in target_statuses(feed.harness.store.snapshot())] == [0]
     version = DeltaTable(f"{feed.to}/shop/t").version()
     result = feed.refresh(time_zone="Asia/Shanghai")
-    assert [(each.table, each.status, each.written) for each in result.tables] == [
+    assert [(each.table, each.status, each.written) for each in apart_from_start(result)] == [
         ("shop.t", "ok", 0),
         ("shop.z", "ok", 1),
     ]
@@ -87,7 +89,7 @@ def test_names_problems_topics_and_rebuild(harness, monkeypatch):
         ),
         person("UPDATE", (1, "a"), old=[{"name": "z"}]),
     )
-    assert [(each.status, each.code) for each in feed.refresh().tables] == [
+    assert [(each.status, each.code) for each in apart_from_start(feed.refresh())] == [
         ("ok", None),
         ("inexact", "FEED_ROWS_MISSING"),
     ]
@@ -96,7 +98,7 @@ def test_names_problems_topics_and_rebuild(harness, monkeypatch):
     feed.append(canal_ddl("TRUNCATE t"), person("INSERT", (1, "a"), (2, "b")))
     feed.refresh()
     feed.append(person("INSERT", (3, "c")), log_row("Other", "{broken"))
-    assert [each.code for each in feed.refresh().tables] == [None, "FEED_MESSAGE_UNREADABLE"]
+    assert [each.code for each in apart_from_start(feed.refresh())] == [None, "FEED_MESSAGE_UNREADABLE"]
     feed.append(person("UPDATE", (4, "b"), old=[{"id": "2"}]))
     feed.refresh()
     assert feed.rows() == [(1, "a"), (3, "c"), (4, "b")]
@@ -119,7 +121,7 @@ def test_rebuild_keeps_the_rows_of_expired_messages(harness, monkeypatch):
     )
     feed.refresh()
     monkeypatch.setattr(rounds.FeedLog, "complete_from", lambda log, topics: start)
-    assert [each.status for each in feed.refresh(rebuild=True).tables] == ["ok", "ok"]
+    assert [each.status for each in apart_from_start(feed.refresh(rebuild=True))] == ["ok", "ok"]
     assert (feed.rows(columns=("id", "title")), feed.rows("shop/u")) == ([(1, "a"), (2, "c")], [(1, "a")])
 
 
@@ -129,6 +131,10 @@ def test_erasure_keeps_other_peoples_rows_also_after_a_failover(harness):
     feed.refresh()
     result = feed.store.erase("contains(body_text, 'ann-secret')", "ticket", purge=True)
     assert (result.state, result.shared, feed.rows()) == ("complete", (0,), [(2, "bob"), (3, "cy")])
+    table = Target(feed.store.spark, f"{feed.to}/shop/t")
+    assert may_lack_erased_rows(feed.store.snapshot(), feed.to, table, ("shop", "t"))
+    absent = Target(feed.store.spark, f"{feed.to}/shop/new")
+    assert not may_lack_erased_rows(feed.store.snapshot(), feed.to, absent, ("shop", "new"))
     files = Path(feed.to, "shop/t").glob("*.parquet")
     assert sorted(name for each in files for name in pq.read_table(each)["name"].to_pylist()) == ["bob", "cy"]
     successor = Feed(feed.harness.copied("successor"))
@@ -184,7 +190,7 @@ def test_statements_that_arrive_after_their_rows(harness):
 
 def test_commands(harness):
     feed = Feed(harness())
-    feed.append(person("INSERT", (1, "a")))
+    feed.append(created(), person("INSERT", (1, "a")))
     feed.append(person("DELETE", (1, "a"), table="u"), topic="Other")
     options = ("--topic", "Feed", "--topic", "Other", "--changes", "canal", "--to", feed.to)
     run = feed.harness.job("materialize", START_MS, *options, "--source", "west=West")

@@ -13,7 +13,7 @@ from commitlake.pipelines.lake.feeds.ordering.canal import event_order
 from commitlake.pipelines.lake.feeds.writing.watermarks import AppliedRound
 from tests.brokers.remoting.real_cluster import ADMIN, real_cluster
 from tests.lake.feeds.messages import Feed, canal_ddl, person, postgres_row
-from tests.lake.feeds.recordings import log_row, read_rows
+from tests.lake.feeds.recordings import apart_from_start, log_row, read_rows
 from tests.lake.feeds.test_loads import Reading, known_feed_id, refresh, update  # noqa: F401
 from tests.lake.feeds.test_operations import differences
 
@@ -36,7 +36,7 @@ def record(op, lsn, key, name=None, table="t"):
 
 
 def statuses(result):
-    return {each.table: each.code or each.status for each in result.tables}
+    return {each.table: each.code or each.status for each in apart_from_start(result)}
 
 
 @pytest.mark.quick
@@ -164,4 +164,4 @@ def test_restart_of_a_real_broker(spark, tmp_path, monkeypatch):
         assert store.archive(servers.namesrv, all_topics=True).archived == 2
         assert synced() == ["shipped"] * 2
     for name in ("canal", "debezium"):
-        assert {each.status for each in store.materialize(to=str(lake / name)).tables} <= {"ok"}
+        assert {each.status for each in apart_from_start(store.materialize(to=str(lake / name)))} <= {"ok"}

@@ -6,7 +6,7 @@ import pytest
 
 from commitlake.pipelines.lake.feeds import rounds
 from tests.lake.feeds.messages import Feed, canal_ddl, canal_rows, person
-from tests.lake.feeds.recordings import log_row, read_rows
+from tests.lake.feeds.recordings import apart_from_start, log_row, read_rows
 
 pytestmark = pytest.mark.slow
 
@@ -24,7 +24,7 @@ def move(old, new, name):
 
 
 def statuses(result):
-    return {each.table: each.code or each.status for each in result.tables}
+    return {each.table: each.code or each.status for each in apart_from_start(result)}
 
 
 def test_key_updates_are_ordered_with_the_queue_that_they_leave(harness):

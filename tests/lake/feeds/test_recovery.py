@@ -13,6 +13,7 @@ from commitlake.pipelines.monitoring.report import targets
 from commitlake.pipelines.monitoring.report.queries import run_queries
 from tests.harness import START_MS
 from tests.lake.feeds.messages import Feed, canal_ddl, canal_rows, person, postgres_row
+from tests.lake.feeds.recordings import apart_from_start
 from tests.lake.scenario import DAY_MS, expire_messages, expire_segments
 from tests.lake.test_exactly_once import before_next_commit
 from tests.replication.replicate.failures import fail_over_store
@@ -85,7 +86,7 @@ def test_stopped_table_keeps_its_segments_and_shows_as_lag(harness):
     assert [name for _, name in feed.rows()] == ["ann", "ann", "ann", "cy"]
     # Its message has expired, so no erased message shows that the table lacks this row for a reason.
     feed.put(person("DELETE", (0, "bob")))
-    assert [each.status for each in feed.refresh().tables] == ["ok", "ok"]
+    assert [each.status for each in apart_from_start(feed.refresh())] == ["ok", "ok"]
     assert (feed.rows("shop/z", ["id"]), feed.rows(columns=["id"])) == ([(1,)], [(1,), (2,), (3,), (4,)])
 
 
@@ -98,7 +99,7 @@ def test_take_over_notices_messages_that_expired_before_their_segment(harness):
     successor.store.dispatch(now_ms=START_MS)
     assert expire_messages(successor.harness, START_MS + DAY_MS) == 2
     assert error_of(successor, take_over=True) == "TARGET_BEHIND_RETENTION"
-    assert [each.code for each in successor.refresh(rebuild=True).tables] == ["FEED_ROWS_MISSING"]
+    assert [each.code for each in apart_from_start(successor.refresh(rebuild=True))] == ["FEED_ROWS_MISSING"]
     assert feed.rows() == [(1, "a")]
 
 
@@ -112,7 +113,7 @@ def test_new_feed_leaves_out_an_erased_message_that_precedes_expired_ones(harnes
     assert expire_messages(feed.harness, START_MS + DAY_MS) == 1
     feed.put(person("INSERT", (3, "cy")))
     feed.to += "2"
-    assert [each.status for each in feed.refresh().tables] == ["ok"]
+    assert [each.status for each in apart_from_start(feed.refresh())] == ["ok"]
     assert feed.rows() == [(3, "cy")]
 
 
@@ -141,7 +142,7 @@ def test_rebuild_after_a_restore_undoes_only_the_lost_messages(harness, monkeypa
     result = successor.refresh(take_over=True, rebuild=True)
     assert feed.rows(columns=("id", "name", "x")) == [(1, "a", 7), (2, "b", 7), (3, "c", 7)]
     assert (feed.rows("shop/u"), feed.rows("shop/w")) == ([(1, "a"), (2, "b")], [(1, "a")])
-    assert [each.table for each in result.tables if each.problem] == ["shop.t", "shop.u"]
+    assert [each.table for each in apart_from_start(result) if each.problem] == ["shop.t", "shop.u"]
 
 
 def test_lost_changes_that_debezium_sends_again_are_not_repeats(harness, monkeypatch):
@@ -182,12 +183,18 @@ def test_take_over_reports_rows_lost_with_an_expired_remainder(harness, tmp_path
     successor.store.change_settings({"topicReservedTime": "Feed:1", "topicExpiryEnable": True})
     successor.store.maintain(force=True, now_ms=START_MS + DAY_MS)
 
-    assert [each.code for each in successor.refresh(take_over=True).tables] == ["FEED_ROWS_MISSING", None]
+    assert [each.code for each in apart_from_start(successor.refresh(take_over=True))] == [
+        "FEED_ROWS_MISSING",
+        None,
+    ]
     assert feed.rows() == [(3, "carol")]
     assert "deleting 2 rows" in caplog.text
     successor.append(*in_both((4, "dan")))
     for rebuild in (False, True):
-        assert [each.status for each in successor.refresh(rebuild=rebuild).tables] == ["inexact", "ok"]
+        assert [each.status for each in apart_from_start(successor.refresh(rebuild=rebuild))] == [
+            "inexact",
+            "ok",
+        ]
 
 
 def test_interrupted_and_concurrent_runs(harness, monkeypatch):

@@ -30,3 +30,13 @@ def canal(kind, row, table="carts"):
     types = {"mysqlType": {"id": "int", "item": "varchar(40)"}, "sqlType": {"id": 4, "item": 12}}
     change = {"type": kind, "data": [row], "old": None, "pkNames": ["id"], "isDdl": False, "sql": ""}
     return json.dumps(source | types | change)
+
+
+def creation(table="carts"):
+    """Return the fields that make a message of `canal` the statement that creates its table."""
+    sql = f"CREATE TABLE {table} (id int PRIMARY KEY, item varchar(40))"
+    return {"type": "CREATE", "isDdl": True, "sql": sql, "data": None, "mysqlType": None, "pkNames": None}
+
+
+def canal_create(table="carts"):
+    return json.dumps(json.loads(canal("CREATE", None, table)) | creation(table))

@@ -19,6 +19,9 @@ class Shop:
         self.events, self.orders, self._next_key = [], {}, 0
         for topic in (EVENTS, "Binlog"):
             cluster.create(topic, brokers="a")
+        self._send(
+            None, type="CREATE", isDdl=True, sql="CREATE TABLE orders (id bigint PRIMARY KEY, note text)"
+        )
         for _ in range(rows // _ROWS_PER_MESSAGE):
             self._insert(_ROWS_PER_MESSAGE, None)
         self._emit(1, None)
@@ -60,12 +63,22 @@ class Shop:
         self._change("INSERT", keys, now_ms)
 
     def _change(self, kind, keys, now_ms, old=None):
-        at = _stored_ms(now_ms)
-        source = {"database": "shop", "table": "orders", "es": at, "ts": at, "isDdl": False, "sql": ""}
         types = {"mysqlType": {"id": "bigint", "note": "text"}, "pkNames": ["id"]}
         data = [{"id": str(key), "note": self.orders[key]} for key in keys]
-        body = json.dumps(source | types | {"type": kind, "data": data, "old": old})
-        self._broker.add("Binlog", 0, body, stored_ms=at)
+        self._send(now_ms, **types, type=kind, data=data, old=old)
+
+    def _send(self, now_ms, **fields):
+        at = _stored_ms(now_ms)
+        source = {
+            "database": "shop",
+            "table": "orders",
+            "es": at,
+            "ts": at,
+            "isDdl": False,
+            "sql": "",
+            "data": None,
+        }
+        self._broker.add("Binlog", 0, json.dumps(source | fields), stored_ms=at)
 
 
 def _stored_ms(now_ms):

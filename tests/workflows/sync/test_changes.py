@@ -9,7 +9,7 @@ import pytest
 from deltalake import DeltaTable
 
 from commitlake import BadInput, PartialFailureError, Store
-from tests.workflows.sync.lakes import canal, query
+from tests.workflows.sync.lakes import canal, canal_create, query
 
 pytestmark = pytest.mark.slow
 HOUR_MS = 3_600_000
@@ -60,7 +60,8 @@ def test_table_continues_after_its_messages_expire(cluster, spark, new_store, tm
 
 def test_stray_message_in_a_feed_can_be_ignored(cluster, spark, store, commitlake, tmp_path):
     api, feed = Store(spark, store.uri), tmp_path / "lake" / "canal"
-    send(cluster, "Binlog", *(canal("INSERT", {"id": n, "item": "tea"}) for n in "12"), "hello", "test")
+    inserts = (canal("INSERT", {"id": n, "item": "tea"}) for n in "12")
+    send(cluster, "Binlog", canal_create(), *inserts, "hello", "test")
     api.sync(cluster.address, to=feed.parent)
     with pytest.raises(BadInput, match="in topic Binlog"):
         api.materialize(to=str(feed), ignore_unreadable=0)

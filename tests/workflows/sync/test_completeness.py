@@ -2,6 +2,8 @@
 
 import json
 import os
+import re
+import shlex
 import time
 from pathlib import Path
 from types import SimpleNamespace
@@ -16,7 +18,7 @@ from commitlake.pipelines.storage.log.time_marks import ARCHIVED, TimeMark, read
 from commitlake.pipelines.workflows.sync.operation import SyncJob
 from tests.harness import START_MS
 from tests.monitoring.metrics.test_metrics import samples
-from tests.workflows.sync.lakes import canal
+from tests.workflows.sync.lakes import canal, creation
 
 pytestmark = pytest.mark.slow
 MINUTE_MS = 60_000
@@ -47,6 +49,10 @@ def change(minute, table="carts", database="shop", **more):
     body = json.loads(canal("INSERT", {"id": str(minute), "item": "tea"}, table))
     time_ms = START_MS + minute * MINUTE_MS
     return json.dumps(body | {"database": database, "es": time_ms, "ts": time_ms, "id": minute} | more)
+
+
+def created(table="carts", database="shop"):
+    return change(0, table, database, **creation(table))
 
 
 def test_topics_are_complete_through_their_last_whole_archiving(
@@ -116,6 +122,9 @@ def test_topics_are_complete_through_their_last_whole_archiving(
     cluster.a.add("New", 0, "text")
     monkeypatch.setattr(lake.job._lake, "refresh", lambda *_, **__: None)
     lake.round_at(7)
+    lossy = commitlake(*waiting, "--table", "lake.busy")
+    assert (lossy.exit_status, "A queue of Busy was removed" in lossy.stderr) == (1, True)
+    assert commitlake(*shlex.split(re.findall("`commitlake (.*?)`", lossy.stderr)[-1])).exit_status == 0
     assert lake.minutes() == {"busy": 6, "idle": 7}
     lake.round_at(8)
     waiting = ("tables", "--store", store.uri, "--wait-until", START_MS + 8 * MINUTE_MS, "--timeout", 0)
@@ -123,12 +132,12 @@ def test_topics_are_complete_through_their_last_whole_archiving(
         late = commitlake(*waiting, *more)
         assert (late.exit_status, "Topic New may have tables" in late.stderr) == (1, True)
     for names in ("!lake.new", "lake.busy"):
-        done = commitlake(*waiting, "--table", names)
-        assert (done.exit_status, "a queue of Busy was removed" in done.stderr) == (0, True)
+        assert commitlake(*waiting, "--table", names).exit_status == 0
 
 
 def test_feed_tables_are_complete_through_their_databases_time(cluster, spark, store, tmp_path, monkeypatch):
     cluster.create("Binlog")
+    cluster.a.add("Binlog", 0, created(), created("heartbeat"), created("leads", "crm"))
     cluster.a.add("Binlog", 0, change(1), change(2, "heartbeat"), change(9, "leads", "crm"))
     lake = Lake(cluster, spark, store, tmp_path)
     lake.round_at(10)
@@ -166,9 +175,9 @@ def test_feed_tables_are_complete_through_their_databases_time(cluster, spark, s
 
 
 def test_table_with_its_own_topic_needs_a_heartbeat_there(cluster, spark, store, tmp_path):
-    for topic, body in (("shop_carts", change(1)), ("shop_heartbeat", change(5, "heartbeat"))):
+    for topic, *bodies in (("shop_carts", created(), change(1)), ("shop_heartbeat", change(5, "heartbeat"))):
         cluster.create(topic, brokers="a")
-        cluster.a.add(topic, 0, body)
+        cluster.a.add(topic, 0, *bodies)
     api, waiting = Store(spark, store.uri), {"wait_until": START_MS + 4 * MINUTE_MS, "timeout": 0}
     options = {"to": tmp_path / "lake", "tables": "!shop.heartbeat*"}
     api.sync(cluster.address, **options)

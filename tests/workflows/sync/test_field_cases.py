@@ -8,6 +8,7 @@ from decimal import Decimal
 import pytest
 
 from commitlake import PartialFailureError, Store
+from tests.lake.feeds.recordings import apart_from_start
 from tests.paths import DATA
 from tests.workflows.sync.lakes import query
 
@@ -47,7 +48,7 @@ def test_tables_equal_their_sources(cluster, spark, store, tmp_path):
     api.sync(cluster.address, to=lake)
     for number, (case, (changes, wanted)) in enumerate(expected.items()):
         assert rows(lake / changes / f"db{number}" / f"t{number}") == wanted, case
-    assert [each.table for each in api.materialize().tables if each.problem] == []
+    assert [each.table for each in apart_from_start(api.materialize()) if each.problem] == []
     assert [each.name for each in (lake / "canal" / "backup").iterdir()] == ["t3_2025"]
 
 
@@ -65,7 +66,7 @@ def test_unsupported_messages_name_the_setting(cluster, spark, store, commitlake
     (table,) = api.materialize().tables
     assert (table.table, table.status) == ("db2.orders", "inexact")
     assert commitlake(*table.problem.split("`")[1].split()[1:]).exit_status == 0
-    assert [each.status for each in api.materialize().tables] == ["ok"]
+    assert [each.status for each in apart_from_start(api.materialize())] == ["ok"]
 
 
 @pytest.mark.parametrize("is_one_server", [False, True])

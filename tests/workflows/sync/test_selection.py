@@ -8,6 +8,7 @@ from commitlake import BadInput, Store
 from commitlake.pipelines.brokers.archive.operation import expect_valid_names
 from commitlake.pipelines.brokers.archive.survey import ArchiveRequest
 from tests.lake.feeds.messages import canal_ddl, person
+from tests.lake.feeds.recordings import apart_from_start
 from tests.workflows.sync.lakes import canal, query
 from tests.workflows.sync.test_sync import send
 
@@ -68,7 +69,7 @@ def test_feed_reports_messages_that_the_cluster_deleted(cluster, spark, tmp_path
     send(cluster, "Binlog", *changes[1:])
     cluster.a.min_offsets["Binlog", 0] = 2
     assert store.sync(cluster.address, to=str(lake)).lost == 1
-    (table,) = store.materialize(to=str(lake / "canal"), rebuild=True).tables
+    (table,) = apart_from_start(store.materialize(to=str(lake / "canal"), rebuild=True))
     assert (table.status, table.code) == ("inexact", "FEED_ROWS_MISSING")
 
 

@@ -112,7 +112,7 @@ def test_difference_that_no_reload_cures_costs_one_reload_per_period():
 def test_comparison_during_the_first_load_causes_no_second():
     state = FeedState({NAME: TableEntry(["Binlog"], True)})
     record(DIFFERING, NAME, 1, state, 20)
-    assert outlook(state)[0] == [problems.DIFFERS]
+    assert outlook(state)[0] == [problems.DIFFERS, problems.NO_START]
     assert outlook(loaded(state, 10)) == ([], False, True)
 
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 
+from commitlake.pipelines.lake.feeds.decisions.cascades import note_cascades
 from commitlake.pipelines.lake.feeds.model import problems
 from commitlake.pipelines.lake.feeds.model.events import (
     Event,
@@ -31,6 +32,7 @@ def note_events(
     for each in (each for each in resolved if isinstance(each, StatementEvent)):
         state.note_unplaced(each.unplaced, each.span.last_offset, each.span.last_stamp)
     _note_spellings(state, resolved, log.definition.tables)
+    note_cascades(state, resolved)
     for event in sorted(surveyed, key=lambda each: each.span.last_offset):
         if isinstance(event, UnreadableEvent) and event.kind == problems.UNREADABLE:
             state.note_unreadable(event.topic, event.span.last_offset, event.count)

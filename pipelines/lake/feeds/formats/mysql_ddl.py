@@ -1,6 +1,7 @@
 """Parse the MySQL statements that change a table's name, columns, key or rows."""
 
-from collections.abc import Iterator
+import re
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from commitlake.pipelines.lake.feeds.formats.mysql_tokens import MysqlSyntaxError, TokenReader, tokenize
@@ -108,9 +109,23 @@ def _create(tokens: TokenReader, database: str) -> CreateTable:
     if body.accept("LIKE"):
         create.like = _table(body, database)
     elif body is not tokens and body.keyword != "SELECT":
+        create.cascades = list(_cascades(body.split(), create.table))
         for part in body.split():
             create.key = _add_definition(part, create.columns) or create.key
     return create
+
+
+def _cascades(definitions: Iterable[TokenReader], created: TableName | None = None) -> Iterator[str]:
+    """Name the foreign keys that delete or update rows. MySQL numbers the unnamed ones, from 1 in a table just `created`."""
+    unnamed = 0
+    for tokens in definitions:
+        name = tokens.name() if tokens.accept("CONSTRAINT") and tokens.keyword not in _NOT_COLUMNS else None
+        if not tokens.accept("FOREIGN KEY"):
+            continue
+        unnamed += name is None
+        words = " ".join(token.keyword for token in tokens.rest)
+        if re.search(r"\bON (DELETE|UPDATE) (CASCADE|SET NULL)\b", words):
+            yield name or (f"{created[-1]}_ibfk_{unnamed}" if created else "without a name")
 
 
 def _add_definition(tokens: TokenReader, columns: list[ColumnDefinition]) -> list[str] | None:
@@ -158,10 +173,14 @@ def _read_clause(clause: TokenReader, alter: AlterTable) -> None:
     if clause.accept("ADD COLUMN", "ADD"):
         clause.accept("IF NOT EXISTS")
         several = clause.group()
+        alter.cascades += _cascades((several or clause).split())
         for part in [clause] if several is None else several.split():
             alter.key = _add_definition(part, alter.added) or alter.key
     elif clause.accept("DROP PRIMARY KEY"):
         alter.key = alter.key or []
+    elif clause.accept("DROP FOREIGN KEY", "DROP CONSTRAINT"):
+        clause.accept("IF EXISTS")
+        alter.dropped_constraints.append(clause.name())
     elif clause.accept("DROP COLUMN", "DROP"):
         clause.accept("IF EXISTS")
         if clause.keyword not in _NOT_COLUMNS:

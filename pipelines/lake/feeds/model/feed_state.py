@@ -180,6 +180,7 @@ class FeedState:
         exact_names: The databases whose server is known to tell table names apart by their case.
         folded_names: The databases whose server is known to store names in lower case.
         unconfirmed: The tables with capitals in their names that only statements have shown. Their rows may have none.
+        accepted_starts: The tables that the user has accepted without any rows that predate the feed.
         ids: The feed applies the loads that name one of these, and its new loads name the last. The empty id is that
             of release 0.5.0's loads, which only a feed of that age has.
     """
@@ -208,6 +209,7 @@ class FeedState:
     folded_names: list[str] = field(default_factory=list)
     unconfirmed: set[TableName] = field(default_factory=set)
     absent_ms: dict[TableName, int] = field(default_factory=dict)
+    accepted_starts: set[TableName] = field(default_factory=set)
 
     @classmethod
     def of(cls, feed: Target) -> "FeedState":
@@ -247,6 +249,7 @@ class FeedState:
             },
             folded_names=stored.get("folded_names", []),
             unconfirmed={*map(tuple, stored.get("unconfirmed", ()))},
+            accepted_starts={*map(tuple, stored.get("accepted_starts", ()))},
         )
 
     def to_json(self) -> str:
@@ -282,6 +285,7 @@ class FeedState:
                 ],
                 "folded_names": self.folded_names,
                 "unconfirmed": sorted(self.unconfirmed),
+                "accepted_starts": sorted(self.accepted_starts),
             }
         )
 

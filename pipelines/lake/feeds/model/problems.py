@@ -25,7 +25,7 @@ ROLLBACK, AS_SQL = "rollback", "sql"
 UNPLACED = "unplaced"
 VALUE, NULL_OR_DEFAULT, ZERO_DATE, SIGN, TOAST, CLOCK = "value", "null", "zero_date", "sign", "toast", "clock"
 NO_SIZE, NOT_LOADED, OVERLAP, UNARCHIVED = "size", "not_loaded", "overlap", "unarchived"
-PARTIAL_SNAPSHOT = "partial_snapshot"
+PARTIAL_SNAPSHOT, NO_START = "partial_snapshot", "no_start"
 # Values that Canal has damaged, or that a Delta table cannot hold.
 GARBLED, BAD_JSON, PACKED, PARTIAL_DATE = DAMAGE = "garbled", "json", "packed", "partial_date"
 # These are learned outside the messages, and kept in `FeedState.observed`.
@@ -123,6 +123,12 @@ CAUSES = {
         "Only a part of its snapshot from store offset {offset} on has arrived",
         "This clears when Debezium has sent the rest. If Debezium was interrupted or has finished, {reload} and "
         "snapshot.max.threads=1, or an incremental snapshot",
+    ),
+    NO_START: Cause(
+        _MISSING,
+        "The feed starts after its creation, so any earlier rows are missing",
+        "To load them, {reload}. If there are none, `verify` proves that. To accept the table as it is, run {command}",
+        ("--accept-gaps",),
     ),
     NOT_LOADED: Cause(
         _MISSING,

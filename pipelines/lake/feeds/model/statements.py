@@ -40,13 +40,18 @@ class _OnTable:
 
 @dataclass
 class CreateTable(_OnTable):
-    """CREATE TABLE, with its columns or `like` another table. `replaces` is MariaDB's OR REPLACE."""
+    """CREATE TABLE, with its columns or `like` another table. `replaces` is MariaDB's OR REPLACE.
+
+    Attributes:
+        cascades: The names of the foreign keys by which MySQL changes its rows without logging them.
+    """
 
     columns: list[ColumnDefinition] = field(default_factory=list)
     key: list[str] = field(default_factory=list)
     like: TableName | None = None
     may_exist: bool = False
     replaces: bool = False
+    cascades: list[str] = field(default_factory=list)
 
 
 @dataclass
@@ -55,6 +60,7 @@ class AlterTable(_OnTable):
 
     Attributes:
         key: The new primary key. None if it stays.
+        cascades: As in `CreateTable`, of the added foreign keys.
     """
 
     added: list[ColumnDefinition] = field(default_factory=list)
@@ -62,6 +68,8 @@ class AlterTable(_OnTable):
     changed: dict[str, ColumnDefinition] = field(default_factory=dict)
     renamed: dict[str, str] = field(default_factory=dict)
     key: list[str] | None = None
+    cascades: list[str] = field(default_factory=list)
+    dropped_constraints: list[str] = field(default_factory=list)
 
 
 @dataclass

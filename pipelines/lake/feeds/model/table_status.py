@@ -21,11 +21,13 @@ from commitlake.pipelines.lake.feeds.model.problems import (
     DIFFERENCES,
     GARBLED,
     NO_SNAPSHOT,
+    NO_START,
     NOT_LOADED,
     PACKED,
     ROLLBACK,
     SKIPPED,
     UNARCHIVED,
+    UNKNOWN_ROW,
     UNPLACED,
     UNREADABLE,
     WAS_AT_RISK,
@@ -61,13 +63,14 @@ def problems_of(feed: FeedState, name: TableName, definition: Definition) -> lis
     found = [*stop, *_unsettled(entry.problems, observed, feed.ignored_text.get(name, ())), *observed]
     if entry.is_dropped:
         return found
-    return [
+    found = [
         *found,
-        *_of_missing_start(feed, entry, definition),
+        *_of_missing_start(feed, name, definition),
         *_of_topics(feed, entry, definition),
         *_of_doubts(feed, entry),
         *_of_unplaced(feed, name),
     ]
+    return sorted(found, key=lambda each: each.kind == NO_START)  # the first gives the table its code
 
 
 def _unsettled(
@@ -85,13 +88,22 @@ def _unsettled(
     return [each for each in own if (each.kind, each.subject) not in settled]
 
 
-def _of_missing_start(feed: FeedState, entry: TableEntry, definition: Definition) -> Iterator[Problem]:
-    if entry.has_start:
+def _of_missing_start(feed: FeedState, name: TableName, definition: Definition) -> Iterator[Problem]:
+    """Yield the doubt about rows that predate the feed. A proof has shown that there are none."""
+    entry = feed.tables[name]
+    if entry.has_start or name in feed.proved_ms:
         return
-    if TRAITS[definition.changes].sends_snapshots and not feed.has_snapshot:
-        yield Problem(NO_SNAPSHOT, LOG_START)
     if LOADS_TOPIC in definition.topics and entry.is_written:
         yield Problem(NOT_LOADED, LOG_START)
+    elif name in feed.accepted_starts:
+        return
+    elif TRAITS[definition.changes].sends_snapshots:
+        if not feed.has_snapshot:
+            yield Problem(NO_SNAPSHOT, LOG_START)
+    elif entry.is_written and all(
+        each.kind != UNKNOWN_ROW for each in entry.problems
+    ):  # that one says so too
+        yield Problem(NO_START, LOG_START)
 
 
 def _of_topics(feed: FeedState, entry: TableEntry, definition: Definition) -> Iterator[Problem]:
