@@ -108,7 +108,7 @@ def topics(
         str | None,
         typer.Option(
             metavar="ZONE",
-            help="Zone of JSON timestamps without an offset, such as Asia/Shanghai. Default: UTC.",
+            help="Zone of JSON timestamps without an offset, such as Asia/Shanghai or UTC. Such times need it.",
         ),
     ] = None,
     epoch_unit: Annotated[

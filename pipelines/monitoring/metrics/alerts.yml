@@ -149,7 +149,17 @@ groups:
             The materialized table {{ $labels.target }} is over an hour behind, and retention waits for it.
             Run commitlake materialize.
 
-      # The largest tables are rewritten about once an hour. An inexact table has the next alert.
+      - alert: CommitlakeBodiesDoNotFit
+        expr: time() - commitlake_target_last_body_error_timestamp_seconds < 86400
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Messages of {{ $labels.topic }} do not fit its schema, so {{ $labels.target }} lacks their values.
+            Query the topic's typed view for body_error, and correct the producer or record another schema.
+
+      # The largest tables are rewritten about once an hour. An inexact table has the next alerts.
       - alert: CommitlakeTableIncomplete
         expr: time() - commitlake_table_complete_timestamp_seconds{status!="inexact"} > 7200
         for: 15m
@@ -159,6 +169,16 @@ groups:
           summary: >-
             The table {{ $labels.table }} of {{ $labels.broker_name }} is not known to be complete through two hours ago.
             Run commitlake tables --wait-until=-2h --timeout 0 for the cause.
+
+      - alert: CommitlakeTableInexact
+        expr: commitlake_table_inexact > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The table {{ $labels.table }} of {{ $labels.broker_name }} has lost, skipped or reordered messages.
+            Run commitlake tables for the cause and the remedy.
 
       - alert: CommitlakeFeedTableDiffers
         expr: commitlake_feed_table_problems > 0

@@ -55,9 +55,17 @@ GAUGES: Mapping[str, tuple[str, tuple[str, ...]]] = {
         "Age of the oldest message that a materialized table lacks, or 0.",
         ("target", "topic"),
     ),
+    "target_last_body_error_timestamp_seconds": (
+        "When a materialized table last got a message that does not fit its schema. Absent if it never has.",
+        ("target", "topic"),
+    ),
     "table_complete_timestamp_seconds": (
         "The time through which a table of the lake is complete, or 0 if none can be proved.",
         ("table", "status"),
+    ),
+    "table_inexact": (
+        "1 for a table of the lake that has lost, skipped or reordered messages. Absent for other tables.",
+        ("table",),
     ),
     "feed_table_problems": (
         "Reasons why a table of a change feed may differ from its source. Absent for a table without any.",
@@ -139,8 +147,11 @@ def _samples(store: StoreReadings) -> Iterator[tuple]:
     for uri, topic, waiting in store.targets:
         yield "target_lag_messages", uri, topic, waiting.messages
         yield "target_lag_seconds", uri, topic, age_seconds(waiting)
+    for uri, topic, error_ms in store.body_errors:
+        yield "target_last_body_error_timestamp_seconds", uri, topic, error_ms / 1000
     for table, status, complete_ms in store.complete:
         yield "table_complete_timestamp_seconds", table, status, (complete_ms or 0) / 1000
+    yield from (("table_inexact", table, 1) for table in store.inexact)
     yield from (("archive_lag_messages", *row) for row in store.archive_lag)
     for topic, messages, noticed_ms in store.archive_losses:
         yield "archive_lost_messages", topic, messages

@@ -12,8 +12,9 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.runtime.query_size import in_one_task
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
-from commitlake.pipelines.lake.listing import describe_tables
+from commitlake.pipelines.lake.listing import DescribedTable, describe_tables
 from commitlake.pipelines.lake.status import backlogs, target_statuses
+from commitlake.pipelines.lake.targets import doubts
 from commitlake.pipelines.maintenance.erase.journal import COMPLETE, read_erasures
 from commitlake.pipelines.maintenance.retention.policy import retention_waits
 from commitlake.pipelines.messaging.consume.offsets.retry_positions import is_position_row
@@ -77,6 +78,8 @@ class StoreReadings:
         feed_tables: Rows of (feed's URI, table, status, number of problems) for the tables that have any.
         proofs: Rows of (feed's URI, table, time of its last proof or None, period or None).
         complete: Rows of (name of a table in the lake, status, time through which it is complete or None).
+        inexact: The names of the tables that are inexact for a reason that is not in `feed_tables`.
+        body_errors: Rows of (target's URI, topic, when it last got a body that could not be decoded).
         oldest_unread: Rows of (group, topic, store time of the oldest unconsumed message).
         retention_waits: Rows of (group, topic, since when retention has waited for that message).
         quarantined_files: The files in the quarantine of the serving job's inbox; None without one.
@@ -101,6 +104,8 @@ class StoreReadings:
     feed_tables: Sequence[tuple] = ()
     proofs: Sequence[tuple[str, str, int | None, int | None]] = ()
     complete: Sequence[tuple[str, str, int | None]] = ()
+    inexact: Sequence[str] = ()
+    body_errors: Sequence[tuple[str, str, int]] = ()
     oldest_unread: Sequence[tuple[str, str, int]] = ()
     failing_checks: Sequence[tuple[str, int]] = ()
     retention_waits: Sequence[tuple[str, str, int]] = ()
@@ -141,6 +146,7 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
     halves = (
         aggregate("half_messages", (), "count(*)", "min(born_timestamp)")[0] if HALF_TOPIC in topics else ()
     )
+    tables = [] if is_slave(snapshot) or is_mirror(snapshot) else describe_tables(snapshot, now_ms)
     return StoreReadings(
         read_ms=now_ms,
         log_end_offset=offsets.next_offset,
@@ -174,7 +180,11 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
             (each.uri, one.table, one.status, one.count) for each in statuses for one in each.table_problems
         ],
         proofs=[(each.uri, *proof) for each in statuses for proof in each.proofs],
-        complete=_complete(snapshot, now_ms),
+        complete=_complete(tables),
+        inexact=[table.name for table, _ in tables if table.code in doubts.CODES],
+        body_errors=[
+            (each.uri, each.topic, each.body_error_ms) for each in statuses if each.body_error_ms is not None
+        ],
     )
 
 
@@ -187,9 +197,8 @@ def _failing_checks(snapshot: Snapshot, reader: ViewReader) -> list[tuple[str, i
     )
 
 
-def _complete(snapshot: Snapshot, now_ms: int) -> list[tuple[str, str, int | None]]:
+def _complete(tables: Sequence[DescribedTable]) -> list[tuple[str, str, int | None]]:
     """Leave out the tables whose time need not advance, because nothing could end their alert."""
-    tables = [] if is_slave(snapshot) or is_mirror(snapshot) else describe_tables(snapshot, now_ms)
     return [
         (table.name, table.status, table.complete_ms)
         for table, limits in tables

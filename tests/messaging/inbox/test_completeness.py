@@ -14,7 +14,7 @@ from commitlake.pipelines.storage.log.time_marks import DRAINED, read_marks
 from commitlake.pipelines.workflows.verify import waiting
 from tests.harness import START_MS
 from tests.messaging.inbox.drains import drop, kill_drain
-from tests.workflows.sync.lakes import canal, query
+from tests.workflows.sync.lakes import canal, creation, query
 
 pytestmark = pytest.mark.slow
 SECOND_MS = 1_000
@@ -125,6 +125,7 @@ def test_canal_sends_a_batch_to_several_queues(opened, inbox, tmp_path, monkeypa
         store.drain(inbox)
         store.materialize(topic="T", to=str(feed), changes="canal")
 
+    send_change(inbox, 0, 1, 0, **creation())
     send_change(inbox, 0, 1, 0)
     refresh()
     assert complete_ms(store) == START_MS

@@ -29,14 +29,14 @@ HEALTHY = StoreReadings(
     proofs=[("/lake/canal", "shop.orders", -20 * 86_400_000, 14 * 86_400_000)],
     complete=[("lake.orders", "ok", 1), ("lake.loading", "inexact", None)], group_successes={"g": NOW_MS},
     rejected_messages=1, quarantined_files=0, kept_files=Backlog(2, NOW_MS - 2_000),
-    slaves=[("1", 5, NOW_MS)],
+    slaves=[("1", 5, NOW_MS)], body_errors=[("/lake/orders", "T", -86_400_000)],
 )  # fmt: skip
 FAILING = StoreReadings(
     -NOW_MS, 9, OLD, OLD, OLD, [("g", 'T"\n', 20_000)], [("g", 1)], [("deliver", "failed", 2), ("deliver", "ok", 1)],
     [("/lake/orders", "T", Backlog(3, -NOW_MS - 7_200_000))], archive_losses=[("T", 4, 0)],
     feed_tables=[("/lake/canal", "shop.orders", "inexact", 1)],
     proofs=[("/lake/canal", "shop.orders", -8 * 86_400_000, 86_400_000)], complete=[("lake.orders", "ok", -7_200_000)],
-    slaves=[("1", 5, -NOW_MS)],
+    slaves=[("1", 5, -NOW_MS)], body_errors=[("/lake/orders", "T", 0)], inexact=["lake.orders"],
     group_successes={"g": 0}, rejected_messages=2, quarantined_files=1, oldest_unread=[("g", "T", 0)],
     failing_checks=[("billing", 2)],
     kept_files=Backlog(3, -NOW_MS - 7_200_000), retention_waits=[("g", "T", -2 * NOW_MS)],

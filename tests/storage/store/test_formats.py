@@ -33,6 +33,8 @@ from tests.paths import DATA
 RELEASED = DATA / "released"
 # By the start of a recorded command, the flags that select the behaviour which was its release's default.
 EARLIER_DEFAULTS = {
+    # Canal began after the tables of release 0.4.0's lake were created, so the feed does not show that they were empty.
+    "materialize --to lake/canal --take-over --store store --now 1795000073900": ["--accept-gaps"],
     # The slave names its master by the path at which the fixture was made, so that master is unreachable.
     "promote --store slave ": ["--accept-loss"],
 }
