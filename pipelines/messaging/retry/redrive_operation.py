@@ -289,8 +289,8 @@ def _expect_receivers(snapshot: Snapshot, routes: Sequence[Row], pending: Sequen
     groups = {route.group for route in routes if route.target in targets and route.topic in topics} - {None}
     if groups and (missing := sorted(groups & deleted_groups(snapshot))):
         raise BadInput(
-            f"Group {missing[0]} does not exist in this store, so nobody would receive its dead letters. Pass --all-groups "
-            "to return them to their original topic, or --group-only to keep them for that group.",
+            f"Group {missing[0]!r} does not exist in this store, so nobody would receive its dead letters. Pass "
+            "--all-groups to return them to their original topic, or --group-only to keep them for that group.",
             code="REDRIVE_GROUP_MISSING",
         )
 

@@ -81,7 +81,7 @@ def test_oversized_half_message_blocks_no_other_check(
 ) -> None:
     """An import can bring such a message. A check adds a property, and a commit or rollback removes some."""
     store = harness(mappedFileSizeCommitLog=4096)
-    properties = raw(UNIQ_KEY="a", REAL_TOPIC="T", REAL_QID=0, TRAN_MSG="true", PGROUP="g")
+    properties = raw(UNIQ_KEY="a", REAL_TOPIC="T", REAL_QID=0, TRAN_MSG="true", PGROUP="pg")
     body = b"x" * (4096 - 8 - 91 - len(HALF) - len(properties))
     store.append({"topic": HALF, "properties": properties, "body": body, "due_ms": START_MS + 6_000})
     store.put(START_MS, half("b", born_timestamp=START_MS))
