@@ -37,7 +37,12 @@ EARLIER_DEFAULTS = {
     "materialize --to lake/canal --take-over --store store --now 1795000073900": ["--accept-gaps"],
     # The slave names its master by the path at which the fixture was made, so that master is unreachable.
     "promote --store slave ": ["--accept-loss"],
+    "redrive --where ": ["--all-groups"],
 }
+# These releases appended each half message again before its check, and the later results count those rows. Only an UNKNOWN
+# answer appends them, so this command is run with that answer first, and then one check interval later.
+COUNTED_CHECK = "check_transactions --checker fixture_code:{} --store store --now {}"
+CHECKED_MS = 1795000600000
 
 
 def recorded_format(spark: SparkSession, uri: str | Path) -> int:
@@ -126,6 +131,9 @@ def assert_follow_up(commitlake: Commitlake, steps: list[dict]) -> None:
     for step in steps:
         # The suite's JVM has a different working directory.
         words = shlex.split(step["command"])
+        if step["command"] == COUNTED_CHECK.format("check", CHECKED_MS):
+            assert commitlake(*COUNTED_CHECK.format("unknown", CHECKED_MS).split()).result["unknown"] == 2
+            words = COUNTED_CHECK.format("check", CHECKED_MS + 30_000).split()
         words += next(
             (flags for start, flags in EARLIER_DEFAULTS.items() if step["command"].startswith(start)), []
         )
