@@ -2,7 +2,7 @@
 
     python benchmarks/csv_parsing.py [--messages 200000] [--rounds 5]
 
-Each body is a quoted JSON object. A padded file, with a space after each delimiter, is parsed record by record.
+Each body is a quoted JSON object. A padded file, with a space after each delimiter, is rewritten for pyarrow first.
 """
 
 import argparse

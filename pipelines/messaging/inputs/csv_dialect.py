@@ -6,20 +6,25 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
+from typing import NamedTuple
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.column_names import normalized
-from commitlake.pipelines.messaging.inputs.csv_records import (
-    CsvDialect,
-    CsvRecord,
-    StrayQuoteError,
-    record_at,
-)
+from commitlake.pipelines.messaging.inputs.csv_records import CsvDialect, UnclosedQuoteError
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 
 DELIMITERS = (",", ";", "\t", "|")
 # The header must be among this many leading records.
 HEADER_SEARCH_ROWS = 30
+
+
+class _Row(NamedTuple):
+    """A sampled record that is not empty. It has no fields if its quoting is damaged."""
+
+    number: int
+    text: str
+    end: int
+    fields: tuple[str, ...]
 
 
 def detect_dialect(head: str, name: str, options: InputOptions, vocabulary: Collection[str]) -> CsvDialect:
@@ -49,19 +54,36 @@ def detect_dialect(head: str, name: str, options: InputOptions, vocabulary: Coll
     return dialect
 
 
-def _sample(head: str, dialect: CsvDialect) -> Iterator[CsvRecord]:
-    text, start = head if head.endswith(dialect.newline) else head + dialect.newline, 0
-    with suppress(StrayQuoteError):  # the dialect may be wrong
-        while (found := record_at(text, start, dialect)) is not None:
-            record, start = found
-            yield record
+def _sample(head: str, dialect: CsvDialect) -> Iterator[tuple[str, int, int]]:
+    """Yield each record's text, end and number of fields, which is 0 if its quoting is damaged."""
+    lines, start = head if head.endswith(dialect.newline) else head + dialect.newline, 0
+    with suppress(UnclosedQuoteError):  # the dialect may be wrong
+        while (found := dialect.record_end(lines, start)) is not None:
+            text, start = lines[start : found[0]].rstrip("\r\n"), found[0]
+            yield text, start, dialect.width(text) if found[1] else 0
+
+
+def _leading_rows(head: str, dialect: CsvDialect) -> list[_Row]:
+    sample = list(islice(_sample(head, dialect), HEADER_SEARCH_ROWS))
+    # pyarrow needs records of one width, and skips blank lines.
+    most = max((width for _, _, width in sample), default=0) + 2
+    filled = [
+        (text if width else "") + dialect.delimiter * (most - max(width, 1)) for text, _, width in sample
+    ]
+    records = dialect.standardized("\n".join(filled) + "\n")
+    columns = [column.to_pylist() for column in dialect.columns(records, most)]
+    rows = []
+    for number, (text, end, width) in enumerate(sample):
+        fields = tuple((column[number] or b"").decode(errors="surrogateescape") for column in columns[:width])
+        if any(fields) if width > 1 else text.strip():
+            rows.append(_Row(number, text, end, fields))
+    return rows
 
 
 def _valid_chars(head: str, dialect: CsvDialect) -> int:
     """Count the sampled characters that parse into well-formed records, to compare candidate CSV dialects."""
-    width = len(dialect.header)
     return sum(
-        len(row.text) + 1 for row in _sample(head, dialect) if not row.problem and len(row.fields) == width
+        len(text) + 1 for text, _, width in _sample(head, dialect) if width and width == len(dialect.header)
     )
 
 
@@ -72,21 +94,19 @@ def _with_header(
 
     Returns a score for comparing delimiters, and the dialect with that header. The earliest row wins a tie.
     """
-    sample = enumerate(islice(_sample(head, dialect), HEADER_SEARCH_ROWS))
-    rows = [(index, row) for index, row in sample if not row.is_empty]
-    widths = Counter(len(row.fields) for _, row in rows if not row.problem)
+    rows = _leading_rows(head, dialect)
+    widths = Counter(len(row.fields) for row in rows if row.fields)
     best: tuple[tuple[int, ...], CsvDialect] = ((), dialect)
-    for position, (index, row) in enumerate(rows):
-        cells = [field or "" for field in row.fields]
+    for position, row in enumerate(rows):
+        cells, above = row.fields, rows[:position]
         is_padded = len(cells) > 1 and all(cell.startswith(" ") for cell in cells[1:])
         header = tuple(cell.strip().strip('"') if is_padded else cell.strip() for cell in cells)
         known = sum(normalized(column) in vocabulary for column in header)
-        above = [other for _, other in rows[:position]]
-        if row.problem or not all(_is_title(other, header, known) for other in above):
+        if not cells or not all(_is_title(other, header, known) for other in above):
             continue
         is_table = _filled(header) > 1 and widths[len(header)] == max(widths.values())
         # Unless its names are recognized, a header below the first row needs an empty row or a full-width title above it.
-        is_set_off = known or not above or index > position or len(above[0].fields) == len(header)
+        is_set_off = known or not above or row.number > position or len(above[0].fields) == len(header)
         score = (known, is_table, len(header) > 1, "\t" not in "".join(header))
         if is_set_off and score > best[0]:
             titles = tuple(other.text for other in above)
@@ -96,20 +116,20 @@ def _with_header(
                     dialect,
                     is_padded=is_padded,
                     header=header,
-                    header_row=index,
+                    data_start=row.end,
                     titles=titles,
-                    first_values=next((other.fields for _, other in rows[position + 1 :]), ()),
+                    first_values=next((other.fields for other in rows[position + 1 :]), ()),
                     known_names=known,
                 ),
             )
     return best
 
 
-def _filled(fields: Iterable[str | None]) -> int:
+def _filled(fields: Iterable[str]) -> int:
     return sum(map(bool, fields))
 
 
-def _is_title(row: CsvRecord, header: Sequence[str], known_names: int) -> bool:
+def _is_title(row: _Row, header: Sequence[str], known_names: int) -> bool:
     """Return whether a CSV row above the header is a title to skip, judging by its number of cells."""
     if known_names > 1:
         return _filled(row.fields) == 1 or len(row.fields) != len(header)

@@ -1,33 +1,29 @@
-"""Split CSV text one record at a time, in any dialect. This defines which records are malformed.
+"""Find the records of CSV text, and split them into fields with pyarrow.csv.
 
-It serves dialect detection and the irregular records that `csv_parser` cannot leave to pyarrow.
+pyarrow accepts text after a closing quote and a quote that is never closed, so a record's quoting is checked first.
+Spark's CSV reader is no alternative: it rewrites line endings inside quotes and assumes one line ending per file.
 """
 
 import re
 from dataclasses import dataclass
 from functools import cached_property
-from typing import NamedTuple
 
-from commitlake.pipelines.errors import BadInput
+import pyarrow as pa
+from pyarrow import csv
+
+from commitlake.pipelines.messaging.inputs.decoding import to_bytes
+
+QUOTING_ADVICE = 'write a quote inside a field as "", or set --csv-escape to backslash if the file uses \\"'
 
 _QUOTED_TEXT = {"quote": r'[^"]*+(?>""[^"]*+)*+', "backslash": r'[^"\\]*+(?>\\.[^"\\]*+)*+'}
-_BACKSLASH_ESCAPE = re.compile(r'\\(["\\])')
-_QUOTING_ADVICE = 'write a quote inside a field as "", or set --csv-escape to backslash if the file uses \\"'
+# pyarrow drops a backslash before any character, whereas Spark writes one only before a quote or a backslash.
+_LONE_BACKSLASH = re.compile(r'\\(?<!\\\\)(?:\\\\)*+(?!["\\])')
+# Stand-ins: a surrogate, which decoded text never has, for a quoted field, and the unit separator for a wide delimiter.
+_HOLE, _UNIT = "\ud800", "\x1f"
 
 
-class CsvRecord(NamedTuple):
-    """A parsed CSV record: its fields (None if empty and unquoted), its original text and any parse error."""
-
-    fields: tuple[str | None, ...]
-    text: str
-    problem: str | None = None
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether the record is a blank line or has only empty fields."""
-        if len(self.fields) <= 1:
-            return not self.text.strip()
-        return not any(self.fields)
+class UnclosedQuoteError(Exception):
+    """A record's quoting is damaged in such a way that its end is unknown."""
 
 
 @dataclass(frozen=True)
@@ -38,7 +34,7 @@ class CsvDialect:
         newline: `\\n`, which also covers CRLF, or `\\r`.
         is_padded: Whether spaces around fields are layout rather than data, as in `topic, body`.
         header: Column names; empty for an unnamed column.
-        header_row: Index of the header record.
+        data_start: The position in the file's text at which the header ends.
         titles: The non-empty records above the header.
         first_values: The fields of the first record below the header.
         known_names: How many column names were recognized.
@@ -49,60 +45,107 @@ class CsvDialect:
     newline: str = "\n"
     is_padded: bool = False
     header: tuple[str, ...] = ()
-    header_row: int = 0
+    data_start: int = 0
     titles: tuple[str, ...] = ()
-    first_values: tuple[str | None, ...] = ()
+    first_values: tuple[str, ...] = ()
     known_names: int = 0
 
     @cached_property
-    def field(self) -> re.Pattern[str]:
-        """Matches one field, as the groups (quoted text, unquoted text, delimiter or line ending)."""
-        delimiter, padding = re.escape(self.delimiter), " *+" if self.is_padded else ""
-        quoted = f'(?:"({_QUOTED_TEXT[self.escape]})"|(?!"))'
-        ending = r"\r\n?" if self.newline == "\r" else r"\n"
-        return re.compile(
-            f"{padding}{quoted}([^{delimiter}{self.newline}]*+)({delimiter}|{ending})", re.DOTALL
-        )
+    def padding(self) -> str:
+        """The pattern of the spaces around a field that are not part of its value."""
+        return " *+" if self.is_padded else ""
 
+    @cached_property
+    def after_quote(self) -> str:
+        """The pattern of the spaces that may follow a closing quote."""
+        return "" if self.delimiter == " " else " *+"
 
-class StrayQuoteError(Exception):
-    """Text follows a closing quote in such a way that the end of the record is unknown."""
+    @cached_property
+    def field(self) -> str:
+        """The pattern of a field with valid quoting."""
+        stops = re.escape(self.delimiter if self.delimiter.isascii() else self.delimiter + _UNIT) + r"\r\n"
+        return f'{self.padding}(?>"{_QUOTED_TEXT[self.escape]}"{self.after_quote}|(?!")[^{stops}]*+)'
 
+    @cached_property
+    def standard_field(self) -> str:
+        """The pattern of a field that pyarrow reads without `standardized`."""
+        if self.is_padded or not self.delimiter.isascii():
+            return "(?!)"
+        if self.escape == "quote":
+            return rf'(?>(?:"[^"]*+")++|(?!")[^{re.escape(self.delimiter)}\r\n]*+)'
+        return rf'(?>"[^"\\]*+(?>\\["\\][^"\\]*+)*+"|(?!")[^{re.escape(self.delimiter)}\\\r\n]*+)'
 
-def record_at(text: str, start: int, dialect: CsvDialect) -> tuple[CsvRecord, int] | None:
-    """Parse the record that begins at `start`. Returns it with its end, or None if `text` ends before it does."""
-    fields: list[str | None] = []
-    end, is_last = start, False
-    while not is_last:
-        if (field := dialect.field.match(text, end)) is None:
+    @cached_property
+    def ending(self) -> str:
+        """The pattern of a line ending."""
+        return r"\r\n?" if self.newline == "\r" else r"\r*+\n"
+
+    @cached_property
+    def _record(self) -> re.Pattern[str]:
+        return re.compile(f"(?s)(?:{self.field}{re.escape(self.delimiter)})*+{self.field}{self.ending}")
+
+    @cached_property
+    def _ends_in_quotes(self) -> re.Pattern[str]:
+        fields = f"(?:{self.field}{re.escape(self.delimiter)})*+"
+        return re.compile(rf'(?s){fields}{self.padding}"{_QUOTED_TEXT[self.escape]}\Z')
+
+    @cached_property
+    def _quoted(self) -> re.Pattern[str]:
+        start = f"(?<![^{re.escape(self.delimiter)}\r\n])"
+        return re.compile(f'(?s){start}{self.padding}("{_QUOTED_TEXT[self.escape]}"){self.after_quote}')
+
+    def record_end(self, lines: str, start: int) -> tuple[int, bool] | None:
+        """Return the end of the record at `start` and whether its quoting is valid, or None if it needs more lines.
+
+        Raises:
+            UnclosedQuoteError: If the quoting is damaged, and the record may span several lines.
+        """
+        if record := self._record.match(lines, start):
+            return record.end(), True
+        if start == len(lines) or self._ends_in_quotes.match(lines, start):
             return None
-        quoted, unquoted, separator = field.groups()
-        end, is_last = field.end(), separator != dialect.delimiter
-        unquoted = (unquoted.rstrip("\r\n") if is_last else unquoted).rstrip(" " if dialect.is_padded else "")
-        if quoted is None:
-            fields.append(unquoted or None)
-        elif unquoted.strip(" "):
-            return _with_stray_quote(text, start, field.end(1), dialect)
-        elif dialect.escape == "quote":
-            fields.append(quoted.replace('""', '"'))
-        else:
-            fields.append(_BACKSLASH_ESCAPE.sub(r"\1", quoted))
-    return CsvRecord(tuple(fields), text[start:end].rstrip("\r\n")), end
+        end = lines.index(self.newline, start) + 1
+        if (
+            self._ends_in_quotes.match(lines, start, end)
+            or lines[start:end].replace('\\"', "").count('"') % 2
+        ):
+            raise UnclosedQuoteError
+        return end + lines.startswith("\r\n", end - 1), False
 
+    def width(self, record: str) -> int:
+        """Count the fields of a record with valid quoting."""
+        return self._quoted.sub("", record).count(self.delimiter) + 1
 
-def _with_stray_quote(text: str, start: int, quote: int, dialect: CsvDialect) -> tuple[CsvRecord, int] | None:
-    """Return the line at `start` as an invalid record, if it is certain that the record ends with that line."""
-    if (end := text.find(dialect.newline, quote)) < 0:
-        return None
-    line = text[start:end]
-    if dialect.newline in line or line.replace('\\"', "").count('"') % 2:
-        raise StrayQuoteError
-    record = CsvRecord((), line.rstrip("\r"), f"text follows a closing quote; {_QUOTING_ADVICE}")
-    return record, end + (2 if text.startswith("\r\n", end) else 1)
+    def columns(self, records: str, width: int) -> list[pa.Array]:
+        """Split standard records of `width` fields into binary columns. An unquoted empty field is null."""
+        names, doubles = [str(index) for index in range(width)], self.escape == "quote"
+        data = to_bytes("\n" + records)  # pyarrow would drop a leading U+FEFF
+        table = csv.read_csv(
+            pa.py_buffer(data),
+            csv.ReadOptions(column_names=names, use_threads=False, block_size=len(data) + 1),
+            csv.ParseOptions(
+                delimiter=self.delimiter if self.delimiter.isascii() else _UNIT,
+                double_quote=doubles,
+                escape_char=False if doubles else "\\",
+                newlines_in_values=True,
+            ),
+            csv.ConvertOptions(
+                column_types=dict.fromkeys(names, pa.binary()),
+                null_values=[""],
+                strings_can_be_null=True,
+                quoted_strings_can_be_null=False,
+            ),
+        )
+        return [column.combine_chunks() for column in table.columns]
 
-
-def unclosed_quote(location: str) -> BadInput:
-    """Build the error for a record whose end cannot be found, so that it cannot be quarantined."""
-    return BadInput(
-        f"{location}: a quoted field is not closed properly; {_QUOTING_ADVICE}.", code="INPUT_MALFORMED"
-    )
+    def standardized(self, records: str) -> str:
+        """Rewrite what pyarrow has no option for: padding, a delimiter of several bytes, and literal backslashes."""
+        parts = self._quoted.split(records)
+        plain, ends = _HOLE.join(parts[::2]), re.escape(self.delimiter) + r"\r\n"
+        if self.is_padded:
+            plain = re.sub(f"(?<![^{ends}]) ++|(?<! ) ++(?=[{ends}])", "", plain)
+        if not self.delimiter.isascii():
+            plain = plain.replace(self.delimiter, _UNIT)
+        has_escapes = self.escape == "backslash"
+        parts[::2] = (plain.replace("\\", "\\\\") if has_escapes else plain).split(_HOLE)
+        return _LONE_BACKSLASH.sub(r"\g<0>\\", "".join(parts)) if has_escapes else "".join(parts)

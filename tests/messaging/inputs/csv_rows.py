@@ -1,7 +1,10 @@
 """Read the CSV parser's columns as records."""
 
+from collections import namedtuple
+
 from commitlake.pipelines.messaging.inputs.csv_parser import csv_columns
-from commitlake.pipelines.messaging.inputs.csv_records import CsvRecord
+
+CsvRecord = namedtuple("CsvRecord", "fields text problem")
 
 
 def csv_records(*arguments):

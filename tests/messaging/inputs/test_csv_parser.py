@@ -1,7 +1,6 @@
-"""pyarrow and the record-by-record parser agree, wherever a block ends."""
+"""The CSV parser gives each field its value and each invalid record its place, wherever a block ends."""
 
 import random
-import re
 
 import pytest
 
@@ -10,36 +9,13 @@ from commitlake.pipelines.messaging.inputs import csv_parser, decoding
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from tests.messaging.inputs.csv_rows import csv_records
 
-REGULAR = [
-    "a",
-    "",
-    '""',
-    "7",
-    '"a,b"',
-    '"a\r\nb"',
-    'a"b',
-    "\0",
-    '"\0,\0"',
-    "\ufeffa",
-    "订\udcff",
-    " a ",
-    "NULL",
-    "x" * 20,
-]
-IRREGULAR = [
-    '"a""b"',
-    r'"a\"b"',
-    r'"a\\"',
-    r'"a\b"',
-    r"a\b",
-    '"a" ',
-    '"a"x',
-    "a\rb",
-    "a\nb",
-    "a,b",
-    "Body",
-    "TOPIC",
-]
+# Each cell as written, and its value.
+CELLS = {
+    "a": "a", "": None, '""': "", '"a,b"': "a,b", '"a\r\nb"': "a\r\nb", 'a"b': 'a"b', '"\0,\0"': "\0,\0",
+    "\ufeffa": "\ufeffa", "订\udcff": "订\udcff", "NULL": "NULL", '"a" ': "a", r"a\\b": r"a\\b", r'"a\b"': r"a\b",
+}  # fmt: skip
+ESCAPED = {"quote": {'"a""b"': 'a"b'}, "backslash": {r'"a\"b"': 'a"b', r'"a\\"': "a\\", r'"\\\b"': r"\\b"}}
+INVALID = ['T,"a"x', "T", "T,a,b", "Topic,BODY"]
 
 
 def outcome(texts, header, **options):
@@ -49,38 +25,26 @@ def outcome(texts, header, **options):
         return failure.code, str(failure)
 
 
-@pytest.mark.parametrize("header", [("body",), ("topic", "body"), ("", "topic", "body", "")])
+@pytest.mark.parametrize("separator", [",", ", ", "；"])
 @pytest.mark.parametrize("escape", ["quote", "backslash"])
-@pytest.mark.parametrize("ending", ["\n", "\r\n", "\r"])
-def test_both_parsers_agree(monkeypatch, header, escape, ending):
-    rng, options = random.Random(1), {"csv_escape": escape, "delimiter": ","}
-    monkeypatch.setattr(decoding, "SAMPLE_SIZE", len(",".join(header) + ending))
-    for _ in range(40):
-        rows = [
-            [rng.choice(REGULAR * 3 + IRREGULAR if name else ["", "", "", "1"]) for name in header]
-            for _ in range(8)
-        ]
-        text = ending.join(map(",".join, [header, *rows])) + rng.choice(["", ending])
-        with monkeypatch.context() as patch:
-            patch.setattr(csv_parser, "_regular_records", lambda *_: re.compile("(?!)"))
-            expected = outcome([text], header, **options)
-        assert outcome([text], header, **options) == expected, text
-        with monkeypatch.context() as patch:
-            patch.setattr(csv_parser, "BLOCK_CHARS", rng.randrange(1, 60))
-            assert outcome(list(text), header, **options) == expected, text
+@pytest.mark.parametrize("ending", ["\n", "\r\n", "\r", "\r\r\n"])
+def test_records_keep_their_values_and_order(monkeypatch, separator, escape, ending):
+    rng, options = random.Random(1), {"csv_escape": escape, "delimiter": separator[0]}
+    lines = {f"T{separator}{cell}": [(("T", value), "")] for cell, value in (CELLS | ESCAPED[escape]).items()}
+    lines |= {(text := line.replace(",", separator)): [((), text)] for line in INVALID}
+    lines |= {"": [], separator * 2: []}
+    monkeypatch.setattr(decoding, "SAMPLE_SIZE", len(f"topic{separator}body{ending}"))
+    for _ in range(20):
+        chosen = rng.choices(list(lines), k=8)
+        text = ending.join([f"topic{separator}body", *chosen]) + rng.choice(["", ending])
+        monkeypatch.setattr(csv_parser, "BLOCK_CHARS", rng.randrange(1, 200))
+        found = [(row.fields, row.text) for row in outcome(list(text), ("topic", "body"), **options)]
+        assert found == [row for line in chosen for row in lines[line]], text
 
 
-def test_regular_records_are_left_to_pyarrow(monkeypatch):
-    parse, starts = csv_parser.record_at, []
-    monkeypatch.setattr(
-        csv_parser, "record_at", lambda *arguments: starts.append(arguments[1]) or parse(*arguments)
-    )
-    text = "topic,body\r\n" + 'T,"{""a"":\n1}"\r\nT,\n' * 50
-    assert [row.fields for row in outcome([text], ("topic", "body"))] == [
-        ("T", '{"a":\n1}'),
-        ("T", None),
-    ] * 50
-    assert starts == [0, len(text)]
+def test_unnamed_column_may_hold_only_a_row_number():
+    rows = outcome([",topic,body,\n0,T,a,\nx,T,b,\n1,T,c,x\n"], ("", "topic", "body", ""))
+    assert [row.problem is None for row in rows] == [True, False, False]
 
 
 def test_stray_quote_invalidates_its_row_or_the_file():

@@ -132,7 +132,7 @@ def test_spark_reads_every_dialect_alike(spark, tmp_path_factory, files, rows, d
 
 @pytest.mark.parametrize("text", ["name,\nann,x\nbob,y\n", "comment\n\nhello; world\nfoo; bar\n"])
 def test_unrecognized_header_is_not_taken_for_a_title(text):
-    assert detect_dialect(text, "a.csv", InputOptions(), ()).header_row == 0
+    assert detect_dialect(text, "a.csv", InputOptions(), ()).data_start == text.index("\n") + 1
 
 
 @pytest.mark.parametrize("text", ['body\n"a\rb"\nc\rd\n', 'body\r"a\nb"\rc\nd\n'])
