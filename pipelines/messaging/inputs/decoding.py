@@ -1,7 +1,7 @@
 """Decode a stream of bytes and split it into lines, without ever substituting a character."""
 
 import codecs
-import re
+import json
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import AnyStr
@@ -11,24 +11,13 @@ from commitlake.pipelines.messaging.inputs import limits
 
 # Formats and dialects are detected from this many leading bytes or characters of a file.
 SAMPLE_SIZE = 64 * 1024
-BOM = "\ufeff"
 NOT_UTF8 = "not valid UTF-8; pass the file's encoding with --encoding, such as gbk or cp1252"
-
-# A byte order mark, or the zero bytes around two leading ASCII characters. UTF-32 comes first: its mark extends UTF-16's.
-_SIGNATURES = {
-    "utf-32-le": re.compile(rb"\xff\xfe\0\0|[^\0]\0\0\0[^\0]\0\0\0"),
-    "utf-32-be": re.compile(rb"\0\0\xfe\xff|\0\0\0[^\0]\0\0\0[^\0]"),
-    "utf-16-le": re.compile(rb"\xff\xfe|[^\0]\0[^\0]\0"),
-    "utf-16-be": re.compile(rb"\xfe\xff|\0[^\0]\0[^\0]"),
-}
 
 
 def detect_encoding(head: bytes, declared: str | None) -> str:
-    """Return a file's encoding: UTF-16 or UTF-32 if its first bytes show that, else the declared one, else UTF-8."""
-    for encoding, signature in _SIGNATURES.items():
-        if signature.match(head):
-            return encoding
-    return codecs.lookup(declared or "utf-8").name.removesuffix("-sig")
+    """Return the Unicode encoding that a text's first bytes show, else the declared one, else UTF-8."""
+    detected = json.detect_encoding(head)
+    return codecs.lookup(declared).name if declared and detected == "utf-8" else detected
 
 
 def peek(chunks: Iterable[AnyStr], empty: AnyStr) -> tuple[AnyStr, Iterator[AnyStr]]:
@@ -54,15 +43,15 @@ def decode(
     """
     head, stream = peek(chunks, b"")
     encoding = detect_encoding(head, declared)
-    decoder = codecs.getincrementaldecoder(encoding)("surrogateescape" if encoding == "utf-8" else "strict")
+    errors = "surrogateescape" if encoding.startswith("utf-8") else "strict"
+    decoder = codecs.getincrementaldecoder(encoding)(errors)
     try:
-        yield decoder.decode(next(stream)).lstrip(BOM)
+        yield decoder.decode(next(stream)).lstrip("\ufeff")
         yield from map(decoder.decode, stream)
         if not is_sample:
             # Spark's line reader drops a final 0x0A byte, which in big-endian encodings is part of the last character.
-            pending = decoder.getstate()[0]
-            is_partial_newline = encoding.endswith("-be") and pending and not any(pending)
-            yield decoder.decode(b"\n" if is_partial_newline else b"", final=True)
+            is_cut = head.startswith((b"\0", codecs.BOM_UTF16_BE)) and set(decoder.getstate()[0]) == {0}
+            yield decoder.decode(b"\n" if is_cut else b"", final=True)
     except UnicodeError as failure:
         raise BadInput(
             f"{name} is not valid {encoding} text ({getattr(failure, 'reason', failure)}). "

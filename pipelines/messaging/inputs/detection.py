@@ -1,6 +1,5 @@
 """Detect a file's format from its first bytes. The file extension only decides if the content does not."""
 
-import codecs
 import re
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -49,7 +48,7 @@ class FileLayout:
     @property
     def is_splittable(self) -> bool:
         """Whether Spark can parse each line of a JSON file independently."""
-        return self.encoding == "utf-8" and not self.is_document
+        return self.encoding.startswith("utf-8") and not self.is_document
 
 
 def compression_of(name: str) -> str | None:
@@ -80,11 +79,6 @@ def detect_layout(head: bytes, name: str, options: InputOptions, vocabulary: Col
         if re.match(signature, head):
             raise BadInput(f"{name} is {description}.", code="INPUT_FORMAT_UNSUPPORTED")
     encoding = detect_encoding(head, options.encoding)
-    if head.startswith(codecs.BOM_UTF8) and encoding != "utf-8":
-        raise BadInput(
-            f"{name} starts with a UTF-8 byte order mark, but --encoding is {options.encoding}. Omit --encoding.",
-            code="INPUT_ENCODING",
-        )
     text = "".join(decode([head], name, options.encoding, is_sample=True))
     if not text.strip():
         return FileLayout(None, encoding)
