@@ -18,12 +18,12 @@ from commitlake.pipelines.storage.rocketmq.settings import RECOVERY_SETTINGS, Se
 
 
 def read_conf_file(spark: SparkSession, path: str) -> dict[str, str]:
-    """Read a broker.conf from a path or URI, tolerating comments in other encodings than UTF-8, such as GBK."""
+    """Read a broker.conf from a path or URI."""
     parent, _, name = path.rpartition("/")
     content = BrokerDirectory.of(spark, parent or ("/" if path.startswith("/") else ".")).read(name)
     if content is None:
         raise BadInput(f"There is no file {str(path)!r}; expected a broker.conf.", code="INVALID_BROKER_CONF")
-    return read_broker_conf(spark, content.decode("utf-8", "replace"), path)
+    return read_broker_conf(spark, content, path)
 
 
 def with_recorded_address(directory: BrokerDirectory, conf: Mapping[str, str]) -> dict[str, str]:

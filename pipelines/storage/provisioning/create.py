@@ -102,17 +102,13 @@ def create_if_missing(context: JobContext) -> None:
 
 def _read_settings(context: JobContext, broker_conf: Path) -> dict[str, str]:
     try:
-        text = broker_conf.read_text(encoding="utf-8")
-    except UnicodeDecodeError:
-        text = broker_conf.read_text(
-            encoding="iso-8859-1"
-        )  # as Java's Properties does; comments are often in GBK
+        content = broker_conf.read_bytes()
     except OSError as failure:
         raise BadInput(
             f"{broker_conf} cannot be read ({failure.strerror}); expected a broker.conf.",
             code="INVALID_BROKER_CONF",
         ) from None
-    settings, warnings = usable_settings(read_broker_conf(context.spark, text, str(broker_conf)))
+    settings, warnings = usable_settings(read_broker_conf(context.spark, content, str(broker_conf)))
     for warning in warnings:
         context.warn(warning)
     return settings

@@ -1,5 +1,6 @@
 """Parse broker.conf, a broker's settings file."""
 
+import json
 from collections.abc import Mapping
 
 from pyspark.sql import SparkSession
@@ -9,8 +10,8 @@ from commitlake.pipelines.errors import BadInput, with_period
 from commitlake.pipelines.storage.rocketmq.settings import SETTINGS, setting_violation, true_or_false
 
 
-def read_broker_conf(spark: SparkSession, text: str, file: str) -> dict[str, str]:
-    """Parse a broker.conf with Java's Properties, as a broker does.
+def read_broker_conf(spark: SparkSession, content: bytes, file: str) -> dict[str, str]:
+    """Parse a broker.conf with Java's Properties, as a broker does. Its comments may be in any encoding, such as GBK.
 
     Drops two settings with which commitlake records what a store replicates: mirrorOf, and haMasterAddress, which is a
     network address for a broker but a store URI here.
@@ -22,7 +23,7 @@ def read_broker_conf(spark: SparkSession, text: str, file: str) -> dict[str, str
         BadInput: If Java rejects the text.
     """
     try:
-        named = java_properties(spark, text.removeprefix("\ufeff"))
+        named = java_properties(spark, content.decode(json.detect_encoding(content), "replace"))
     except ValueError as failure:
         raise BadInput(
             f"{file} is not a broker.conf that Java can read: {with_period(failure)}",

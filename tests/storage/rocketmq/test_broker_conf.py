@@ -27,7 +27,7 @@ with\ space\=sign = x
 lonely
  = a value without a name
 """
-    assert read_broker_conf(spark, text, "broker.conf") == {
+    assert read_broker_conf(spark, text.encode(), "broker.conf") == {
         "brokerName": "broker-b",
         "deleteWhen": "04",
         "fileReservedTime": "48",
@@ -42,11 +42,19 @@ lonely
 
 def test_comments_and_line_continuations_follow_java(spark: SparkSession) -> None:
     text = "# text \\\na=1\nb=x\\\n#y\n"
-    assert read_broker_conf(spark, text, "broker.conf") == {"a": "1", "b": "x#y"}
+    assert read_broker_conf(spark, text.encode(), "broker.conf") == {"a": "1", "b": "x#y"}
+
+
+@pytest.mark.parametrize("encoding", ["gbk", "utf-8-sig", "utf-16"])
+def test_editors_encodings_are_read(spark: SparkSession, encoding: str) -> None:
+    assert read_broker_conf(spark, "a=1\n# 集群名字\nb=2\n".encode(encoding), "broker.conf") == {
+        "a": "1",
+        "b": "2",
+    }
 
 
 def test_invalid_escape_is_reported_with_its_file(spark: SparkSession) -> None:
     with pytest.raises(
         BadInput, match=r"^b\.conf is not a broker\.conf that Java can read: Malformed .uxxxx"
     ):
-        read_broker_conf(spark, r"regionId=caf\u00g9", "b.conf")
+        read_broker_conf(spark, rb"regionId=caf\u00g9", "b.conf")
