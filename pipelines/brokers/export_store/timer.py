@@ -17,8 +17,8 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.brokers.broker_files.broker_config import CONFIG
 from commitlake.pipelines.brokers.export_store.directory import ExportDirectory
 from commitlake.pipelines.brokers.export_store.record_bytes import BLANK_MAGIC
-from commitlake.pipelines.storage.rocketmq.hashing import java_hash
 from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC
+from commitlake.pipelines.storage.rocketmq.record import java_hash
 from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot

@@ -22,7 +22,6 @@ from commitlake.pipelines.brokers.gateway.protocol import (
     UNKNOWN_MESSAGE_ID,
     UNSUPPORTED,
     Refusal,
-    join_properties,
     parse_properties,
     parse_recall_handle,
     recall_handle,
@@ -45,6 +44,7 @@ from commitlake.pipelines.storage.rocketmq.limits import (
     LONGEST,
     RECALLED_DUE_MS,
     RESERVED_PROPERTIES,
+    join_properties,
 )
 from commitlake.pipelines.storage.rocketmq.names import (
     LIGHT_PREFIX,

@@ -1,7 +1,6 @@
 """The codes and small formats of the requests that producers send. Clients use it too, so it needs only Python itself."""
 
 import base64
-from collections.abc import Mapping
 
 from commitlake.pipelines.storage.rocketmq.limits import LAST_MS
 
@@ -54,11 +53,6 @@ def parse_properties(text: str) -> dict[str, str]:
         if name and value:
             properties[name] = value
     return properties
-
-
-def join_properties(properties: Mapping[str, str]) -> str:
-    """Serialize properties."""
-    return "".join([f"{name}\x01{value}\x02" for name, value in properties.items()])
 
 
 def recall_handle(topic: str, unique_key: str, due_ms: int = LAST_MS) -> str:

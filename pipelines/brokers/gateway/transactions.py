@@ -22,7 +22,6 @@ from commitlake.pipelines.brokers.gateway.limits import SHOWN_KEY_CHARS
 from commitlake.pipelines.brokers.gateway.protocol import (
     BROKER_NAME,
     CHECK_TRANSACTION,
-    join_properties,
     offset_message_id,
     parse_properties,
 )
@@ -39,7 +38,7 @@ from commitlake.pipelines.errors import describe_failure
 from commitlake.pipelines.messaging.inbox.directory import GATEWAY_HALF_NAME, GATEWAY_NUMBER
 from commitlake.pipelines.messaging.inbox.writing import content_of, publish, rename, row_of, temporary_file
 from commitlake.pipelines.storage.rocketmq.flags import PREPARED
-from commitlake.pipelines.storage.rocketmq.limits import DISCARDED_BY
+from commitlake.pipelines.storage.rocketmq.limits import DISCARDED_BY, join_properties
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 
 # A transaction moves to the store once nobody has answered for this long.

@@ -46,7 +46,7 @@ from commitlake.pipelines.messaging.inputs.values import (
     valid,
     whole_number,
 )
-from commitlake.pipelines.storage.rocketmq.hashing import java_hash
+from commitlake.pipelines.storage.rocketmq.record import java_hash
 
 _NUMBERS = {
     "queue_id": "int", "flag": "int", "sys_flag": "int", "delay_level": "int",

@@ -3,20 +3,20 @@
 It must not import Spark. violations.py has the same rules as Spark expressions, for the rows of a put.
 """
 
-import struct
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
-from functools import reduce
 from typing import Any
 
 from commitlake.pipelines.errors import BadInput, with_period
+from commitlake.pipelines.storage.rocketmq.hashing import java_hash_of
 from commitlake.pipelines.storage.rocketmq.limits import (
     FARTHEST_MS,
     FIRST_MS,
     LAST_MS,
     LONGEST,
     RESERVED_PROPERTIES,
+    join_properties,
 )
 from commitlake.pipelines.storage.rocketmq.names import (
     SEND_FORBIDDEN,
@@ -126,9 +126,7 @@ def sharded_queue(sharding_key: str, queues: int) -> int:
     >>> sharded_queue("Aa", 5), sharded_queue("polygenelubricants", 5)
     (2, 3)
     """
-    units = struct.iter_unpack(">H", sharding_key.encode("utf-16-be"))
-    unsigned = reduce(lambda code, unit: (31 * code + unit[0]) % 2**32, units, 0)
-    return min(unsigned, 2**32 - unsigned) % queues
+    return abs(java_hash_of(sharding_key)) % queues
 
 
 def expect_body_fits(body: str | bytes, limit_bytes: int, setting: str) -> None:
@@ -209,18 +207,14 @@ def _time_violation(row: Mapping[str, Any], now_ms: int) -> str | None:
 
 
 def _size_violation(row: Mapping[str, Any], now_ms: int) -> str | None:
-    stored = {name: row.get(column, "") for column, name in _PROPERTY_OF_COLUMN.items()}
-    if (time_ms := _requested_ms(row, now_ms)) > now_ms:
-        stored |= {"TIMER_OUT_MS": time_ms, "REAL_TOPIC": row["topic"], "REAL_QID": row.get("queue_id", 0)}
+    added, time_ms = dict[str, object](), _requested_ms(row, now_ms)
+    if time_ms > now_ms:
+        added["TIMER_OUT_MS"] = time_ms
     if "producer_group" in row:
-        stored |= {
-            "TRAN_MSG": "true",
-            "PGROUP": row["producer_group"],
-            "__transactionId__": row["unique_key"],
-        }
-        stored |= {"REAL_TOPIC": row["topic"], "REAL_QID": row.get("queue_id", 0)}
-    pairs = [*stored.items(), *row.get("properties", {}).items()]
-    size_bytes = sum(len(f"{name}\x01{value}\x02".encode()) for name, value in pairs if value != "")
+        added |= {"TRAN_MSG": "true", "PGROUP": row["producer_group"], "__transactionId__": row["unique_key"]}
+    if added:
+        added |= {"REAL_TOPIC": row["topic"], "REAL_QID": row.get("queue_id", 0)}
+    size_bytes = len(join_properties({**properties_of(row), **added}).encode())
     return f"properties are {size_bytes} bytes; the limit is {LONGEST}" if size_bytes > LONGEST else None
 
 

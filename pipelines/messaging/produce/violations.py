@@ -27,7 +27,7 @@ from commitlake.pipelines.messaging.produce.schedule_violations import (
 from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory
 from commitlake.pipelines.storage.rocketmq.compression import Codec
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSION_BITS, INNER_BATCH, TRANSACTION_BITS, ZLIB
-from commitlake.pipelines.storage.rocketmq.limits import DELIVERY_HEADROOM_BYTES
+from commitlake.pipelines.storage.rocketmq.limits import DELIVERY_HEADROOM_BYTES, LONGEST
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
     NAME_CHARS,
@@ -41,8 +41,6 @@ from commitlake.pipelines.storage.rocketmq.record import BLANK_BYTES
 from commitlake.pipelines.storage.rocketmq.redaction import is_redacted
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.times import EPOCH_SECONDS
-
-MAX_PROPERTIES_BYTES = 32_767
 
 TOPIC_PATTERN = rf"[{NAME_CHARS}]+"
 
@@ -159,10 +157,8 @@ def violations_of(source: MessageInput, rules: AcceptRules, properties_bytes: Co
         violations += _sys_flag_violations()
     violations.append(
         F.when(
-            properties_bytes > MAX_PROPERTIES_BYTES,
-            F.format_string(
-                f"properties are %d bytes; the limit is {MAX_PROPERTIES_BYTES}", properties_bytes
-            ),
+            properties_bytes > LONGEST,
+            F.format_string(f"properties are %d bytes; the limit is {LONGEST}", properties_bytes),
         )
     )
     violations += _size_violations(source, rules.settings)

@@ -1,18 +1,4 @@
-"""Java's String.hashCode as a Spark expression.
-
-Spark's Hive bucket hash uses the same formula, h = 31 * h + unit, but over bytes. That is equivalent for ASCII strings;
-other strings call Java's own method. Both run in generated code, unlike a SQL lambda or a Python UDF.
-"""
-
-from pyspark.sql import Column
-from pyspark.sql import functions as F
-
-from commitlake.pipelines.engine.spark_internals.catalyst import hive_hash, is_ascii, string_hash
-
-
-def java_hash(text: Column) -> Column:
-    """Return String.hashCode of `text` as an int column, preserving nulls (docs/rocketmq/store.md, conventions)."""
-    return F.when(is_ascii(text), hive_hash(text)).otherwise(string_hash(text))
+"""Java's String.hashCode. A producer uses it too, so this module must not import Spark."""
 
 
 def java_hash_of(text: str) -> int:

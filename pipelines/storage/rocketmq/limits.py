@@ -1,5 +1,7 @@
 """Limits on a message's properties and times. A producer checks them too, so this module must not import Spark."""
 
+from collections.abc import Mapping
+
 # Maximum size of a properties string in bytes, because its length is stored as a signed short.
 LONGEST = 32_767
 
@@ -32,3 +34,8 @@ FARTHEST_MS = 2**53
 
 # The longest error text that is kept for a failed message.
 ERROR_CHARS = 2_000
+
+
+def join_properties(properties: Mapping[str, object]) -> str:
+    """Serialize properties as RocketMQ stores them. LONGEST limits the result's size in UTF-8."""
+    return "".join([f"{name}\x01{value}\x02" for name, value in properties.items()])

@@ -3,6 +3,7 @@
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.catalyst import hive_hash, is_ascii, string_hash
 from commitlake.pipelines.storage.rocketmq.flags import BORN_HOST_IPV6, STORE_HOST_IPV6
 
 NAME_SEPARATOR = "\x01"
@@ -91,3 +92,8 @@ def size_bytes(
 def body_crc(body: Column) -> Column:
     """Return the CRC-32 of the stored body with its highest bit cleared; 0 for an empty body."""
     return F.crc32(body).bitwiseAND(F.lit(0x7FFFFFFF).cast("long")).cast("int")
+
+
+def java_hash(text: Column) -> Column:
+    """Return Java's String.hashCode as an int column, preserving nulls. For ASCII, Hive's faster hash is the same."""
+    return F.when(is_ascii(text), hive_hash(text)).otherwise(string_hash(text))

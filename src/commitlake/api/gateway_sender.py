@@ -24,6 +24,7 @@ from commitlake.pipelines.brokers.remoting.frames import Frame
 from commitlake.pipelines.brokers.remoting.routes import RemoteQueue, parse_route
 from commitlake.pipelines.errors import BadInput, StoreError, capitalized, with_period
 from commitlake.pipelines.messaging.produce.message_row import properties_of, sharded_queue
+from commitlake.pipelines.storage.rocketmq.limits import join_properties
 
 Row = Mapping[str, Any]
 
@@ -249,7 +250,7 @@ def _with_due_time(row: Row) -> Row:
 
 
 def _properties(row: Row) -> str:
-    return protocol.join_properties(properties_of(row))
+    return join_properties(properties_of(row))
 
 
 def _body(row: Row) -> bytes:

@@ -31,6 +31,7 @@ from commitlake.pipelines.brokers.remoting.frames import (
 )
 from commitlake.pipelines.messaging.inbox.directory import RULES_FILE, create_inbox, replace_durably
 from commitlake.pipelines.messaging.inbox.store_rules import StoreRules
+from commitlake.pipelines.storage.rocketmq.limits import join_properties
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 
 KEYS = Keys("shop-producer", "a test secret")
@@ -167,7 +168,7 @@ class GatewayProcess:
 def send_fields(topic="T", queue=0, properties=None, group="g", **others):
     """Return the fields of a send. `others` has the protocol's short names."""
     fields = {"a": group, "b": topic, "e": queue, "f": 0, "g": BORN_MS, "h": 0, **others}
-    fields["i"] = protocol.join_properties(properties or {})
+    fields["i"] = join_properties(properties or {})
     return {name: str(value) for name, value in fields.items()}
 
 
@@ -186,7 +187,7 @@ def json_frame(header, body=b""):
 
 def batch_of(*messages):
     """Encode pairs of a body and its properties."""
-    return b"".join(batch_entry(0, body, protocol.join_properties(own).encode()) for body, own in messages)
+    return b"".join(batch_entry(0, body, join_properties(own).encode()) for body, own in messages)
 
 
 class Client:

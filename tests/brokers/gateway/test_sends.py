@@ -22,6 +22,7 @@ from commitlake.pipelines.brokers.remoting.batches import batch_entry
 from commitlake.pipelines.brokers.remoting.routes import parse_route
 from commitlake.pipelines.messaging.inbox.directory import RULES_FILE
 from commitlake.pipelines.messaging.inbox.store_rules import TopicRule
+from commitlake.pipelines.storage.rocketmq.limits import join_properties
 from tests.brokers.gateway.serving import (
     BORN_MS,
     KEYS,
@@ -55,7 +56,7 @@ def test_send_keeps_the_producers_values(client, inbox):
             "born_timestamp": BORN_MS,
             "born_host": "{}:{}".format(*client.socket.getsockname()),
             "flag": -7,
-            "properties_raw": protocol.join_properties(properties),
+            "properties_raw": join_properties(properties),
             "body_base64": "/wA=",
         }
     ]

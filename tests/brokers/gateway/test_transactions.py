@@ -12,6 +12,7 @@ from commitlake.pipelines.messaging.inbox.directory import GATEWAY_MOVED, GATEWA
 from commitlake.pipelines.messaging.inbox.half_files import start_times_ms
 from commitlake.pipelines.messaging.inbox.writing import content_of
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, PLAIN, PREPARED, ROLLED_BACK
+from commitlake.pipelines.storage.rocketmq.limits import join_properties
 from tests.brokers.gateway.serving import end_fields, json_frame, publish, send_fields, serving, wait_until
 from tests.brokers.gateway.test_sends import waiting_bodies, waiting_properties
 from tests.messaging.inbox.drains import left_in, waiting_rows
@@ -120,7 +121,7 @@ def leave_as_in_0_9_0(inbox, transaction_id, key, received_ms, checks=0):
         "flag": 0,
         "body": key.encode(),
     }
-    row["properties_raw"] = protocol.join_properties({"UNIQ_KEY": key, "PGROUP": "g"})
+    row["properties_raw"] = join_properties({"UNIQ_KEY": key, "PGROUP": "g"})
     (inbox / f"_gateway-{transaction_id}-{received_ms}-{checks}.half").write_bytes(content_of([row]))
 
 

@@ -21,7 +21,7 @@ from commitlake.pipelines.reading.query.lookup import (
     rows_with_key,
 )
 from commitlake.pipelines.storage.log.message import message_id_of
-from commitlake.pipelines.storage.rocketmq.hashing import java_hash
+from commitlake.pipelines.storage.rocketmq.record import java_hash
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.store import StoreTables

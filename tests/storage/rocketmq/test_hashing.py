@@ -7,7 +7,7 @@ import pytest
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.storage.rocketmq.hashing import java_hash
+from commitlake.pipelines.storage.rocketmq.record import java_hash
 from tests.paths import DATA
 
 GOLDEN = DATA / "allocation-hash-id.jsonl.gz"

@@ -8,8 +8,9 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.log.claims import at_offsets, spans_of_offsets
-from commitlake.pipelines.storage.rocketmq.hashing import java_hash, java_hash_of
+from commitlake.pipelines.storage.rocketmq.hashing import java_hash_of
 from commitlake.pipelines.storage.rocketmq.properties import property_value
+from commitlake.pipelines.storage.rocketmq.record import java_hash
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.progress import followed_rows, undispatched
 from commitlake.pipelines.storage.store.row_filter import equal_to
