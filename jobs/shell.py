@@ -58,7 +58,7 @@ def _lines(run: Run, file: Path | None) -> Iterator[str]:
     """Yield commands from the file, the prompt or stdin, skipping blank lines and comments."""
     if file is not None:
         try:
-            lines: Iterable[str] = file.read_text(encoding="utf-8").splitlines()
+            lines: Iterable[str] = file.read_text(encoding="utf-8-sig").splitlines()
         except UnicodeDecodeError:
             raise BadInput(
                 f"{file} is not UTF-8 text; expected one command per line.", code="USAGE"
