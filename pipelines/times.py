@@ -1,6 +1,7 @@
-"""Parse the times and durations that users type, and print times so that they can be pasted back."""
+"""Read the clock, parse the times and durations that users type, and print times so that they can be pasted back."""
 
 import re
+import time
 from datetime import UTC, datetime, timedelta, tzinfo
 from decimal import Decimal
 from zoneinfo import ZoneInfo
@@ -34,6 +35,11 @@ _COMPACT_DATE = re.compile(
     r"((?:19|20)[0-9]{2})(0[1-9]|1[0-2])(0[1-9]|[12][0-9]|3[01])(?:[0-9]{4}|[0-9]{6})?"
 )
 _MQADMIN = re.compile(r"([0-9-]{10})#([0-9:]{8})(?::([0-9]{1,3}))?")
+
+
+def system_time_ms() -> int:
+    """Read the system clock in epoch milliseconds."""
+    return time.time_ns() // 1_000_000
 
 
 def parse_time(value: int | str | datetime, *, name: str, now_ms: int, zone: str = "UTC") -> int:

@@ -33,9 +33,8 @@ from commitlake.pipelines.errors import BadInput, StoreError, with_period
 from commitlake.pipelines.monitoring.execution.failures import as_store_error, first_line
 from commitlake.pipelines.monitoring.execution.history import record_run
 from commitlake.pipelines.monitoring.execution.result_line import result_line
-from commitlake.pipelines.monitoring.execution.run import system_time_ms
 from commitlake.pipelines.storage.store.result import OperationResult
-from commitlake.pipelines.times import format_time
+from commitlake.pipelines.times import format_time, system_time_ms
 
 COMMON_PANEL = "Common options"
 _common = partial(typer.Option, rich_help_panel=COMMON_PANEL)

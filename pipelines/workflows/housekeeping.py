@@ -21,7 +21,6 @@ from commitlake.pipelines.maintenance.maintain.old_checkpoints import is_thinnin
 from commitlake.pipelines.maintenance.maintain.targets import maintain_targets
 from commitlake.pipelines.maintenance.maintain.tiers import MERGED_TABLES, merge_small_files
 from commitlake.pipelines.maintenance.maintain.upkeep import thin_history
-from commitlake.pipelines.monitoring.execution.run import system_time_ms
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.history import (
     SHORT_HISTORY_SECONDS,
@@ -32,6 +31,7 @@ from commitlake.pipelines.storage.store.history import (
 from commitlake.pipelines.storage.store.role import master_of, settings_now
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.written_tables import WrittenTables
+from commitlake.pipelines.times import system_time_ms
 from commitlake.pipelines.workflows import upkeep
 from commitlake.pipelines.workflows.step_reports import reporting_backoff, step_failure
 from commitlake.pipelines.workflows.steps import Steps

@@ -21,7 +21,7 @@ from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.row_filter import between, equal_to
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
-from commitlake.pipelines.times import time_zone
+from commitlake.pipelines.times import system_time_ms, time_zone
 from commitlake.schemas import COMMITLOG, JOB_RUNS, Table
 
 _JOB = "maintain"
@@ -71,7 +71,7 @@ def is_maintenance_due(snapshot: Snapshot, now_ms: int) -> bool:
 
 def is_due_in_cycle(snapshot: Snapshot, now_ms: int) -> bool:
     """Like `is_maintenance_due`, but not by a fixed clock that is ahead, which could expire messages early."""
-    has_begun = last_maintenance_hour(snapshot.store.settings, now_ms) <= time.time_ns() // 1_000_000
+    has_begun = last_maintenance_hour(snapshot.store.settings, now_ms) <= system_time_ms()
     return has_begun and is_maintenance_due(snapshot, now_ms)
 
 

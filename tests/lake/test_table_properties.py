@@ -3,7 +3,6 @@
 import os
 import time
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -55,7 +54,7 @@ def test_users_retention_overrides_the_budget(harness, monkeypatch):
 
     def files_after(days):
         with monkeypatch.context() as patch:
-            patch.setattr(cleanup, "time", SimpleNamespace(time_ns=lambda: now_ns + days * DAY_MS * 10**6))
+            patch.setattr(cleanup, "system_time_ms", lambda: now_ns // 10**6 + days * DAY_MS)
             cleanup.delete_replaced_files(orders.context, is_eager=True)
         return stored_files(orders.to).keys()
 

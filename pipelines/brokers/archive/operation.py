@@ -68,6 +68,7 @@ from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_unve
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, SUMMED, OperationResult
 from commitlake.pipelines.storage.store.role import expect_master, expect_not_mirror
+from commitlake.pipelines.times import system_time_ms
 
 DEFAULT_MAX_MESSAGES = 10_000_000
 # The limits of one append. They bound the driver's memory, the executors' disk, and the work that a kill wastes.
@@ -217,7 +218,7 @@ class _ArchiveRun:
         self._is_checkpoint_due = self._schedule.take_turn()
         self._completion = Completion()
         # The clock, the positions and the log before the first survey. A fixed clock cannot vouch for the future.
-        self._began_ms = min(context.now_ms, time.time_ns() // 1_000_000)
+        self._began_ms = min(context.now_ms, system_time_ms())
         self._at_start: tuple[Positions, LogOffsets] | None = None
 
     def run(self) -> ArchiveResult:

@@ -1,7 +1,6 @@
 """Answer producers as a name server and a broker would. A send is acknowledged only after its file is durable."""
 
 import json
-import time
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -31,6 +30,7 @@ from commitlake.pipelines.formatting import duration
 from commitlake.pipelines.messaging.inbox.writing import publish, temporary_file
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED
 from commitlake.pipelines.storage.rocketmq.names import DEFAULT_TOPIC, RETRY_PREFIX
+from commitlake.pipelines.times import system_time_ms
 
 _SENDS = (protocol.SEND, protocol.SEND_V2, protocol.SEND_BATCH)
 _NEED_RULES = (*_SENDS, protocol.RECALL, protocol.ROUTE)
@@ -66,7 +66,7 @@ class Broker:
         self._inbox, self._keys, self._advertised, self._limits = inbox, keys, advertised, limits
         self._rules = PublishedRules(inbox, patterns, warn)
         self._transactions = Transactions(inbox, warn)
-        self._check_back = CheckBack(self._transactions, self.readings, self.warn, _now_ms())
+        self._check_back = CheckBack(self._transactions, self.readings, self.warn, system_time_ms())
         self._ending = Ending(self._transactions, self.readings, self.warn)
         self._answered: set[Connection] = set()
         self._answered_bytes = 0
@@ -144,7 +144,7 @@ class Broker:
         self._rules.refresh()
         self.space.refresh()
         self._write_sends()  # they precede a transaction that moves to the store
-        if self._check_back.run(self._rules.admission.rules.settings, _now_ms(), self._answered.add):
+        if self._check_back.run(self._rules.admission.rules.settings, system_time_ms(), self._answered.add):
             self._attempt(lambda: flush_path(self._inbox))
         if self._write_failure is not None:
             self._attempt(self._probe)
@@ -170,9 +170,11 @@ class Broker:
             raise Refusal(protocol.DENIED, _UNSIGNED)
         connection.is_trusted = True
         if code in _SENDS:
-            self._accept(connection, request, self._rules.admission.send(request, connection.peer, _now_ms()))
+            self._accept(
+                connection, request, self._rules.admission.send(request, connection.peer, system_time_ms())
+            )
         elif code == protocol.RECALL:
-            self._accept(connection, request, self._rules.admission.recall(request, _now_ms()))
+            self._accept(connection, request, self._rules.admission.recall(request, system_time_ms()))
         elif code == protocol.END_TRANSACTION:
             self._end_transaction(connection, request)
         elif code == protocol.HEARTBEAT:
@@ -233,7 +235,7 @@ class Broker:
                 f"the gateway has reached its limit of {self._limits.open_transactions} open transactions"
             )
             raise Refusal(protocol.UNAVAILABLE, reason)
-        number = self._transactions.begin(send.content, send.topic, send.half, _now_ms())
+        number = self._transactions.begin(send.content, send.topic, send.half, system_time_ms())
         self._note_file(len(send.content), 1)
         # The producer's first heartbeat can be 30 seconds away.
         self._check_back.join(connection, send.half["PGROUP"])
@@ -246,7 +248,7 @@ class Broker:
         end = EndRequest.of(request)
         if end.outcome == COMMITTED:
             self._write_sends()  # they have arrived earlier
-        self._ending.apply(end, self._rules.admission.rules.settings["transactionCheckMax"], _now_ms())
+        self._ending.apply(end, self._rules.admission.rules.settings["transactionCheckMax"], system_time_ms())
         self._unflushed.append((connection, _opaque(request), {}))
 
     def _write_sends(self) -> None:
@@ -319,7 +321,3 @@ class Broker:
 
 def _opaque(request: Frame) -> int | None:
     return None if request.is_one_way else request.opaque
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000

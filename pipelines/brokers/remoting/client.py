@@ -1,7 +1,6 @@
 """The requests that commitlake makes of a cluster. It sends no heartbeats and never joins a rebalance."""
 
 import re
-import time
 from collections.abc import Mapping
 from typing import NamedTuple, Self
 
@@ -24,6 +23,7 @@ from commitlake.pipelines.brokers.remoting.routes import (
 )
 from commitlake.pipelines.errors import BadInput, capitalized
 from commitlake.pipelines.storage.rocketmq.names import DEFAULT_TOPIC
+from commitlake.pipelines.times import system_time_ms
 
 # Request codes.
 PULL, COMMIT_OFFSET, ROUTE, LIST_BROKERS, LIST_TOPICS, SEND, SEND_BATCH = 11, 15, 105, 106, 206, 310, 320
@@ -246,7 +246,7 @@ class Client:
     ) -> bool:
         """Send a message or an encoded batch. Return whether the broker confirmed its flush and replication."""
         connection = self.broker(queue.broker_name, address)
-        born_ms = time.time_ns() // 1_000_000
+        born_ms = system_time_ms()
         fields = send_fields(
             self._access, queue, properties, born_ms, flag=flag, sys_flag=sys_flag, is_batch=is_batch
         )

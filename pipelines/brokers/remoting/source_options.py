@@ -1,7 +1,6 @@
 """The options of the `rocketmq` data source, and the JSON form of its offsets."""
 
 import json
-import time
 import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -18,7 +17,7 @@ from commitlake.pipelines.brokers.remoting.routes import RemoteQueue
 from commitlake.pipelines.errors import BadInput, StoreError, capitalized
 from commitlake.pipelines.reading.filter.errors import FilterSyntaxError
 from commitlake.pipelines.reading.filter.tags import TagFilter
-from commitlake.pipelines.times import parse_time
+from commitlake.pipelines.times import parse_time, system_time_ms
 
 FIRST, LAST = "first", "last"
 Offsets = dict[RemoteQueue, int]
@@ -80,7 +79,7 @@ class SourceOptions:
             given.get("tlsCa"),
             given.get("tlsServerName"),
         )
-        now_ms = time.time_ns() // 1_000_000
+        now_ms = system_time_ms()
         start = _boundary(given, "starting", FIRST, now_ms)
         if is_stream and isinstance(start, int) and start > now_ms:
             raise _invalid(f"startingTime is {given['startingTime']!r}; expected a past time for a stream.")

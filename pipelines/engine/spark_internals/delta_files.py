@@ -7,7 +7,6 @@ reconstructed from two consecutive checksum files.
 
 import json
 import re
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -30,6 +29,7 @@ from commitlake.pipelines.engine.spark_internals.files import (
     move_path,
     remove_checksum,
 )
+from commitlake.pipelines.times import system_time_ms
 from commitlake.pipelines.uris import literal_path
 
 _COMMIT = re.compile(r"(\d{20})\.json")
@@ -140,7 +140,7 @@ class TableFiles(LogFiles):
         had = {each["path"]: each for each in before["allFiles"]}
         has = {each["path"]: each for each in after["allFiles"]}
         actions += [{"add": {**each, "dataChange": True}} for path, each in has.items() if path not in had]
-        removed_ms = int(time.time() * 1000)
+        removed_ms = system_time_ms()
         actions += [
             {
                 "remove": {
@@ -198,7 +198,7 @@ class TableFiles(LogFiles):
             "path": quote(name, safe="/="),
             "partitionValues": {column: unquote(value) for column, _, value in folders},
             "size": size,
-            "modificationTime": int(time.time() * 1000),
+            "modificationTime": system_time_ms(),
             "dataChange": True,
             "stats": json.dumps(stats, ensure_ascii=False),
         }
@@ -268,7 +268,7 @@ class TableFiles(LogFiles):
         source = f"{self.path}/_delta_log/{name}"
         path, files = hadoop_path(self._spark, source)
         if files.exists(path):
-            move_path(self._spark, source, f"{directory}/{name}.{int(time.time() * 1000)}")
+            move_path(self._spark, source, f"{directory}/{name}.{system_time_ms()}")
 
     def set_aside_checksums(self, first: int, directory: str) -> None:
         """Move the checksum files from version `first` on to the quarantine `directory`. Delta can do without them."""
@@ -303,7 +303,7 @@ class TableFiles(LogFiles):
     def _info(self, version: int, checksum: Mapping[str, Any]) -> dict[str, Any]:
         """Build the `commitInfo` action for a lost Delta commit that is being reconstructed from its checksum file."""
         return {
-            "timestamp": int(time.time() * 1000),
+            "timestamp": system_time_ms(),
             "operation": "WRITE",
             "operationParameters": {},
             "readVersion": version - 1,

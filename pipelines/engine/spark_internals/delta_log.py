@@ -5,7 +5,6 @@ Delta's Python package cannot pin a version together with its transaction versio
 
 import os
 import re
-import time
 from bisect import bisect_left
 from collections.abc import Iterator
 from contextlib import suppress
@@ -34,7 +33,7 @@ from commitlake.pipelines.engine.spark_internals.files import (
 )
 from commitlake.pipelines.engine.spark_internals.jvm import java_causes, java_session, jvm, per_application
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.times import format_time
+from commitlake.pipelines.times import format_time, system_time_ms
 from commitlake.pipelines.uris import S3_SCHEMES, scheme_of
 
 # Most tables whose latest snapshot is kept, which is enough for about ten stores.
@@ -79,7 +78,7 @@ class TableLog:
     def update(self) -> DeltaSnapshot:
         """List `_delta_log` from the last known checkpoint on, and return the latest snapshot."""
         # Opening a table lists its log. Given this time, Delta does not list it a second time.
-        called_ms = self.java.scala.Some(time.time_ns() // 1_000_000)
+        called_ms = self.java.scala.Some(system_time_ms())
         return self._kept(self.delta_log.update(False, called_ms, self.java.scala.Option.empty()))
 
     def newest(self) -> DeltaSnapshot:
@@ -186,7 +185,7 @@ class TableLog:
         commit = self._commit_at(timestamp_ms)
         if (seconds := newest.table_property(HISTORY_PROPERTY)) is not None:
             # The data files of a version are deleted before its commit, once it has been replaced for this long.
-            oldest_ms = time.time_ns() // 1_000_000 - int(seconds) * 1_000
+            oldest_ms = system_time_ms() - int(seconds) * 1_000
             is_replaced = commit.version() < newest.version
             is_deleted = commit.version() > 0 and commit.timestamp() > timestamp_ms
             if is_deleted or (

@@ -7,7 +7,6 @@ statistics of the old files into the new commit.
 
 import json
 import threading
-import time
 import uuid
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -28,6 +27,7 @@ from commitlake.pipelines.engine.spark_internals.jvm import (
     per_application,
 )
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
+from commitlake.pipelines.times import system_time_ms
 from commitlake.pipelines.uris import S3_SCHEMES, scheme_of
 
 # What DESCRIBE HISTORY shows: CREATE TABLE, SET TBLPROPERTIES, WRITE, WRITE, STREAMING UPDATE, OPTIMIZE, Manual Update.
@@ -99,7 +99,7 @@ def changed_metadata(
     return {
         **base.metadata,
         "configuration": {name: value for name, value in configuration.items() if value is not None},
-        **({} if base.exists else {"id": str(uuid.uuid4()), "createdTime": time.time_ns() // 1_000_000}),
+        **({} if base.exists else {"id": str(uuid.uuid4()), "createdTime": system_time_ms()}),
         **({} if schema is None else {"schemaString": schema.json()}),
         **({} if partition_by is None else {"partitionColumns": list(partition_by)}),
     }
@@ -118,7 +118,7 @@ class DataFiles:
     def __init__(self, spark: SparkSession, base: DeltaSnapshot) -> None:
         self._spark, self.base = spark, base
         self.metadata: Mapping[str, Any] | None = None
-        self.begun_ms = time.time_ns() // 1_000_000
+        self.begun_ms = system_time_ms()
         self._with_metadata: Any = None
         self._lock = threading.Lock()
 
@@ -159,7 +159,7 @@ def commit_after(spark: SparkSession, newest: DeltaSnapshot, change: TableChange
 
     Delta rejects the removal of rows from an append-only table. A failure does not prove that nothing was committed.
     """
-    java, now_ms = jvm(spark), time.time_ns() // 1_000_000
+    java, now_ms = jvm(spark), system_time_ms()
     changes_rows = change.operation != "compact"
     actions = [
         *(

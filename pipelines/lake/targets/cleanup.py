@@ -5,7 +5,6 @@ cannot touch a file that a concurrent writer has yet to commit.
 """
 
 import math
-import time
 from bisect import bisect_left
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -40,6 +39,7 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.old_files import delete_files
 from commitlake.pipelines.storage.store.table_commit import commit_change
+from commitlake.pipelines.times import system_time_ms
 
 SETTING = "replacedFileReservedTime"
 # For how long Delta's checkpoints list a removed file. The second property shows that the value is not the user's.
@@ -56,7 +56,7 @@ def delete_replaced_files(
         dry_run: Only count. Without `purge`, leave out the bytes that VACUUM would free anyway.
         purge: Delete the files at any age, unless their table has a retention of its own.
     """
-    now_ms, settings = time.time_ns() // 1_000_000, context.store.settings
+    now_ms, settings = system_time_ms(), context.store.settings
     fixed_hours = settings["replacedFileReservedTime"] if SETTING in settings.given else None
     histories, budgeted, table_bytes, freed = dict[Target, History](), list[History](), 0, 0
     for table in keyed_tables(context):

@@ -6,7 +6,6 @@ Every commit also increments one transaction version, so any two changes based o
 """
 
 import json
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, fields, replace
@@ -62,6 +61,7 @@ from commitlake.pipelines.storage.store.s3 import enable_s3
 from commitlake.pipelines.storage.store.table_commit import commit_change
 from commitlake.pipelines.storage.store.tables import CHECKPOINTS, PLAIN_DELTA
 from commitlake.pipelines.storage.store.transaction_versions import expect_no_retention
+from commitlake.pipelines.times import system_time_ms
 from commitlake.pipelines.uris import literal_path
 
 T = TypeVar("T")
@@ -317,7 +317,7 @@ class TargetChange:
             expect_no_retention(target.uri, target.version)
         expect_safe_commits(self.spark, target.uri)
         change_data = None if operation == "compact" else self._write_change_data()
-        now_ms = self.committed_ms = time.time_ns() // 1_000_000
+        now_ms = self.committed_ms = system_time_ms()
         versions = self.versions | {SEQUENCE: target.version.transaction_version(SEQUENCE) + 1}
         if self._is_unsearched:
             versions[_UNSEARCHED] = now_ms

@@ -1,6 +1,5 @@
 """Read and write the `erasures` table. An erasure's rows are recorded before anything is overwritten."""
 
-import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields
 from functools import reduce
@@ -22,6 +21,7 @@ from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.role import is_slave
 from commitlake.pipelines.storage.store.row_filter import one_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.times import system_time_ms
 from commitlake.schemas import COMMITLOG, CUT_ROWS, CUTS, ERASURES, REMAINDERS, Table
 
 # In order. Each store keeps its own state, so a slave's may differ from its master's.
@@ -55,7 +55,7 @@ class Erasure:
         log_end_offset: int,
         state: str = RECORDED,
     ) -> "Erasure":
-        return cls(erasure_id, state, reason, now_ms, time.time_ns() // 1_000_000, purge_ms, log_end_offset)
+        return cls(erasure_id, state, reason, now_ms, system_time_ms(), purge_ms, log_end_offset)
 
     def is_due(self, now_ms: int) -> bool:
         """Return whether a job has work to do: the erasure was interrupted, or its old files may be deleted now.

@@ -1,7 +1,6 @@
 """Erase from the store's materialized tables. They keep the rows of expired messages, so they are searched too."""
 
 import logging
-import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import cache, partial
 
@@ -38,6 +37,7 @@ from commitlake.pipelines.maintenance.erase.target_history import (
 from commitlake.pipelines.maintenance.erase.target_marks import plan_catch_up
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.times import system_time_ms
 from commitlake.schemas import ERASURES
 
 logger = logging.getLogger(__name__)
@@ -92,7 +92,7 @@ def _delete(erased: ErasedRows, target: Target, warn: Callable[[str], None]) -> 
     is_clean = F.col("body").isNull() & ~F.arrays_overlap("erasure_ids", F.lit(new).cast("array<string>"))
     offsets = offsets.join(remainders.where(is_clean), "physical_offset", "left_anti")
     _report_unsplit(store, target, remainders.where(F.col("body").isNull() & ~is_clean), warn)
-    is_late = time.time_ns() // 1_000_000 > min(each.system_ms for each in erasures) + IN_USE_MS
+    is_late = system_time_ms() > min(each.system_ms for each in erasures) + IN_USE_MS
     delete_messages(store, target.uri, offsets, remainders, is_late)
 
 

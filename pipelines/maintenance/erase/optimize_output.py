@@ -5,7 +5,6 @@ table. Its output therefore has only rows of older, current files. One other row
 """
 
 import re
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -25,6 +24,7 @@ from commitlake.pipelines.maintenance.erase.file_search import FILE_NAME, scan_f
 from commitlake.pipelines.storage.store.old_files import StoredFile
 from commitlake.pipelines.storage.store.sql_text import quoted_name
 from commitlake.pipelines.storage.store.table_commit import VACUUM_RETENTION_HOURS
+from commitlake.pipelines.times import system_time_ms
 
 # A half-written file that has not changed for this long is deleted. If its task still runs, it fails without a commit.
 UNFINISHED_MS = 3_600_000
@@ -65,7 +65,7 @@ def with_sources(
     version: DeltaSnapshot, unused: Sequence[StoredFile], listed: Sequence[StoredFile]
 ) -> list[StoredFile]:
     """Return the `unused` files that names and times alone cannot rule out. See `possible_output`."""
-    now_ms, current = time.time_ns() // 1_000_000, _written_ms(version, listed)
+    now_ms, current = system_time_ms(), _written_ms(version, listed)
     used = {file.base_name for file in current}
     oldest = {
         frozenset(file.partition.items()): file for file in sorted(current, key=lambda file: -current[file])
@@ -116,7 +116,7 @@ def _examine(
     current: Mapping[AddAction, int],
     files: Sequence[StoredFile],
 ) -> SparedFiles:
-    now_ms = time.time_ns() // 1_000_000
+    now_ms = system_time_ms()
     sizes = {file: length_of(spark, f"{version.path}/{file.name}") for file in files}
     finished = {
         file: size

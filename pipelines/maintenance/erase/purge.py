@@ -6,7 +6,6 @@ cannot delete a file that a concurrent writer goes on to commit.
 
 import hashlib
 import re
-import time
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -37,6 +36,7 @@ from commitlake.pipelines.storage.store.old_files import (
 )
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.table_commit import set_properties
+from commitlake.pipelines.times import system_time_ms
 from commitlake.schemas import MESSAGE_INDEX, REJECTED_MESSAGES, Table
 
 STAGING_DIRECTORY = "_staging"
@@ -93,7 +93,7 @@ def _removals(state: DeltaSnapshot, files: Sequence[StoredFile]) -> list[AddActi
     """Return the tombstones of the files, and perhaps others. Takes no Spark job if recent commits have them all."""
     missing, found = {file.base_name for file in files}, list[AddAction]()
     if missing and state.table_property(TOMBSTONE_RETENTION) is None:
-        kept_from_ms = time.time_ns() // 1_000_000 - GRACE_MS
+        kept_from_ms = system_time_ms() - GRACE_MS
         for commit in islice(state.commits_after(-1), MAX_SEARCHED_COMMITS):
             for removal in (AddAction(action["remove"]) for action in commit.actions if "remove" in action):
                 if (
@@ -210,7 +210,7 @@ def delete_staged(store: StoreTables, before_ms: int) -> Iterator[str]:
             continue
         if folder in _unfinished_batches(store):
             yield f"{directory}/{folder} holds the input of an unfinished put. Repeat that put, then erase again"
-        elif time.time_ns() // 1_000_000 - max(times) < ABANDONED_MS:
+        elif system_time_ms() - max(times) < ABANDONED_MS:
             yield f"{directory}/{folder} may hold the input of a running job. Wait for it, or delete the directory"
         else:
             delete_files(store.spark, directory, [folder])

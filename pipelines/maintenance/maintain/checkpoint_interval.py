@@ -4,7 +4,6 @@ A Delta checkpoint lists every file that was removed in the last week, so with a
 after every 50 commits would soon take most of a job's time.
 """
 
-import time
 from collections.abc import Callable, Mapping
 
 from commitlake.pipelines.engine.spark_internals.delta_commits import commit_file
@@ -12,6 +11,7 @@ from commitlake.pipelines.maintenance.maintain.old_checkpoints import COMMITS_PE
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.table_commit import set_properties
 from commitlake.pipelines.storage.store.tables import CHECKPOINTS
+from commitlake.pipelines.times import system_time_ms
 from commitlake.schemas import Table
 
 ((INTERVAL, USUAL),) = CHECKPOINTS.items()
@@ -42,7 +42,7 @@ def suitable_interval(current: str | None, had_commits: Callable[[int], bool]) -
 
 def fit_checkpoint_interval(store: StoreTables, table: Table) -> None:
     """Change a table's checkpoint interval if its rate of commits has changed."""
-    log, now_ms = store.delta(table), time.time_ns() // 1_000_000
+    log, now_ms = store.delta(table), system_time_ms()
     newest = log.newest()
 
     def had_commits(count: int) -> bool:

@@ -22,6 +22,7 @@ from commitlake.pipelines.storage.store.leases import (
     renewed_until,
 )
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.times import system_time_ms
 
 # A holder's name continues with a random token, a hyphen, and its process in hexadecimal.
 _PREFIX = "maintenance-"
@@ -40,9 +41,9 @@ def maintenance_lease(context: JobContext) -> Iterator[bool]:
     store.expect_writable()
     holder = f"{_PREFIX}{uuid.uuid4().hex[:16]}-{(process_of(context.spark) or '').encode().hex()}"
     renewal = LeaseRenewal(
-        context, "the lease of the maintenance", _now_ms, renews_lapsed=True, holder=holder
+        context, "the lease of the maintenance", system_time_ms, renews_lapsed=True, holder=holder
     )
-    renewal.add(holder, _now_ms() + LOCK_MS)
+    renewal.add(holder, system_time_ms() + LOCK_MS)
     try:
         renewal.renew()
         renewal.start()
@@ -71,7 +72,7 @@ def sole_maintenance(context: JobContext) -> Iterator[None]:
 
 def _is_valid(store: StoreTables, holder: str) -> bool:
     process = bytes.fromhex(holder.rpartition("-")[2]).decode() or None
-    return is_held(store, QueueLock(holder, process, expires_ms=0), _now_ms())
+    return is_held(store, QueueLock(holder, process, expires_ms=0), system_time_ms())
 
 
 def _forget_lapsed(store: StoreTables) -> None:
@@ -79,7 +80,3 @@ def _forget_lapsed(store: StoreTables) -> None:
     for holder in holders_named(store, _PREFIX):
         if renewed_until(store, holder) is not None and not _is_valid(store, holder):
             forget_renewals(store, holder)
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000

@@ -1,6 +1,5 @@
 """The maintain operation: retention, compaction, vacuum and checkpoints."""
 
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -38,6 +37,7 @@ from commitlake.pipelines.storage.store.lock import is_same_directory
 from commitlake.pipelines.storage.store.replicas import plan_forget, read_slaves
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, OperationResult
 from commitlake.pipelines.storage.store.role import expect_master
+from commitlake.pipelines.times import system_time_ms
 from commitlake.schemas import COMMITLOG, DERIVED, JOB_RUNS, TABLES, Table
 
 # A fixed clock further ahead than this is treated as a typo, because it would expire all but the last segment.
@@ -184,7 +184,7 @@ def _maintain(
     compacted, freed = compact_log(context, dry_run), 0
     tables = [table for table in TABLES if is_delta_table(context.spark, store.path(table))]
     # The history follows the files' times, so --now does not apply.
-    history_seconds = fit_history(store, time.time_ns() // 1_000_000, dry_run)
+    history_seconds = fit_history(store, system_time_ms(), dry_run)
     with context.progress("maintaining", len(tables), "tables") as advance:
         for table in tables:
             if table in DERIVED:
@@ -211,7 +211,7 @@ def _clean_up(context: JobContext, table: Table, history_seconds: int | None, dr
     store = context.store
     if not dry_run:
         checkpoint(store, table)
-    now_ms = time.time_ns() // 1_000_000
+    now_ms = system_time_ms()
     cut = cut_history(store, table, now_ms, fitted_seconds=history_seconds, dry_run=dry_run)
     if cut.warning is not None:
         context.warn_once(cut.warning)
@@ -247,7 +247,7 @@ def _expect_plausible_clock(context: JobContext) -> None:
     now_ms = context.fixed_now_ms
     if now_ms is None or not context.store.settings["clockAheadMaxSec"]:
         return
-    system_ms = time.time_ns() // 1_000_000
+    system_ms = system_time_ms()
     if now_ms - system_ms > MAX_CLOCK_AHEAD_MS:
         raise BadInput(
             f"--now is {now_ms}, more than 31 days ahead of the system clock ({system_ms}), so retention could delete "

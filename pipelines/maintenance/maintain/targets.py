@@ -1,6 +1,5 @@
 """Compact, vacuum and checkpoint the store's materialized tables."""
 
-import time
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -39,6 +38,7 @@ from commitlake.pipelines.storage.store.commit_safety import expect_safe_commits
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.table_commit import set_properties
+from commitlake.pipelines.times import system_time_ms
 from commitlake.schemas import Table
 
 _TARGET = Table("target", "A materialized table.", StructType(), key=())
@@ -138,7 +138,7 @@ def _secure_vectors(target: Target, directory: TargetDirectory) -> None:
     spark, uri = target.spark, target.uri
     used = vector_files(target.files)
     restore_vector_files(spark, uri, used)  # a vacuum may have left no commit that shows it
-    update_copies(spark, uri, used, time.time_ns() // 1_000_000)
+    update_copies(spark, uri, used, system_time_ms())
     # Trino would misread the commits of release 0.5, and a checkpoint with vectors once the property is off.
     if has_vectors_after_checkpoint(target.version):
         checkpoint(directory, _TARGET, min_commits=1)

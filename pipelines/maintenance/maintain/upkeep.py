@@ -2,7 +2,6 @@
 
 import math
 import os
-import time
 from collections import Counter
 from contextlib import suppress
 
@@ -19,6 +18,7 @@ from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.table_commit import VACUUM_RETENTION_HOURS, commit_by_sql
+from commitlake.pipelines.times import system_time_ms
 from commitlake.schemas import Table
 
 # Files below the first size are compacted into files of up to the second. Delta's defaults of 1 GB exceed the compressed
@@ -84,13 +84,13 @@ def checkpoint(store: StoreTables, table: Table, min_commits: int = MIN_COMMITS_
 def thin_history(store: StoreTables, table: Table) -> None:
     """Delete the checkpoints and checksum files that a busy table does not need."""
     log = store.delta(table)
-    thin_log(log, log.newest(), time.time_ns() // 1_000_000)
+    thin_log(log, log.newest(), system_time_ms())
 
 
 def expire_history(store: StoreTables, table: Table) -> None:
     """Delete the commits of a busy table that `vacuum` has made useless."""
     log = store.delta(table)
-    expire_commits(log, log.newest(), time.time_ns() // 1_000_000)
+    expire_commits(log, log.newest(), system_time_ms())
 
 
 def vacuum(store: StoreTables, table: Table, dry_run: bool, now_ms: int) -> int:

@@ -3,7 +3,6 @@
 A commit that changes nothing takes its place, so that the table's versions stay consecutive.
 """
 
-import time
 import uuid
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
@@ -12,6 +11,7 @@ from urllib.parse import unquote
 from commitlake.pipelines.engine.spark_internals.delta_files import TableFiles
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.times import system_time_ms
 from commitlake.schemas import COMMITLOG, Table
 
 # The token of the commit that stands for a lost one.
@@ -56,7 +56,7 @@ def can_give_up(store: StoreTables, table: Table, files: TableFiles, version: in
 def placeholder(version: int) -> list[dict[str, Any]]:
     """Return the actions of a commit that stands for a lost one."""
     info = {
-        "timestamp": time.time_ns() // 1_000_000,
+        "timestamp": system_time_ms(),
         "operation": "WRITE",
         "operationParameters": {},
         "readVersion": version - 1,

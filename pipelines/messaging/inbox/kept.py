@@ -5,7 +5,6 @@ A batch's name has all that an ordinary drain needs, so a long outage of the sla
 
 import os
 import re
-import time
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -13,6 +12,7 @@ from typing import NamedTuple
 from commitlake.pipelines.flushing import flush_path
 from commitlake.pipelines.messaging.inbox.batch import ClaimedBatch
 from commitlake.pipelines.messaging.inbox.directory import KEPT, create_directory, move
+from commitlake.pipelines.times import system_time_ms
 
 _NAME = re.compile(r"(\d{12})-(\d+)-(\d+)-(\d+)-([0-9a-f]+)")
 
@@ -76,7 +76,7 @@ class KeptBatches:
             name = earlier._replace(files=files, end_offset=end_offset, term=self.term)
         else:
             number = next(reversed(self._names), 0) + 1
-            name = KeptName(number, time.time_ns() // 1_000_000, files, end_offset, self.term)
+            name = KeptName(number, system_time_ms(), files, end_offset, self.term)
             create_directory(self.inbox / KEPT)
         move(batch.directory, self.batch(name).directory)
         flush_path(self.inbox / KEPT)

@@ -14,7 +14,6 @@ even with `--now`, because it shows whether a process is alive.
 """
 
 import logging
-import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -46,6 +45,7 @@ from commitlake.pipelines.storage.store.leases import (
 )
 from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.times import system_time_ms
 from commitlake.schemas import COMMITLOG, QUEUE_LOCKS
 
 log = logging.getLogger("commitlake")
@@ -57,14 +57,10 @@ ENDED_LOCK_KEPT_MS = 24 * 3_600_000
 BatchLeases = Mapping[str, QueueLock]
 
 
-def wall_clock_ms() -> int:
-    return time.time_ns() // 1_000_000
-
-
 def ended_leases(snapshot: Snapshot) -> BatchLeases:
     """Return the leases of the puts that have ended, to pass to `locked_ranges` later."""
     leases = _read_leases(snapshot).items()
-    return {batch: lock for batch, lock in leases if not is_held(snapshot.store, lock, wall_clock_ms())}
+    return {batch: lock for batch, lock in leases if not is_held(snapshot.store, lock, system_time_ms())}
 
 
 @dataclass(frozen=True)
@@ -101,7 +97,7 @@ def locked_ranges(snapshot: Snapshot, run_id: str, ended_before: BatchLeases | N
         if lock.holder != run_id
         and (
             (ended_before is not None and ended_before.get(batch) != lock)
-            or is_held(snapshot.store, lock, wall_clock_ms())
+            or is_held(snapshot.store, lock, system_time_ms())
         )
     ]
     if not batches:
@@ -136,7 +132,7 @@ class BatchLocks:
     """
 
     def __init__(self, context: JobContext) -> None:
-        self.clock = wall_clock_ms
+        self.clock = system_time_ms
         self._context = context
         self.renewal = LeaseRenewal(context, "the lock of a batch", self.clock, renews_lapsed=True)
         self._abandoned: set[str] = set()

@@ -1,6 +1,5 @@
 """Open the store, keep the clock and commit for a job. Shared by the CLI and the Python API."""
 
-import time
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -17,12 +16,7 @@ from commitlake.pipelines.storage.store.commit import CommitResult, commit
 from commitlake.pipelines.storage.store.plan import Plan, ResultT
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
-from commitlake.pipelines.times import parse_time
-
-
-def system_time_ms() -> int:
-    """Read the system clock in epoch milliseconds."""
-    return time.time_ns() // 1_000_000
+from commitlake.pipelines.times import parse_time, system_time_ms
 
 
 @dataclass

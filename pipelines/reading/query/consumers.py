@@ -1,7 +1,5 @@
 """Per-client status of a consumer group: filters, offsets, lease holders and blocked orderly queues."""
 
-import time
-
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
@@ -14,6 +12,7 @@ from commitlake.pipelines.storage.views.groups import ERASED_IN_QUEUES_SQL, LAG_
 from commitlake.pipelines.storage.views.read import ViewReader
 from commitlake.pipelines.storage.views.retries import IS_POSITION_SQL, RETRY_BACKLOG_SQL
 from commitlake.pipelines.storage.views.topics import QUEUE_ENDS
+from commitlake.pipelines.times import system_time_ms
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, ERASURES, IN_FLIGHT, SUBSCRIPTIONS
 from commitlake.schemas.table import columns
 
@@ -56,7 +55,7 @@ def consumer_status(snapshot: Snapshot, group: str, now_ms: int | None = None) -
     backlog = snapshot.store.spark.sql(
         RETRY_BACKLOG_SQL, consumer_offsets=offsets, commitlog=snapshot.read(COMMITLOG)
     ).toDF(*queue, "surveyed_to", "unread_surveyed")
-    leased = queue_holders(snapshot, group, time.time_ns() // 1_000_000 if now_ms is None else now_ms)
+    leased = queue_holders(snapshot, group, system_time_ms() if now_ms is None else now_ms)
     holders = frame_of(snapshot.store.spark, [(*key, name) for key, name in leased.items()], _HOLDERS)
     lag = F.expr(LAG_SQL) + F.coalesce("unread_surveyed", F.lit(0))
     return (

@@ -6,7 +6,6 @@ one is recorded. A writer merges the files that it finds into a new one and then
 
 import json
 import os
-import time
 import uuid
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -20,6 +19,7 @@ from commitlake.pipelines.storage.store.leases import MAX_CLOCK_SKEW_MS
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.old_files import delete_files, list_files
 from commitlake.pipelines.storage.store.snapshot import OpenStore, Snapshot
+from commitlake.pipelines.times import system_time_ms
 from commitlake.schemas import CUTS
 
 # By topic: the log below `offset` has every message that consumers of the cluster could read at `time_ms`.
@@ -76,7 +76,7 @@ def valid_marks(snapshot: Snapshot, marks: TimeMarks, now_ms: int) -> TimeMarks:
 
 def latest_plausible_ms() -> int:
     """Return the latest time that another machine's clock may show now."""
-    return time.time_ns() // 1_000_000 + MAX_CLOCK_SKEW_MS
+    return system_time_ms() + MAX_CLOCK_SKEW_MS
 
 
 def record_marks(context: JobContext, kind: str, new: Mapping[tuple[str, ...], TimeMark]) -> None:
@@ -185,7 +185,7 @@ class _MarkFiles:
         return {path.name for path in Path(self._local).glob("*.json")}
 
     def _is_old(self, name: str) -> bool:
-        limit_ms = time.time_ns() // 1_000_000 - _ABANDONED_MS
+        limit_ms = system_time_ms() - _ABANDONED_MS
         return any(
             each.name == name and each.modified_ms < limit_ms for each in list_files(self._spark, self._uri)
         )

@@ -4,13 +4,12 @@ An erasure and a short history delete old commit files, oldest first. The table'
 those commits did.
 """
 
-import time
-
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.engine.spark_internals.delta_transaction import TableChange
 from commitlake.pipelines.engine.spark_internals.files import length_of
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.times import system_time_ms
 
 
 def state_incompatibility(change: TableChange, newest: DeltaSnapshot) -> str | None:
@@ -45,7 +44,7 @@ def was_committed(table: TableLog, change: TableChange, attempted_ms: int) -> bo
     if added & {file.name for file in (*newest.all_files(), *newest.removed_files())}:
         return True
     listed_ms = min(version.removed_file_retention_ms for version in (change.base, newest))
-    if not added or time.time_ns() // 1_000_000 - attempted_ms < listed_ms:
+    if not added or system_time_ms() - attempted_ms < listed_ms:
         return False
     # The cut deletes a replaced file before the commit that has removed it, so the files are checked last.
     if any(added & commit.removed_names for commit in newest.commits_after(change.base.version)):

@@ -3,7 +3,6 @@
 import json
 import math
 import re
-import time
 import uuid
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
@@ -19,6 +18,7 @@ from pyspark.sql import SparkSession
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
 from commitlake.pipelines.engine.spark_internals.files import write_bytes
 from commitlake.pipelines.storage.store.threads import map_files
+from commitlake.pipelines.times import system_time_ms
 
 # Delta's defaults: the number of leading columns with statistics, and the characters that it keeps of a string.
 INDEXED_COLUMNS, STRING_PREFIX = 32, 32
@@ -102,7 +102,7 @@ def _write_file(
             "path": quote(name, safe="/="),
             "partitionValues": partition,
             "size": len(content),
-            "modificationTime": time.time_ns() // 1_000_000,
+            "modificationTime": system_time_ms(),
             "stats": json.dumps(file_statistics(rows, indexed), ensure_ascii=False, separators=(",", ":")),
         }
     )

@@ -1,6 +1,5 @@
 """Parse the `as_of` time of a time-travel read."""
 
-import time
 from datetime import datetime
 
 from pyspark.sql import SparkSession
@@ -8,7 +7,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.storage.rocketmq.times import FIRST_MS, LAST_MS
-from commitlake.pipelines.times import parse_time
+from commitlake.pipelines.times import parse_time, system_time_ms
 
 # A string of digits is in epoch milliseconds if it is longer than a year and fits a long.
 MILLISECONDS_DIGITS = range(5, 20)
@@ -26,7 +25,7 @@ def epoch_ms(spark: SparkSession, option: str, value: str | int | datetime) -> i
     Raises:
         BadInput: If the value is not a time, or is a number outside the years 1970 to 9999.
     """
-    text, now_ms = str(value).strip(), time.time_ns() // 1_000_000
+    text, now_ms = str(value).strip(), system_time_ms()
     if isinstance(value, int) or (text.isascii() and text.isdigit() and len(text) in MILLISECONDS_DIGITS):
         parsed = parse_time(value, name=option, now_ms=now_ms)
         if not FIRST_MS <= parsed <= LAST_MS:

@@ -14,7 +14,6 @@ LogStore also flushes the commit before it becomes visible, without which a powe
 """
 
 import os
-import time
 import uuid
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -46,6 +45,7 @@ from commitlake.pipelines.storage.store.recent_versions import forget_versions, 
 from commitlake.pipelines.storage.store.retries import retry_conflicts
 from commitlake.pipelines.storage.store.threads import map_files
 from commitlake.pipelines.storage.store.written_tables import has_checkpointer
+from commitlake.pipelines.times import system_time_ms
 
 # The VACUUM of `maintain` spares younger files. This is Delta's default retention.
 VACUUM_RETENTION_HOURS = 168
@@ -83,7 +83,7 @@ def commit_change(
     token, base = token or str(uuid.uuid4()), change.base
     # The version after which the last attempt tried to commit, and the system time before the first one.
     tried: DeltaSnapshot | None = None
-    began_ms = time.time_ns() // 1_000_000
+    began_ms = system_time_ms()
 
     def own_version() -> int | None:
         return next((info.version for info in table.commits_since(base.version) if info.token == token), None)
@@ -164,7 +164,7 @@ def _expect_new_files(
     """Raise CommitConflictError if a file of the change is gone, or old enough for a VACUUM that may be running."""
     if not (names := change.new_files):
         return
-    age_ms = None if change.begun_ms is None else time.time_ns() // 1_000_000 - change.begun_ms
+    age_ms = None if change.begun_ms is None else system_time_ms() - change.begun_ms
     # Delta logs these on some file systems only, and Trino never does.
     vacuum = next((each.info.operation for each in winners if each.info.operation.startswith("VACUUM")), None)
     if age_ms is not None and (

@@ -10,10 +10,11 @@ from typing import Generic, TypeVar
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.monitoring.execution.history import record_run
 from commitlake.pipelines.monitoring.execution.result_line import result_line
-from commitlake.pipelines.monitoring.execution.run import BaseRun, system_time_ms
+from commitlake.pipelines.monitoring.execution.run import BaseRun
 from commitlake.pipelines.monitoring.metrics.job_metrics import JobReadings
 from commitlake.pipelines.monitoring.metrics.server import LOOPBACK, serve_metrics
 from commitlake.pipelines.storage.store.result import OperationResult
+from commitlake.pipelines.times import system_time_ms
 from commitlake.pipelines.workflows.housekeeping import Housekeeping
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
 

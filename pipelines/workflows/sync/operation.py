@@ -23,7 +23,6 @@ from commitlake.pipelines.lake.catalog import LakeCatalog
 from commitlake.pipelines.lake.feeds.request import FeedRequest
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
-from commitlake.pipelines.monitoring.execution.run import system_time_ms
 from commitlake.pipelines.patterns import matches
 from commitlake.pipelines.storage.body_schemas.options import BodyFormat, BodyOptions, given_options
 from commitlake.pipelines.storage.dispatch.operation import merge_runs
@@ -33,6 +32,7 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.lock import is_inside, is_same_directory
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, PYTHON_ONLY, SUMMED, OperationResult
 from commitlake.pipelines.storage.store.store import StoreTables, absolute
+from commitlake.pipelines.times import system_time_ms
 from commitlake.pipelines.workflows.backoff import Backoff
 from commitlake.pipelines.workflows.housekeeping import housekeeping_afterwards
 from commitlake.pipelines.workflows.snapshots.operation import DEFAULT_CONNECTIONS, Snapshots, parse_sources

@@ -15,9 +15,9 @@ from commitlake.pipelines.lake.targets.feed_directory import TableName, open_fee
 from commitlake.pipelines.lake.targets.resumption import expect_owner
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.messaging.consume.options import expect_number
-from commitlake.pipelines.monitoring.execution.run import system_time_ms
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.result import PYTHON_ONLY, OperationResult
+from commitlake.pipelines.times import system_time_ms
 from commitlake.pipelines.workflows.mysql.catalog import list_tables
 from commitlake.pipelines.workflows.mysql.source import MysqlSource, connected
 from commitlake.pipelines.workflows.snapshots.operation import DEFAULT_CONNECTIONS

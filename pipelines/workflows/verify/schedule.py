@@ -17,8 +17,8 @@ from commitlake.pipelines.lake.feeds.model.traits import TRAITS
 from commitlake.pipelines.lake.feeds.model.units import Offset
 from commitlake.pipelines.lake.targets.feed_directory import TableName
 from commitlake.pipelines.lake.targets.target import Target
-from commitlake.pipelines.monitoring.execution.run import system_time_ms
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.times import system_time_ms
 from commitlake.pipelines.workflows.backoff import MAX_PAUSE_SECONDS
 from commitlake.pipelines.workflows.mysql.catalog import describe, garbled_label_column, list_tables
 from commitlake.pipelines.workflows.mysql.source import MysqlSource, connected

@@ -4,7 +4,6 @@ import inspect
 import logging
 import os
 import re
-import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -31,7 +30,7 @@ from commitlake.pipelines.messaging.produce.message_row import (
 from commitlake.pipelines.messaging.transaction.state import TransactionState
 from commitlake.pipelines.storage.log.message import Message
 from commitlake.pipelines.storage.rocketmq.settings import Settings
-from commitlake.pipelines.times import parse_time
+from commitlake.pipelines.times import parse_time, system_time_ms
 
 if TYPE_CHECKING:
     from commitlake.api.gateway_sender import GatewaySender
@@ -321,7 +320,7 @@ def _sender_for(inbox: Any, max_message_bytes: int) -> "_InboxSender | GatewaySe
 
 
 def _now_ms(fixed_ms: int | None) -> int:
-    now_ms = time.time_ns() // 1_000_000
+    now_ms = system_time_ms()
     return now_ms if fixed_ms is None else parse_time(fixed_ms, name="`now_ms`", now_ms=now_ms)
 
 

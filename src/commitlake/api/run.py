@@ -17,11 +17,12 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.monitoring.execution.failures import as_store_error
 from commitlake.pipelines.monitoring.execution.history import record_run
 from commitlake.pipelines.monitoring.execution.result_line import result_line
-from commitlake.pipelines.monitoring.execution.run import BaseRun, system_time_ms
+from commitlake.pipelines.monitoring.execution.run import BaseRun
 from commitlake.pipelines.monitoring.execution.settings import configured_settings, engine_overrides
 from commitlake.pipelines.storage.store.connect import is_connect
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.result import OperationResult
+from commitlake.pipelines.times import system_time_ms
 
 log = logging.getLogger("commitlake")
 

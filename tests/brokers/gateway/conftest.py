@@ -30,12 +30,12 @@ def client(served):
 
 class Clock:
     def __init__(self):
-        self.now_ms = broker._now_ms()
+        self.now_ms = broker.system_time_ms()
 
 
 @pytest.fixture
 def clock(monkeypatch):
     """The gateway's time, which stands still until the test changes `now_ms`."""
     stopped = Clock()
-    monkeypatch.setattr(broker, "_now_ms", lambda: stopped.now_ms)
+    monkeypatch.setattr(broker, "system_time_ms", lambda: stopped.now_ms)
     return stopped

@@ -42,7 +42,7 @@ class Billing:
 
         self.advance = advance
         monkeypatch.setattr(
-            batch_locks, "wall_clock_ms", lambda: START_MS + sum(map(int, elapsed.read_text().split()))
+            batch_locks, "system_time_ms", lambda: START_MS + sum(map(int, elapsed.read_text().split()))
         )
         monkeypatch.setattr(lease_renewal, "RENEWED_AFTER_SECONDS", 3_600)
 

@@ -180,7 +180,7 @@ def test_released_gateway_and_short_history_continue(
     case, inbox = unpack_release("e2ac97d"), Path("inbox").resolve()
     (half,) = inbox.glob("*.half")
     _, transaction, received_ms, _ = half.name.split("-")
-    monkeypatch.setattr(broker, "_now_ms", lambda: int(received_ms))
+    monkeypatch.setattr(broker, "system_time_ms", lambda: int(received_ms))
     assert not Path("store/commitlog/_delta_log", commit_file(0)).exists()
 
     *steps, rebuild = case["follow_up"]

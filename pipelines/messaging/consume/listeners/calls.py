@@ -2,7 +2,6 @@
 
 import inspect
 import sys
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -16,6 +15,7 @@ from commitlake.pipelines.messaging.consume.status import ConsumeContext, Consum
 from commitlake.pipelines.storage.log.message import StoredMessage
 from commitlake.pipelines.storage.rocketmq.limits import ERROR_CHARS
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
+from commitlake.pipelines.times import system_time_ms
 
 # The delay level after a timeout, as in RocketMQ's cleanup of expired messages.
 LEVEL_AFTER_TIMEOUT = 3
@@ -60,7 +60,7 @@ class ListenerOutcome:
     traceback: str | None = None
     is_invalid: bool = False
     suspend_ms: int = -1
-    ended_ms: int = field(default_factory=lambda: time.time_ns() // 1_000_000)
+    ended_ms: int = field(default_factory=system_time_ms)
 
     @classmethod
     def of(cls, failure: CallFailure) -> "ListenerOutcome":
@@ -90,7 +90,7 @@ def listener_call(
     tracebacks = Tracebacks()
 
     def start_ms() -> int:
-        return time.time_ns() // 1_000_000 if fixed_now_ms is None else fixed_now_ms
+        return system_time_ms() if fixed_now_ms is None else fixed_now_ms
 
     def call(number: int) -> ListenerOutcome | int:
         # Only RocketMQ's concurrent service sets CONSUME_START_TIME, and it does so after the hook.

@@ -21,6 +21,7 @@ from commitlake.pipelines.storage.store.sql_text import text_literal
 from commitlake.pipelines.storage.views.bodies import is_compressed, with_decompressed_text
 from commitlake.pipelines.storage.views.read import as_messages
 from commitlake.pipelines.storage.views.retries import original_topic_sql
+from commitlake.pipelines.times import system_time_ms
 
 _INTEGERS = ("bigint", "int", "smallint", "tinyint")
 _RESULT_TYPES = {"physical_offset": _INTEGERS, "status": ("string",), "delay_level": _INTEGERS}
@@ -64,7 +65,7 @@ def deliver_dataframe(
         "error": failed.column("error").fill_null("listener returned no status"),
         "unique_key": pa.nulls(failed.num_rows, pa.string()),
         "traceback": pa.nulls(failed.num_rows, pa.string()),
-        "failed_ms": pa.repeat(time.time_ns() // 1_000_000, failed.num_rows),
+        "failed_ms": pa.repeat(system_time_ms(), failed.num_rows),
     }
     return BatchOutcome(
         delivered.select(POSITIONS.names),
