@@ -39,7 +39,7 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            Group {{ $labels.group }} has been failing or in one call on {{ $labels.broker_name }} for 5 minutes.
+            Group {{ $labels.group }} has been failing, stopped or in one call on {{ $labels.broker_name }} for 5 minutes.
             Read the warnings of the job that runs it.
 
       - alert: CommitlakeGroupAbandoned
