@@ -44,14 +44,17 @@ class TransactionChecks:
         self, context: JobContext, steps: Steps, cycle: Cycle, is_repeating: bool, wake: Callable[[], None]
     ) -> None:
         self._context = StepContext(context, context.run_id)
-        self._steps, self._wake, self._needs_cycle = steps, wake, False
+        self._steps = steps
+        self._wake = wake
+        self._needs_cycle = False
         # A single cycle consumes what it has committed, and a file of outcomes runs no user code.
         self._is_active = is_repeating and cycle.outcomes is None
         self._source: StateSource | None = None
         self._unreported = CheckTransactionsResult()
         self._looked_ms: int | None = None
         # The number of half records, and the time until which they may yet time out unnoticed.
-        self._records, self._watched_until_ms = 0, 0
+        self._records = 0
+        self._watched_until_ms = 0
         self.cycle = cycle
         if self._is_active and (cycle.checker is not None or cycle.producer_group is not None):
             self._source = state_source(
@@ -84,7 +87,8 @@ class TransactionChecks:
             self._context.store.read_settings_again()
             records = half_records(self._context.store.snapshot())
         if records != self._records:
-            self._records, self._watched_until_ms = records, now_ms + timeout_ms
+            self._records = records
+            self._watched_until_ms = now_ms + timeout_ms
         is_watched = looked_ms is None or looked_ms <= self._watched_until_ms
         if records and (self._source is not None or is_watched):
             self._steps.start(_STEP, self._run_pass, self._apply)

@@ -83,6 +83,4 @@ class ConsumerRounds(RepeatingJob[ConsumeResult]):
                 "No job has dispatched the store's new messages for a minute. The group receives retries and delayed "
                 "messages only once another job has delivered them, such as `commitlake run_cycle --every 1`."
             )
-        return Round(
-            result, step_failure(self._steps.backoff) or self._groups.send_back_error, is_reported=True
-        )
+        return Round(result, step_failure(self._steps.backoff) or self._groups.held_error, is_reported=True)

@@ -159,7 +159,7 @@ class Groups:
         return self._steps.is_idle and not any(push.is_busy for _, push in self._pushes())
 
     @property
-    def send_back_error(self) -> StoreError | None:
+    def held_error(self) -> StoreError | None:
         """An error that names a group of which some queues wait, while the others continue."""
         for name, push in self._pushes():
             if (error := push.held_error) is not None:
@@ -322,7 +322,7 @@ class Groups:
     def _apply(self, member: _Member, result: ConsumeResult) -> None:
         self._note_success(member)
         self._add(member, result)
-        if (error := self.send_back_error) is not None and str(error) != self._reported_error:
+        if (error := self.held_error) is not None and str(error) != self._reported_error:
             self._context.warn(str(error))
         self._reported_error = str(error)
 

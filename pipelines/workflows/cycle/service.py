@@ -71,8 +71,10 @@ class QueueService(RepeatingJob[CycleResult]):
                 code="INVALID_OPTION",
             )
         note_large_read(context.spark)  # this session maintains the store, and each other step has its own
-        self._context, self._own = context, StepContext(context, context.run_id)
-        self.maintains, self._has_groups = maintain, file is not None
+        self._context = context
+        self._own = StepContext(context, context.run_id)
+        self.maintains = maintain
+        self._has_groups = file is not None
         # By name, the derived tables that await a merge. It can take minutes, so the cycle does not wait for it.
         self._unmerged: dict[str, Table] = {}
         spacing = None if schedule.every is None else RewriteSpacing(context, schedule.every)
@@ -81,7 +83,8 @@ class QueueService(RepeatingJob[CycleResult]):
         self._steps = Steps(context.spark, reporting_backoff(context, self._is_repeating), len(listed) + 2)
         self._steps.overlaps_rounds = True
         self._checks = TransactionChecks(context, self._steps, self._cycle, self._is_repeating, schedule.wake)
-        self._cycle, self._listed = self._checks.cycle, listed
+        self._cycle = self._checks.cycle
+        self._listed = listed
         checking = (lambda _: nullcontext()) if file is None else file.checking
         self._groups = Groups(
             self._own,
@@ -199,8 +202,8 @@ class QueueService(RepeatingJob[CycleResult]):
             context.info(self._ready_line())
             if has_id:
                 self._cycle = replace(self._cycle, messages=None)
-        for error in self._input_errors if self._is_repeating else ():
-            if str(error) not in earlier:
+        for error in self._input_errors:
+            if self._is_repeating and str(error) not in earlier:
                 context.warn(f"Skipped an input; the next cycle reads it again. {error}")
         return outcome.result
 
@@ -247,7 +250,7 @@ class QueueService(RepeatingJob[CycleResult]):
     def _report(self, result: CycleResult) -> Round[CycleResult]:
         maintained, self._maintained = self._maintained, None
         consumed = self._groups.take_results() if self._has_groups else None
-        failure = self._cycle_failure() or step_failure(self._steps.backoff) or self._groups.send_back_error
+        failure = self._cycle_failure() or step_failure(self._steps.backoff) or self._groups.held_error
         checked = self._checks.take_result(result.check_transactions)
         result = replace(result, check_transactions=checked, consumers=consumed, maintain=maintained)
         if self._is_repeating:
