@@ -6,13 +6,13 @@ import pytest
 
 from commitlake import BadInput
 from commitlake.pipelines.messaging.consume.offsets.committed import read_offsets
-from commitlake.pipelines.messaging.consume.subscriptions import stored_tags
 from commitlake.pipelines.messaging.consume.subscriptions.filter_checks import expect_tags
 from commitlake.pipelines.messaging.consume.subscriptions.stored import (
     Subscription,
     plan_subscribe,
     read_subscriptions,
 )
+from commitlake.pipelines.reading.filter import stored_tags
 from commitlake.pipelines.storage.store.commit import commit
 from tests.harness import START_MS
 from tests.messaging.consume.test_rebalancing import group  # noqa: F401

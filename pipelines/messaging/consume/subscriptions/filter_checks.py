@@ -10,7 +10,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.errors import BadInput, Command
 from commitlake.pipelines.messaging.consume.subscriptions.filter_notes import read_note
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription
-from commitlake.pipelines.messaging.consume.subscriptions.stored_tags import StoredTags
+from commitlake.pipelines.reading.filter.stored_tags import compare_tags
 from commitlake.pipelines.reading.filter.tags import TagFilter
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -79,23 +79,19 @@ def expect_tags(
     """
     if (tags := subscription.tags) is None or not tags.tags:
         return True
-    stored = StoredTags(snapshot, subscription.topic)
-    if not (missing := sorted(tag for tag in tags.tags if tag not in seen and not stored.is_recent(tag))):
-        return True
-    advice = tags.likely_mistakes | tags.near_misses([*stored.recent(), *seen])
-    for tag in missing:
-        if tag in advice and not stored.has(tag):
-            remedy = (
-                f"run {subscribe_command(snapshot.store.uri, subscription)}"
-                if is_stored
-                else 'add --filter-type TAG, or filter_type = "TAG" in a consumers file'
-            )
-            raise BadInput(
-                f"Group {subscription.group} subscribes to the tag {tag!r}, which no message of {subscription.topic} has. "
-                f"{advice[tag]}. Correct the filter. If it is meant as written, {remedy}.",
-                code="TAG_NOT_FOUND",
-            )
-    return all(tag in advice for tag in missing)
+    found = compare_tags(snapshot, subscription.topic, tags, seen)
+    if found.mistake is None:
+        return found.has_all
+    remedy = (
+        f"run {subscribe_command(snapshot.store.uri, subscription)}"
+        if is_stored
+        else 'add --filter-type TAG, or filter_type = "TAG" in a consumers file'
+    )
+    raise BadInput(
+        f"Group {subscription.group} subscribes to {found.mistake}. Correct the filter. "
+        f"If it is meant as written, {remedy}.",
+        code="TAG_NOT_FOUND",
+    )
 
 
 def expect_not_sql92(snapshot: Snapshot, subscription: Subscription) -> None:

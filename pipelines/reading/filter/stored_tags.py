@@ -1,12 +1,14 @@
 """Look up a topic's tags in its consume queues, at a cost that does not grow with the log or the number of groups."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
 from typing import TypeVar
 
 import numpy as np
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.reading.filter.tags import TagFilter
 from commitlake.pipelines.storage.log.claims import at_offsets, spans_of_offsets
 from commitlake.pipelines.storage.rocketmq.hashing import java_hash_of
 from commitlake.pipelines.storage.rocketmq.properties import property_value
@@ -21,6 +23,33 @@ from commitlake.schemas import COMMITLOG, CONSUME_QUEUE
 RECENT_MESSAGES, MAX_QUEUES, MAX_TAGS = 10_000, 64, 1_000
 
 T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class TagComparison:
+    """How the tags of a filter compare with those of a topic.
+
+    Attributes:
+        mistake: Describes the first tag that no message has and that looks mistyped, if there is one.
+        has_all: Whether the topic is known to have had a message with each of the tags.
+    """
+
+    mistake: str | None = None
+    has_all: bool = False
+
+
+def compare_tags(
+    snapshot: Snapshot, topic: str, tags: TagFilter, seen: Collection[str] = ()
+) -> TagComparison:
+    """Compare a filter's tags with the topic's. `seen` has tags that the topic is known to have."""
+    stored = StoredTags(snapshot, topic)
+    if not (missing := sorted(tag for tag in tags.tags if tag not in seen and not stored.is_recent(tag))):
+        return TagComparison(has_all=True)
+    advice = tags.likely_mistakes | tags.near_misses([*stored.recent(), *seen])
+    for tag in missing:
+        if tag in advice and not stored.has(tag):
+            return TagComparison(f"the tag {tag!r}, which no message of {topic} has. {advice[tag]}")
+    return TagComparison(has_all=all(tag in advice for tag in missing))
 
 
 class StoredTags:
