@@ -9,8 +9,8 @@ from functools import cached_property
 
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.delivery import Delivery
-from commitlake.pipelines.messaging.consume.fetching.source import ConsumerStores, consumer_stores
 from commitlake.pipelines.messaging.consume.fetching.tail import LogTail
+from commitlake.pipelines.messaging.consume.offsets.absent_clients import AbsentClients
 from commitlake.pipelines.messaging.consume.offsets.awaited import start_at_first_message
 from commitlake.pipelines.messaging.consume.offsets.committed import read_retry_positions
 from commitlake.pipelines.messaging.consume.offsets.position import ClientQueues
@@ -19,7 +19,6 @@ from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import From, RunLimits, StartOptions, SubscriptionOptions
 from commitlake.pipelines.messaging.consume.push.delivery import PushDelivery
 from commitlake.pipelines.messaging.consume.queues import Queue
-from commitlake.pipelines.messaging.consume.queues.absent_clients import AbsentClients
 from commitlake.pipelines.messaging.consume.queues.assignment import assign_queues, retry_topics_of
 from commitlake.pipelines.messaging.consume.queues.held import HeldQueues
 from commitlake.pipelines.messaging.consume.queues.instances import GroupInstances
@@ -27,6 +26,7 @@ from commitlake.pipelines.messaging.consume.queues.rebalancing import Rebalancer
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.messaging.consume.retries.survey import RetryRouting, needs_survey, survey_retries
 from commitlake.pipelines.messaging.consume.run import ConsumerRun, PollLimits, Tally
+from commitlake.pipelines.messaging.consume.source import ConsumerStores, consumer_stores
 from commitlake.pipelines.messaging.consume.subscriptions.joining import JOINING, GroupMembership
 from commitlake.pipelines.messaging.consume.subscriptions.own_filter import OwnFilter
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection

@@ -18,7 +18,7 @@ from commitlake.pipelines.messaging.consume.queues.assignment import assign_queu
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.messaging.consume.run import PollLimits, Tally
 from commitlake.pipelines.messaging.consume.statistics import CallStatistics
-from commitlake.pipelines.messaging.consume.subscriptions.class_filtering import find_class_filter
+from commitlake.pipelines.messaging.consume.subscriptions.classes import find_class_filter
 from commitlake.pipelines.messaging.consume.subscriptions.joining import new_subscription
 from commitlake.pipelines.messaging.consume.subscriptions.stored import CLASS, Selection, read_subscriptions
 from commitlake.pipelines.messaging.consume.tasks.delivery import TaskDelivery

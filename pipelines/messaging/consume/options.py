@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from commitlake.pipelines.errors import BadInput, with_period
-from commitlake.pipelines.messaging.consume.queues.allocation import STRATEGIES
+from commitlake.pipelines.messaging.consume.allocation import STRATEGIES
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 
 if TYPE_CHECKING:  # a listener's process imports this module, but not PySpark

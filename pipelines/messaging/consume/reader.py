@@ -18,6 +18,7 @@ from commitlake.pipelines.messaging.consume.fetching.batches import (
     limit_ranges,
     next_ranges,
 )
+from commitlake.pipelines.messaging.consume.fetching.class_filtering import apply_class_filter
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.outcomes import (
     ERRORS_LISTED,
@@ -26,7 +27,6 @@ from commitlake.pipelines.messaging.consume.outcomes import (
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.retries.failures import send_back_failures
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
-from commitlake.pipelines.messaging.consume.subscriptions.class_filtering import apply_class_filter
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
 from commitlake.pipelines.storage.metadata.groups import DEFAULT_RETRY_MAX_TIMES
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.messaging.consume.subscriptions.class_filtering import (
+from commitlake.pipelines.messaging.consume.subscriptions.classes import (
     find_class_filter,
     plan_upload,
 )

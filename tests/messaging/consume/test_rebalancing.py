@@ -10,10 +10,11 @@ import pytest
 
 from commitlake import BadInput, Runner, Store
 from commitlake.pipelines.messaging.consume import allocate
+from commitlake.pipelines.messaging.consume.offsets import absent_clients
 from commitlake.pipelines.messaging.consume.offsets.committed import read_offsets
 from commitlake.pipelines.messaging.consume.options import ClientOptions
 from commitlake.pipelines.messaging.consume.push.delivery import PushDelivery
-from commitlake.pipelines.messaging.consume.queues import absent_clients, rebalancing
+from commitlake.pipelines.messaging.consume.queues import rebalancing
 from commitlake.pipelines.messaging.consume.queues.instances import (
     blocking_holders,
     open_requests,

@@ -10,8 +10,8 @@ import pytest
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.messaging.consume.fetching import source
-from commitlake.pipelines.messaging.consume.fetching.source import (
+from commitlake.pipelines.messaging.consume import source
+from commitlake.pipelines.messaging.consume.source import (
     ConsumerStores,
     consumer_stores,
     position_of,

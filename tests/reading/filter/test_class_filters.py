@@ -8,7 +8,7 @@ import pytest
 from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.messaging.consume.subscriptions.class_filtering import (
+from commitlake.pipelines.messaging.consume.subscriptions.classes import (
     find_class_filter,
     plan_upload,
 )

@@ -1,1 +1,1 @@
-"""Read a group's messages from the log: choose the replica, size the batches, and share the log's tail."""
+"""Read a group's messages from the log: size and filter the batches, and share the log's tail."""

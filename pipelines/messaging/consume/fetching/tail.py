@@ -18,8 +18,7 @@ from pyspark.sql import Column
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.consume.fetching.batches import QueueRange
-from commitlake.pipelines.messaging.consume.listeners.plan import QUEUE_COLUMNS
-from commitlake.pipelines.messaging.consume.queues import Queue
+from commitlake.pipelines.messaging.consume.queues import QUEUE_COLUMNS, Queue
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection, Subscription
 from commitlake.pipelines.messaging.retry.send_back import GROUP_CLAIM_PREFIX, claim_prefix
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry

@@ -22,12 +22,12 @@ from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch
 from commitlake.pipelines.messaging.consume.fetching.pacing import OVERRUN_SECONDS
 from commitlake.pipelines.messaging.consume.listeners.calls import CONTEXT, Listener, takes_a_dataframe
 from commitlake.pipelines.messaging.consume.listeners.dataframe import deliver_dataframe
-from commitlake.pipelines.messaging.consume.listeners.plan import QUEUE_COLUMNS, MessageSource
+from commitlake.pipelines.messaging.consume.listeners.plan import MessageSource
 from commitlake.pipelines.messaging.consume.listeners.task import ListenerTask
 from commitlake.pipelines.messaging.consume.offsets.committed import BlockingMessages
 from commitlake.pipelines.messaging.consume.options import CallOptions, conflict
 from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome
-from commitlake.pipelines.messaging.consume.queues import Queue
+from commitlake.pipelines.messaging.consume.queues import QUEUE_COLUMNS, Queue
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
 from commitlake.pipelines.storage.log.message_columns import message_columns
 from commitlake.pipelines.storage.store.context import JobContext

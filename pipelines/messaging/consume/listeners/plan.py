@@ -23,13 +23,10 @@ from commitlake.pipelines.messaging.consume.listeners.calls import (
     notify_of_ended_call,
 )
 from commitlake.pipelines.messaging.consume.options import CallOptions
-from commitlake.pipelines.messaging.consume.queues import Queue
+from commitlake.pipelines.messaging.consume.queues import QUEUE_COLUMNS, Queue
 from commitlake.pipelines.storage.log.message import Columns, StoredMessage
 from commitlake.pipelines.storage.rocketmq.names import original_topic
 from commitlake.pipelines.storage.rocketmq.settings import MAX_UNPACKED_BYTES
-
-# Message columns that are constant per queue, and therefore not sent to Python.
-QUEUE_COLUMNS = ("topic", "queue_id", "max_unpacked_bytes")
 
 
 @dataclass(frozen=True)

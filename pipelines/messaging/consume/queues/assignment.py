@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.messaging.consume.allocation import allocate
 from commitlake.pipelines.messaging.consume.options import ClientOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
-from commitlake.pipelines.messaging.consume.queues.allocation import allocate
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.metadata.topics import read_topics

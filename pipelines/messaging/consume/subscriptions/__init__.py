@@ -1,1 +1,1 @@
-"""A group's topics and filters: store them, check them, and apply them to messages."""
+"""A group's topics and filters: store them, check them, and compile them."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.consume.options import SubscriptionOptions
-from commitlake.pipelines.messaging.consume.subscriptions.class_filtering import find_class_filter
+from commitlake.pipelines.messaging.consume.subscriptions.classes import find_class_filter
 from commitlake.pipelines.messaging.consume.subscriptions.filter_checks import expect_not_sql92
 from commitlake.pipelines.messaging.consume.subscriptions.filter_notes import (
     FilterNote,

@@ -2,7 +2,7 @@
 
 import pyarrow as pa
 
-from commitlake.pipelines.messaging.consume.listeners.plan import QUEUE_COLUMNS
+from commitlake.pipelines.messaging.consume.queues import QUEUE_COLUMNS
 from commitlake.pipelines.storage.log.message import STORED
 
 
