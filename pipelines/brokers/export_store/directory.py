@@ -5,7 +5,7 @@ import os
 import uuid
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NoReturn
 from urllib.parse import unquote, urlsplit
@@ -15,6 +15,7 @@ from pyspark.sql import SparkSession
 
 from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory, resolved
 from commitlake.pipelines.brokers.broker_files.export_note import STAGING_DIRECTORY
+from commitlake.pipelines.engine.runtime.file_modes import create_top_directory, process_umask, under_umask
 from commitlake.pipelines.engine.spark_internals.files import locked_by_jvm
 from commitlake.pipelines.engine.spark_internals.hadoop_s3 import S3Options, s3_options
 from commitlake.pipelines.errors import BadInput, StoreError
@@ -34,6 +35,8 @@ class ExportDirectory:
 
     uri: str
     s3: S3Options | None = None
+    # The driver's, which an executor need not share.
+    umask: int = field(default_factory=process_umask)
 
     @classmethod
     def of(cls, spark: SparkSession, uri: str) -> "ExportDirectory":
@@ -69,6 +72,10 @@ class ExportDirectory:
             path: Relative to the directory.
             size_bytes: Pad the file with zeros to this size. Local files are sparse.
         """
+        with under_umask(self.umask):
+            return self._write(path, parts, size_bytes)
+
+    def _write(self, path: str, parts: Iterable[bytes | memoryview], size_bytes: int | None) -> int:
         files, base = resolved(self.uri, self.s3)
         target, part_file = f"{base}/{path}", f"{base}/{STAGING_DIRECTORY}/{uuid.uuid4().hex}"
         files.create_dir(os.path.dirname(part_file), recursive=True)
@@ -98,12 +105,13 @@ class ExportDirectory:
 
 @contextmanager
 def locked(spark: SparkSession, uri: str, lock: str = LOCK) -> Iterator[None]:
-    """Create and lock a local directory, to exclude other exports and brokers. Remote directories are not locked.
+    """Create a directory and lock it, to exclude other exports and brokers. Remote directories are not locked.
 
     Raises:
         StoreError: If the directory is already locked.
     """
     files, path = resolved(uri, s3_options(spark, uri))
+    create_top_directory(spark, ExportDirectory.of(spark, uri).for_spark)
     if not isinstance(files, fs.LocalFileSystem):
         yield
         return
@@ -115,7 +123,6 @@ def locked(spark: SparkSession, uri: str, lock: str = LOCK) -> Iterator[None]:
             code="EXPORT_IN_USE",
         )
 
-    Path(path).mkdir(parents=True, exist_ok=True)
     with locked_by_jvm(spark, Path(path, lock), SECONDS_OF_A_KILLED_JVM, raise_locked):
         yield
 

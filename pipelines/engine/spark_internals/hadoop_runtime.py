@@ -56,6 +56,16 @@ class HadoopRuntime:
         self.configuration.set("fs.file.impl", class_name)
         cached(self.configuration)
 
+    def configure_local_file_system(self, settings: Mapping[str, str]) -> None:
+        """Change settings of the cached file system for file: paths, which keeps the configuration of its first use."""
+        files = self._java.org.apache.hadoop.fs.FileSystem.getLocal(self.configuration)
+        while is_java(files, "org.apache.hadoop.fs.FilterFileSystem"):
+            files = files.getRawFileSystem()
+        own = self._java.org.apache.hadoop.conf.Configuration(files.getConf())
+        for name, value in settings.items():
+            own.set(name, value)
+        files.setConf(own)
+
     def setting(self, name: str) -> str | None:
         """Return a Hadoop setting as the session sees it, or None if it is empty."""
         return self._session_conf.get(name) or None

@@ -18,6 +18,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 from urllib.parse import unquote
 
+from commitlake.pipelines.engine.runtime.file_modes import create_top_directory
 from commitlake.pipelines.engine.spark_internals.delta_log import has_commit
 from commitlake.pipelines.engine.spark_internals.files import (
     copy_file,
@@ -176,6 +177,7 @@ class Backup:
         """Copy the files that the destination lacks. Calls `advance` with the size of each finished data file."""
         spark, copied = self.store.spark, CopyCounts()
         if self.before is None:
+            create_top_directory(spark, self.to)
             write_bytes(
                 spark, f"{self.to}/{BACKUP_FILE}", json.dumps(self._manifest("copying"), indent=1).encode()
             )

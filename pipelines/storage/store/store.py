@@ -9,6 +9,7 @@ from functools import cached_property
 
 from pyspark.sql import DataFrame, SparkSession
 
+from commitlake.pipelines.engine.runtime.file_modes import follow_umask
 from commitlake.pipelines.engine.runtime.log_listing import enable_incremental_listing
 from commitlake.pipelines.engine.runtime.query_size import note_large_read
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
@@ -312,6 +313,8 @@ def absolute(spark: SparkSession, uri: str) -> str:
         if not is_connect(spark):
             enable_s3(spark, uri)
         return expect_no_secret(uri).rstrip("/")
+    if not is_connect(spark):
+        follow_umask(spark)
     path = os.path.abspath(local)
     # A local path needs its scheme if the default file system is remote or, over Connect, unknown.
     return path if not is_connect(spark) and default_scheme(spark) == "file" else f"file:{path}"

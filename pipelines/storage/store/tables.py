@@ -1,6 +1,5 @@
 """Create the Delta tables of a store."""
 
-import os
 import shlex
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -8,6 +7,7 @@ from functools import partial
 
 from pyspark.sql import SparkSession
 
+from commitlake.pipelines.engine.runtime.file_modes import create_top_directory
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.engine.spark_internals.delta_transaction import TableChange, changed_metadata
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
@@ -18,7 +18,6 @@ from commitlake.pipelines.storage.store.old_files import data_files
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.table_commit import commit_change
 from commitlake.pipelines.storage.store.threads import spark_thread_pool
-from commitlake.pipelines.uris import local_path
 from commitlake.schemas import STORE_SETTINGS, TABLES, Table
 
 # Without these features, any Delta reader can open the tables: delta-rs, DuckDB, Trino.
@@ -47,10 +46,8 @@ def missing_tables(store: StoreTables, tables: Sequence[Table]) -> list[Table]:
 def with_creation_lock(store: StoreTables, create: Callable[[], None]) -> None:
     """Call `create` while holding the store's lock, even if the store's directory does not exist yet."""
     store.expect_now()
-    local = local_path(store.uri)
-    if local is not None:
-        with suppress(OSError):  # Delta reports the failure in more detail
-            os.makedirs(local, exist_ok=True)  # for the lock file
+    with suppress(OSError):  # Delta reports the failure in more detail
+        create_top_directory(store.spark, store.uri)
     under_lock(store.spark, store.uri, create)
 
 
