@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
+from commitlake.pipelines.engine.runtime.file_modes import create_top_directory
 from commitlake.pipelines.errors import BadInput, StoreError, as_store_error
 from commitlake.pipelines.formatting import listed
 from commitlake.pipelines.lake.acceptance import accept_known_gaps
@@ -302,7 +303,9 @@ def materialize_topic(context: JobContext, to: str, request: RefreshRequest) -> 
         expect_vacant(store.snapshot(), target)
         warn_of_stray_space(context, location.uri)
         definition = Definition(request.topic).with_options(**request.options)  # type: ignore[arg-type]
-        change_target(context.spark, location.uri, lambda change: _create(context, change, definition))
+        change_target(
+            context.spark, location.uri, lambda change: _create(context, change, definition, request.lake)
+        )
         target = Target(context.spark, location.uri)
     elif target.definition is None and location.uri not in (known := all_registrations(store.snapshot())):
         raise BadInput(
@@ -340,7 +343,7 @@ def _mark_unchecked(change: TargetChange) -> None:
     change.commit()
 
 
-def _create(context: JobContext, change: TargetChange, definition: Definition) -> None:
+def _create(context: JobContext, change: TargetChange, definition: Definition, lake: str | None) -> None:
     """Check the definition and create an empty target, unless a concurrent run has created a table."""
     if change.target.version.exists:
         return
@@ -350,6 +353,7 @@ def _create(context: JobContext, change: TargetChange, definition: Definition) -
     rows, schema = target_rows(snapshot, messages, definition, None)
     if definition.upsert_key:
         as_changes(rows, definition, 0)
+    create_top_directory(context.spark, lake or change.target.uri)
     make_directory(change.target.uri)
     change.define(definition, context.store.uri, schema)
     change.commit()

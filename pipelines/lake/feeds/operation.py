@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
+from commitlake.pipelines.engine.runtime.file_modes import create_top_directory
 from commitlake.pipelines.engine.runtime.query_size import QuerySize
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.errors import CommitConflictError, describe_failure
@@ -120,12 +121,14 @@ def materialize_feed(
     deletion_vectors: bool | None = None,
     retries_failed: bool = True,
     spacing: RewriteSpacing | None = None,
+    lake: str | None = None,
 ) -> MaterializeResult:
     """Refresh the feed in a directory, after creating it or adding `topics` if needed. `materialize` documents the options.
 
     A table that cannot be updated is in the result's `errors`, and does not stop the others. Without
     `retries_failed`, one whose last refresh failed stays stopped, which saves reading its backlog again. With `spacing`, a
-    large table may be left to a later refresh, and the result's `next_offset` is then where that will resume.
+    large table may be left to a later refresh, and the result's `next_offset` is then where that will resume. `lake` is
+    the directory of `sync` that contains the feed, whose mode then decides who can read a new feed.
     """
     store, spark = context.store, context.spark
     store.expect_writable()
@@ -133,7 +136,7 @@ def materialize_feed(
     snapshot = store.snapshot()
     uri = feed_location(snapshot, to)
     if (feed := open_feed(spark, uri)) is None:
-        feed = _create(context, uri, request)
+        feed = _create(context, uri, request, lake)
     definition = request.definition_for(feed, snapshot)
     if decide(find_membership(snapshot, feed, uri), take_over=take_over).may_lack_erasures:
         _adopt(context, uri, request)
@@ -214,11 +217,12 @@ def _register(context: JobContext, uri: str, definition: Definition) -> None:
         context.commit(lambda snapshot: plan_register(snapshot, registration))
 
 
-def _create(context: JobContext, uri: str, request: FeedRequest) -> Target:
+def _create(context: JobContext, uri: str, request: FeedRequest, lake: str | None) -> Target:
     snapshot = context.store.snapshot()
     definition = request.new_definition(snapshot, uri)
     expect_vacant(snapshot, Target(context.spark, uri), is_feed=True)
     warn_of_stray_space(context, uri)
+    create_top_directory(context.spark, lake or uri)
 
     def create(change: TargetChange) -> None:
         if not change.target.version.exists:

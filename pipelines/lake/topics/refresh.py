@@ -92,6 +92,7 @@ class RefreshRequest:
         options: The arguments of `Definition.with_options`.
         scan: New messages that were read for several targets.
         spacing: In a repeating run, it may leave an upsert target to a later refresh.
+        lake: The directory of `sync` that contains the target. Its mode decides who can read a new table.
     """
 
     topic: str | None = None
@@ -100,6 +101,7 @@ class RefreshRequest:
     take_over: bool = False
     scan: SharedScan | None = None
     spacing: RewriteSpacing | None = None
+    lake: str | None = None
 
 
 @dataclass(frozen=True)

@@ -108,6 +108,7 @@ class Refresher:
             tables=self.options.tables,
             retries_failed=retries,
             spacing=self.spacing,
+            lake=self.directory.uri,
             deletion_vectors=self.options.deletion_vectors,
         )
         with keeping_names(self.context, uri, self.options.take_over and uri not in self.refreshed):
@@ -167,7 +168,9 @@ class Refresher:
             and not stored.may_omit_bodies
         ):
             omit_bodies = None
-        request = RefreshRequest(topic, {"omit_bodies": omit_bodies}, scan=scan, spacing=self.spacing)
+        request = RefreshRequest(
+            topic, {"omit_bodies": omit_bodies}, scan=scan, spacing=self.spacing, lake=self.directory.uri
+        )
         return self._materialize(
             uri, lambda **options: materialize_topic(self.context, uri, replace(request, **options))
         )

@@ -13,6 +13,7 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
+from commitlake.pipelines.engine.runtime.file_modes import process_umask
 from commitlake.pipelines.errors import BadInput, describe_parse_failure
 from commitlake.pipelines.storage.rocketmq.fastjson import parse_fastjson
 
@@ -138,7 +139,7 @@ def _replace(file: Path, text: str) -> None:
             out.write(text)
             out.flush()
             os.fsync(out.fileno())
-            os.chmod(out.name, 0o644)  # temporary files are created with mode 0600
+            os.chmod(out.name, 0o666 & ~process_umask())  # temporary files are created with mode 0600
             os.replace(out.name, file)
         except BaseException:
             os.unlink(out.name)
