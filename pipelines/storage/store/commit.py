@@ -87,7 +87,7 @@ def commit(
         snapshot = store.snapshot()
         try:
             with _erasure_as_conflict(snapshot):
-                _plan_and_write(snapshot, planner, committed, turn)
+                _plan_and_write(store, snapshot, planner, committed, turn)
         except CommitConflictError:
             committed.lost_races += 1
             raise
@@ -122,9 +122,12 @@ def _erasure_as_conflict(snapshot: Snapshot) -> Iterator[None]:
 
 
 def _plan_and_write(
-    snapshot: Snapshot, planner: Callable[[Snapshot], Plan], committed: CommitResult, turn: Turn
+    store: StoreTables,
+    snapshot: Snapshot,
+    planner: Callable[[Snapshot], Plan],
+    committed: CommitResult,
+    turn: Turn,
 ) -> None:
-    store = snapshot.store
     plan = committed.plan = planner(snapshot)
     # Check the role after the plan has pinned the log. A later demotion fences the log, so the plan conflicts.
     expect_role(store.snapshot(), plan)
