@@ -29,9 +29,12 @@ from tests.messaging.inbox.drains import waiting_rows
 def error_of(monkeypatch, inbox):
     for name in (ACCESS_KEY, SECRET_KEY, SECURITY_TOKEN):
         monkeypatch.delenv(name, raising=False)
-    return lambda *options: run_job(["gateway", "--inbox", str(inbox), *map(str, options)]).result[
-        "error_code"
-    ]
+
+    def run(*options):
+        default = () if "--inbox" in options else ("--inbox", inbox)
+        return run_job(["gateway", *map(str, (*default, *options))]).result["error_code"]
+
+    return run
 
 
 @pytest.mark.parametrize(
