@@ -191,7 +191,7 @@ def test_python_examples_run(
     assert len(selected) == 1
     results = {option: run.result for command, run in ran.items() for option in shlex.split(command)}
     assert counted(results["billing:execute"], "committed", "rolled_back", "unknown") == (1, 1, 1)
-    assert counted(results["billing:check"], "checked", "committed") == (1, 1)
+    assert counted(results["billing=billing:check"], "checked", "committed") == (1, 1)
     assert counted(results["shipping"], "consumed", "failed", "sent_back") == (3, 1, 1)
     assert counted(results["once"], "consumed", "dead_lettered") == (3, 1)
     assert counted(results["lists"], "consumed", "failed") == (2, 2)

@@ -1,5 +1,6 @@
 """The documentation matches the code."""
 
+import configparser
 import doctest
 import importlib
 import re
@@ -52,6 +53,16 @@ def test_readme_starts_airflow_like_its_guide() -> None:
     readme, guide = ((PROJECT / page).read_text("utf-8") for page in ("README.md", "docs/airflow.md"))
     (block,) = re.findall(r"(?ms)^```sh\nairflow .*?^```$", readme)
     assert block in guide
+
+
+@pytest.mark.quick
+def test_systemd_unit_outlives_a_killed_listener() -> None:
+    """With systemd's default policy, the kernel's kill of one listener's process stops the whole service."""
+    page = (PROJECT / "docs" / "ready-for-production.md").read_text(encoding="utf-8")
+    (text,) = re.findall(r"(?ms)^```ini\n(.*?)^```$", page)
+    unit = configparser.ConfigParser()
+    unit.read_string(text)
+    assert (unit["Service"]["OOMPolicy"], unit["Service"]["KillMode"]) == ("continue", "mixed")
 
 
 def written_pages() -> list[Path]:
