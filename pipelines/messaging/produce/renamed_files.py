@@ -42,7 +42,7 @@ class Twins:
     def copies(self, entries: Iterable[JournalInput]) -> dict[str, str]:
         """Map the URIs of new files to the URI of an ingested file with the same content."""
         earlier = {(old.size_bytes, old.fingerprint): old.uri for old in self.same_size if old.fingerprint}
-        found = {new.uri: earlier.get((new.size_bytes, new.fingerprint)) for new in entries}
+        found = {new.uri: earlier.get((new.size_bytes, new.fingerprint or "")) for new in entries}
         return {uri: like for uri, like in found.items() if like and like != uri}
 
 
@@ -95,10 +95,10 @@ def find_twins(
                 return current.pop(old.name)
         return None
 
-    renamed = {file: old for file in candidates if (old := take(file, Kinship.RENAMED))}
+    renamed = {file: found for file in candidates if (found := take(file, Kinship.RENAMED))}
     others = [file for file in candidates if file not in renamed]
     return Twins(
         [replace(old, name=entries[file].name) for file, old in renamed.items()],
-        {file: old.uri for file in others if (old := take(file, Kinship.UNCERTAIN))},
+        {file: found.uri for file in others if (found := take(file, Kinship.UNCERTAIN))},
         same_size,
     )
