@@ -110,6 +110,8 @@ def test_delayed_message_fails_once_and_is_consumed(spark, tmp_path):
         for command in ("db migrate", "pools import dags/pools.json", "dags reserialize"):
             run("airflow", *command.split())
         run("bash", "-ec", block, cwd=project)
+        # The queue does not need this DAG, but its run shows that it gets none of the params of `cycle`.
+        run("airflow", "dags", "unpause", "maintain")
         run("airflow", "dags", "unpause", "maintain")  # optional, but it must not collide with `cycle`
         printed = run("airflow", "variables", "get", "commitlake", stdout=subprocess.PIPE)
         variable = json.loads(printed.splitlines()[-1]) | {"profile": "spark-conf/ticks.conf", "dags": BY_DAG}
