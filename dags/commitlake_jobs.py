@@ -34,6 +34,9 @@ PERMANENT_FAILURES = {
     3: "an invariant of the store is violated; see the report",
 }
 
+# Options for which a DAG supplies a value even if the user gives none. One in `more` replaces it, since a job refuses two.
+REPLACEABLE_OPTIONS = frozenset({"--every", "--for", "--group", "--on-bad"})
+
 # Events are emitted through aliases, because a plain outlet would also fire for every idle run.
 LOG, LOG_GREW = Asset("commitlake-log"), AssetAlias("commitlake-log-grew")
 QUEUES, QUEUES_GREW = Asset("commitlake-queues"), AssetAlias("commitlake-queues-grew")
@@ -268,13 +271,15 @@ class Job(SparkSubmitOperator):
 
     def arguments(self) -> list[str]:
         """Return the job's arguments, except --result-path."""
-        options = [(name, value) for name, value in self.options.items() if value]
+        more = shlex.split(self.more)
+        replaced = REPLACEABLE_OPTIONS.intersection(word.partition("=")[0] for word in more)
+        options = [(name, value) for name, value in self.options.items() if value and name not in replaced]
         return [
             "--store",
             self.store,
             *(word for option in options for word in option),
             *(flag for flag, enabled in self.flags.items() if str(enabled) == "True"),
-            *shlex.split(self.more),
+            *more,
         ]
 
     def _emit_events(self, context: Any, result: dict[str, Any], target: dict[str, Any]) -> None:

@@ -68,7 +68,9 @@ maintain = {each.value: arguments("maintain", each) for each in (DagRunType.SCHE
 rounds = [
     arguments("sync"),
     arguments("sync", variable={"more": "--every 10"}),
+    arguments("sync", more="--for=50"),
     arguments("materialize", more="--debug"),
+    arguments("materialize", more="--for 600"),
     arguments("materialize", more="--to t --unregister"),
 ]
 found = {"maintain": maintain, "rounds": [" ".join(each[2:]) for each in rounds]}
@@ -86,6 +88,7 @@ cycles = {
     "long and manual": arguments("tick", DagRunType.MANUAL, lasting="1500"),
     "invalid": arguments("tick", lasting="10m"),
     "metrics": arguments("tick", more="--metrics-port 9464"),
+    "replaced": arguments("tick", more="--every 2 --force-clock"),
 }
 found["cycles"] = {name: " ".join(each[2:]) for name, each in cycles.items()}
 per_dag = service | {

@@ -34,8 +34,10 @@ def test_installed_dags_load(environment: str, tmp_path: Path) -> None:
     assert found["maintain"] == {"scheduled": ["--store", "s", "--scheduled"], "manual": ["--store", "s"]}
     assert found["rounds"] == [
         "--every 60 --for 0",
-        "--every 60 --every 10",
+        "--every 10",
+        "--every 60 --for=50",
         "--every 300 --for 0 --debug",
+        "--every 300 --for 600",
         "--to t --unregister",
     ]
     assert found["cycles"] == {
@@ -51,6 +53,7 @@ def test_installed_dags_load(environment: str, tmp_path: Path) -> None:
         "long and manual": "--every 5 --for 1500",
         "invalid": "--every 5 --for 10m",
         "metrics": "--every 5 --for 585 --metrics-port 9464",
+        "replaced": "--for 660 --every 2 --force-clock",
     }
     assert found["by_dag"] == {
         "own": "s --every 1 --for 660 --consumers c.toml --inbox own --maintain",
