@@ -1,19 +1,22 @@
 """Compute what a week of the shop of shop.py costs with the README's command, from a real run that has levelled off.
 
-    .venv/bin/python benchmarks/shop_week.py [--minutes 8] [--versions 500] [--messages 1728000] [--every 1]
+    .venv/bin/python benchmarks/shop_week.py [--minutes 8] [--versions 250] [--messages 1728000] [--every 1]
     .venv/bin/python benchmarks/shop_week.py --s3 --minutes 25 --messages 0 --kills 1 --slave --stream
 
 The store has no settings, and starts with a day's messages. The service keeps `--versions` versions instead of 40,000, so
 that its history levels off within minutes. The benchmark prints the costs at intervals. It fails if a message is lost,
 early or reordered, or if the slave or the stream lacks one.
 
-The week's peak is the sum of:
+The week's disk space is the sum of:
 
 - A week of messages, each as large as those at the start.
 - The rest of the store at its peak, once every busy table has been cut.
-- The further versions of the real limit. Each has its commit, its data files and, for an hour, Hadoop's checksums of those.
-- Their checkpoints, one per 100 commits, each of which lists the replaced files of the whole history.
-- The files that the daily maintenance replaces: a day of the log, and at worst all of the derived tables.
+- The further versions of the real history. Each has its commit, its data files and, for an hour, Hadoop's checksums of
+  those. Every hundredth has a checkpoint, which lists the replaced files of the whole history.
+- For the length of the history, the files that the daily maintenance has replaced: a day of the log, and at worst all of
+  the derived tables.
+
+The number of files peaks in the first hours instead, when the history reaches its limit with more checksums and checkpoints.
 """
 
 import argparse
@@ -48,8 +51,16 @@ from benchmarks.shop import (
     is_delayed,
 )
 from commitlake.pipelines.maintenance.maintain.checkpoint_interval import SHORT_HISTORY_COMMITS
-from commitlake.pipelines.maintenance.maintain.history_length import MAX_VERSIONS, MIN_SECONDS, SPARSE_SHARE
-from commitlake.pipelines.maintenance.maintain.old_checkpoints import UNCOMMITTED_MS
+from commitlake.pipelines.maintenance.maintain.history_length import (
+    FITTED_SHARE,
+    MAX_VERSIONS,
+    MIN_SECONDS,
+    SPARSE_SHARE,
+)
+from commitlake.pipelines.maintenance.maintain.old_checkpoints import (
+    COMMITS_PER_OLD_CHECKPOINT,
+    UNCOMMITTED_MS,
+)
 from tests.s3.server import minio
 
 RATE, GROUPS, SAMPLES, MESSAGES_PER_FILE = 20, 3, 18, 500_000
@@ -210,21 +221,38 @@ def uncut_since(store: Path, limit: int) -> float:
     return sorted(times)[-round(SPARSE_SHARE * limit) :][0]
 
 
-def further_history(rates: Mapping[str, TableRates], versions: int) -> tuple[float, float]:
-    """Compute the files and bytes that the real limit adds to a history of `versions`."""
-    per_minute = sum(each.commits for each in rates.values())
-    minutes, measured_minutes = max(MAX_VERSIONS / per_minute, MIN_SECONDS / 60), versions / per_minute
+def history_minutes(rates: Mapping[str, TableRates], versions: float) -> float:
+    return versions / sum(each.commits for each in rates.values())
+
+
+def further_history(rates: Mapping[str, TableRates], limit: int) -> tuple[float, float]:
+    """Compute the files and bytes that the real history adds to one of `limit` versions, once both are level."""
+    minutes = max(history_minutes(rates, FITTED_SHARE * MAX_VERSIONS), MIN_SECONDS / 60)
+    measured_minutes = history_minutes(rates, FITTED_SHARE * limit)
     more = minutes - measured_minutes
     files = size_bytes = 0.0
     for each in rates.values():
         checksums = each.data_files * max(min(minutes, UNCOMMITTED_MS / 60_000) - measured_minutes, 0)
-        # A history that has yet to be shortened has twice as many.
-        checkpoints = 2 * each.commits * more / SHORT_HISTORY_COMMITS
-        listed_bytes = each.data_files * more * TOMBSTONE_BYTES / 2
+        checkpoints = each.commits * more / SHORT_HISTORY_COMMITS
+        listed_bytes = each.data_files * more * TOMBSTONE_BYTES
         files += (each.commits + each.data_files) * more + checksums + 2 * checkpoints
         size_bytes += each.size_bytes * more + checksums * BLOCK_BYTES
         size_bytes += checkpoints * (each.checkpoint_bytes + listed_bytes + BLOCK_BYTES)
     return files, size_bytes
+
+
+def first_peak_files(rates: Mapping[str, TableRates]) -> float:
+    """Compute the files of a history that has reached its limit, and has yet to be shortened.
+
+    A table's newest commits then have three checksum files each, and every fiftieth commit has a checkpoint.
+    """
+    minutes, files = history_minutes(rates, MAX_VERSIONS), 0.0
+    for each in rates.values():
+        commits = each.commits * minutes
+        unthinned = min(commits, 2 * COMMITS_PER_OLD_CHECKPOINT)
+        checksum_minutes = min(minutes, unthinned / each.commits + UNCOMMITTED_MS / 60_000)
+        files += commits + 3 * unthinned + 2 * commits / 50 + each.data_files * (minutes + checksum_minutes)
+    return files
 
 
 def delays_of(shop: Shop, since: float) -> list[float]:
@@ -300,19 +328,28 @@ def print_week(
         f"level for {(level[-1]['seconds'] - level[0]['seconds']) / 60:.1f} minutes, at {low:,} to {high:,} versions"
     )
     per_day = DAY_MESSAGES / max(asked.messages, 1)
-    derived_bytes = filled.total() - filled["commitlog"]
+    measured_files = max(each["new files"] for each in level)
     parts = {
         "a week of messages": (0, 7 * per_day * filled.total()),
         "the rest of the store, as measured": (
-            max(each["new files"] for each in level),
+            measured_files,
             1e6 * max(each["MB of disk"] for each in level) - filled.total(),
         ),
-        f"the history up to {MAX_VERSIONS:,} versions": further_history(rates, asked.versions),
-        "replaced by the daily maintenance": (0, per_day * (filled["commitlog"] + 7 * derived_bytes)),
+        "the rest of the history": further_history(rates, asked.versions),
     }
     files, size_bytes = (sum(part[index] for part in parts.values()) for index in (0, 1))
-    for name, part in (parts | {"the week's peak": (files, size_bytes)}).items():
+    for name, part in (parts | {"after a week": (files, size_bytes)}).items():
         print(f"{name}: {part[1] / 1e9:.2f} GB" + (f", {part[0]:,.0f} files" if part[0] else ""))
+    log_bytes, derived_bytes = (
+        per_day * filled["commitlog"],
+        7 * per_day * (filled.total() - filled["commitlog"]),
+    )
+    print(
+        f"replaced by the daily maintenance: {log_bytes / 1e9:.2f} GB of log, up to {derived_bytes / 1e9:.2f} GB of derived"
+    )
+    size_bytes += log_bytes + derived_bytes
+    files = max(files, measured_files + first_peak_files(rates))
+    print(f"the week's peaks: {size_bytes / 1e9:.2f} GB, {files:,.0f} files")
     keep("shop: disk space of a week", size_bytes / 1e6, "MB")
     keep("shop: files of a week", files, "files")
 
@@ -391,7 +428,7 @@ def main() -> None:
     options.add_argument("--every", type=float, default=1)
     options.add_argument("--minutes", type=float, default=8)
     options.add_argument(
-        "--versions", type=int, default=500, help="the limit of the history, instead of 40,000"
+        "--versions", type=int, default=250, help="the limit of the history, instead of 40,000"
     )
     options.add_argument(
         "--messages", type=int, default=DAY_MESSAGES, help="how many the store has at the start"
