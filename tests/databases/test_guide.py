@@ -72,8 +72,9 @@ def test_example_prints_what_the_page_shows(cluster, spark, tmp_path, monkeypatc
             "jdbc:mysql://localhost:3306/shop": shop.url,
             "thrift://localhost:9083": f"thrift://127.0.0.1:{port}",
         }
-        # The last --every counts, and a short one saves time.
-        sync = stack.enter_context(start(*arguments_of(start_sync, addresses), "--every", 1))
+        arguments = arguments_of(start_sync, addresses)
+        arguments[arguments.index("--every") + 1] = "1"  # to save time
+        sync = stack.enter_context(start(*arguments))
         stack.callback(lambda: sync.poll() is None and os.killpg(sync.pid, signal.SIGKILL))
         threading.Thread(target=collect, args=[sync.stderr], daemon=True).start()
         await_lines(*loaded.splitlines(), "the tables have caught up with the cluster")
