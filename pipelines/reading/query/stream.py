@@ -12,6 +12,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.reading.filter.sql92 import sql92_condition
+from commitlake.pipelines.reading.filter.stored_tags import compare_tags
 from commitlake.pipelines.reading.filter.tags import TagFilter
 from commitlake.pipelines.reading.query.queues import expect_topic
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
@@ -36,7 +37,7 @@ def stream_topic(
     topic: str,
     *,
     filter: str | None = None,
-    filter_type: str = "TAG",
+    filter_type: str | None = None,
     from_offset: int | None = None,
     max_files_per_trigger: int | None = None,
 ) -> DataFrame:
@@ -44,9 +45,15 @@ def stream_topic(
     _expect_integer("from_offset", from_offset, 0, 2**63 - 1)
     _expect_integer("max_files_per_trigger", max_files_per_trigger, 1, INT_MAX)
     _expect_streamable(store)
-    matches = _filter_condition(filter, filter_type)
+    matches = _filter_condition(filter, filter_type or "TAG")
     snapshot = StoreTables.open(store.spark, store.uri).snapshot()
     expect_topic(snapshot, topic)
+    # The query's checkpoint would move past the messages that were meant.
+    if not filter_type and (mistake := compare_tags(snapshot, topic, TagFilter.parse(filter)).mistake):
+        raise BadInput(
+            f'The filter selects {mistake}. Correct the filter. If it is meant as written, pass filter_type="TAG".',
+            code="TAG_NOT_FOUND",
+        )
     # Not an error, because a restarted query passes the same offset long after it has read those messages.
     if from_offset is not None and from_offset < (
         log_start := read_unverified_log_offsets(snapshot).min_offset
@@ -126,10 +133,7 @@ def _fail_on_deleted(messages: DataFrame, store: StoreTables, topic: str) -> Dat
 
 def _filter_condition(expression: str | None, filter_type: str) -> Column:
     if filter_type.upper() == "TAG":
-        tags = TagFilter.parse(expression)
-        for tag, advice in tags.likely_mistakes.items():
-            log.warning("the stream's filter selects messages with the tag %r. %s.", tag, advice)
-        return tags.matches_tags(F.col("tags"))
+        return TagFilter.parse(expression).matches_tags(F.col("tags"))
     if filter_type.upper() != "SQL92":
         raise BadInput(
             f"filter_type is {filter_type!r}; a stream accepts TAG or SQL92.", code="INVALID_OPTION"

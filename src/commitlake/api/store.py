@@ -182,7 +182,7 @@ class Store(StoreTables):
         topic: str,
         *,
         filter: str | None = None,
-        filter_type: str = "TAG",
+        filter_type: str | None = None,
         from_offset: int | None = None,
         max_files_per_trigger: int | None = None,
     ) -> DataFrame:
@@ -193,7 +193,7 @@ class Store(StoreTables):
 
         Args:
             filter: Tags such as `a || b`, or a SQL92 expression over the message properties.
-            filter_type: `TAG` or `SQL92`.
+            filter_type: `TAG` (default) or `SQL92`. Without it, a tag that no message has is refused if it looks mistyped.
             from_offset: Skip messages below this physical offset. Default: start at the oldest retained message.
             max_files_per_trigger: The most log files per micro-batch. With a limit, micro-batches may be out of log order.
 

@@ -19,7 +19,7 @@ def listeners(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_sql92_filter_needs_its_type(harness, listeners, caplog):
+def test_sql92_filter_needs_its_type(harness, listeners):
     store = harness(enablePropertyFilter="true")
     store.job("put_messages", START_MS, "--input", CASE, "--dispatch")
     api, topic = Store(store.store.spark, store.store.uri), "sql92_as_tags"
@@ -30,8 +30,9 @@ def test_sql92_filter_needs_its_type(harness, listeners, caplog):
     with pytest.raises(BadInput, match="SQL92"):
         api.subscribe(group="g", topic=topic, filter="amount > 99")
     assert (len(table_rows(api, "subscriptions")), len(table_rows(api, "consumer_offsets"))) == (0, 0)
-    api.stream(topic, filter="amount > 99")
-    assert "SQL92" in caplog.text
+    with pytest.raises(BadInput, match="SQL92"):
+        api.stream(topic, filter="amount > 99")
+    assert api.stream(topic, filter="amount > 99", filter_type="TAG").isStreaming
 
     assert store.job("subscribe", START_MS, *untyped, "--filter-type", "TAG").stderr == ""
     assert store.job("consume", START_MS, "--group", "g", *listener).result["filtered"] == 1
