@@ -59,6 +59,7 @@ def export_store(
     """Export the store as a RocketMQ store directory, or selected messages as JSON Lines or Parquet.
 
     The `broker` format is incremental and always covers the whole log. The filters apply only to the row formats.
+    Without a range of offsets or times, the rows include delayed messages and open transactions, which a put holds back.
 
     Args:
         to: An empty directory or, for the `broker` format, an earlier export of this store.

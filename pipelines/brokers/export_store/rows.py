@@ -11,13 +11,16 @@ from commitlake.pipelines.brokers.broker_files.export_note import STAGING_DIRECT
 from commitlake.pipelines.brokers.export_store.directory import ExportDirectory, expect_outside_store, locked
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.retry.redrive import REMOVED_PROPERTIES
+from commitlake.pipelines.reading.query.waiting import parking_topics
 from commitlake.pipelines.storage.rocketmq.flags import TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.names import SEND_FORBIDDEN
 from commitlake.pipelines.storage.rocketmq.properties import without
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.read import ViewReader
 from commitlake.pipelines.storage.views.text import base64_text
+from commitlake.pipelines.storage.views.waiting import HALF_MESSAGES, SCHEDULED_MESSAGES
 from commitlake.pipelines.uris import literal_path
 from commitlake.schemas import COMMITLOG
 
@@ -29,6 +32,8 @@ ROWS_LOCK = "_lock"
 LEFTOVER_FILES = re.compile(r"part-[0-9]{5,}-.+|\.part-[0-9]{5,}-.+\.crc|_SUCCESS|\._SUCCESS\.crc")
 LEFTOVER_DIRECTORIES = (STAGING_DIRECTORY, "_temporary")
 FORMATS = {"jsonl": "json", "parquet": "parquet"}
+# The input columns that make a put hold a message back.
+_REQUESTS = ("deliver_at_ms", "transaction", "producer_group")
 
 
 @dataclass(frozen=True)
@@ -68,6 +73,30 @@ class MessageSelection:
             if bound is not None:
                 chosen = chosen & condition
         return chosen
+
+
+def _selected_rows(snapshot: Snapshot, part: MessageSelection) -> DataFrame:
+    """Return the log rows to export. Waiting messages get their own topic and queue, and the request that holds them.
+
+    An export of a range leaves them out, because the export of a later range has their deliveries.
+    """
+    log = snapshot.read(COMMITLOG)
+    rows = log.where(part.condition)
+    if part != MessageSelection(part.topics) or not parking_topics(snapshot):
+        return rows
+    reader, place = ViewReader(snapshot), ("physical_offset", "real_topic", "real_queue_id")
+    scheduled = reader.frame(SCHEDULED_MESSAGES.name).select(
+        *place, F.unix_millis("due_time").alias("deliver_at_ms")
+    )
+    halves = reader.frame(HALF_MESSAGES.name).select(
+        *place, F.lit(True).alias("transaction"), "producer_group"
+    )
+    waiting = (
+        log.join(scheduled.unionByName(halves, allowMissingColumns=True), "physical_offset")
+        .withColumns({"topic": F.col("real_topic"), "queue_id": F.col("real_queue_id")})
+        .where(part.condition)
+    )
+    return rows.unionByName(waiting, allowMissingColumns=True)
 
 
 def _long(bound: int | None) -> int:
@@ -122,7 +151,7 @@ def _write_rows(
     for name in names:
         if name != BEGUN:
             directory.delete(name)
-    rows = snapshot.read(COMMITLOG).where(part.condition)
+    rows = _selected_rows(snapshot, part)
     ordered = rows.repartitionByRange("physical_offset").sortWithinPartitions("physical_offset")
     as_input(ordered, format).write.mode("append").format(FORMATS[format]).save(directory.for_spark)
     files, found = _part_files(directory), snapshot.store.spark.read.format(FORMATS[format])
@@ -152,4 +181,5 @@ def as_input(rows: DataFrame, format: str) -> DataFrame:
         "born_timestamp",
         "born_host",
         F.col("physical_offset").alias("arrival"),
+        *(name for name in _REQUESTS if name in rows.columns),
     )
