@@ -13,7 +13,7 @@ from commitlake.pipelines.lake.feeds.planning.names import resolved
 from commitlake.pipelines.lake.feeds.planning.round_plan import plan_round
 from commitlake.pipelines.lake.feeds.writing.overtaken import late_rank
 from tests.databases.delivery import Outage, cut_into_rounds, queue_count, stored_order
-from tests.databases.doubts import unprovable_tables
+from tests.databases.doubts import doubtful_tables, unprovable_tables
 from tests.databases.recording import Recording, recorded_names
 from tests.lake.feeds.summaries import events_from, group_of
 
@@ -125,6 +125,7 @@ def test_plans_give_the_keys_of_the_database(name, has_outage):
     for routing in recording.routings:
         unprovable = unprovable_tables(recording, routing)
         rolled_back = {table for table, reason in unprovable.items() if "XA ROLLBACK" in reason}  # so is this
+        may_lack_start = {*unprovable, *doubtful_tables(recording, routing)}
         for seed in SEEDS:
             for table, (plan, rows) in delivered(recording, routing, seed, has_outage).items():
                 source, state = recording.tables.get(table), plan.state
@@ -141,8 +142,10 @@ def test_plans_give_the_keys_of_the_database(name, has_outage):
                 is_equal = has_columns and (
                     not state.key or keys_of(rows, state.key) == keys_of(expected, state.key)
                 )
+                needs_start = source and recording.tool.startswith("canal") and table not in may_lack_start
                 if (
                     state.problems
+                    or (needs_start and not state.extent.has_start)
                     or not is_equal
                     or (source and state.key and nulls(rows) != nulls(expected))
                 ):
