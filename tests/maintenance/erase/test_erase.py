@@ -233,8 +233,9 @@ def test_no_file_holds_the_marker_once_complete(run) -> None:
     for name in ("store", "slave", "backup"):
         store = StoreTables(run.one.store.spark, str(run.root / name))
         assert {row.state for row in store.erasures.collect()} == {"complete"}
-        # The table is still readable without its old commits. It is not replicated.
-        assert store.rejected_messages.count() == (0 if name == "slave" else 11)
+        # The table is still readable without its old commits. It is not replicated. The puts rejected three rows, and
+        # the validation quarantined the topic's eight messages and the four that waited for it.
+        assert store.rejected_messages.count() == (0 if name == "slave" else 15)
 
 
 def test_key_hashes_leave_the_delta_log(run) -> None:

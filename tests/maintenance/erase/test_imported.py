@@ -104,9 +104,12 @@ def test_broker_opens_an_export_with_erasures(harness, commitlake, tmp_path) -> 
     one.append(batch, {"topic": "C", "properties": raw(KEYS=MARKER, **{"__CRC32#": "1234567890"})})
     one.job("export_store", START_MS, "--to", export)
     where = f"body_text = '{MARKER}' OR topic IN ('B', 'C')"
-    erased = one.job("erase", START_MS, "--where", where, "--reason", "ticket 1")
+    request = ("erase", START_MS, "--where", where, "--reason", "ticket 1")
+    refused = one.job(*request, exit_status=1)
+    assert (refused.result["error_code"], one.store.erasures.count()) == ("ERASURE_COVERS_OTHERS", 0)
+    assert "covers 3 messages" in refused.stderr
+    erased = one.job(*request, "--whole-messages")
     assert erased.result["by_topic"] == {"B": 1, "C": 1, "T": 1, WHEEL: 1}
-    assert "covers 3 messages" in erased.stderr
     one.job("export_store", START_MS, "--to", export)
     assert files_with(MARKER, export) == []
 

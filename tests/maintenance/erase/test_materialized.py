@@ -45,7 +45,7 @@ def test_rows_and_old_files_are_deleted(harness, monkeypatch, tmp_path) -> None:
     in_named = ("--expired-where", f"{named}: name = '{MARKER}'")
     with monkeypatch.context() as patched:
         patched.setattr(materialized, "delete_messages", fail)
-        erased = one.job("erase", LATER_MS, *REQUEST[:-1], *in_named, exit_status=1)
+        erased = one.job("erase", LATER_MS, *REQUEST[:-1], "--no-purge", *in_named, exit_status=1)
     assert "could not be erased" in erased.stderr
     assert [erased.result[key] for key in ("erased", "expired", "state")] == [1, 1, "redacted"]
     one.job("maintain", LATER_MS)

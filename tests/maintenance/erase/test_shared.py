@@ -136,7 +136,7 @@ def test_remainders_are_replicated_and_erased_in_turn(harness, tmp_path):
     old = Scenario(harness(), SCHEMA)
     old.put(change("INSERT", "open", 1, 2, 3))
     old.materialize(*UPSERT)
-    erase(old, ALICE)
+    erase(old, ALICE, purge=False)
     new = Scenario(slave_of(old.harness, tmp_path / "slave"), to=str(tmp_path / "on-slave"))
     new.materialize(*UPSERT)
     assert new.values("id") == [2, 3]
