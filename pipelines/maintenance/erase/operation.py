@@ -141,7 +141,7 @@ def erase(
                 f"Nothing was erased, because {losses}. To erase that data too, pass --whole-messages.",
                 code="ERASURE_COVERS_OTHERS",
             )
-        context.info(f"the erasure needs --whole-messages, because {losses}")
+        context.warn(f"the erasure needs --whole-messages, because {losses}")
     result = _summary(context, snapshot, predicate, selection, topics)
     has_matches = bool(result.erased or result.cut_rows or result.rejected or result.expired)
     warn_of_misses(context, snapshot, where, has_matches, reads_body=topic is not None)
