@@ -116,6 +116,11 @@ def as_store_error(failure: Exception, code: str) -> StoreError:
     return error
 
 
+def is_missing_file(failure: BaseException) -> bool:
+    """Return whether the driver or a Spark task has failed to open a file that does not exist."""
+    return isinstance(failure, FileNotFoundError) or "FILE_NOT_EXIST" in str(failure)
+
+
 def describe_parse_failure(failure: BaseException) -> str:
     """Turn an exception from reading or parsing one of RocketMQ's files into a short phrase for an error message.
 

@@ -11,7 +11,7 @@ from typing import Generic
 
 from commitlake.pipelines.engine.spark_internals.delta_commits import CommitInfo, commit_file
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
-from commitlake.pipelines.errors import CommitConflictError, StoreError, TableMissingError
+from commitlake.pipelines.errors import CommitConflictError, StoreError, TableMissingError, is_missing_file
 from commitlake.pipelines.storage.store.change_signal import signal_change
 from commitlake.pipelines.storage.store.floors import LOG_END_WATERMARK, read_floors
 from commitlake.pipelines.storage.store.lock import under_lock
@@ -19,6 +19,7 @@ from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_o
 from commitlake.pipelines.storage.store.old_files import REDACTION_APP_ID
 from commitlake.pipelines.storage.store.plan import Plan, ResultT, Write
 from commitlake.pipelines.storage.store.planned import expect_as_planned, expect_no_rows_lost_by, with_plan
+from commitlake.pipelines.storage.store.recent_versions import forget_versions
 from commitlake.pipelines.storage.store.retries import ATTEMPTS
 from commitlake.pipelines.storage.store.role import expect_role, is_local_append, is_promoted_mirror
 from commitlake.pipelines.storage.store.snapshot import ALL_GROUPS, Snapshot, app_id, remedy_for_missing
@@ -109,7 +110,8 @@ def _erasure_as_conflict(snapshot: Snapshot) -> Iterator[None]:
     try:
         yield
     except Exception as failure:
-        if isinstance(failure, FileNotFoundError) or "FILE_NOT_EXIST" in str(failure):
+        if is_missing_file(failure):
+            forget_versions()
             before, after = (
                 each.application_version(COMMITLOG, REDACTION_APP_ID)
                 for each in (snapshot, Snapshot(snapshot.store))

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.errors import StoreError, as_store_error, is_missing_file
 from commitlake.pipelines.monitoring.execution.history import record_run
 from commitlake.pipelines.monitoring.execution.result_line import result_line
 from commitlake.pipelines.monitoring.execution.run import BaseRun
@@ -82,7 +82,13 @@ def run_rounds(
     housekeeping = Housekeeping(run, job.maintains, schedule.every is not None, lambda: schedule.is_stopped)
 
     def run_round() -> Round[R]:
-        outcome = job.run_round()
+        try:
+            outcome = job.run_round()
+        except Exception as failure:
+            # An erasure or a purge deletes replaced files at once. The next round reads their replacements.
+            if tally.total is None or not is_missing_file(failure):
+                raise
+            outcome = Round(None, as_store_error(failure, "PATH_NOT_FOUND"))
         if schedule.has_next_round:
             housekeeping.start_due_steps()
         return with_failure(outcome)

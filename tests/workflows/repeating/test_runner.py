@@ -36,7 +36,9 @@ class Scripted(RepeatingJob):
 
     def run_round(self):
         self._schedule.wake() if len(self._rounds) > 1 else self._schedule.stop()
-        return self._rounds.pop(0)
+        if isinstance(outcome := self._rounds.pop(0), Exception):
+            raise outcome
+        return outcome
 
 
 def test_rounds_are_added_up_and_each_outage_is_reported_once(monkeypatch, capsys):
@@ -49,6 +51,20 @@ def test_rounds_are_added_up_and_each_outage_is_reported_once(monkeypatch, capsy
     assert (total, last.failure) == (Counts(3, 0, "first"), None)
     assert recorded == [(2, "failed"), (4, "ok")]
     assert capsys.readouterr().err == "warning: It is down.\n"
+
+
+def test_job_outlasts_a_file_that_is_deleted_during_a_round(monkeypatch):
+    recorded, schedule = [], Schedule(3600)
+    monkeypatch.setattr(
+        runner, "record_run", lambda _run, _ms, line, _: recorded.append(line.get("error_code"))
+    )
+    rounds = (
+        Round(Counts(1, 0)),
+        RuntimeError("[FAILED_READ_FILE.FILE_NOT_EXIST] part-0"),
+        Round(Counts(2, 0)),
+    )
+    total, last = run_rounds(Run("job", "store"), Scripted(schedule, *rounds), schedule)
+    assert (total, last.failure, recorded) == (Counts(3, 0), None, ["PATH_NOT_FOUND", None])
 
 
 def test_time_limit_ends_a_job_that_keeps_waking_itself():
