@@ -31,6 +31,7 @@ groups:
         annotations:
           summary: >-
             Group {{ $labels.group }} is over 10,000 messages behind on {{ $labels.topic }} of {{ $labels.broker_name }}.
+            Run commitlake query consumer-status.
 
       - alert: CommitlakeConsumerStuck
         expr: time() - commitlake_consumer_last_success_timestamp_seconds > 300
