@@ -69,8 +69,8 @@ class _FileParser:
         self._dialect, self._name, self._header, self._lines = dialect, name, header, 0
         self._unnamed = [] if ignore_unnamed else [index for index, column in enumerate(header) if not column]
         delimiter, pad, ending = re.escape(dialect.delimiter), dialect.padding, dialect.ending
-        blank = f'{pad}(?:""{dialect.after_quote})?+'
-        empty = rf'(?=[\s"{delimiter}])(?:{blank}(?:{delimiter}{blank})++|[^\S\r\n]*+){ending}'
+        blank = f'{pad}(?>""{dialect.after_quote})?+'
+        empty = rf'(?=[\s"{delimiter}])(?:{blank}(?>{delimiter}{blank})++|[^\S\r\n]*+){ending}'
         # In concatenated files a byte order mark precedes the opening quote.
         gap = "[" + re.escape('\ufeff" _-'.replace(dialect.delimiter, "")) + "]*+"
         names = (gap + "".join(re.escape(letter) + gap for letter in key) for key in _keys(header))

@@ -17,7 +17,7 @@ QUOTING_ADVICE = 'write a quote inside a field as "", or set --csv-escape to bac
 
 _QUOTED_TEXT = {"quote": r'[^"]*+(?>""[^"]*+)*+', "backslash": r'[^"\\]*+(?>\\.[^"\\]*+)*+'}
 # pyarrow drops a backslash before any character, whereas Spark writes one only before a quote or a backslash.
-_LONE_BACKSLASH = re.compile(r'\\(?<!\\\\)(?:\\\\)*+(?!["\\])')
+_LONE_BACKSLASH = re.compile(r'\\(?<!\\\\)(?>\\\\)*+(?!["\\])')
 # Stand-ins: a surrogate, which decoded text never has, for a quoted field, and the unit separator for a wide delimiter.
 _HOLE, _UNIT = "\ud800", "\x1f"
 
@@ -72,7 +72,7 @@ class CsvDialect:
         if self.is_padded or not self.delimiter.isascii():
             return "(?!)"
         if self.escape == "quote":
-            return rf'(?>(?:"[^"]*+")++|(?!")[^{re.escape(self.delimiter)}\r\n]*+)'
+            return rf'(?>(?>"[^"]*+")++|(?!")[^{re.escape(self.delimiter)}\r\n]*+)'
         return rf'(?>"[^"\\]*+(?>\\["\\][^"\\]*+)*+"|(?!")[^{re.escape(self.delimiter)}\\\r\n]*+)'
 
     @cached_property
@@ -82,11 +82,11 @@ class CsvDialect:
 
     @cached_property
     def _record(self) -> re.Pattern[str]:
-        return re.compile(f"(?s)(?:{self.field}{re.escape(self.delimiter)})*+{self.field}{self.ending}")
+        return re.compile(f"(?s)(?>{self.field}{re.escape(self.delimiter)})*+{self.field}{self.ending}")
 
     @cached_property
     def _ends_in_quotes(self) -> re.Pattern[str]:
-        fields = f"(?:{self.field}{re.escape(self.delimiter)})*+"
+        fields = f"(?>{self.field}{re.escape(self.delimiter)})*+"
         return re.compile(rf'(?s){fields}{self.padding}"{_QUOTED_TEXT[self.escape]}\Z')
 
     @cached_property
