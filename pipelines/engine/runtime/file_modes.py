@@ -12,9 +12,9 @@ from pathlib import Path
 
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.engine.spark_internals.files import default_scheme, hadoop_path
+from commitlake.pipelines.engine.spark_internals.files import create_directory, default_scheme
 from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
-from commitlake.pipelines.engine.spark_internals.jvm import jvm, per_application_by
+from commitlake.pipelines.engine.spark_internals.jvm import per_application_by
 from commitlake.pipelines.uris import local_path, scheme_of
 
 UMASK_SETTING, HADOOP_UMASK = "fs.permissions.umask-mode", 0o022
@@ -89,8 +89,4 @@ def create_top_directory(spark: SparkSession, uri: str) -> None:
     if (path := local_path(uri)) is not None:
         os.makedirs(path, TOP_DIRECTORY_MODE, exist_ok=True)  # its parents get the default mode
     elif scheme_of(uri) in _SCHEMES_WITH_MODES:
-        directory, files = hadoop_path(spark, uri)
-        if not files.exists(directory):
-            files.mkdirs(directory.getParent())
-            permission = jvm(spark).org.apache.hadoop.fs.permission.FsPermission(f"{TOP_DIRECTORY_MODE:o}")
-            files.mkdirs(directory, permission)
+        create_directory(spark, uri, TOP_DIRECTORY_MODE)

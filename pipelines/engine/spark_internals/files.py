@@ -322,3 +322,11 @@ def locked_by_jvm(
         yield
     finally:
         opened.close()  # releases the lock
+
+
+def create_directory(spark: SparkSession, path: str, mode: int) -> None:
+    """Create a directory with a mode, less Hadoop's umask, unless it exists. Its parents get the default mode."""
+    directory, files = hadoop_path(spark, path)
+    if not files.exists(directory):
+        files.mkdirs(directory.getParent())
+        files.mkdirs(directory, jvm(spark).org.apache.hadoop.fs.permission.FsPermission(f"{mode:o}"))
