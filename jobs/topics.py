@@ -196,8 +196,7 @@ def topics(
         case TopicsAction.delete:
             return operation.delete_topic(run, name, force=force)
         case TopicsAction.body_schema:
-            text = _read_schema(run, schema)
-            return schemas.set_body_schema(run, name, text, **schema_options, **text_options)
+            return schemas.set_body_schema(run, name, _schema(run, schema), **schema_options, **text_options)
         case TopicsAction.infer_schema:
             return _infer_schema(run, name, out, _given(sample=sample, **text_options))
         case TopicsAction.delete_body_schema:
@@ -223,7 +222,7 @@ def _required_name(action: TopicsAction, name: str | None) -> str:
     return name
 
 
-def _read_schema(run: Run, file: str | None) -> bytes:
+def _schema(run: Run, file: str | None) -> bytes:
     if file is None:
         raise BadInput(
             "body-schema needs --schema FILE. To see recorded schemas, query the table body_schemas.",
