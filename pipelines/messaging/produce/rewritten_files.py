@@ -1,7 +1,8 @@
 """Recognize a directory that a job has written again, as Spark's `mode("overwrite")` does when a task is rerun.
 
 Such a job deletes its earlier files and generates new names, which also happens if ingested files are moved away and new
-ones arrive. Only a rewrite repeats messages of the files that have disappeared.
+ones arrive. Only a rewrite repeats most messages of the files that have disappeared. Messages that have expired
+are no evidence, so a directory can get its deliveries at longer intervals than the retention.
 """
 
 import re
@@ -12,7 +13,7 @@ from dataclasses import dataclass
 from commitlake.pipelines.engine.spark_internals.files import sizes_and_times
 from commitlake.pipelines.messaging.inputs.files import InputFile, InputListing
 from commitlake.pipelines.messaging.inputs.options import InputOptions
-from commitlake.pipelines.messaging.produce.stored_rows import retained_batches, shared_messages
+from commitlake.pipelines.messaging.produce.stored_rows import Overlap, overlaps
 from commitlake.pipelines.storage.log.ingestions import Journal, JournalInput, files_under, input_name
 from commitlake.pipelines.storage.store.context import JobContext
 
@@ -35,6 +36,17 @@ class Repeat:
     files: Sequence[InputFile]
     cause: str
     is_proven: bool = True
+
+
+def is_rewrite(overlap: Overlap, gone_messages: int) -> bool:
+    """Decide whether two outputs are runs of one task: they share several messages, and most of the smaller output.
+
+    Separate deliveries can have a few equal messages, such as a heartbeat, which may be all that one of them has.
+
+    Args:
+        gone_messages: The messages of the batch's files in this directory. The batch may include other directories.
+    """
+    return overlap.shared > 1 and 2 * overlap.shared > min(overlap.given, overlap.stored, gone_messages)
 
 
 def job_outputs(files: Sequence[InputFile]) -> dict[tuple[str, str], list[InputFile]]:
@@ -61,41 +73,40 @@ def find_rewrites(
         directory: {
             batch_id: old
             for batch_id, old in batches.items()
-            if old.name not in listed and next(sizes_and_times(context.spark, [old.uri])) is None
+            if old[-1].name not in listed and next(sizes_and_times(context.spark, [old[-1].uri])) is None
         }
         for directory, batches in latest.items()
     }
-    suspects = {key: files for key, files in outputs.items() if gone.get(key[0])}
+    suspects = [(directory, files) for (directory, _), files in outputs.items() if gone.get(directory)]
     if not suspects:
         return []
+    groups = {file.uri: number for number, (_, files) in enumerate(suspects) for file in files}
+    compared = new.with_files(file for file in new.files if file.uri in groups)
     batch_ids = {batch_id for batches in gone.values() for batch_id in batches}
-    compared = new.with_files(file for files in suspects.values() for file in files)
-    shared, retained = (
-        shared_messages(context, compared, options, batch_ids),
-        retained_batches(context, batch_ids),
-    )
+    found = overlaps(context, compared, options, groups, batch_ids)
     repeats = []
-    for (directory, _), files in suspects.items():
-        batches, newest = gone[directory], next(reversed(latest[directory]))
-        like = [old for each, old in batches.items() if any((file.uri, each) in shared for file in files)]
+    for number, (directory, files) in enumerate(suspects):
+        like = [
+            old[-1].uri
+            for batch_id, old in gone[directory].items()
+            if (overlap := found.get((number, batch_id)))
+            and is_rewrite(overlap, sum(each.messages for each in old))
+        ]
         if like:
-            cause = f"{directory} was rewritten, and they repeat messages of files that are gone, such as {like[-1].uri}"
+            cause = f"{directory} was rewritten, and they repeat messages of files that are gone, such as {like[-1]}"
             repeats.append(Repeat(files, cause))
-        elif newest in batches and newest not in retained:
-            cause = f"they replace {batches[newest].uri}, whose messages have expired and cannot be compared"
-            repeats.append(Repeat(files, cause, is_proven=False))
     return repeats
 
 
 def _latest_batches(
     journal: Journal, directories: Collection[str], identity: str
-) -> dict[str, dict[str, JournalInput]]:
-    """Return each directory's latest batches of generated files, oldest first, with one file per batch."""
+) -> dict[str, dict[str, list[JournalInput]]]:
+    """Return the generated files of each directory's latest batches, oldest first."""
     unstarted = {batch.batch_id for batch in journal.batches.values() if not batch.appends}
-    found: dict[str, dict[str, JournalInput]] = defaultdict(dict)
+    found: dict[str, dict[str, list[JournalInput]]] = defaultdict(dict)
     for old in files_under(journal.snapshot, directories, identity):
         directory, _, name = old.uri.rpartition("/")
         is_stored = old.batch_id and old.batch_id not in unstarted
         if is_stored and directory in directories and _GENERATED.fullmatch(name):
-            found[directory][old.batch_id or ""] = old
+            found[directory].setdefault(old.batch_id or "", []).append(old)
     return {directory: dict([*each.items()][-COMPARED_BATCHES:]) for directory, each in found.items()}

@@ -3,8 +3,10 @@
 This reads both sides in full, so a put does it only if the journal gives a reason to suspect a repeat.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 
+import pyarrow as pa
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
@@ -24,6 +26,44 @@ from commitlake.schemas import COMMITLOG
 
 # Beyond this many batch ids, scanning the log's append ids is cheaper than planning one predicate per id.
 _MAX_PREDICATES = 32
+
+
+@dataclass(frozen=True)
+class Overlap:
+    """The numbers of distinct messages in a group of files, in the retained part of a batch, and in both."""
+
+    given: int
+    stored: int
+    shared: int
+
+
+def overlaps(
+    context: JobContext,
+    listing: InputListing,
+    options: InputOptions,
+    groups: Mapping[str, int],
+    batch_ids: Collection[str],
+) -> dict[tuple[int, str], Overlap]:
+    """Measure each pair of a group of files and a batch id that have a message in common.
+
+    Args:
+        groups: The number of each listed file's group, by URI.
+    """
+    source = open_input(context.spark, listing, options)
+    numbers = [groups[source.files[index].uri] for index in source.hashes.values()]
+    grouping = context.spark.createDataFrame(pa.table({"file_hash": list(source.hashes), "number": numbers}))
+    given = _given(context, source).join(F.broadcast(grouping), "file_hash").drop("file_hash").distinct()
+    stored = _stored(context, batch_ids).distinct()
+    counts = (
+        given.join(stored, "content")
+        .groupBy("number", "batch_id")
+        .agg(F.count("*").alias("shared"))
+        .join(given.groupBy("number").agg(F.count("*").alias("given")), "number")
+        .join(stored.groupBy("batch_id").agg(F.count("*").alias("stored")), "batch_id")
+    )
+    with reporting_read_errors(source):
+        rows = counts.collect()
+    return {(row.number, row.batch_id): Overlap(row.given, row.stored, row.shared) for row in rows}
 
 
 def shared_messages(

@@ -10,6 +10,8 @@ import pytest
 from commitlake.pipelines.messaging.inputs.files import InputFile
 from commitlake.pipelines.messaging.produce import fingerprints
 from commitlake.pipelines.messaging.produce.renamed_files import Kinship, kinship
+from commitlake.pipelines.messaging.produce.rewritten_files import is_rewrite
+from commitlake.pipelines.messaging.produce.stored_rows import Overlap
 from commitlake.pipelines.storage.log.ingestions import FILE, JournalInput
 from tests.conftest import write_jsonl
 from tests.messaging.produce.puts import expire_first_segment, put, put_error, put_without_journal
@@ -49,6 +51,26 @@ def test_kinship(root, changes, expected):
     file = InputFile("b", f"{root}/b", f"{root}/b", 5, 1_001)
     new = JournalInput(FILE, file.uri, None, 5, 1_001, "crc32:1", version=7)
     assert kinship(file, new, replace(new, **{"name": f"{root}/a", **changes})) is expected
+
+
+@pytest.mark.parametrize(
+    ("given", "stored", "shared", "gone_messages", "expected"),
+    [
+        pytest.param(3, 2, 2, 2, True, id="a late row"),
+        pytest.param(100, 2, 2, 2, True, id="many late rows"),
+        pytest.param(100, 100, 99, 100, True, id="a corrected row"),
+        pytest.param(99, 100, 99, 100, True, id="a dropped row"),
+        pytest.param(10, 100, 10, 100, True, id="most rows dropped"),
+        pytest.param(100, 10, 10, 100, True, id="most rows expired"),
+        pytest.param(5, 100, 2, 2, True, id="a batch of several directories"),
+        pytest.param(100, 100, 1, 100, False, id="a heartbeat"),
+        pytest.param(100, 1, 1, 60, False, id="only heartbeats before"),
+        pytest.param(1, 100, 1, 100, False, id="only a heartbeat after"),
+        pytest.param(100, 100, 5, 100, False, id="heartbeats of five hosts"),
+    ],
+)
+def test_rewrite_shares_most_of_the_smaller_output(given, stored, shared, gone_messages, expected):
+    assert is_rewrite(Overlap(given, stored, shared), gone_messages) is expected
 
 
 @pytest.mark.slow
@@ -127,9 +149,9 @@ def test_directory_that_spark_has_overwritten_is_refused(harness, spark, landing
 @pytest.mark.slow
 def test_skipped_rewrite_lets_the_other_files_through(harness, landing):
     store = harness()
-    overwrite(landing / "day", "a" * 50, delay_level=1)
+    overwrite(landing / "day", "a" * 50, "b" * 50, delay_level=1)
     put(store, landing, compress_over=10)
-    overwrite(landing / "day", "a" * 50, "late", delay_level=1)
+    overwrite(landing / "day", "a" * 50, "b" * 50, "late", delay_level=1)
     overwrite(landing / "next day", "c")
     assert put(store, landing, skip_change_commits=True) == (1, 0)
     assert put(store, landing) == (0, 1)
@@ -147,13 +169,25 @@ def test_new_files_are_put_after_ingested_ones_were_moved_away(harness, landing)
 
 
 @pytest.mark.slow
-def test_rewrite_of_expired_messages_is_refused(harness, landing):
+def test_heartbeat_is_put_and_a_corrected_rerun_is_refused(harness, landing):
+    store = harness()
+    overwrite(landing, "heartbeat", "a", "b")
+    put(store, landing)
+    overwrite(landing, "heartbeat", "c", "d", "e")
+    assert put(store, landing) == (4, 0)
+    overwrite(landing, "heartbeat", "c", "d", "corrected")
+    assert put_error(store, landing) == "INPUT_REWRITTEN"
+    assert store.bodies() == ["heartbeat", "a", "b", "heartbeat", "c", "d", "e"]
+
+
+@pytest.mark.slow
+def test_new_files_are_put_after_the_earlier_messages_have_expired(harness, landing):
     store = harness(mappedFileSizeCommitLog=4096)
-    overwrite(landing, "a")
+    overwrite(landing, "a", "b")
     put(store, landing)
     expire_first_segment(store)
-    overwrite(landing, "a", "late")
-    assert put_error(store, landing, skip_change_commits=True) == "INPUT_REWRITTEN"
+    overwrite(landing, "c", "d")
+    assert put(store, landing) == (2, 0)
 
 
 @pytest.mark.slow
