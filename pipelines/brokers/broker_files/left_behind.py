@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
@@ -21,10 +22,10 @@ GROUPS = "subscriptionGroup.json"
 # Unsupported config files, with their contents and the consequence of skipping them.
 UNSUPPORTED_FILES = {
     "topicQueueMapping.json": "It maps static topics across brokers; each queue has only this broker's messages.",
-    "messageRequestMode.json": "It selects POP mode for groups; here every group reads by queue offset.",
     "consumerOrderInfo.json": "It lists unacknowledged orderly POP messages, which may be consumed again.",
     "tieredStoreMetadata.json": "It lists files in tiered storage; messages that have left the local log are missing.",
 }
+REQUEST_MODES = "messageRequestMode.json"
 # Keys that a broker writes even to an otherwise empty file.
 METADATA_KEYS = ("dataVersion", "orderedConsumptionLevel")
 # Holds the latest message per key for topics with cleanup.policy=COMPACTION.
@@ -45,17 +46,53 @@ POP_ROCKSDB = "kvStore"
 _CURRENT = "CURRENT"
 
 
-def left_behind(directory: BrokerDirectory, conf: Mapping[str, str]) -> Iterator[str]:
-    """Yield a warning for each non-empty part of the directory that is not imported, given the broker's settings."""
-    if directory.exists(STAGING_DIRECTORY):
-        yield (
-            f"{directory.uri} is an interrupted export. It may lack messages, and overdue timers count as delivered. Run "
-            "`commitlake export_store` again, then import into an empty store."
-        )
+@dataclass(frozen=True)
+class Omission:
+    """A part of a broker's directory that is not imported.
+
+    Attributes:
+        is_loss: Whether messages, offsets or access restrictions may be lost with it.
+    """
+
+    warning: str
+    is_loss: bool
+
+
+def left_behind(directory: BrokerDirectory, conf: Mapping[str, str]) -> Iterator[Omission]:
+    """Yield each non-empty part of the directory that is not imported, given the broker's settings."""
+    groups = _parsed(directory.read(f"{CONFIG}/{GROUPS}"))
+    if not isinstance(groups, dict):
+        groups = {}  # BrokerConfig reports a malformed file
+    yield from (Omission(warning, is_loss=False) for warning in _harmless(directory, conf, groups))
+    yield from (Omission(warning, is_loss=True) for warning in _losses(directory, conf, groups))
+
+
+def _harmless(
+    directory: BrokerDirectory, conf: Mapping[str, str], groups: Mapping[str, Any]
+) -> Iterator[str]:
     for path in ignored_read_only_directories(directory, conf):
         yield (
             f"{path} is not imported. The broker ignores it too: {READ_ONLY_PATHS} applies only if {LOG_PATHS} lists "
             "several directories."
+        )
+    if _is_filled(_parsed(directory.read(f"{CONFIG}/{REQUEST_MODES}"))):
+        yield (
+            f"{CONFIG}/{REQUEST_MODES} is not imported. It selects POP mode for groups; here every group reads by queue "
+            "offset."
+        )
+    table = groups.get("subscriptionGroupTable") or {}
+    if subscribed := [name for name, group in table.items() if (group or {}).get("subscriptionDataSet")]:
+        yield (
+            f"The subscriptionDataSet of groups {', '.join(subscribed)} in {CONFIG}/{GROUPS} is not imported. Record "
+            "their subscriptions with `commitlake subscribe`."
+        )
+
+
+def _losses(directory: BrokerDirectory, conf: Mapping[str, str], groups: Mapping[str, Any]) -> Iterator[str]:
+    if directory.exists(STAGING_DIRECTORY):
+        yield (
+            f"{directory.uri} is an interrupted export. It may lack messages, and overdue timers count as delivered. Run "
+            "`commitlake export_store` again, then import into an empty store."
         )
     for path in missing_log_directories(directory, conf):
         yield (
@@ -77,7 +114,8 @@ def left_behind(directory: BrokerDirectory, conf: Mapping[str, str]) -> Iterator
     for name, consequence in UNSUPPORTED_FILES.items():
         if _is_filled(_parsed(directory.read(f"{CONFIG}/{name}"))):
             yield f"{CONFIG}/{name} is not imported. {consequence}"
-    yield from _unsupported_group_fields(_parsed(directory.read(f"{CONFIG}/{GROUPS}")))
+    if _is_filled(groups.get("forbiddenTable")):
+        yield f"forbiddenTable in {CONFIG}/{GROUPS} is not imported, so groups can read topics that the broker denied them."
     compacted = [topic.name for topic in directory.entries(COMPACTION) if _has_files(directory, topic.name)]
     if compacted:
         yield (
@@ -102,21 +140,6 @@ def left_behind(directory: BrokerDirectory, conf: Mapping[str, str]) -> Iterator
 def _fallback(directory: BrokerDirectory, *files: str) -> str:
     present = ", ".join(file for file in files if directory.exists(f"{CONFIG}/{file}"))
     return f"Using {present} instead, which may be stale." if present else "There is no JSON fallback."
-
-
-def _unsupported_group_fields(content: Any) -> Iterator[str]:
-    """Yield a warning for each field of subscriptionGroup.json that no table can represent."""
-    if not isinstance(content, dict):
-        return  # BrokerConfig reports a malformed file
-    if _is_filled(content.get("forbiddenTable")):
-        yield f"forbiddenTable in {CONFIG}/{GROUPS} is not imported, so groups can read topics that the broker denied them."
-    groups = content.get("subscriptionGroupTable") or {}
-    subscribed = [name for name, group in groups.items() if (group or {}).get("subscriptionDataSet")]
-    if subscribed:
-        yield (
-            f"The subscriptionDataSet of groups {', '.join(subscribed)} in {CONFIG}/{GROUPS} is not imported. Record "
-            "their subscriptions with `commitlake subscribe`."
-        )
 
 
 def _has_files(directory: BrokerDirectory, topic: str) -> bool:

@@ -16,7 +16,7 @@ def cut_over(context: JobContext, accept_loss: bool) -> tuple[int, int]:
     """Import the broker's last records and make the mirror writable. Return its log end offset and the records imported.
 
     Args:
-        accept_loss: Continue if the broker may be running, is unreadable, or has state that an import omits.
+        accept_loss: Continue if the broker may be running, is unreadable, or has state that an import loses.
 
     Raises:
         BadInput: If an interrupted import cannot be completed, or there is a loss that is not accepted.
@@ -26,11 +26,10 @@ def cut_over(context: JobContext, accept_loss: bool) -> tuple[int, int]:
     snapshot = context.store.snapshot()
     log_end = read_log_offsets(snapshot).next_offset
     expect_whole_import(snapshot, log_end)
-    if not accept_loss and (losses or final.left_behind):
+    omitted = [each.warning for each in final.left_behind if each.is_loss]
+    if not accept_loss and (losses or omitted):
         raise promotion_refusal(
-            context.store.uri,
-            " ".join([*losses, *final.left_behind]),
-            "Remove the cause and retry",
+            context.store.uri, " ".join([*losses, *omitted]), "Remove the cause and retry"
         )
     for loss in losses:
         context.warn(loss)

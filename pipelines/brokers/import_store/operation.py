@@ -15,7 +15,7 @@ from commitlake.pipelines.brokers.broker_files.import_log import (
     import_next,
     plan_broker_state,
 )
-from commitlake.pipelines.brokers.broker_files.left_behind import left_behind
+from commitlake.pipelines.brokers.broker_files.left_behind import Omission, left_behind
 from commitlake.pipelines.brokers.broker_files.store_settings import (
     read_conf_file,
     recovery_settings,
@@ -97,7 +97,7 @@ class BrokerImport:
 
     Attributes:
         imported: The records appended by all runs, including one that failed partway.
-        left_behind: Sentences on the broker's state that the last run could not import.
+        left_behind: The broker's state that the last run could not import.
     """
 
     def __init__(
@@ -121,7 +121,7 @@ class BrokerImport:
         self._previous_notices: set[str] = set()
         self._needs_dispatch = follow
         self.imported = 0
-        self.left_behind: list[str] = []
+        self.left_behind: list[Omission] = []
 
     def run(self, *, is_final: bool = False) -> ImportStoreResult:
         """Import everything that the broker has written so far.
@@ -167,8 +167,8 @@ class BrokerImport:
         topics = read_topics(context.store.snapshot())
         messages, segments = self._import(broker)
         record_imported(context)
-        self.left_behind += losses.untracked_transactions(log)
-        self._warn(self.left_behind)
+        self.left_behind += [Omission(each, is_loss=True) for each in losses.untracked_transactions(log)]
+        self._warn(each.warning for each in self.left_behind)
         self._warn(losses.log_warnings(broker, context.store.settings, invalid_names))
         self._warn(change_warnings(context.store.snapshot(), topics))
         if self._needs_dispatch:

@@ -345,7 +345,7 @@ def test_read_only_log_directories_are_included(spark: SparkSession, broker: Bro
     # As at the broker itself, which takes the log's only directory then.
     one = {**conf, "storePathCommitLog": "/broker/store/log"}
     assert read_segments(directory, one)[0][0].start_offset == 2 * SEGMENT_BYTES
-    assert f"{read_only} is not imported" in next(left_behind(directory, one))
+    assert f"{read_only} is not imported" in next(left_behind(directory, one)).warning
 
 
 def test_copied_log_is_read_from_its_new_directory(spark: SparkSession, broker: Broker):
@@ -370,4 +370,4 @@ def test_copied_multi_path_log_is_read_from_its_new_directory(
     conf["readOnlyCommitLogStorePaths"] = read_only
     assert BrokerLog.read(spark, directory, conf).end == whole.end
     left = list(left_behind(directory, conf))
-    assert "/broker/disk2/log does not exist" in left[-1]
+    assert "/broker/disk2/log does not exist" in left[-1].warning

@@ -100,6 +100,18 @@ def test_cutover_that_would_lose_needs_consent(
 
 
 @pytest.mark.slow
+def test_cutover_that_loses_nothing_needs_no_consent(store: StoreTables, tmp_path: Path) -> None:
+    broker = write_broker(tmp_path / "broker", small_log(2))
+    (broker / "config").mkdir(exist_ok=True)
+    (broker / "config/messageRequestMode.json").write_text(
+        '{"messageRequestModeMap":{"T":{"g":{"mode":"POP"}}}}'
+    )
+    succeed("import_store", store, "--from", broker, "--follow")
+    succeed("promote", store)
+    assert not is_mirror(store.snapshot())
+
+
+@pytest.mark.slow
 def test_first_local_append_warns(
     store: StoreTables, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
