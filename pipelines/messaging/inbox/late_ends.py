@@ -14,10 +14,14 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.views.read import ViewReader
 
 
-def apply_late_ends(context: JobContext, inbox: Path, names: Iterable[str]) -> None:
+def apply_late_ends(context: JobContext, inbox: Path, names: Iterable[str], *, has_backlog: bool) -> None:
     """End the transactions that the files among `names` refer to, and delete the files. Idempotent.
 
-    The caller holds the inbox's lock, and has put the sends that were listed with these names.
+    The caller holds the inbox's lock.
+
+    Args:
+        has_backlog: Whether some sends that were listed with these names still wait. A request whose half message is
+            not in the store then stays, because that message may be among them.
     """
     files = {found["number"]: found for found in map(LATE_END_NAME.fullmatch, names) if found}
     files = {number: found for number, found in files.items() if (inbox / found[0]).exists()}
@@ -34,7 +38,8 @@ def apply_late_ends(context: JobContext, inbox: Path, names: Iterable[str]) -> N
     unmatched = [
         each
         for each in sorted(files.keys() - set(numbers))
-        if abs(time.time() - (inbox / files[each][0]).stat().st_mtime) > UNFINISHED_FILE_WAIT_SECONDS
+        if not has_backlog
+        and abs(time.time() - (inbox / files[each][0]).stat().st_mtime) > UNFINISHED_FILE_WAIT_SECONDS
     ]
     if unmatched:
         requests = listed([f"{files[each]['state']} of {each}" for each in unmatched])

@@ -140,8 +140,7 @@ def _drain(context: JobContext, batch: ClaimedBatch, names: Sequence[str]) -> In
         warn_of_kept(context, snapshot, kept)  # the next call fails if too few replicas are in sync
         expect_accepts_puts(snapshot)
         result = result.followed_by(_put_oldest(context, batch, kept, names, snapshot))
-    if not result.has_more:
-        apply_late_ends(context, batch.inbox, names)
+    apply_late_ends(context, batch.inbox, names, has_backlog=result.has_more)
     warn_of_kept(context, snapshot, kept)
     return result
 

@@ -15,6 +15,7 @@ from commitlake.pipelines.brokers.gateway.protocol import (
     SEND_BATCH,
     parse_properties,
 )
+from commitlake.pipelines.messaging.inbox import operation
 from commitlake.pipelines.messaging.inbox.publishing import store_rules
 from commitlake.pipelines.messaging.inbox.store_rules import StoreRules
 from commitlake.pipelines.messaging.produce.put_topics import PutTopics
@@ -23,7 +24,7 @@ from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, PLAIN, ROLLED
 from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from tests.brokers.gateway.serving import BORN_MS, batch_of, send_fields, serving
-from tests.messaging.inbox.drains import left_in
+from tests.messaging.inbox.drains import drop, left_in
 from tests.stored import log_records, table_rows
 
 
@@ -192,6 +193,28 @@ def test_discarded_transaction_reaches_no_checker_and_can_be_redriven(clock, ope
     assert (last.topic, last.queue_id, bytes(last.body)) == ("T", 2, b"lost")
     store.dispatch(**later)
     store.validate(**later)
+
+
+@pytest.mark.slow
+def test_late_end_waits_only_for_its_own_half_message(clock, opened, inbox, monkeypatch):
+    store = opened(clockAheadMaxSec="0")
+    store.drain(inbox)
+    with serving(inbox) as served:
+        client = served.connect()
+        numbers = [client.begin(body, {}, group="shop.orders") for body in (b"a", b"b")]
+        clock.now_ms += 73 * 3_600_000
+        while served.await_tick() or served.readings.open_transactions:
+            pass
+        for number in numbers:
+            client.end(number, COMMITTED, "shop.orders")
+    for request in inbox.glob("*.commit"):
+        os.utime(request, (0, 0))
+    drop(inbox, "shop-1.jsonl", {"body": "backlog"}, modified_ms=clock.now_ms + 10**12)
+    monkeypatch.setattr(operation, "MAX_FILES", 1)
+    for waiting in (1, 0):
+        assert store.drain(inbox, now_ms=clock.now_ms).has_more
+        assert len(list(inbox.glob("*.commit"))) == waiting
+    assert sorted(bytes(row.body) for row in log_records(store) if row.topic == "T") == [b"a", b"b"]
 
 
 @pytest.mark.slow
