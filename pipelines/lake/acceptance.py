@@ -39,7 +39,7 @@ def accept_known_gaps(context: JobContext, to: str, take_over: bool) -> None:
         state = FeedState.of(target)
         for name, found in problems_by_table(state, target.definition).items():
             if any(each.kind in (NO_START, NO_SNAPSHOT) for each in found):
-                state.accepted_starts.add(name)
+                state.accept_start(name)
         commit_state(change, target.definition, state)
 
     change_target(context.spark, reader.uri, accept)

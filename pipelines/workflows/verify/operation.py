@@ -6,9 +6,9 @@ from dataclasses import dataclass, field, replace
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.lake.feeds.known_formats import FORMATS
-from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, is_selected
+from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, TableEntry, is_selected
 from commitlake.pipelines.lake.feeds.model.table_status import FeedLocation, explain
-from commitlake.pipelines.lake.feeds.model.units import Offset
+from commitlake.pipelines.lake.feeds.model.units import NEVER, Offset
 from commitlake.pipelines.lake.feeds.observations import StateEdit, edit_state
 from commitlake.pipelines.lake.feeds.request import FeedRequest, feed_location
 from commitlake.pipelines.lake.targets.feed_directory import TableName, open_feed, state_uri
@@ -45,10 +45,17 @@ class VerifyResult(OperationResult):
 
 @dataclass(frozen=True)
 class Compared:
-    """A verdict, and the system time at which its comparison began."""
+    """A verdict, with the system time and the table's `rename_offset` when its comparison began."""
 
     verdict: TableVerdict
     began_ms: int
+    rename_offset: Offset = NEVER
+
+    @classmethod
+    def by(cls, comparer: Comparer, name: TableName) -> "Compared":
+        began_ms = system_time_ms()
+        state = FeedState.of(Target(comparer.context.spark, state_uri(comparer.uri)))
+        return cls(comparer.compare(name), began_ms, state.tables.get(name, TableEntry()).rename_offset)
 
 
 def verify(
@@ -155,8 +162,7 @@ def _compare_all(comparer: Comparer, names: Sequence[TableName]) -> list[TableVe
     context, done = comparer.context, {}
     try:
         for name in names:
-            began_ms = system_time_ms()
-            done[name] = Compared(comparer.compare(name), began_ms)
+            done[name] = Compared.by(comparer, name)
             context.info(f"{'.'.join(name)}: {done[name].verdict.status}")
     finally:
         verdicts = record_all(context, comparer.uri, done) if done else []
@@ -174,7 +180,7 @@ def record_all(
 
     def edit(state: FeedState, offset: Offset) -> None:
         for name, each in done.items():
-            record(each.verdict, name, each.began_ms, state, offset)
+            record(each.verdict, name, each.began_ms, state, offset, each.rename_offset)
         also(state, offset)
 
     state, at = edit_state(context, uri, edit, warns=False), FeedLocation(context.store.uri, uri)

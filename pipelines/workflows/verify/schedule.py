@@ -124,9 +124,8 @@ class Verifier:
             # A queue counts as idle after a quarter of the patience, which must span two rounds.
             watch = FeedWatch(self.context, uri, max(DEFAULT_WAIT_SECONDS, 8 * round_seconds), pause)
             comparer = Comparer(self.context, uri, self.sources[index], self.connections, watch, check)
-            began_ms = system_time_ms()
             try:
-                return Verified(uri, name, Compared(comparer.compare(name), began_ms))
+                return Verified(uri, name, Compared.by(comparer, name))
             except EndedError:
                 break
             except StoreError as error:

@@ -7,7 +7,7 @@ from typing import Literal
 from commitlake.pipelines.formatting import listed, plural
 from commitlake.pipelines.lake.feeds.model import problems, table_status
 from commitlake.pipelines.lake.feeds.model.feed_state import ColumnDifference, FeedState, Problem
-from commitlake.pipelines.lake.feeds.model.units import LOG_START, Offset
+from commitlake.pipelines.lake.feeds.model.units import LOG_START, NEVER, Offset
 from commitlake.pipelines.lake.targets.feed_directory import TableName
 
 # A column's difference is forgotten at a proof this much later. By then, the feed has had time to repeat its error.
@@ -104,7 +104,14 @@ class TableVerdict:
         return [*([self.problem] if self.problem else []), *found]
 
 
-def record(verdict: TableVerdict, name: TableName, began_ms: int, state: FeedState, offset: Offset) -> None:
+def record(
+    verdict: TableVerdict,
+    name: TableName,
+    began_ms: int,
+    state: FeedState,
+    offset: Offset,
+    rename_offset: Offset = NEVER,
+) -> None:
     """Note a verdict in the feed's state. A difference leaves `proved_ms` as it is, so that its age keeps growing."""
     if name not in state.tables:
         return
@@ -114,7 +121,7 @@ def record(verdict: TableVerdict, name: TableName, began_ms: int, state: FeedSta
     current = [each for each in earlier if each in table_status.observed_problems(state, name)]
     state.withdraw(name, [each for each in earlier if verdict.status != "unproved" or each not in current])
     if verdict.status == "proved":
-        state.proved_ms[name] = began_ms
+        state.note_proof(name, began_ms, rename_offset)
         # MySQL's time of the last change also moves for a statement that changes nothing.
         state.withdraw(name, state.observed_of(name, problems.UNCAPTURED, problems.UNCONVERTIBLE))
         if earlier == current:  # a proof of freshly loaded rows says nothing about the feed

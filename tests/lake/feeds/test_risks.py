@@ -4,11 +4,15 @@ import pytest
 
 from commitlake import BadInput, StoreError
 from commitlake.pipelines.lake.feeds.decisions.cascades import _apply
+from commitlake.pipelines.lake.feeds.decisions.notes import written_entry
 from commitlake.pipelines.lake.feeds.formats.mysql_ddl import parse_ddl
 from commitlake.pipelines.lake.feeds.model.feed_state import FeedState, TableEntry
 from commitlake.pipelines.lake.feeds.model.table_status import problems_of
+from commitlake.pipelines.lake.feeds.model.units import NEVER
 from commitlake.pipelines.lake.targets.definition import Definition
 from tests.lake.feeds.messages import Feed, canal_ddl, created, person
+from tests.lake.feeds.summaries import events_of
+from tests.lake.feeds.test_planning import planned
 
 NAME = ("shop", "t")
 KEY = "FOREIGN KEY (cart) REFERENCES carts (id)"
@@ -21,13 +25,55 @@ CREATE = f"CREATE TABLE t (id int, cart int, {KEY} ON DELETE RESTRICT, {KEY} ON 
         ({}, {}, ["no_start"]),
         ({"has_start": True}, {}, []),
         ({}, {"proved_ms": {NAME: 1}}, []),
-        ({}, {"accepted_starts": {NAME}}, []),
+        ({}, {"accepted_starts": {NAME: NEVER}}, []),
         ({}, {"unreadable": {"Feed": 5}}, ["unreadable", "no_start"]),
     ],
 )
 def test_canal_table_needs_a_start_or_a_proof(entry, facts, expected):
     state = FeedState({NAME: TableEntry(["Feed"], is_written=True, **entry)}, **facts)
     assert [each.kind for each in problems_of(state, NAME, Definition("Feed", changes="canal"))] == expected
+
+
+def derived(state, messages):
+    """Derive the table from the messages, as a replay does. Return the stored state and the table's problems."""
+    state.tables[NAME] = written_entry(planned(events_of(messages))["shop.t"])
+    state = FeedState.from_json(state.to_json(), "lake")
+    return state, [each.kind for each in problems_of(state, NAME, Definition("T", changes="canal"))]
+
+
+@pytest.mark.parametrize(
+    "settle",
+    [
+        lambda state: state.note_proof(NAME, 1, state.tables[NAME].rename_offset),
+        lambda state: state.accept_start(NAME),
+    ],
+    ids=["proved", "accepted"],
+)
+def test_settled_start_survives_a_replay_but_not_a_swap(settle):
+    before = [person("INSERT", (1001, "a")), person("INSERT", (2001, "b"), table="v2")]
+    swapped = [*before, canal_ddl("RENAME TABLE t TO old, v2 TO t")]
+    state = FeedState()
+    for messages in (before, swapped):
+        state, found = derived(state, messages)
+        assert found == ["no_start"]
+        settle(state)
+        assert derived(state, messages)[1] == []
+    derived(state, before)  # a replay's earlier round
+    assert derived(state, swapped)[1] == []
+
+
+def test_proof_that_is_recorded_after_a_swap_does_not_cover_it():
+    swapped = [person("INSERT", (2001, "b"), table="v2"), canal_ddl("RENAME TABLE t TO old, v2 TO t")]
+    state, _ = derived(FeedState(), swapped)
+    state.note_proof(NAME, 1, NEVER)
+    assert derived(state, swapped)[1] == ["no_start"]
+
+
+def test_online_schema_change_keeps_the_time_of_the_proof():
+    copy = [created("_t_gho"), person("INSERT", (1, "a"), table="_t_gho")]
+    messages = [person("INSERT", (1, "a")), *copy, canal_ddl("RENAME TABLE t TO _t_del, _t_gho TO t")]
+    state, found = derived(FeedState(proved_ms={NAME: 1}), messages)
+    assert (found, state.proved_ms) == ([], {NAME: 1})
 
 
 @pytest.mark.parametrize(

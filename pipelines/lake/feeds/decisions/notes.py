@@ -87,6 +87,7 @@ def written_entry(state: SourceTable) -> TableEntry:
         source=state.source,
         rows_from=state.canal.rows_from,
         loaded=state.extent.loaded,
+        rename_offset=state.extent.rename_offset,
     )
 
 

@@ -95,7 +95,7 @@ class TableEntry:
         lost_from: Until then, the offset from which it may reflect messages that the log does not have.
         has_new_zone: Until then, whether its rows were read in another time zone than the feed's.
         left_out_at: Until then, the offset from which it was not selected.
-        source: Like `rows_from` and `loaded`, a copy of the table's own attribute.
+        source: Like `rows_from`, `loaded` and `rename_offset`, a copy of the table's own attribute.
     """
 
     topics: list[str] = field(default_factory=list)
@@ -112,6 +112,7 @@ class TableEntry:
     rows_from: Stamp | Offset = NEVER
     loaded: Loaded | None = None
     left_out_at: Offset | None = None
+    rename_offset: Offset = NEVER
 
     def to_stored(self) -> dict[str, Any]:
         return {
@@ -129,6 +130,7 @@ class TableEntry:
             "rows_from": self.rows_from,
             "loaded": self.loaded and self.loaded.to_stored(),
             "left_out_at": self.left_out_at,
+            "rename_offset": self.rename_offset,
         }
 
     @classmethod
@@ -148,6 +150,7 @@ class TableEntry:
             rows_from=stored.get("rows_from", 0),
             loaded=Loaded.from_stored(stored.get("loaded")),
             left_out_at=stored.get("left_out_at"),
+            rename_offset=stored.get("rename_offset", NEVER),
         )
 
 
@@ -180,7 +183,9 @@ class FeedState:
         exact_names: The databases whose server is known to tell table names apart by their case.
         folded_names: The databases whose server is known to store names in lower case.
         unconfirmed: The tables with capitals in their names that only statements have shown. Their rows may have none.
-        accepted_starts: The tables that the user has accepted without any rows that predate the feed.
+        accepted_starts: The tables that the user has accepted without any rows that predate the feed, each with its
+            `rename_offset` at that time. A later rename puts other rows under the name, whereas a replay keeps the offset.
+        proved_renames: By table, its `rename_offset` at its last proof, if it had one.
         ids: The feed applies the loads that name one of these, and its new loads name the last. The empty id is that
             of release 0.5.0's loads, which only a feed of that age has.
     """
@@ -209,7 +214,8 @@ class FeedState:
     folded_names: list[str] = field(default_factory=list)
     unconfirmed: set[TableName] = field(default_factory=set)
     absent_ms: dict[TableName, int] = field(default_factory=dict)
-    accepted_starts: set[TableName] = field(default_factory=set)
+    accepted_starts: dict[TableName, Offset] = field(default_factory=dict)
+    proved_renames: dict[TableName, Offset] = field(default_factory=dict)
 
     @classmethod
     def of(cls, feed: Target) -> "FeedState":
@@ -249,7 +255,8 @@ class FeedState:
             },
             folded_names=stored.get("folded_names", []),
             unconfirmed={*map(tuple, stored.get("unconfirmed", ()))},
-            accepted_starts={*map(tuple, stored.get("accepted_starts", ()))},
+            accepted_starts={tuple(name): offset for name, offset in stored.get("accepted_starts", ())},
+            proved_renames={tuple(name): offset for name, offset in stored.get("proved_renames", ())},
         )
 
     def to_json(self) -> str:
@@ -285,7 +292,8 @@ class FeedState:
                 ],
                 "folded_names": self.folded_names,
                 "unconfirmed": sorted(self.unconfirmed),
-                "accepted_starts": sorted(self.accepted_starts),
+                "accepted_starts": sorted(self.accepted_starts.items()),
+                "proved_renames": sorted(self.proved_renames.items()),
             }
         )
 
@@ -293,6 +301,24 @@ class FeedState:
         """Give the feed an id of its own, unless it has one. Its location and its owner can change."""
         if not any(self.ids):
             self.ids.append(uuid.uuid4().hex)
+
+    def note_proof(self, name: TableName, time_ms: int, rename_offset: Offset) -> None:
+        """Record a proof of the rows that a table had at this `rename_offset`."""
+        self.proved_ms[name] = time_ms
+        if rename_offset != NEVER or name in self.proved_renames:
+            self.proved_renames[name] = rename_offset
+
+    def is_proved(self, name: TableName) -> bool:
+        """Return whether a listed table has a proof, and no rename has replaced its rows since."""
+        return (
+            name in self.proved_ms and self.proved_renames.get(name, NEVER) == self.tables[name].rename_offset
+        )
+
+    def accept_start(self, name: TableName) -> None:
+        self.accepted_starts[name] = self.tables[name].rename_offset
+
+    def is_start_accepted(self, name: TableName) -> bool:
+        return self.accepted_starts.get(name) == self.tables[name].rename_offset
 
     def observe(self, name: TableName, problem: Problem) -> None:
         """Record a problem of a table, replacing an earlier one of its kind and subject."""

@@ -127,6 +127,7 @@ class LogExtent:
         barrier_offset: Its earlier messages cannot be applied again, because they have another name, precede a snapshot
             or arrived out of order.
         loaded: The snapshot that Canal's table began with, unless it has been emptied since.
+        rename_offset: The offset of the rename that brought its rows from another name.
     """
 
     topics: list[str] = field(default_factory=list)
@@ -135,6 +136,7 @@ class LogExtent:
     first_offset: Offset = NEVER
     barrier_offset: Offset = NEVER
     loaded: Loaded | None = None
+    rename_offset: Offset = NEVER
 
     def bar_replays_through(self, offset: Offset) -> None:
         """Keep a replay on top of stored rows from applying the messages up to and including an offset."""

@@ -35,6 +35,7 @@ def to_json(table: SourceTable) -> str:
             "start_offset": table.extent.start_offset,
             "first_offset": table.extent.first_offset,
             "barrier_offset": table.extent.barrier_offset,
+            "rename_offset": table.extent.rename_offset,
             "cleared_at": table.history.cleared_at,
             "changed_at": table.history.changed_at,
             "statement_at": table.history.statement_at,
@@ -96,6 +97,7 @@ def from_json(text: str, uri: str) -> SourceTable:
             first_offset=stored["first_offset"],
             barrier_offset=stored["barrier_offset"],
             loaded=Loaded.from_stored(stored.get("loaded")),
+            rename_offset=stored.get("rename_offset", NEVER),
         ),
         filling=Filling(
             offset=stored.get("filling_offset", NEVER),

@@ -91,11 +91,11 @@ def _unsettled(
 def _of_missing_start(feed: FeedState, name: TableName, definition: Definition) -> Iterator[Problem]:
     """Yield the doubt about rows that predate the feed. A proof has shown that there are none."""
     entry = feed.tables[name]
-    if entry.has_start or name in feed.proved_ms:
+    if entry.has_start or feed.is_proved(name):
         return
     if LOADS_TOPIC in definition.topics and entry.is_written:
         yield Problem(NOT_LOADED, LOG_START)
-    elif name in feed.accepted_starts:
+    elif feed.is_start_accepted(name):
         return
     elif TRAITS[definition.changes].sends_snapshots:
         if not feed.has_snapshot:
@@ -229,7 +229,7 @@ def explain(feed: FeedState, name: TableName, definition: Definition, at: FeedLo
     if not (found := problems_of(feed, name, definition)):
         return None
     text = describe(found, definition.changes, at, [name])
-    is_proved = name in feed.proved_ms and not any(each.kind in DIFFERENCES for each in found)
+    is_proved = feed.is_proved(name) and not any(each.kind in DIFFERENCES for each in found)
     if is_proved and not is_stopped(feed.tables[name]):
         return f"{text} A proof shows only that the rows were equal at its time, so the table is inexact despite it."
     return text

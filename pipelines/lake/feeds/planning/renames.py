@@ -48,7 +48,9 @@ def rename(
             and not old.state.history.has_had_rows
         )
         is_copy = statement.table[-1].startswith("_")  # as gh-ost and pt-online-schema-change name theirs
-        moving = moving if is_unknown and is_copy else old
+        if not (is_unknown and is_copy):
+            moving = old
+            moving.state.extent.rename_offset = at.offset
     plans[statement.to] = moving = replace(moving, start=min(moving.start, new.start))
     moving.state.is_dropped, moving.state.history.heir = False, new.state.history.heir
     moving.state.source = new.state.source if is_swap else moving.state.source
