@@ -14,6 +14,7 @@ from commitlake.pipelines.engine.plugins.call_runner import Call, CallFailure, C
 from commitlake.pipelines.engine.plugins.isolation import IsolatedCode
 from commitlake.pipelines.engine.plugins.names import text_of
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.transaction.state import TransactionState
 from commitlake.pipelines.storage.log.message import Columns, Message, StoredMessage
 from commitlake.pipelines.storage.log.message_columns import message_columns
@@ -61,8 +62,8 @@ def call_for_states(
     errors = states.drop_null().group_by("error").aggregate([([], "count_all"), ("physical_offset", "min")])
     for row in errors.sort_by([("count_all", "descending")]).slice(0, _ERRORS_SHOWN).to_pylist():
         context.warn(
-            f"The {label} failed for {row['count_all']:,} half messages (first at offset {row['physical_offset_min']}), "
-            f"which remain unresolved: {row['error']}"
+            f"The {label} failed for {plural(row['count_all'], 'transaction')} (first at offset "
+            f"{row['physical_offset_min']}). A failure leaves a transaction open and uses up no check: {row['error']}"
         )
     if errors.num_rows > _ERRORS_SHOWN:
         context.warn(f"The {label} failed with {errors.num_rows - _ERRORS_SHOWN:,} more distinct errors.")

@@ -29,9 +29,10 @@ class TrafficLog:
             self._add("inbox", {"rejected": result.inbox.rejected, "quarantined": result.inbox.quarantined})
         self._add("messages", {"due": result.deliver.delivered})
         for step in filter(None, (result.end_transactions, result.check_transactions)):
-            self._add(
-                "transactions", {name: count for name, count in step.as_dict().items() if name != "refused"}
-            )
+            counts = {name: count for name, count in step.as_dict().items() if name != "refused"}
+            if counts.get("errors"):  # `unknown` includes the failed calls
+                counts["unknown"] -= counts["errors"]
+            self._add("transactions", counts)
         for group in (result.consumers or {}).values():
             self.add_group(group)
 
