@@ -71,7 +71,7 @@ def open_reader(
             remedy = (
                 "Omit --format"
                 if options.format
-                else f"{first.name} is {format_}; select one format with a glob"
+                else f"{first.name} is {format_}; select one format with a glob, such as 'DIRECTORY/*.csv'"
             )
             raise BadInput(
                 f"{file.name} cannot be read as {format_}: its content is {layout.format}. {remedy}.",
