@@ -24,6 +24,7 @@ PROJECT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(PROJECT))
 
 from benchmarks.figures import keep  # noqa: E402
+from benchmarks.peer.usage import own_cpu_seconds  # noqa: E402
 
 TOPICS, QUEUES, BODY_BYTES = 20, 8, 300
 MEGABYTE = 1_000_000
@@ -79,26 +80,9 @@ def write_log(root: Path, log_bytes: int, segment_bytes: int) -> int:
 
 def timed(work: Callable[[], object]) -> tuple[float, float]:
     """Return the wall-clock and CPU seconds of this process, its JVM and their Python workers."""
-    started, before = time.monotonic(), processor_seconds()
+    started, before = time.monotonic(), own_cpu_seconds()
     work()
-    return time.monotonic() - started, processor_seconds() - before
-
-
-def processor_seconds() -> float:
-    """Processor seconds of this process and its descendants, ended ones included once their parents have waited for them."""
-    parents, used = {}, {}
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdigit():
-            try:
-                fields = (entry / "stat").read_text().rpartition(")")[2].split()
-            except OSError:
-                continue
-            parents[int(entry.name)] = int(fields[1])
-            used[int(entry.name)] = sum(int(field) for field in fields[11:15])
-    ours = {os.getpid()}
-    while more := {pid for pid, parent in parents.items() if parent in ours} - ours:
-        ours |= more
-    return sum(used.get(pid, 0) for pid in ours) / os.sysconf("SC_CLK_TCK")
+    return time.monotonic() - started, own_cpu_seconds() - before
 
 
 def main() -> None:

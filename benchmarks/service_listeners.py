@@ -29,6 +29,7 @@ PROJECT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(PROJECT))
 
 from benchmarks.figures import keep  # noqa: E402
+from benchmarks.peer.usage import own_cpu_seconds  # noqa: E402
 
 QUEUES, MARK_EVERY = 8, 125
 LISTENERS = f"""
@@ -79,15 +80,6 @@ def memory_mb() -> Counter[str]:
             kind = "driver" if process == own else "JVM" if process.name() == "java" else "other processes"
             info = process.memory_full_info()
             used[kind] += getattr(info, "pss", info.uss) // 1_000_000
-    return used
-
-
-def cpu_seconds() -> float:
-    """Return the CPU time of this process and its descendants, including those that have ended."""
-    own, used = psutil.Process(), 0.0
-    for process in (own, *own.children(recursive=True)):
-        with suppress(psutil.Error):
-            used += sum(process.cpu_times()[:4])
     return used
 
 
@@ -166,7 +158,7 @@ def main() -> None:
         for what, (listener, more, topic) in DRAINS.items():
             seconds, cpu = [], []
             for _ in range(asked.rounds):
-                began, used = time.monotonic(), cpu_seconds()
+                began, used = time.monotonic(), own_cpu_seconds()
                 in_tasks = mock.patch.object(PushDelivery, "start", return_value=None)
                 with (
                     in_tasks if "Spark tasks" in what else nullcontext(),
@@ -174,7 +166,7 @@ def main() -> None:
                 ):
                     wait()
                     seconds.append(time.monotonic() - began)
-                    cpu.append(cpu_seconds() - used)
+                    cpu.append(own_cpu_seconds() - used)
             rate = sizes[topic] / statistics.median(seconds)
             print(
                 f"  {what}: {rate:,.0f} messages/s ({', '.join(f'{each:.1f} s' for each in seconds)}), "

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from benchmarks import bench
+from benchmarks import bench, life_cycle
 from tests.conftest import PROJECT
 
 FOLDER = PROJECT / "benchmarks"
@@ -21,6 +21,7 @@ SMALL = {
     "gateway": "--rounds 1 --seconds 0.5 --backlog 2000",
     "consume": "--messages 2000 --rounds 1 --warm-ups 0",
     "deliver": "--messages 2000 --rounds 1 --warm-ups 0",
+    "life_cycle": "--messages 2000 --through library --warm-up 0",
     "due_to_listener": "--groups 2 --messages 1 --lead 0 --idle 1",
     "shop": "--loads 20x3 --seconds 2 --warm-up 0",
     "ingest": "--files 3 --rounds 1 --warm-ups 0",
@@ -77,6 +78,18 @@ def test_benchmark_loads(monkeypatch, name):
     """Benchmarks import internal names, and otherwise run only for a release."""
     monkeypatch.syspath_prepend(str(FOLDER))
     assert callable(runpy.run_path(str(FOLDER / f"{name}.py"))["main"])
+
+
+def test_life_cycle_runs_the_steps_that_lead_up_to_the_named_ones() -> None:
+    steps = life_cycle.with_preceding(["check", "validate"])
+    assert steps == ["put", "dispatch", "validate", "put_half", "check"]
+
+
+@pytest.mark.release
+def test_life_cycle_runs_as_commands(capsys: pytest.CaptureFixture[str]) -> None:
+    life_cycle.measure("command", ["put", "dispatch", "consume", "drain"], 100, ["orders"], warm_up=0)
+    steps = [line.split()[1] for line in capsys.readouterr().out.splitlines()]
+    assert steps == ["plain_append", "put", "dispatch", "consume", "drain"]
 
 
 @pytest.mark.release
