@@ -14,11 +14,12 @@ script uses only the public interfaces, so it can also measure an earlier releas
 import argparse
 import json
 import math
+import os
 import random
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -32,7 +33,7 @@ import commitlake
 
 sys.path.append(str(Path(__file__).resolve().parent.parent))
 from benchmarks.figures import keep
-from benchmarks.peer.usage import ProcessTree, own_cpu_seconds
+from benchmarks.peer.usage import ProcessTree, TreeSampler
 
 USER_CODE = """
 from commitlake import ConsumeStatus, TransactionState
@@ -110,6 +111,19 @@ class Cost(NamedTuple):
     seconds: float
 
 
+def timed(work: Callable[[], Any]) -> tuple[Cost, Any]:
+    """Return the cost of some work in this process and its descendants, and its result."""
+    processes = TreeSampler(os.getpid())
+    processes.sample()
+    used, began = processes.cpu_seconds(), time.monotonic()
+    try:
+        result = work()
+    finally:
+        processes.stop()
+    processes.sample()
+    return Cost(processes.cpu_seconds() - used, time.monotonic() - began), result
+
+
 class Library:
     """Calls the methods of `Store` in this process's session."""
 
@@ -125,24 +139,14 @@ class Library:
     def call(self, store: Path, job: str, options: Mapping[str, Any]) -> tuple[Cost, Mapping[str, Any]]:
         named = dict(options)
         inputs = [named.pop("input")] if "input" in named else []
-        began = self._now()
         with mock.patch.object(sys, "path", [str(self._work), *sys.path]):
-            result = getattr(self._stores[store], job)(*inputs, **named)
-        return self._since(began), result.as_dict()
+            cost, result = timed(lambda: getattr(self._stores[store], job)(*inputs, **named))
+        return cost, result.as_dict()
 
     def append(self, source: Path, table: Path) -> Cost:
         rows = self._spark.read.parquet(str(source))
         rows.write.format("delta").save(f"{table}-warm-up")  # the first append takes twice as long
-        began = self._now()
-        rows.write.format("delta").save(str(table))
-        return self._since(began)
-
-    def _now(self) -> Cost:
-        return Cost(own_cpu_seconds(), time.monotonic())
-
-    def _since(self, began: Cost) -> Cost:
-        now = self._now()
-        return Cost(now.cpu_seconds - began.cpu_seconds, now.seconds - began.seconds)
+        return timed(lambda: rows.write.format("delta").save(str(table)))[0]
 
 
 class Command:

@@ -32,41 +32,40 @@ class _Sample(NamedTuple):
     reaped_seconds: float
 
 
-class ProcessTree:
-    """Runs a command in its log's directory, and samples it and its descendants. Leaving the context ends them."""
+class TreeSampler:
+    """Samples a process and its descendants until they have all ended.
 
-    def __init__(self, command: Sequence[object], log: Path) -> None:
-        self.peak_bytes, self._log, self._began = 0, log, time.monotonic()
+    It keeps the time of a process that nobody waits for, such as an idle Spark worker, which `own_cpu_seconds` loses.
+    """
+
+    def __init__(self, pid: int) -> None:
+        self.peak_bytes, self._root, self._lock = 0, psutil.Process(pid), threading.Lock()
+        self._members = {self._root}
         self._samples: dict[int, _Sample] = {}
         self._live: set[int] = set()
-        with log.open("w") as output:
-            self.process = subprocess.Popen(
-                [*map(str, command)], stdout=output, stderr=output, cwd=log.parent
-            )
-        self._sampler = threading.Thread(target=self._sample, args=[psutil.Process(self.process.pid)])
+        self._is_stopped = threading.Event()
+        self._sampler = threading.Thread(target=self._keep_sampling, daemon=True)
         self._sampler.start()
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.process.terminate()
-        self.process.wait()
+    def stop(self) -> None:
+        self._is_stopped.set()
         self._sampler.join()
 
-    def _sample(self, root: psutil.Process) -> None:
-        members = {root}
+    def _keep_sampling(self) -> None:
         for number in count():
-            if number % 5 == 0:
-                with suppress(psutil.Error):
-                    members |= {*root.children(recursive=True)}
-            resident = {member: self._record(member) for member in members}
-            members = {member for member in members if resident[member]}
-            self._live = {member.pid for member in members}
-            self.peak_bytes = max(self.peak_bytes, sum(resident.values()))
-            if not members:
+            self.sample(finds_new=number % 5 == 0)
+            if not self._members or self._is_stopped.wait(0.1):
                 return
-            time.sleep(0.1)
+
+    def sample(self, finds_new: bool = True) -> None:
+        with self._lock:
+            if finds_new:
+                with suppress(psutil.Error):
+                    self._members |= {*self._root.children(recursive=True)}
+            resident = {member: self._record(member) for member in self._members}
+            self._members = {member for member in self._members if resident[member]}
+            self._live = {member.pid for member in self._members}
+            self.peak_bytes = max(self.peak_bytes, sum(resident.values()))
 
     def _record(self, member: psutil.Process) -> int:
         """Note a process's times, and return its resident bytes. Returns 0 if it has ended."""
@@ -91,7 +90,27 @@ class ProcessTree:
             ended = max(samples[pid].reaped_seconds, sum(children.values()) - running)
             return samples[pid].own_seconds + running + ended
 
-        return total(self.process.pid)
+        return total(self._root.pid)
+
+
+class ProcessTree(TreeSampler):
+    """Runs a command in its log's directory, and samples it and its descendants. Leaving the context ends them."""
+
+    def __init__(self, command: Sequence[object], log: Path) -> None:
+        self._log, self._began = log, time.monotonic()
+        with log.open("w") as output:
+            self.process = subprocess.Popen(
+                [*map(str, command)], stdout=output, stderr=output, cwd=log.parent
+            )
+        super().__init__(self.process.pid)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.process.terminate()
+        self.process.wait()
+        self._sampler.join()
 
     def finish(self) -> Figures:
         """Wait for the command to succeed, and return its totals."""
