@@ -17,7 +17,9 @@ _REAL_QUEUE = """
 def property_sql(name: str) -> str:
     """Return SQL that extracts one property from the raw `log.properties` string, or NULL if it is absent."""
     pattern = f"concat('(?s)^(?:.*', chr(2), ')?{name}', chr(1), '([^', chr(2), ']+)')"
-    return f"nullif(regexp_extract(log.properties, {pattern}, 1), '')"
+    value = f"nullif(regexp_extract(log.properties, {pattern}, 1), '')"
+    # Without a match, the pattern backtracks through the whole text. A byte search rules that out much faster.
+    return f"IF(contains(log.properties, concat('{name}', chr(1))), {value}, NULL)"
 
 
 _CANCELS, _UNIQUE_KEY = property_sql("TIMER_DEL_UNIQKEY"), property_sql("UNIQ_KEY")
@@ -66,6 +68,7 @@ _FINAL_DUE_MS = (
 # An imported message is no longer pending if the broker had processed its offset, it reappeared in its topic once due, or
 # the timer appended it again. A cancellation applies within its time slot (by bare key before RocketMQ 5.3.2) and below
 # its bound, and is never delivered itself. A delayed message addressed to the half topic is dropped when due.
+# Each kind of cancellation has its own join. Under an OR, Spark would join by slot alone, and compare all pairs in a slot.
 SCHEDULED_MESSAGES = View(
     "scheduled_messages",
     "Delayed and timed messages that have not been delivered or cancelled. due_time is when a message is due in its topic; "
@@ -80,17 +83,20 @@ FROM (SELECT message.*, split(trim({_DELAY_LEVELS}), ' ') AS delay_levels FROM {
 LEFT ANTI JOIN (SELECT source_offset FROM {{commitlog}} AS log WHERE claim = 'settle') AS settled
     ON settled.source_offset = parked.physical_offset
 LEFT ANTI JOIN (
-    SELECT {_CANCELS} AS cancels, due_ms AS slot, startswith(append_id, 'import:') AS may_be_bare,
-           {bound_sql(_UNIQUE_KEY)} AS bound
+    SELECT {_CANCELS} AS cancels, due_ms AS slot, {bound_sql(_UNIQUE_KEY)} AS bound
     FROM {{commitlog}} AS log
     WHERE topic = '{TIMER_TOPIC}' AND {_CANCELS} IS NOT NULL
 ) AS cancel
     ON parked.topic = '{TIMER_TOPIC}' AND cancel.slot = parked.due_ms
-   AND (cancel.cancels = concat(properties['REAL_TOPIC'], '+', properties['UNIQ_KEY'])
-           AND coalesce(parked.origin_offset, parked.physical_offset) < cancel.bound
-        OR cancel.may_be_bare AND startswith(parked.append_id, 'import:')
-           AND cancel.cancels = properties['UNIQ_KEY']
-        OR properties['TIMER_DEL_UNIQKEY'] IS NOT NULL AND cancel.cancels = properties['TIMER_DEL_UNIQKEY'])
+   AND cancel.cancels = concat(properties['REAL_TOPIC'], '+', properties['UNIQ_KEY'])
+   AND coalesce(parked.origin_offset, parked.physical_offset) < cancel.bound
+LEFT ANTI JOIN (
+    SELECT {_CANCELS} AS cancels, due_ms AS slot
+    FROM {{commitlog}} AS log
+    WHERE startswith(append_id, 'import:') AND topic = '{TIMER_TOPIC}' AND {_CANCELS} IS NOT NULL
+) AS bare_cancel
+    ON parked.topic = '{TIMER_TOPIC}' AND startswith(parked.append_id, 'import:')
+   AND bare_cancel.slot = parked.due_ms AND bare_cancel.cancels = properties['UNIQ_KEY']
 LEFT ANTI JOIN (
     SELECT {", ".join(RETURNED_COLUMNS)}
     FROM {{commitlog}} AS log
@@ -114,6 +120,7 @@ LEFT JOIN {{floors}} AS level
 WHERE parked.topic IN ('{SCHEDULE_TOPIC}', '{TIMER_TOPIC}')
   AND due_ms IS NOT NULL
   AND coalesce(properties['REAL_TOPIC'], '') <> '{HALF_TOPIC}'
+  AND (parked.topic = '{SCHEDULE_TOPIC}' OR properties['TIMER_DEL_UNIQKEY'] IS NULL)
   AND queue_offset >= coalesce(level.position, 0)
   AND NOT (
       parked.topic = '{TIMER_TOPIC}'
