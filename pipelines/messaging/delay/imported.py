@@ -122,12 +122,13 @@ def _delivered_by_broker(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
     entries = followed_rows(snapshot, MESSAGE_INDEX)
     if followed < snapshot.transaction_version(COMMITLOG):
         entries = entries.unionByName(message_index_entries(snapshot.read_after(COMMITLOG, followed)))
-    # The index splits a unique key at spaces.
-    first_word = F.regexp_extract("row.unique_key", "[^ ]+", 0)
-    entry, row = entries.alias("entry"), rows.alias("row")
+    # The index splits a unique key at spaces. Keys such as `order 1` share their first word, so each word is joined once.
+    first_word = F.regexp_extract("unique_key", "[^ ]+", 0).alias("word")
+    words = rows.groupBy("real_topic", first_word).agg(F.min("source_offset").alias("source_offset"))
+    entry, row = entries.alias("entry"), words.alias("row")
     may_be_back = (
         (F.col("entry.topic") == F.col("row.real_topic"))
-        & (F.col("entry.key") == first_word)
+        & (F.col("entry.key") == F.col("row.word"))
         & (F.col("entry.physical_offset") > F.col("row.source_offset"))
     )
     spans = spans_of(entry.join(row, may_be_back, "left_semi"), "physical_offset")
