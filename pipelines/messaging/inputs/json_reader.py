@@ -96,6 +96,8 @@ class JsonReader:
 
     def _value(self, fields: "_FieldParser", target: str, name: str, problems: list[Column]) -> Column:
         """Build the column `target` from the JSON field `name`, and add its validation errors to `problems`."""
+        if self._is_text(target):
+            return fields.field(name, StringType(), is_protected=False)
         is_headers = target == "properties" and self.mapping.is_kafka
         kind = StringType() if is_headers else _FIELD_TYPES.get(target, StringType())
         is_protected = self.survey.has_decimals and target != "sharding_key"
@@ -115,6 +117,13 @@ class JsonReader:
         if isinstance(kind, MapType):
             return F.transform_values(value, lambda _, text: json_text.restore_decimals(text))
         return json_text.restore_decimals(value, is_id=target in _IDS)
+
+    def _is_text(self, target: str) -> bool:
+        """Return whether the survey has shown that a column's fields hold only strings, which need no further parsing."""
+        names = self.mapping.sources[target]
+        return (
+            self.survey.is_flat and target != "properties" and set(names).isdisjoint(json_text.TYPED_FIELDS)
+        )
 
     def _whole_row(self, line: Column) -> Column:
         """Build the body for `--row-as-body`: the JSON line, plus the values of its partition directories."""
@@ -149,9 +158,10 @@ class JsonReader:
                 else "not a JSON object"
             ),
         )
-        yield F.when(
-            ~json_text.is_one_object(line), "text follows the JSON object; expected one object per line"
-        )
+        if self.survey.may_have_trailing_text:
+            yield F.when(
+                ~json_text.is_one_object(line), "text follows the JSON object; expected one object per line"
+            )
         if self.survey.has_repeated_names:
             repeated = F.filter(names, lambda name, index: F.array_position(names, name) <= index)
             yield F.concat(F.lit("field "), quoted(F.get(repeated, 0)), F.lit(" is given twice"))
@@ -247,7 +257,15 @@ def open_plain_json(
 ) -> JsonReader:
     """Create a JSON reader without a scan, for lines in which `plain_json_fields` has found these names."""
     survey = JsonSurvey(
-        tuple(sorted(names)), (), {}, (), has_garbled=False, has_decimals=False, has_repeated_names=False
+        tuple(sorted(names)),
+        (),
+        {},
+        (),
+        has_garbled=False,
+        has_decimals=False,
+        has_repeated_names=False,
+        may_have_trailing_text=False,
+        is_flat=False,
     )
     mapping = map_columns(list(survey.names), spec, options, is_json=True)
     return JsonReader(scan, spec, mapping, survey, is_splittable=True, encoding=None)

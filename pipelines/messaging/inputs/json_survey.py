@@ -11,7 +11,12 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs import limits
-from commitlake.pipelines.messaging.inputs.json_text import has_decimals, has_text, is_garbled
+from commitlake.pipelines.messaging.inputs.json_text import (
+    after_flat_fields,
+    has_decimals,
+    has_text,
+    is_garbled,
+)
 from commitlake.pipelines.messaging.inputs.scan import FileScan, translating_read_errors
 
 # A plain line stays below all of Jackson's limits, of which the lowest is 50,000 characters for a name.
@@ -32,6 +37,8 @@ class JsonSurvey:
         has_garbled: Whether a line has invalid UTF-8 or an unpaired surrogate.
         has_decimals: Whether a line has a number that Spark's parser would reformat, such as `1.50`.
         has_repeated_names: Whether an object has the same name twice.
+        may_have_trailing_text: Whether text may follow the object on some line.
+        is_flat: Whether every value is a string or null, except in `TYPED_FIELDS`.
     """
 
     names: tuple[str, ...]
@@ -41,6 +48,8 @@ class JsonSurvey:
     has_garbled: bool
     has_decimals: bool
     has_repeated_names: bool
+    may_have_trailing_text: bool
+    is_flat: bool
 
 
 def plain_json_fields(line: str) -> dict[str, Any] | None:
@@ -81,10 +90,10 @@ _PLAIN_DECODER = json.JSONDecoder(
 
 def survey_json(lines: DataFrame, scan: FileScan) -> JsonSurvey:
     """Collect the field names and irregularities of JSON lines. Raises BadInput if there are too many distinct names."""
-    shape, of_shape = _shape_columns(limits.MAX_LINE_BYTES)
+    rest, shape, of_shape = _shape_columns(limits.MAX_LINE_BYTES)
     name, name_or_file, of_name = _name_columns()
     # Lines mostly share a few lists of names, so aggregating first leaves little to explode.
-    shapes = lines.groupBy(*shape).agg(*of_shape)
+    shapes = lines.withColumn("rest", rest).groupBy(*shape).agg(*of_shape)
     summary = shapes.coalesce(1).withColumn("name", name).groupBy(*name_or_file).agg(*of_name)
     with translating_read_errors():
         rows = summary.take(len(scan.files) + limits.MAX_FIELD_NAMES + 1)
@@ -105,21 +114,27 @@ def survey_json(lines: DataFrame, scan: FileScan) -> JsonSurvey:
         has_garbled=any(row.garbled for row in rows),
         has_decimals=any(row.decimals for row in rows),
         has_repeated_names=any(row.repeated for row in rows),
+        may_have_trailing_text=any(row.trailing for row in rows),
+        is_flat=not any(row.nested for row in rows),
     )
 
 
 @per_application
-def _shape_columns(max_line_bytes: int) -> tuple[list[Column], list[Column]]:
-    """Build the keys and aggregates that summarize the lines of a file that have the same field names."""
+def _shape_columns(max_line_bytes: int) -> tuple[Column, list[Column], list[Column]]:
+    """Build the column `rest`, and the keys and aggregates that summarize a file's lines with the same field names."""
     size_bytes = F.octet_length("value")
     line = F.when(size_bytes <= max_line_bytes, F.col("value"))
-    return [F.col("file_hash"), F.json_object_keys(line).alias("names")], [
+    rest = F.col("rest")
+    aggregates = [
         F.sum(size_bytes + 1).alias("bytes"),
         F.max(size_bytes).alias("longest"),
         F.max(has_text(line)).alias("has_text"),
         F.max(is_garbled(line)).alias("garbled"),
-        F.max(has_decimals(line)).alias("decimals"),
+        F.max(F.when(rest != "}", has_decimals(F.when(rest == "", line).otherwise(rest)))).alias("decimals"),
+        F.max((rest == "") & has_text(line)).alias("trailing"),
+        F.max((rest != "}") & has_text(line)).alias("nested"),
     ]
+    return after_flat_fields(line), [F.col("file_hash"), F.json_object_keys(line).alias("names")], aggregates
 
 
 @per_application
@@ -132,7 +147,10 @@ def _name_columns() -> tuple[Column, list[Column], list[Column]]:
         [name, F.when(name.isNull(), F.col("file_hash")).alias("file")],
         [
             F.sum("bytes").alias("bytes"),
-            *[F.max(column).alias(column) for column in ("longest", "garbled", "decimals")],
+            *[
+                F.max(column).alias(column)
+                for column in ("longest", "garbled", "decimals", "trailing", "nested")
+            ],
             F.max(names.isNull() & F.col("has_text")).alias("malformed"),
             F.max(F.when(name.isNull(), F.size(names) > F.size(F.array_distinct(names)))).alias("repeated"),
         ],

@@ -17,6 +17,19 @@ _MAY_HOLD_DECIMAL = r'\A\s*+(?:-0|-?\d++[.eE]|\[(?!(?:[\s,]|"[^"\\]*+")*+\]))'
 # Random, so that no input can contain them. They never reach the output.
 _OPEN, _CLOSE, _BACKSLASH = (f"<{secrets.token_hex(8)}>" for _ in range(3))
 
+# The fields that a flat object may have with an integer, a boolean or an object of strings. Its others are strings.
+TYPED_FIELDS = (
+    "queue_id", "flag", "sys_flag", "delay_level", "born_timestamp", "arrival", "delay_ms", "deliver_at_ms", "batch",
+    "transaction", "properties",
+)  # fmt: skip
+_CLOSED_STRING = r'(?>"[^"\\]*(?:\\.[^"\\]*)*+")'
+_FLAT_FIELD = (
+    rf"\s*+(?:{_CLOSED_STRING}\s*+:\s*+(?:{_CLOSED_STRING}|null)"
+    rf'|"(?:{"|".join(TYPED_FIELDS)})"\s*+:\s*+(?:(?!-0)-?\d++|true|false|\{{(?:{_CLOSED_STRING}|[\s:,])*+\}}))'
+    r"\s*+(?:,|(?=\}))"
+)
+_MATCHED_DEPTH = 8
+
 _ESCAPED_BACKSLASH = r"\\\\"
 _SURROGATE_PAIR = r"\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2}"
 _SURROGATE = r"\\u[dD][89a-fA-F][0-9a-fA-F]{2}"
@@ -26,6 +39,18 @@ def has_text(line: Column) -> Column:
     """Test whether a line contains anything but whitespace."""
     # Nearly every line starts with a brace, which is cheaper to test than the pattern.
     return F.trim(line).startswith("{") | line.rlike(r"\S")
+
+
+def after_flat_fields(line: Column) -> Column:
+    """Extract the rest of a JSON object, from its first field that is not flat (`TYPED_FIELDS`) to its closing brace.
+
+    The result is `}` for a flat object. It is empty if text may follow the object, which takes `is_one_object` to decide.
+    """
+    token = rf"{_CLOSED_STRING}|[^\"'\[\]{{}}]++"
+    balanced = f"(?:{token})*+"
+    for _ in range(_MATCHED_DEPTH):
+        balanced = rf"(?:{token}|[\[{{]{balanced}[\]}}])*+"
+    return F.regexp_extract(line, rf"\A\s*+\{{(?:{_FLAT_FIELD})*+({balanced}\}})[ \t\r\n]*+\z", 1)
 
 
 def is_one_object(line: Column) -> Column:
