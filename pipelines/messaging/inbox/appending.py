@@ -1,15 +1,24 @@
 """Append the lines of a batch to the commit log, in one commit."""
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
 
+import pyarrow as pa
 from pyspark import SparkFiles
 
 from commitlake.pipelines.engine.spark_internals.files import write_bytes
 from commitlake.pipelines.engine.spark_internals.sessions import is_local
+from commitlake.pipelines.messaging.inbox.own_rows import as_table
 from commitlake.pipelines.messaging.inbox.reading import FileLines
 from commitlake.pipelines.messaging.inputs.files import InputListing, files_at
 from commitlake.pipelines.messaging.inputs.options import InputOptions
-from commitlake.pipelines.messaging.produce.put_input import BatchCounts, PutOptions, put_input
+from commitlake.pipelines.messaging.produce.put_input import (
+    BatchCounts,
+    InvalidRowsError,
+    PutOptions,
+    put_input,
+)
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.uris import local_path
@@ -20,9 +29,24 @@ _OPTIONS = PutOptions(InputOptions("jsonl"), on_bad="quarantine", delays_from_bi
 def append_lines(context: JobContext, batch_id: str, files: Sequence[FileLines]) -> BatchCounts:
     """Put the files' lines under a batch id, unless the log has them. Invalid rows go to `rejected_messages`.
 
-    The lines are joined in another directory, because Spark is slow with many tiny files, and its executors may not see
-    the inbox.
+    Sends of `Producer` and the gateway are put as typed rows. If any file is of another kind or any row is invalid, the
+    whole batch is put as JSON Lines, so that it keeps its order and `rejected_messages` gets the original line.
     """
+    if (rows := _typed_rows(files)) is not None:
+        options = replace(_OPTIONS, on_bad="reject")
+        with suppress(InvalidRowsError):  # nothing was written
+            return put_input(context, InputListing.of_rows(batch_id, rows), options, batch_id, journaled={})
+    return _put_json_lines(context, batch_id, [file.without_rows() for file in files])
+
+
+def _typed_rows(files: Sequence[FileLines]) -> pa.Table | None:
+    if not files or any(file.rows is None for file in files):
+        return None
+    return as_table([row for file in files for row in file.rows or ()])
+
+
+def _put_json_lines(context: JobContext, batch_id: str, files: Sequence[FileLines]) -> BatchCounts:
+    """Join the lines in another directory: Spark is slow with many tiny files, and its executors may not see the inbox."""
     parts = list(_joined(files))
     if not parts:
         return BatchCounts(batch_id)

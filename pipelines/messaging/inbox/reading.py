@@ -11,8 +11,9 @@ from functools import lru_cache
 from pathlib import Path
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.messaging.inbox.directory import MAX_FILE_BYTES
+from commitlake.pipelines.messaging.inbox.directory import MAX_FILE_BYTES, OWN_NAME
 from commitlake.pipelines.messaging.inbox.listing import InboxFile
+from commitlake.pipelines.messaging.inbox.own_rows import OwnRow, own_rows
 from commitlake.pipelines.messaging.inputs.column_names import MESSAGE_COLUMNS, normalized
 from commitlake.pipelines.messaging.inputs.decoding import decode, to_bytes
 from commitlake.pipelines.messaging.inputs.json_parser import json_records
@@ -30,11 +31,18 @@ class FileLines:
     Attributes:
         has_batches: Whether a line has the column `batch`, whose values mean something only within this file.
         plain_fields: The lines' field names. None if any line is irregular, so that Spark must survey them.
+        rows: The parsed lines, if `Producer` or the gateway wrote them. `plain_fields` is then not determined.
     """
 
     content: bytes
     has_batches: bool
     plain_fields: frozenset[str] | None = None
+    rows: list[OwnRow] | None = None
+
+    def without_rows(self) -> "FileLines":
+        """Return the lines for a put that parses them itself."""
+        # Each of these lines is valid and has its born time, so the file's name and time are not needed.
+        return self if self.rows is None else _lines(self.content, InboxFile("", len(self.content), 0))
 
 
 def read_lines(directory: Path, file: InboxFile) -> FileLines:
@@ -43,8 +51,15 @@ def read_lines(directory: Path, file: InboxFile) -> FileLines:
     Raises:
         BadInput: If the file is unreadable or too large, or a line is not a JSON object of message columns.
     """
+    content = _content(directory, file)
+    if OWN_NAME.fullmatch(file.name) and (rows := own_rows(content)) is not None:
+        return FileLines(content, has_batches=False, rows=rows)
+    return _lines(content, file)
+
+
+def _lines(content: bytes, file: InboxFile) -> FileLines:
     lines, has_batches, names, are_plain = [], False, set[str](), True
-    records = json_records(decode([_content(directory, file)], file.name, None), file.name)
+    records = json_records(decode([content], file.name, None), file.name)
     for number, record in enumerate(records, 1):
         if text := record.strip(" \t\r\n"):
             where, fields = f"{file.name} line {number}", plain_json_fields(text)

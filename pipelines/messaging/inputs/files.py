@@ -78,6 +78,7 @@ class InputListing:
         partition_values: Per file URI. Set only if the Delta data files can be read as plain Parquet.
         skipped: The names of the hidden data files and unfinished transfers that were left out.
         plain_fields: The field names, if the files are known to be JSON Lines that need no survey (`plain_json_fields`).
+        rows: Typed message columns that the driver holds. `files` then has one entry, which only names and sizes them.
     """
 
     path: str
@@ -87,6 +88,12 @@ class InputListing:
     partition_values: Mapping[str, PartitionValues] | None = None
     skipped: tuple[str, ...] = ()
     plain_fields: frozenset[str] | None = None
+    rows: pa.Table | None = None
+
+    @classmethod
+    def of_rows(cls, name: str, rows: pa.Table) -> "InputListing":
+        """List rows that the driver holds, as if they were one file."""
+        return cls(name, (InputFile(name, "", "", rows.nbytes, 0),), rows=rows)
 
     def with_files(self, files: Iterable[InputFile]) -> "InputListing":
         """Restrict the listing to `files`, in the given order. Delta files must belong to `version`."""

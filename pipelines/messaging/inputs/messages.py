@@ -10,11 +10,13 @@ from dataclasses import dataclass, field
 from functools import reduce
 from operator import and_
 
+import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.files import sizes_and_times
 from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.messaging.inputs.arrow_reader import ArrowReader
 from commitlake.pipelines.messaging.inputs.column_names import MESSAGE_COLUMNS
 from commitlake.pipelines.messaging.inputs.files import (
     InputFile,
@@ -38,6 +40,8 @@ from commitlake.pipelines.messaging.inputs.scan import (
 # Uncompressed text up to this size has few enough rows to count on the driver.
 SHORT_BYTES = 1024**2
 _PLAIN_TEXT = (".jsonl", ".json", ".ndjson", ".csv", ".tsv", ".txt", "stdin")
+# Part of the name of every property that can delay, time or cancel a message, or make it transactional.
+_REQUEST_NAMES = "DELAY|TIMER_|TRAN_MSG"
 
 
 @dataclass(frozen=True)
@@ -52,6 +56,7 @@ class MessageInput:
         reader: Parses the files; None if they are a put's temporary Parquet files, which need no parsing.
         staged_from: For such temporary files, the format of the original input.
         is_kafka: Whether the rows are Kafka records.
+        lacks_raw_requests: Whether the driver has seen every `properties_raw`, and none asks for its message to wait.
     """
 
     path: str
@@ -64,6 +69,7 @@ class MessageInput:
     reader: InputReader | None = None
     staged_from: str | None = None
     is_kafka: bool = False
+    lacks_raw_requests: bool = False
 
     @property
     def given_format(self) -> str:
@@ -109,7 +115,9 @@ class MessageInput:
 
     @property
     def is_short(self) -> bool:
-        """Whether the input is small enough to count on the driver. Only uncompressed text can be judged by its size."""
+        """Whether the input is small enough to count on the driver. Of files, only uncompressed text shows that."""
+        if isinstance(self.reader, ArrowReader):
+            return True
         is_text = self.format in ("jsonl", "csv") and all(
             file.name.endswith(_PLAIN_TEXT) for file in self.files
         )
@@ -127,7 +135,7 @@ class MessageInput:
 
         Delta data files are immutable, and Spark itself fails if one is missing.
         """
-        if self.version is not None:
+        if self.version is not None or isinstance(self.reader, ArrowReader):
             return
         chosen = [self.files[index] for index in files]
         for file, status in zip(chosen, sizes_and_times(spark, [file.uri for file in chosen]), strict=True):
@@ -203,7 +211,14 @@ def open_input(
         options,
         reader,
         is_kafka=reader.mapping.is_kafka,
+        lacks_raw_requests=_lacks_raw_requests(listing),
     )
+
+
+def _lacks_raw_requests(listing: InputListing) -> bool:
+    if listing.rows is None or "properties_raw" not in listing.rows.column_names:
+        return False
+    return not pc.any(pc.match_substring_regex(listing.rows["properties_raw"], _REQUEST_NAMES)).as_py()
 
 
 def reporting_read_errors(source: MessageInput) -> AbstractContextManager[None]:

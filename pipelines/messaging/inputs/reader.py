@@ -8,6 +8,7 @@ from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.runtime.query_size import SMALL_INPUT_BYTES, note_large_read
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.messaging.inputs.arrow_reader import ArrowReader, open_arrow
 from commitlake.pipelines.messaging.inputs.column_names import ColumnSpec, normalized
 from commitlake.pipelines.messaging.inputs.csv_reader import CsvReader, open_csv
 from commitlake.pipelines.messaging.inputs.detection import FileLayout, detect_layout, extension_of
@@ -23,7 +24,7 @@ from commitlake.pipelines.messaging.inputs.table_reader import (
     open_parquet,
 )
 
-InputReader = JsonReader | CsvReader | ParquetReader | DeltaReader
+InputReader = JsonReader | CsvReader | ParquetReader | DeltaReader | ArrowReader
 
 # The driver samples one file per extension, up to this many. The readers detect any other file that does not fit.
 _SAMPLED_EXTENSIONS = 8
@@ -40,6 +41,8 @@ def open_reader(
     # A Delta table's files are listed without their sizes.
     if listing.version is not None or sum(file.size_bytes for file in listing.files) > SMALL_INPUT_BYTES:
         note_large_read(spark)
+    if listing.rows is not None:
+        return "arrow", open_arrow(listing.files, listing.rows, spec, options)
     files, hashes = listing.files, uri_hashes(spark, listing.files)
     if listing.version is not None:
         return "delta", open_delta(spark, FileScan(files, hashes), spec, options, listing)
