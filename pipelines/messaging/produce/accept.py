@@ -60,7 +60,14 @@ def accepted(rows: DataFrame, source: MessageInput, rules: AcceptRules) -> DataF
 def _without_clock(source: MessageInput, rules: AcceptRules) -> Hashable:
     """Identify the kind of input and the rules, which rarely change between the puts of a session."""
     lasting = replace(rules, now_ms=0, topics=sorted(rules.topics), body_schemas=None)
-    return source.columns, source.given_format, source.is_kafka, source.is_staged, repr(lasting)
+    return (
+        source.columns,
+        may_divert(source),
+        source.given_format,
+        source.is_kafka,
+        source.is_staged,
+        repr(lasting),
+    )
 
 
 @per_application_by(_without_clock)
@@ -108,7 +115,7 @@ def _stored_columns(
     return given_body(source.columns), stored, sizes
 
 
-@per_application_by(lambda source: source.columns)
+@per_application_by(lambda source: (source.columns, may_divert(source)))
 def _properties_bytes(source: MessageInput) -> Column:
     added_bytes = F.when(F.col("makes_key"), F.lit(UNIQUE_KEY_PROPERTY_BYTES)).otherwise(0)
     if may_divert(source):
@@ -249,7 +256,7 @@ def _stored_properties(source: MessageInput) -> Column:
 
 def _stored_properties_bytes(source: MessageInput) -> Column:
     """Return the size of a message's serialized properties, if possible without the cost of building the string."""
-    if may_divert(source):
+    if may_divert(source) or "properties_raw" in source.columns:
         return F.octet_length("stored_properties")
     lengths = [
         F.octet_length(_own_properties()) if text is None else property_pair_bytes(name, text)

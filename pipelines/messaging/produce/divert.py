@@ -53,7 +53,8 @@ PARKING_PROPERTIES = ("DELAY", LEVEL_LIST, "TIMER_OUT_MS", "REAL_TOPIC", "REAL_Q
 
 def may_divert(source: MessageInput) -> bool:
     """Return whether the input has a column that can make a message delayed, timed or transactional."""
-    return "properties_raw" in source.columns or any(name in source.columns for name in DIVERTING_COLUMNS)
+    has_raw_requests = "properties_raw" in source.columns and not source.lacks_raw_requests
+    return has_raw_requests or any(name in source.columns for name in DIVERTING_COLUMNS)
 
 
 def has_spent_request() -> Column:

@@ -46,13 +46,13 @@ def with_notices(messages: DataFrame, source: MessageInput) -> DataFrame:
     return messages.withColumn("notices", _notices(source, has_bytes))
 
 
-@per_application_by(lambda source, has_bytes: (source.columns, has_bytes))
+@per_application_by(lambda source, has_bytes: (source.columns, may_divert(source), has_bytes))
 def _notices(source: MessageInput, has_bytes: bool) -> Column:
     has = source.columns.__contains__
     conditions: dict[Notice, Column] = {}
     if has_bytes:
         conditions[Notice.COMPRESSED_WITHOUT_FLAG] = looks_compressed(F.col("plain_body"))
-    if has("properties_raw"):
+    if has("properties_raw") and may_divert(source):
         conditions[Notice.SPENT_REQUEST] = has_spent_request() & F.col("parked_topic").isNull()
     if may_divert(source):
         cancels, is_timed = cancelled_name(source).isNotNull(), F.col("parked_topic") == TIMER_TOPIC
