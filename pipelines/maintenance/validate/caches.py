@@ -7,6 +7,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.maintenance.validate.invariant import Invariant, InvariantCheck, check, violation
+from commitlake.pipelines.maintenance.validate.records import log_for_offsets
 from commitlake.pipelines.maintenance.validate.scope import Scope
 from commitlake.pipelines.messaging.transaction.halves import has_imports
 from commitlake.pipelines.storage.log.pending_truncation import pending_truncation
@@ -39,7 +40,7 @@ AHEAD = Invariant("ahead", "no watermark in progress is ahead of the log", "crit
 def queue_bounds(snapshot: Snapshot, scope: Scope, settings: Settings) -> InvariantCheck:
     """Check the cached start and end offset of each queue (`queue_bounds`) against the commit log."""
     as_of = read_unverified_log_offsets(snapshot).bounds_append_seq
-    rows = scope.of(snapshot.read(COMMITLOG)).where(F.col("append_seq") <= as_of)
+    rows = scope.of(log_for_offsets(snapshot)).where(F.col("append_seq") <= as_of)
     computed = bounds_of(rows, in_deleted_queue(snapshot), skips_redacted=True).withColumnsRenamed(
         {"min_offset": "first", "next_offset": "end"}
     )

@@ -7,15 +7,22 @@ from typing import Any
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.maintenance.validate.invariant import Invariant, InvariantCheck, Severity, check
+from commitlake.pipelines.maintenance.validate.invariant import (
+    Invariant,
+    InvariantCheck,
+    PassedCheck,
+    Severity,
+    check,
+)
 from commitlake.pipelines.maintenance.validate.scope import Scope
 from commitlake.pipelines.storage.dispatch.entries import consume_queue_entries, message_index_entries
 from commitlake.pipelines.storage.log.claims import claims_of
-from commitlake.pipelines.storage.log.park import parked_messages
+from commitlake.pipelines.storage.log.park import HAS_DUE_TIME, parked_messages
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.floors import in_deleted_queue
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append
+from commitlake.pipelines.storage.store.row_filter import EVERY_ROW, RowFilter, between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import CLAIMS, COMMITLOG, CONSUME_QUEUE, MESSAGE_INDEX, PARKED, Table
 
@@ -29,6 +36,8 @@ class DerivedTableSpec:
         named: A format string followed by its columns, to identify a row in a violation message.
         missing: The invariant that no expected row is absent.
         surplus: The invariant that no row is unexpected or duplicated.
+        sources: Covers the log rows from which the table has rows.
+        may_repeat: Whether a valid table can have equal rows, which count as one checked row.
     """
 
     suite: str
@@ -37,6 +46,8 @@ class DerivedTableSpec:
     named: tuple[str, ...]
     missing: Invariant
     surplus: Invariant
+    sources: RowFilter = EVERY_ROW
+    may_repeat: bool = False
 
 
 def _invariants(table: Table, missing: Severity, surplus: Severity) -> tuple[Invariant, Invariant]:
@@ -63,6 +74,7 @@ DERIVED_TABLES = (
         lambda snapshot, log, settings: message_index_entries(log),
         ("the key %s of topic %s", "key", "topic"),
         *_invariants(MESSAGE_INDEX, "warning", "warning"),
+        may_repeat=True,
     ),
     DerivedTableSpec(
         "parked",
@@ -70,6 +82,7 @@ DERIVED_TABLES = (
         lambda snapshot, log, settings: parked_messages(log),
         ("the message (%s) due at %d", "kind", "due_ms"),
         *_invariants(PARKED, "critical", "critical"),
+        sources=HAS_DUE_TIME,
     ),
     DerivedTableSpec(
         "lineage",
@@ -77,26 +90,32 @@ DERIVED_TABLES = (
         lambda snapshot, log, settings: claims_of(log),
         ("the claim %s on the record at byte %d", "claim", "source_offset"),
         *_invariants(CLAIMS, "critical", "critical"),
+        sources=between("claim"),
     ),
 )
 
 
 def derived_table(
     snapshot: Snapshot, scope: Scope, settings: Settings, derived: DerivedTableSpec
-) -> InvariantCheck:
+) -> InvariantCheck | PassedCheck:
     """Check that a table derived from the log, such as the key index, has no missing, extra or duplicate rows.
 
     Messages that are not dispatched yet and leftover rows of expired segments are ignored.
     """
-    table = derived.table
+    table, invariants = derived.table, (derived.missing, derived.surplus)
+    if snapshot.is_empty(table) and not snapshot.may_have(COMMITLOG, derived.sources):
+        return PassedCheck(derived.suite, invariants)
     followed = last_derived_append(snapshot, table)
     log_start = read_unverified_log_offsets(snapshot).min_offset
     log = scope.of(snapshot.read(COMMITLOG)).where(F.col("append_seq") <= followed)
     actual = scope.of(followed_rows(snapshot, table)).where(
         F.coalesce(F.col("physical_offset") >= log_start, F.lit(True))
     )
+    expected = derived.entries(snapshot, log, settings)
+    if (checked := count_if_equal(expected, actual, derived)) is not None:
+        return PassedCheck(derived.suite, invariants, checked)
     rows = (
-        _counted(derived.entries(snapshot, log, settings), table, in_log=1, in_table=0)
+        _counted(expected, table, in_log=1, in_table=0)
         .unionByName(_counted(actual, table, in_log=0, in_table=1))
         .groupBy(*table.names)
         .agg(F.sum("in_log").alias("in_log"), F.sum("in_table").alias("in_table"))
@@ -125,6 +144,21 @@ def derived_table(
             ),
         },
     )
+
+
+def count_if_equal(expected: DataFrame, actual: DataFrame, derived: DerivedTableSpec) -> int | None:
+    """Return the number of checked rows if both sides have the same count and checksum, and otherwise None.
+
+    That spares a valid table the comparison of single rows, which shuffles both sides.
+    """
+    row_hash = F.xxhash64(*(F.col(field.name).cast(field.dataType) for field in derived.table.columns))
+    # Each half of the hash has its own sum, which cannot overflow.
+    halves = F.shiftright("hash", 32), F.shiftright(F.shiftleft("hash", 32), 32)
+    checksum = F.array(F.count("*"), *map(F.sum, halves))
+    checked = F.count_distinct("hash") if derived.may_repeat else F.count("*")
+    (of_log,) = expected.select(row_hash.alias("hash")).agg(checksum).collect()
+    (of_table,) = actual.select(row_hash.alias("hash")).agg(checksum, checked).collect()
+    return int(of_table[1]) if of_log[0] == of_table[0] else None
 
 
 def _counted(rows: DataFrame, table: Table, **sides: int) -> DataFrame:

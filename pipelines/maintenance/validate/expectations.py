@@ -16,7 +16,7 @@ from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput, with_period
-from commitlake.pipelines.maintenance.validate.invariant import Invariant, InvariantCheck
+from commitlake.pipelines.maintenance.validate.invariant import Invariant, InvariantCheck, PassedCheck
 from commitlake.pipelines.maintenance.validate.user_suites import (
     invariants_of,
     is_row_level,
@@ -66,8 +66,10 @@ class Validator:
         source = context.data_sources.add_spark("store", persist=False)
         self._frames = source.add_dataframe_asset("rows").add_batch_definition_whole_dataframe("all")
 
-    def findings(self, check: InvariantCheck) -> list[Finding]:
+    def findings(self, check: InvariantCheck | PassedCheck) -> list[Finding]:
         """Evaluate a check and return one finding per invariant."""
+        if isinstance(check, PassedCheck):
+            return [Finding(check.suite, invariant, check.checked, 0) for invariant in check.invariants]
         try:
             counts = self._counts(check)
         except RuntimeError:

@@ -4,8 +4,10 @@ A check reads its rows once and adds one violation column per invariant: NULL if
 message. A condition that evaluates to NULL counts as violated.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import reduce
+from operator import and_
 from typing import Literal
 
 from pyspark.sql import Column, DataFrame
@@ -46,6 +48,15 @@ class InvariantCheck:
     invariants: tuple[Invariant, ...]
 
 
+@dataclass(frozen=True)
+class PassedCheck:
+    """A check whose invariants are known to hold without evaluating them, for example because it has no rows."""
+
+    suite: str
+    invariants: Sequence[Invariant]
+    checked: int = 0
+
+
 def check(
     suite: str, rows: DataFrame, place: Column, violations: Mapping[Invariant, Column]
 ) -> InvariantCheck:
@@ -60,6 +71,14 @@ def check(
 def violation(holds: Column, description: Column) -> Column:
     """Build a column with the error message `description` where the condition `holds` is false or NULL."""
     return F.when(~F.coalesce(holds, F.lit(False)), description)
+
+
+def missing_columns(names: Iterable[str]) -> Column:
+    """Build the violation column of a log row in which any of these columns is NULL."""
+    columns = {name: F.col(name) for name in names}
+    listed = F.concat_ws(", ", *(F.when(column.isNull(), name) for name, column in columns.items()))
+    is_whole = reduce(and_, (column.isNotNull() for column in columns.values()))
+    return violation(is_whole, F.format_string("%s has no %s", record(), listed))
 
 
 def record() -> Column:

@@ -12,20 +12,23 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.maintenance.validate.invariant import (
     Invariant,
     InvariantCheck,
+    PassedCheck,
     check,
+    missing_columns,
     record,
     violation,
 )
 from commitlake.pipelines.maintenance.validate.scope import Scope
 from commitlake.pipelines.storage.log.claims import MARK, SETTLE, in_spans, spans_of
-from commitlake.pipelines.storage.log.park import is_parking_topic, level_delay_ms
-from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.storage.log.park import HAS_DUE_TIME, is_parking_topic, level_delay_ms
+from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.rocketmq.times import clamp_time
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.storage.store.holes import is_in_a_hole
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
+from commitlake.pipelines.storage.store.row_filter import one_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
@@ -58,10 +61,13 @@ CLAIMS_OF_PURPOSES = {
     "revive": ("revive:",),
 }
 LINEAGE = ("source_offset", "origin_offset", "purpose", "claim")
+_IN_PARKING_TOPIC = one_of("topic", (SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC))
 
 
-def waiting_records(snapshot: Snapshot, scope: Scope) -> InvariantCheck:
+def waiting_records(snapshot: Snapshot, scope: Scope) -> InvariantCheck | PassedCheck:
     """Check that records in the delay, timer and transaction system topics have a due time, and that no others do."""
+    if not (snapshot.may_have(COMMITLOG, _IN_PARKING_TOPIC) or snapshot.may_have(COMMITLOG, HAS_DUE_TIME)):
+        return PassedCheck("parked", (DUE, NOT_DUE))
     is_parked, has_due = is_parking_topic(F.col("topic")), F.col("due_ms").isNotNull()
     # A timer record without TIMER_OUT_MS stalls a broker's timer. Once imported, it is simply never due.
     is_slotless = (
@@ -86,10 +92,12 @@ def waiting_records(snapshot: Snapshot, scope: Scope) -> InvariantCheck:
     )
 
 
-def reappended_records(snapshot: Snapshot, scope: Scope, settings: Settings) -> InvariantCheck:
+def reappended_records(snapshot: Snapshot, scope: Scope, settings: Settings) -> InvariantCheck | PassedCheck:
     """Check that each delivery, retry or commit record points to a valid original message and is not a duplicate."""
     log = snapshot.read(COMMITLOG).drop("body", "properties")
     rows = scope.of(log).where(reduce(or_, [F.col(name).isNotNull() for name in LINEAGE]))
+    if rows.select("physical_offset").isEmpty():
+        return PassedCheck("lineage", OF_COPIES)
     spans = spans_of(rows.where(F.col("source_offset").isNotNull()))
     source = F.struct(
         "topic",
@@ -117,16 +125,11 @@ def reappended_records(snapshot: Snapshot, scope: Scope, settings: Settings) -> 
 
 def _violations(log_start: int, is_lost: Column, settings: Settings) -> dict[Invariant, Column]:
     source_offset, source = F.col("source_offset"), F.col("source")
-    missing = F.filter(
-        F.array(*[F.when(F.col(name).isNull(), name) for name in LINEAGE]), lambda name: name.isNotNull()
-    )
     exists = source.isNotNull()
     is_settling = F.col("claim") == SETTLE
     purpose = F.col("purpose")
     return {
-        HAS_LINEAGE: violation(
-            F.size(missing) == 0, F.concat(record(), F.lit(" has no "), F.array_join(missing, ", "))
-        ),
+        HAS_LINEAGE: missing_columns(LINEAGE),
         SOURCE: F.when(
             source_offset.isNotNull(),
             F.coalesce(

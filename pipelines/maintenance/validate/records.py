@@ -7,6 +7,7 @@ from commitlake.pipelines.maintenance.validate.invariant import (
     Invariant,
     InvariantCheck,
     check,
+    missing_columns,
     record,
     violation,
 )
@@ -21,6 +22,7 @@ from commitlake.pipelines.storage.store.floors import in_deleted_queue
 from commitlake.pipelines.storage.store.holes import is_in_a_hole, touches_a_hole
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append
+from commitlake.pipelines.storage.store.row_filter import RowFilter, between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, QUEUE_BOUNDS
 
@@ -50,10 +52,6 @@ def whole_records(snapshot: Snapshot, scope: Scope, settings: Settings) -> Invar
     """Check each record in isolation. This is the only check that reads bodies, and it needs no shuffle."""
     offset, size = F.col("physical_offset"), F.col("size_bytes")
     segment_bytes = F.lit(settings.segment_bytes)
-    missing = F.filter(
-        F.array(*[F.when(F.col(name).isNull(), name) for name in COMMITLOG.names if name not in OPTIONAL]),
-        lambda name: name.isNotNull(),
-    )
     own_segment = offset - offset % segment_bytes
     parts = record_bytes(
         F.col("sys_flag"), F.col("topic"), F.octet_length("body"), F.octet_length("properties")
@@ -65,9 +63,7 @@ def whole_records(snapshot: Snapshot, scope: Scope, settings: Settings) -> Invar
         scope.of(snapshot.read(COMMITLOG)),
         offset,
         {
-            WHOLE: violation(
-                F.size(missing) == 0, F.concat(record(), F.lit(" has no "), F.array_join(missing, ", "))
-            ),
+            WHOLE: missing_columns(name for name in COMMITLOG.names if name not in OPTIONAL),
             IN_SEGMENT: violation(
                 F.col("segment") == own_segment,
                 F.format_string("%s belongs in segment %d, not in %d", record(), own_segment, "segment"),
@@ -108,9 +104,18 @@ def _flag_matches(bit: int, host: str) -> Column:
     return (F.col("sys_flag").bitwiseAND(bit) != 0) == is_ipv6(F.col(host))
 
 
+def log_for_offsets(snapshot: Snapshot) -> DataFrame:
+    """Read the log for a check of its offsets. Only an inner batch needs `properties`, so they are usually NULL."""
+    log = snapshot.read(COMMITLOG)
+    has_other_flags = RowFilter({"sys_flag": [(None, -1), (INNER_BATCH, None)]})
+    if snapshot.may_have(COMMITLOG, has_other_flags):
+        return log
+    return log.withColumn("properties", F.lit(None).cast("string"))
+
+
 def records_in_order(snapshot: Snapshot, scope: Scope, settings: Settings) -> InvariantCheck:
     """Check each record's offsets and timestamp against the previous record in the log and in its queue."""
-    log = snapshot.read(COMMITLOG).select(
+    log = log_for_offsets(snapshot).select(
         "segment",
         "physical_offset",
         "size_bytes",
@@ -119,24 +124,28 @@ def records_in_order(snapshot: Snapshot, scope: Scope, settings: Settings) -> In
         "queue_offset",
         "store_timestamp",
         "append_seq",
-        "append_id",
+        _batch().alias("batch"),
         next_in_queue().alias("next_in_queue"),
         (has_queue_entry() & ~in_deleted_queue(snapshot)).alias("has_queue_slot"),
     )
     in_segment = Window.partitionBy("segment").orderBy("physical_offset", "append_seq")
-    in_queue = Window.partitionBy("segment", "topic", "queue_id", "has_queue_slot").orderBy("physical_offset")
+    # Spark sorts fastest by the first column, which must therefore differ between rows.
+    in_queue = Window.partitionBy("queue_id", "topic", "segment", "has_queue_slot").orderBy("physical_offset")
     rows = (
         scope.of(log)
-        .withColumn("place_in_segment", F.row_number().over(in_segment))
-        .withColumn("before", F.lag(_last_of()).over(in_segment))
-        .withColumn("batch_goes_on", F.lead(_batch()).over(in_segment) == _batch())
-        .withColumn("queue_goes_on_at", F.lag("next_in_queue").over(in_queue))
-        .withColumn("queue_left_at", F.lag("physical_offset").over(in_queue))
+        .withColumns(
+            {
+                "in_segment_before": F.lag(F.struct(*_last_of())).over(in_segment),
+                "batch_goes_on": F.lead("batch").over(in_segment) == F.col("batch"),
+                "queue_goes_on_at": F.lag("next_in_queue").over(in_queue),
+                "queue_left_at": F.lag("physical_offset").over(in_queue),
+            }
+        )
         .join(F.broadcast(_segment_ends(snapshot, scope, settings)), "segment", "left")
-        .withColumn("before", F.coalesce("before", "segment_before"))
+        .withColumn("before", F.coalesce("in_segment_before", "segment_before"))
     )
     offset, segment = F.col("physical_offset"), F.col("segment")
-    is_first = F.col("place_in_segment") == 1
+    is_first = F.col("in_segment_before").isNull()
     has_one_before = F.col("before").isNotNull()
     gap = offset - F.col("before.end")
     room = segment - F.col("before.end")
@@ -211,15 +220,15 @@ def records_in_order(snapshot: Snapshot, scope: Scope, settings: Settings) -> In
     )
 
 
-def _last_of() -> Column:
+def _last_of() -> list[Column]:
     """Return a log record's end offset, store time and append number, to check that the next record follows it."""
     end = F.col("physical_offset") + F.col("size_bytes")
-    return F.struct(end.alias("end"), "store_timestamp", "append_seq")
+    return [end.alias("end"), F.col("store_timestamp"), F.col("append_seq")]
 
 
 def _batch() -> Column:
     """Return a key that all messages of a producer batch share, and unrelated neighbours rarely do."""
-    return F.struct("topic", "queue_id", "store_timestamp", "append_id")
+    return F.xxhash64("topic", "queue_id", "store_timestamp", "append_id")
 
 
 def _first_violation(snapshot: Snapshot) -> Column:
@@ -245,19 +254,23 @@ def _first_violation(snapshot: Snapshot) -> Column:
 
 def _segment_ends(snapshot: Snapshot, scope: Scope, settings: Settings) -> DataFrame:
     """Return one row per `segment`, with the last record of the previous segment as `segment_before`."""
-    log = snapshot.read(COMMITLOG)
-    if scope.first_segment is not None:
-        log = log.where(F.col("segment") >= scope.first_segment - settings.segment_bytes)
-    elif not scope.is_everything:
+    first = None if scope.first_segment is None else scope.first_segment - settings.segment_bytes
+    segments = (file.partition["segment"] for file in snapshot.all_files(COMMITLOG))
+    newest = max((int(segment) for segment in segments if segment), default=0)
+    log = snapshot.read(COMMITLOG, between("segment", first, newest - 1))
+    if scope.first_segment is None and not scope.is_everything:
         log = log.where(F.lit(False))
-    ends = log.groupBy("segment").agg(F.max_by(_last_of(), "physical_offset").alias("segment_before"))
+    # One aggregate per field, because Spark would sort all rows to aggregate a struct.
+    rows = log.where(F.col("physical_offset").isNotNull()).select("segment", "physical_offset", *_last_of())
+    last = F.struct(*(F.max_by(name, "physical_offset").alias(name) for name in rows.columns[2:]))
+    ends = rows.groupBy("segment").agg(last.alias("segment_before"))
     return ends.withColumn("segment", F.col("segment") + settings.segment_bytes)
 
 
 def queues_over_segments(snapshot: Snapshot, scope: Scope) -> InvariantCheck:
     """Check that each queue's first offset in a segment continues from its last offset in earlier segments."""
     followed = last_derived_append(snapshot, CONSUME_QUEUE)
-    log = snapshot.read(COMMITLOG).where(has_queue_entry() & ~in_deleted_queue(snapshot))
+    log = log_for_offsets(snapshot).where(has_queue_entry() & ~in_deleted_queue(snapshot))
     by_segment = Window.partitionBy("topic", "queue_id").orderBy("segment")
     parts = (
         scope.of(log)

@@ -1,13 +1,19 @@
 """Invariants of state that cannot be derived from the log: consumer offsets, settings and metadata keys."""
 
+from collections import Counter
 from collections.abc import Mapping
-from functools import reduce
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
-from commitlake.pipelines.maintenance.validate.invariant import Invariant, InvariantCheck, check, violation
+from commitlake.pipelines.maintenance.validate.invariant import (
+    Invariant,
+    InvariantCheck,
+    PassedCheck,
+    check,
+    violation,
+)
 from commitlake.pipelines.storage.rocketmq.settings import Settings, setting_violation
 from commitlake.pipelines.storage.store.floors import in_deleted_queue
 from commitlake.pipelines.storage.store.log_offsets import bounds_of, read_unverified_log_offsets
@@ -42,8 +48,10 @@ KEYED = (
 )  # fmt: skip
 
 
-def group_offsets(snapshot: Snapshot) -> InvariantCheck:
+def group_offsets(snapshot: Snapshot) -> InvariantCheck | PassedCheck:
     """Check that each committed consumer offset is between its queue's start and end offsets."""
+    if snapshot.is_empty(CONSUMER_OFFSETS):
+        return PassedCheck("offsets", (READ, GONE))
     queue = F.format_string(
         "group %s%s in queue %s:%d",
         "group",
@@ -74,8 +82,10 @@ def group_offsets(snapshot: Snapshot) -> InvariantCheck:
     )
 
 
-def in_flight(snapshot: Snapshot) -> InvariantCheck:
+def in_flight(snapshot: Snapshot) -> InvariantCheck | PassedCheck:
     """Check that no message that an orderly consumer is retrying has an offset beyond the end of its queue."""
+    if snapshot.is_empty(IN_FLIGHT):
+        return PassedCheck("offsets", (IN_WORK,))
     offset = F.col("queue_offset")
     return check(
         "offsets",
@@ -128,12 +138,12 @@ def usable_settings(given: Mapping[str, str]) -> Settings:
 
 def keys_of_state(snapshot: Snapshot) -> InvariantCheck:
     """Check that each metadata table's key is unique."""
-
-    def keys(table: str, key: tuple[str, ...], rows: DataFrame) -> DataFrame:
-        names = F.array(*[F.coalesce(F.col(f"`{name}`").cast("string"), F.lit("null")) for name in key])
-        return rows.select(F.lit(table).alias("table"), F.array_join(names, ", ").alias("key"))
-
-    rows = reduce(DataFrame.unionAll, [keys(table.name, table.key, snapshot.read(table)) for table in KEYED])
+    counts = Counter(
+        (table.name, ", ".join("null" if row[name] is None else str(row[name]) for name in table.key))
+        for table in KEYED
+        for row in snapshot.rows(table)
+    )
+    keys = [(*key, count) for key, count in counts.items()]
+    rows = frame_of(snapshot.store.spark, keys, "table string, key string, count long")
     twice = F.format_string("%s has %d rows with the key %s", "table", "count", "key")
-    counts = rows.groupBy("table", "key").count()
-    return check("settings", counts, F.lit(0), {KEYS: violation(F.col("count") == 1, twice)})
+    return check("settings", rows, F.lit(0), {KEYS: violation(F.col("count") == 1, twice)})

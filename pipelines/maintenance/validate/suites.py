@@ -14,12 +14,12 @@ from commitlake.pipelines.maintenance.validate import (
     targets,
 )
 from commitlake.pipelines.maintenance.validate.derived import derived_checks, derived_invariants
-from commitlake.pipelines.maintenance.validate.invariant import Invariant, InvariantCheck
+from commitlake.pipelines.maintenance.validate.invariant import Invariant, InvariantCheck, PassedCheck
 from commitlake.pipelines.maintenance.validate.scope import Scope
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
-MakeCheck = Callable[[Snapshot, Scope, Settings], InvariantCheck]
+MakeCheck = Callable[[Snapshot, Scope, Settings], InvariantCheck | PassedCheck]
 
 
 @dataclass(frozen=True)
