@@ -280,3 +280,19 @@ def test_delivery_waits_for_a_cancellation_in_the_backlog(queue, project, inbox,
         service.settle()
         service.finish()
     assert project.calls("g") == ["1", "2", "b"]
+
+
+@pytest.mark.slow
+def test_single_cycle_pulls_its_appends_once_per_filter(queue, project, inbox, queries):
+    project.with_groups(first={}, second={}, other={"topic": "U"}, tagged={"filter": "b"})
+    rows = [("T", "a"), ("T", "b"), ("U", "c")]
+    Producer(inbox).send_batch([{"topic": topic, "body": body, "tags": body} for topic, body in rows])
+    queue.run_cycle(inbox=inbox, consumers=project.file, maintain=False)
+    calls = [project.calls(group) for group in ("first", "second", "other", "tagged")]
+    assert (calls, queries) == ([["a", "b"], ["a", "b"], ["c"], ["b"]], ["shared", "shared"])
+
+    queries.clear()
+    Producer(inbox).send("T", "d")
+    queue.run_cycle(inbox=inbox, consumers=project.with_groups(first={}, late={}).file, maintain=False)
+    assert project.calls("first") == project.calls("late") == ["a", "b", "d"]
+    assert sorted(queries) == ["own", "shared"]

@@ -36,6 +36,8 @@ from commitlake.schemas import COMMITLOG, CUTS
 
 # The driver keeps at most this many bytes of the log, in at most this many pulls.
 MAX_BYTES, MAX_PULLS = 32 * 1024**2, 32
+# A single cycle also pulls the topics that no group reads, so it shares only this many bytes.
+MAX_CYCLE_BYTES = 1024**2
 _NO_OFFSETS = np.empty(0, np.int64)
 
 
@@ -165,8 +167,8 @@ class LogTail:
         self, snapshot: Snapshot, ranges: Sequence[QueueRange], selection: Selection
     ) -> tuple[_Query, list[_Pull]] | None:
         """Pull up to the snapshot if the ranges start within the tail, and return its pulls."""
-        if any(each.queue[0] in deleted_topics(snapshot) for each in ranges):
-            return None  # some of the topic's rows belong to no queue
+        if _has_deleted_topic(snapshot, ranges):
+            return None
         end, history = read_unverified_log_offsets(snapshot), _history_of(snapshot)
         with self._lock:
             self._selections[selection.subscription.group, selection.subscription.topic] = selection
@@ -195,6 +197,46 @@ class LogTail:
             ):
                 self._pulls.popleft()
             return self._query, pulls
+
+
+class CycleTail(LogTail):
+    """The appends after a snapshot, for consumers that each poll once.
+
+    The first consumer cannot know what the others will read. It therefore pulls every topic, and each further filter needs
+    one more pull.
+    """
+
+    def __init__(self, before: Snapshot) -> None:
+        super().__init__()
+        self._start = read_unverified_log_offsets(before)
+        self._history = _history_of(before)
+        # For each filter, the last append that was pulled, with the query and its result.
+        self._latest: dict[tuple[Subscription, ...], tuple[int, _Query, _Pull]] = {}
+
+    def _window(
+        self, snapshot: Snapshot, ranges: Sequence[QueueRange], selection: Selection
+    ) -> tuple[_Query, list[_Pull]] | None:
+        start, end = self._start, read_unverified_log_offsets(snapshot)
+        if (
+            any(each.from_offset < start.next_of(*each.queue) for each in ranges)
+            or not 0 < end.next_offset - start.next_offset <= MAX_CYCLE_BYTES
+            or _has_deleted_topic(snapshot, ranges)
+            or _history_of(snapshot) != self._history
+        ):
+            return None
+        filters = _Query.of([selection]).filters
+        with self._lock:
+            if filters not in self._latest or self._latest[filters][0] != end.append_seq:
+                grown = (each for each in end.next_queue_offsets if end.next_of(*each) > start.next_of(*each))
+                query = _Query(frozenset(topic for topic, _ in grown), filters)
+                self._latest[filters] = end.append_seq, query, _pull(snapshot, query, start)
+            _, query, pull = self._latest[filters]
+            return query, [pull]
+
+
+def _has_deleted_topic(snapshot: Snapshot, ranges: Sequence[QueueRange]) -> bool:
+    """Return whether a topic was deleted before, so that some of its rows belong to no queue."""
+    return any(each.queue[0] in deleted_topics(snapshot) for each in ranges)
 
 
 def _filter_of(selection: Selection) -> Subscription:
