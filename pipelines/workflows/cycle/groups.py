@@ -13,7 +13,7 @@ from commitlake.pipelines.engine.runtime.task_slots import listener_slots
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
-from commitlake.pipelines.messaging.consume.fetching.tail import LogTail
+from commitlake.pipelines.messaging.consume.fetching.tail import CycleTail, LogTail
 from commitlake.pipelines.messaging.consume.long_running import LongRunningConsumer, snapshot_for_polls
 from commitlake.pipelines.messaging.consume.offsets.shared import SharedCommits
 from commitlake.pipelines.messaging.consume.outcomes import ConsumeCounts
@@ -106,7 +106,7 @@ class Groups:
         # The members with work for which there was no slot.
         self._waiting: list[_Member] = []
         groups = [each.group for each in consumers]
-        tail = None if schedule.every is None else LogTail()
+        tail = CycleTail(context.store.snapshot()) if schedule.every is None and consumers else LogTail()
         commits = SharedCommits()
         for number, arguments in enumerate(consumers, 1):
             name = f"group {arguments.group}"
