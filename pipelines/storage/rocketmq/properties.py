@@ -10,7 +10,7 @@ from operator import itemgetter
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.spark_internals.catalyst import after_last, occurrences, parts_between
+from commitlake.pipelines.engine.spark_internals.catalyst import after_last
 from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.storage.rocketmq.limits import LONGEST as LONGEST
 from commitlake.pipelines.storage.rocketmq.limits import RESERVED_PROPERTIES as RESERVED_PROPERTIES
@@ -21,20 +21,25 @@ NAME_END, PROPERTY_END = "\x01", "\x02"
 def property_value(properties: Column, name: str) -> Column:
     """Return the value of one property, or null if it is absent.
 
-    Much faster than building the map: usually two byte searches, without an array, lambda or regular expression.
+    Much faster than building the map: usually one or two byte searches, without a lambda or regular expression.
     """
     begins = PROPERTY_END + name + NAME_END
     pieces = F.concat(F.lit(PROPERTY_END), properties)
     last = after_last(pieces, begins, PROPERTY_END)
     # If the last entry has an empty value it is invalid, and an earlier entry with that name may apply.
-    with_value = F.nullif(F.regexp_extract(pieces, rf"(?s)^.*\Q{begins}\E([^{PROPERTY_END}]+)", 1), F.lit(""))
-    return F.coalesce(last, F.when(occurrences(pieces, begins) > 0, with_value))
+    values = F.regexp_extract_all(pieces, F.lit(rf"\Q{begins}\E([^{PROPERTY_END}]+)"))
+    return F.when(properties.contains(name + NAME_END), F.coalesce(last, F.try_element_at(values, F.lit(-1))))
 
 
 @per_application
 def stored_property(name: str) -> Column:
     """Return the value of one property in the column `properties`, or null if it is absent."""
     return property_value(F.col("properties"), name)
+
+
+def optional_pair(name: str, value: Column) -> Column:
+    """Encode a property whose value is null or non-empty. Unlike `property_pair`, it evaluates the value only once."""
+    return F.coalesce(F.concat(F.lit(name + NAME_END), value, F.lit(PROPERTY_END)), F.lit(""))
 
 
 def properties_map(properties: Column) -> Column:
@@ -53,38 +58,23 @@ def properties_map(properties: Column) -> Column:
 
 
 def without(properties: Column, *names: str) -> Column:
-    """Remove the named properties and any invalid entries. Every remaining entry ends with 0x02."""
-    kept = F.filter(
-        F.split(properties, PROPERTY_END), lambda piece: _is_whole(piece) & ~_name(piece).isin(*names)
-    )
-    rewritten = F.array_join(F.transform(kept, lambda piece: F.concat(piece, F.lit(PROPERTY_END))), "")
-    # For a well-formed string, the common case, one regular expression is cheaper than splitting.
-    # It starts with a literal and branches by first letter, which matters for a long list of names.
+    """Remove the named properties and any invalid entries. Every remaining entry ends with 0x02.
+
+    A string that needs no change keeps its bytes, even if they are not UTF-8.
+    """
+    # The pattern starts with a literal and branches by first letter, which matters for a long list of names.
     by_letter = (
         (letter, "|".join(rf"\Q{name[1:]}\E" for name in own))
         for letter, own in groupby(sorted(names), itemgetter(0))
     )
     named = "|".join(rf"\Q{letter}\E(?:{rests})" for letter, rests in by_letter)
-    entry = f"{PROPERTY_END}(?:{named}){NAME_END}[^{PROPERTY_END}]++"
-    stripped = F.substr(F.regexp_replace(F.concat(F.lit(PROPERTY_END), properties), entry, ""), F.lit(2))
-    # Most strings contain none of the names, which one byte search per name detects.
-    has_one = F.lit(False)
-    for name in names:
-        has_one = has_one | (occurrences(properties, name + NAME_END) > 0)
-    return F.when(~_is_closed_pairs(properties), rewritten).when(has_one, stripped).otherwise(properties)
-
-
-def _is_closed_pairs(properties: Column) -> Column:
-    """Return whether a properties string consists only of complete `name 0x01 value 0x02` entries.
-
-    May reject a valid string, but never accepts an invalid one. It counts separators, which is four times as fast as a
-    regular expression: if every 0x02 ends a value, no name contains one.
-    """
-    values = parts_between(properties, NAME_END, PROPERTY_END)
-    has_names = ~properties.startswith(NAME_END) & (occurrences(properties, PROPERTY_END + NAME_END) == 0)
-    has_values = occurrences(properties, NAME_END + PROPERTY_END) == 0
-    is_closed = properties.endswith(PROPERTY_END) & (occurrences(properties, PROPERTY_END) == values)
-    return F.coalesce(is_closed & has_names & has_values, F.lit(False))
+    named_or_nameless = f"(?:{named})?{NAME_END}[^{PROPERTY_END}]*+"
+    without_value = f"[^{NAME_END}{PROPERTY_END}]*+{NAME_END}?(?={PROPERTY_END})"
+    removed = f"{PROPERTY_END}(?:{named_or_nameless}|{without_value})"
+    end = F.lit(PROPERTY_END)
+    is_unchanged = properties.endswith(end) & ~F.concat(end, properties).rlike(removed)
+    kept = F.substr(F.regexp_replace(F.concat(end, properties, end), removed, ""), F.lit(2))
+    return F.when(is_unchanged, properties).otherwise(kept)
 
 
 def _is_whole(piece: Column) -> Column:

@@ -85,3 +85,13 @@ def test_properties_are_removed_from_random_strings(spark: SparkSession) -> None
     rows = spark.createDataFrame(list(enumerate(texts)), "place int, text string").orderBy("place")
     found = [row[0] for row in rows.select(without(F.col("text"), "A", "K")).collect()]
     assert found == [kept(text) for text in texts]
+
+
+def test_invalid_utf8_survives_if_nothing_is_removed(spark: SparkSession) -> None:
+    cases = {
+        b"V\x01\xff\x02": b"V\x01\xff\x02",
+        b"XK\x01\xc3\x02": b"XK\x01\xc3\x02",
+        b"V\x01\xff\x02K\x01y\x02": "V\x01\ufffd\x02".encode(),
+    }
+    kept = spark.range(1).select(*(without(F.lit(text).cast("string"), "K").cast("binary") for text in cases))
+    assert [*map(bytes, kept.collect()[0])] == [*cases.values()]
