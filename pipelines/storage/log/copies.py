@@ -6,7 +6,7 @@ during the write.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import reduce
 from typing import Any
 
@@ -20,7 +20,7 @@ from commitlake.pipelines.engine.spark_internals.jvm import per_application, per
 from commitlake.pipelines.engine.spark_internals.partitioning import repartition_by_id
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.log.append import append_writes, log_offsets_after, log_rows
-from commitlake.pipelines.storage.log.claims import Span, at_offsets, spans_of_offsets
+from commitlake.pipelines.storage.log.claims import at_offsets, spans_of_offsets
 from commitlake.pipelines.storage.log.decisions import joined, with_decisions
 from commitlake.pipelines.storage.log.place import relative_queue_offsets, running_offsets, segment_starts
 from commitlake.pipelines.storage.log.whole_import import expect_whole_import
@@ -44,7 +44,8 @@ from commitlake.schemas import COMMITLOG
 MAX_COPIES_PER_APPEND = 1_000_000
 # Target file size when re-appended messages are shuffled.
 TARGET_FILE_BYTES = 128 * 1024 * 1024
-# The shuffle is skipped only if more than this fraction of the scanned bytes is re-appended.
+# The shuffle is skipped only if more than this fraction of the scanned bytes is re-appended. Otherwise each task would
+# write a small file, or one task would scan too much.
 MIN_SELECTED_FRACTION = 0.5
 
 # Maximum number of oversized messages to report individually per append.
@@ -65,6 +66,19 @@ INHERITED_COLUMNS = (
 
 # Columns with the assigned physical offset and queue offset.
 NEW_OFFSET_COLUMNS = ("copy_offset", "copy_queue_offset")
+ORIGINS = pa.schema([("source_offset", pa.int64()), ("origin_offset", pa.int64())])
+# The columns from which those offsets are planned.
+_PLANNED_COLUMNS = (
+    *ORIGINS.names,
+    "rank",
+    "order",
+    "topic",
+    "queue_id",
+    "size_bytes",
+    "purpose",
+    "claim",
+    "places",
+)
 
 
 @dataclass(frozen=True)
@@ -76,6 +90,7 @@ class CopyPlan:
         log_offsets: The end offsets of the log and its queues after the append.
         passed_over: Number of selected messages for which the caller chose no action, so that nothing is appended.
         too_large: (source_offset, size_bytes) of messages that are skipped because they would not fit a segment.
+        origins: `source_offset` and `origin_offset` of the selected messages that are still in the log.
     """
 
     writes: tuple[Write, ...]
@@ -83,6 +98,7 @@ class CopyPlan:
     log_offsets: LogOffsets
     passed_over: int = 0
     too_large: tuple[tuple[int, int], ...] = ()
+    origins: pa.Table = field(default_factory=ORIGINS.empty_table)
 
 
 def copies_of(chosen: DataFrame, columns: Mapping[str, Column]) -> DataFrame:
@@ -94,12 +110,13 @@ def copies_of(chosen: DataFrame, columns: Mapping[str, Column]) -> DataFrame:
         chosen: Log rows with `claim` (idempotency key), `purpose` (action) and `order` (sort key), plus an integer
             `rank` that orders the new rows if one message yields several.
         columns: Overrides for any of INHERITED_COLUMNS, `due_ms`, `due_after_ms` (relative to the append),
-            `prepared_transaction_offset`, `body` and `body_bytes`.
+            `prepared_transaction_offset`, `purpose`, `body` and `body_bytes`.
     """
+    names = chosen.columns
+    carried = tuple(name for name in ("rank", *NEW_OFFSET_COLUMNS) if name in names)
     if "properties" in columns:
         # The value and its length are both needed. A separate column makes Spark evaluate the expression once.
         chosen = chosen.withColumn("properties_of_copy", columns["properties"])
-    carried = tuple(name for name in ("rank", *NEW_OFFSET_COLUMNS) if name in chosen.columns)
     return chosen.select(*_copy_columns(columns, carried)[0])
 
 
@@ -123,7 +140,7 @@ def _copy_columns(columns: Mapping[str, Column], carried: Sequence[str]) -> tupl
         "size_bytes": record_bytes(sys_flag, topic, body_bytes, F.octet_length(properties)),
         "source_offset": F.col("physical_offset"),
         "origin_offset": F.coalesce("origin_offset", "physical_offset"),
-        "purpose": F.col("purpose"),
+        "purpose": columns.get("purpose", F.col("purpose")),
         "claim": F.col("claim"),
         "order": F.col("order"),
         "rank": F.col("rank") if "rank" in carried else F.lit(0),
@@ -181,15 +198,12 @@ def plan_copies(
     spark = snapshot.store.spark
     segment_bytes = snapshot.store.settings.segment_bytes
     sources = snapshot.read(COMMITLOG, at_offsets(spans)).where(has_content())
-    log = sources.drop(*chosen.column_names)
+    names = set(chosen.column_names)
+    log = sources if names.isdisjoint(COMMITLOG.names) else sources.drop(*_columns(*sorted(names)))
 
-    candidates = (
-        copy(with_decisions(log, chosen) if left is None else joined(log, left))
-        .select(
-            "source_offset", "rank", "order", "topic", "queue_id", "size_bytes", "purpose", "claim", "places"
-        )
-        .toArrow()
-    )
+    rows = copy(with_decisions(log, chosen) if left is None else joined(log, left))
+    candidates = rows.select(*_columns(*_PLANNED_COLUMNS)).toArrow()
+    origins = candidates.select(ORIGINS.names)
     projected = candidates.filter(candidates.column("purpose").is_valid())
     passed_over = candidates.num_rows - projected.num_rows
     too_large: tuple[tuple[int, int], ...] = ()
@@ -199,7 +213,7 @@ def plan_copies(
         too_large = tuple((row["source_offset"], row["size_bytes"]) for row in sizes.to_pylist())
         projected = projected.filter(pa.compute.invert(is_too_large)) if too_large else projected
     if not projected.num_rows:
-        return CopyPlan((), {}, log_offsets, passed_over, too_large)
+        return CopyPlan((), {}, log_offsets, passed_over, too_large, origins)
     _expect_once(projected)
     placed, after = assign_offsets(
         projected, log_offsets, segment_bytes, max(now_ms, log_offsets.last_store_timestamp)
@@ -208,16 +222,24 @@ def plan_copies(
     keys = ["source_offset", "rank"] if "rank" in chosen.column_names else ["source_offset"]
     found = chosen.join(placed.select([*keys, *NEW_OFFSET_COLUMNS]), keys, join_type="inner")
     placed_copies = copy(with_decisions(log, found))
-    if not _can_skip_shuffle(placed, spans, copies_bytes):
+    is_dense = copies_bytes > sum(last - first for first, last in spans) * MIN_SELECTED_FRACTION
+    if not (is_dense and _can_keep_scan_order(placed, copies_bytes)):
         files = _files_of(copies_bytes, spark.sparkContext.defaultParallelism)
-        placed_copies = partition_by_offset(placed_copies, log_offsets.next_offset, after.next_offset, files)
+        placed_copies = partition_by_offset(
+            placed_copies, log_offsets.next_offset, after.next_offset, files, is_dense
+        )
     rows = log_rows_of(placed_copies, after, segment_bytes, append_id)
     offsets = placed.column("copy_offset")
     planned = PlannedContents(projected.num_rows, offsets[0].as_py(), offsets[-1].as_py(), after.next_offset)
     writes = append_writes(snapshot, rows, planned, after)
     counts = projected.column("purpose").value_counts().to_pylist()
     rows_by_purpose = {count["values"]: count["counts"] for count in counts}
-    return CopyPlan(writes, rows_by_purpose, after, passed_over, too_large)
+    return CopyPlan(writes, rows_by_purpose, after, passed_over, too_large, origins)
+
+
+@per_application
+def _columns(*names: str) -> list[Column]:
+    return [F.col(name) for name in names]
 
 
 def warn_of_oversized(context: JobContext, consequence: str, part: Mapping[str, Any]) -> None:
@@ -301,15 +323,13 @@ def assign_offsets(
     return table, after
 
 
-def _can_skip_shuffle(placed: pa.Table, spans: Sequence[Span], copies_bytes: int) -> bool:
-    """Return whether messages can be re-appended in the order they are scanned, without a shuffle.
+def _can_keep_scan_order(placed: pa.Table, copies_bytes: int) -> bool:
+    """Return whether each task can write the messages that it scans, which saves a third of a large append's time.
 
-    Skipping the shuffle saves a third of a large append's time. The messages must already be in order and fill more than
-    one output file. They must also make up most of the scanned bytes, or each task would write a small file.
+    The messages must already be in order and fill more than one output file.
     """
-    read_bytes = sum(last - first for first, last in spans)
-    is_much = copies_bytes > TARGET_FILE_BYTES and copies_bytes > read_bytes * MIN_SELECTED_FRACTION
-    return is_much and bool(np.all(np.diff(placed.column("source_offset").to_numpy()) > 0))
+    is_ordered = bool(np.all(np.diff(placed.column("source_offset").to_numpy()) >= 0))
+    return copies_bytes > TARGET_FILE_BYTES and is_ordered
 
 
 def _files_of(copies_bytes: int, cores: int) -> int:
@@ -322,9 +342,15 @@ def _files_of(copies_bytes: int, cores: int) -> int:
     return files if files < cores else -(-files // cores) * cores
 
 
-def partition_by_offset(copies: DataFrame, first_offset: int, next_offset: int, files: int) -> DataFrame:
-    """Range-partition rows by their new offset into `files` sorted partitions."""
-    if files == 1 and has_one_partition(copies.sparkSession):
+def partition_by_offset(
+    copies: DataFrame, first_offset: int, next_offset: int, files: int, is_dense: bool = False
+) -> DataFrame:
+    """Range-partition rows by their new offset into `files` sorted partitions.
+
+    Args:
+        is_dense: The rows are most of what is scanned, so the task that writes a single file can also scan them.
+    """
+    if files == 1 and (is_dense or has_one_partition(copies.sparkSession)):
         return copies.coalesce(1).sortWithinPartitions("copy_offset")
     part = -(-(next_offset - first_offset) // files)
     file = F.floor((F.col("copy_offset") - first_offset) / part).cast("int")
