@@ -3,10 +3,13 @@
 Reasons cannot be message properties, because a retry must have the same bytes as RocketMQ's.
 """
 
+import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.catalyst import search
 from commitlake.pipelines.storage.log.claims import at_offsets, spans_of_offsets
 from commitlake.pipelines.storage.rocketmq.limits import ERROR_CHARS
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
@@ -18,39 +21,65 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.retries import OVERSIZED
 from commitlake.schemas import COMMITLOG, FAILURES
 
+# Larger sets of failures are written by a Spark job.
+MAX_DRIVER_WRITE_BYTES = 64 * 1024**2
 
-def failure_writes(snapshot: Snapshot, group: str, failures: pa.Table, now_ms: int) -> tuple[Write, ...]:
+
+def failure_writes(
+    snapshot: Snapshot, group: str, failures: pa.Table, origins: pa.Table, now_ms: int
+) -> tuple[Write, ...]:
     """Plan the write that stores why messages failed in the table `failures`, skipping those already stored.
 
     It must precede the append of their retries, so that a crash cannot leave a retry without a reason.
 
     Args:
         failures: `source_offset`, `claim`, `reconsume_times`, `error` and `outcome`.
+        origins: `source_offset` and `origin_offset` of the messages that are not erased. An error may quote its message,
+            so the others are left out.
     """
-    spans = spans_of_offsets(failures.column("source_offset").to_numpy())
-    new = snapshot.store.spark.createDataFrame(failures.combine_chunks())
-    if snapshot.may_have(FAILURES, nearby := RowFilter({"source_offset": spans})):
-        new = new.join(snapshot.read(FAILURES, nearby), list(FAILURES.key), "left_anti")
-        if new.isEmpty():
-            return ()
-    origins = (
-        snapshot.read(COMMITLOG, at_offsets(spans))
-        .where(has_content())  # an error may quote an erased message
+    places = pc.index_in(failures.column("source_offset"), origins.column("source_offset").combine_chunks())
+    new = failures.append_column("origin_offset", origins.column("origin_offset").take(places))
+    new = _not_stored(snapshot, new.filter(places.is_valid()))
+    if not new.num_rows:
+        return ()
+    # The log's clock, because the views compare it with store timestamps.
+    failed_ms = max(now_ms, read_log_offsets(snapshot).last_store_timestamp)
+    added = {
+        "group": pa.repeat(group, new.num_rows),
+        "attempt": np.minimum(new.column("reconsume_times").to_numpy(), INT_MAX - 1).astype(np.int32) + 1,
+        "failed_ms": np.full(new.num_rows, failed_ms, np.int64),
+    }
+    rows = pa.table({name: added[name] if name in added else new.column(name) for name in FAILURES.names})
+    longest_error = pc.max(pc.binary_length(rows.column("error"))).as_py() or 0
+    if longest_error <= ERROR_CHARS and rows.nbytes <= MAX_DRIVER_WRITE_BYTES:
+        return (snapshot.append(FAILURES, rows),)
+    frame = snapshot.store.spark.createDataFrame(rows.combine_chunks())
+    return (snapshot.append(FAILURES, frame.withColumn("error", F.substring("error", 1, ERROR_CHARS))),)
+
+
+def read_origins(snapshot: Snapshot, failures: pa.Table) -> pa.Table:
+    """Look up the `origins` for `failure_writes`, if no plan to re-append the messages has them."""
+    sources = np.sort(failures.column("source_offset").to_numpy())
+    return (
+        snapshot.read(COMMITLOG, at_offsets(spans_of_offsets(sources)))
+        .where(has_content() & (search(sources, F.col("physical_offset")) >= 0))
         .select(
             F.col("physical_offset").alias("source_offset"),
             F.coalesce("origin_offset", "physical_offset").alias("origin_offset"),
         )
+        .toArrow()
     )
-    rows = origins.join(F.broadcast(new), "source_offset").withColumns(
-        {
-            "group": F.lit(group),
-            "attempt": F.least("reconsume_times", F.lit(INT_MAX - 1)) + 1,
-            # The log's clock, because the views compare it with store timestamps.
-            "failed_ms": F.lit(max(now_ms, read_log_offsets(snapshot).last_store_timestamp)).cast("long"),
-            "error": F.substring("error", 1, ERROR_CHARS),
-        }
-    )
-    return (snapshot.append(FAILURES, rows),)
+
+
+def _not_stored(snapshot: Snapshot, failures: pa.Table) -> pa.Table:
+    sources = np.sort(failures.column("source_offset").to_numpy())
+    nearby = RowFilter({"source_offset": spans_of_offsets(sources)})
+    if not failures.num_rows or not snapshot.may_have(FAILURES, nearby):
+        return failures
+    claims = pc.unique(failures.column("claim")).to_pylist()
+    is_of_a_row = F.col("claim").isin(claims) & (search(sources, F.col("source_offset")) >= 0)
+    stored = snapshot.read(FAILURES, nearby).where(is_of_a_row).select(*FAILURES.key).toArrow()
+    return failures.join(stored, list(FAILURES.key), join_type="left anti") if stored.num_rows else failures
 
 
 def oversized_failures(snapshot: Snapshot) -> DataFrame:

@@ -18,10 +18,10 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.jvm import per_application_by
 from commitlake.pipelines.errors import BadInput, StoreError
-from commitlake.pipelines.messaging.retry.failures import failure_writes
+from commitlake.pipelines.messaging.retry.failures import failure_writes, read_origins
 from commitlake.pipelines.storage.log.claims import Span, spans_of, unclaimed
 from commitlake.pipelines.storage.log.copies import MAX_COPIES_PER_APPEND, copies_of, plan_copies
-from commitlake.pipelines.storage.log.park import clamped_level, delayed_properties, level_delay_ms
+from commitlake.pipelines.storage.log.park import LEVEL_REPLACES, clamped_level, level_delay_ms, level_pairs
 from commitlake.pipelines.storage.metadata.groups import (
     SubscriptionGroupConfig,
     plan_create_group,
@@ -30,13 +30,14 @@ from commitlake.pipelines.storage.metadata.groups import (
 )
 from commitlake.pipelines.storage.metadata.permissions import store_writing_violation, topic_writing_violation
 from commitlake.pipelines.storage.metadata.topics import plan_retry_topics, read_topics
-from commitlake.pipelines.storage.rocketmq.message_ids import message_id
+from commitlake.pipelines.storage.rocketmq.message_ids import message_id, message_id_sql
 from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC, dead_letter_topic, retry_topic
-from commitlake.pipelines.storage.rocketmq.properties import LONGEST, property_value, without
+from commitlake.pipelines.storage.rocketmq.properties import LONGEST, optional_pair, property_value, without
 from commitlake.pipelines.storage.rocketmq.record import BLANK_BYTES, property_pair, with_store_host_bit
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX, Settings
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.sql_text import text_literal
 from commitlake.pipelines.storage.views.retries import OVERSIZED
 from commitlake.schemas import CONSUMER_OFFSETS
 
@@ -215,7 +216,7 @@ def plan_send_back(
     Args:
         failures: Rows from `decide_retries`.
         from_order: Skip failures with a lower `order`, which this run's earlier appends handled.
-        spans: Offset ranges that cover the failures, which save a query.
+        spans: If the driver holds the failures, offset ranges that cover them. They save a query and a sort.
 
     Returns:
         A plan whose result has the counts per outcome, `outcomes` (the chosen rows with an `outcome` column, or None) and
@@ -227,12 +228,13 @@ def plan_send_back(
     expect_sending_back(snapshot, group, StoreError)
     if from_order is not None:
         failures = failures.where(F.col("order") >= from_order)
-    spans = spans_of(failures) if spans is None else spans
-    chosen = (
-        unclaimed(snapshot, failures, spans).drop("segment").orderBy("order").limit(limit + 1).toArrow()
-        if spans
-        else None
-    )
+    chosen = None
+    if spans:
+        chosen = unclaimed(snapshot, failures, spans).drop("segment").toArrow()
+    elif spans is None and (spans := spans_of(failures)):
+        chosen = (
+            unclaimed(snapshot, failures, spans).drop("segment").orderBy("order").limit(limit + 1).toArrow()
+        )
     result: SendBackStep = {
         "sent_back": 0,
         "dead_lettered": 0,
@@ -243,14 +245,13 @@ def plan_send_back(
     }
     if chosen is None or not chosen.num_rows:
         return Plan((), result)
+    chosen = chosen.sort_by("order")
     if chosen.num_rows > limit:
-        chosen = chosen.sort_by("order")
         result["more"], chosen = chosen.column("order")[limit].as_py(), chosen.slice(0, limit)
     if group.retry_queue_nums <= 0:  # RocketMQ reports success and stores nothing (4.3-4)
         outcomes = chosen.append_column("outcome", pa.repeat(DROPPED, chosen.num_rows))
-        return Plan(
-            failure_writes(snapshot, group.group, outcomes, now_ms), {**result, "dropped": chosen.num_rows}
-        )
+        writes = failure_writes(snapshot, group.group, outcomes, read_origins(snapshot, chosen), now_ms)
+        return Plan(writes, {**result, "dropped": chosen.num_rows})
     settings, topic = snapshot.store.settings, retry_topic(group.group)
     topic_config = read_topics(snapshot).get(topic)
     if topic_config is not None:
@@ -270,7 +271,7 @@ def plan_send_back(
     is_oversized = pc.is_in(chosen.column("source_offset"), oversized)
     outcomes = chosen.append_column("outcome", pc.if_else(is_oversized, OVERSIZED, chosen.column("purpose")))
     return Plan(
-        (*failure_writes(snapshot, group.group, outcomes, now_ms), *planned.writes),
+        (*failure_writes(snapshot, group.group, outcomes, planned.origins, now_ms), *planned.writes),
         {
             **result,
             "sent_back": planned.rows_by_purpose.get(RETRY, 0),
@@ -296,49 +297,49 @@ def sent_back_copies(rows: DataFrame, group: SubscriptionGroupConfig, settings: 
 
     A retry goes to the schedule topic, and moves to the group's retry topic once its backoff has elapsed.
     """
-    named, overrides = _sent_back_columns(group, settings, "failed_ms" in rows.columns)
-    # A separate column: it is referenced 26 times, and inlining it creates a plan with ten thousand nodes.
-    return copies_of(rows.withColumn("named", named), overrides)
+    return copies_of(rows, _sent_back_columns(group, settings, "failed_ms" in rows.columns))
 
 
 @per_application_by(lambda group, settings, flag: (group.group, group.retry_queue_nums, repr(settings), flag))
 def _sent_back_columns(
     group: SubscriptionGroupConfig, settings: Settings, counts_from_failure: bool
-) -> tuple[Column, dict[str, Column]]:
-    """Build the properties that name the original message, and the overrides, which refer to them as `named`."""
+) -> dict[str, Column]:
+    """Build the overrides for `copies_of`."""
     levels = settings.delay_levels_ms
     is_dead = F.col("purpose") == DEAD_LETTER
-    properties = F.col("properties")
-    naming = F.concat(
-        without(properties, "RETRY_TOPIC", "ORIGIN_MESSAGE_ID", "WAIT"),
-        property_pair("RETRY_TOPIC", F.coalesce(property_value(properties, "RETRY_TOPIC"), F.col("topic"))),
-        property_pair(
-            "ORIGIN_MESSAGE_ID", F.coalesce(property_value(properties, "ORIGIN_MESSAGE_ID"), message_id())
-        ),
-        F.lit("WAIT\x01false\x02"),
-    )
-    named = F.col("named")
     # A hash rather than a random number, so that planning again chooses the same queue.
     retry_queue = F.pmod(F.xxhash64("physical_offset", "claim"), F.lit(max(group.retry_queue_nums, 1))).cast(
         "int"
     )
     level = clamped_level(F.col("level"), levels)
-    dead = F.concat(without(named, "DELAY"), F.lit("DELAY\x010\x02"))
-    delayed = delayed_properties(named, level, None, F.lit(retry_topic(group.group)), retry_queue)
-    delay_ms = F.when(~is_dead, level_delay_ms(F.col("level"), settings.retry_levels_ms))
-    return (
-        naming,
-        {
-            "topic": F.when(is_dead, dead_letter_topic(group.group)).otherwise(F.lit(SCHEDULE_TOPIC)),
-            "queue_id": F.when(is_dead, F.lit(0)).otherwise(level - 1),
-            "properties": F.when(is_dead, dead).otherwise(delayed),
-            "reconsume_times": _saturating_add(F.col("reconsume_times"), 1),
-            "store_host": F.lit(settings.store_host),
-            "sys_flag": with_store_host_bit(F.col("sys_flag"), settings.store_host),
-            **(
-                {"due_ms": F.col("failed_ms") + delay_ms}
-                if counts_from_failure
-                else {"due_after_ms": delay_ms}
-            ),
-        },
+    delayed = F.concat(
+        level_pairs(level, None, F.lit(retry_topic(group.group))),
+        property_pair("REAL_QID", retry_queue.cast("string")),
     )
+    properties, replaced = F.col("properties"), ("RETRY_TOPIC", "ORIGIN_MESSAGE_ID", "WAIT")
+    # For the store's own host, Spark encodes the address once instead of per message.
+    own_id = F.expr(message_id_sql(text_literal(settings.store_host), "physical_offset"))
+    first_id = F.coalesce(
+        property_value(properties, "ORIGIN_MESSAGE_ID"),
+        F.when(F.col("store_host") == settings.store_host, own_id).otherwise(message_id()),
+    )
+    first_topic = F.coalesce(property_value(properties, "RETRY_TOPIC"), F.nullif(F.col("topic"), F.lit("")))
+    rewritten = F.concat(
+        F.when(is_dead, without(properties, *replaced, "DELAY")).otherwise(
+            without(properties, *replaced, *LEVEL_REPLACES)
+        ),
+        optional_pair("RETRY_TOPIC", first_topic),
+        optional_pair("ORIGIN_MESSAGE_ID", first_id),
+        F.lit("WAIT\x01false\x02"),
+        F.when(is_dead, "DELAY\x010\x02").otherwise(delayed),
+    )
+    delay_ms = F.when(~is_dead, level_delay_ms(F.col("level"), settings.retry_levels_ms))
+    return {
+        "topic": F.when(is_dead, dead_letter_topic(group.group)).otherwise(F.lit(SCHEDULE_TOPIC)),
+        "queue_id": F.when(is_dead, F.lit(0)).otherwise(level - 1),
+        "properties": rewritten,
+        "reconsume_times": _saturating_add(F.col("reconsume_times"), 1),
+        "store_host": F.lit(settings.store_host),
+        "sys_flag": with_store_host_bit(F.col("sys_flag"), settings.store_host),
+        **({"due_ms": F.col("failed_ms") + delay_ms} if counts_from_failure else {"due_after_ms": delay_ms}),
+    }
