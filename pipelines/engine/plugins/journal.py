@@ -1,6 +1,7 @@
 """The progress of a series of calls, which the supervisor can read while they run and after their process has died."""
 
 import fcntl
+import itertools
 import math
 import mmap
 import os
@@ -12,7 +13,8 @@ from typing import Any
 
 import numpy as np
 
-# States of a call. A state of 0 or more is the call's result.
+# States of a call. A state of 0 or more is the call's result. In the file, each reported result has its own state, from
+# REPORTED downwards.
 NOT_CALLED, RUNNING, REPORTED = -1, -2, -3
 _SIZE = struct.Struct("I")
 
@@ -70,7 +72,9 @@ class Journal:
         self.states = file.memory[8:middle].cast("i")
         self.seconds: Any = file.memory[middle:].cast("f")
         # Results other than integers are appended to the file. Sending them would wake the supervisor each time.
-        self._reported: dict[int, Any] = {}
+        self._by_state: dict[int, Any] = {}
+        self._free_states = itertools.count(REPORTED, -1)
+        self._latest: tuple[Any, int] = (NOT_CALLED, NOT_CALLED)
         self._read_to = len(file.memory)
 
     @classmethod
@@ -87,29 +91,37 @@ class Journal:
         self.stop_at[0] = -math.inf
 
     def record(self, number: int, result: Any) -> None:
-        """Store a call's result. Safe to use from several threads."""
-        if type(result) is not int:
-            pickled = pickle.dumps((number, result))
+        """Store a call's result, which must not change afterwards. Safe to use from several threads.
+
+        If consecutive calls return the same object, as in an outage, it is pickled only once.
+        """
+        latest, state = (result, result) if type(result) is int else self._latest
+        if result is not latest:
+            state = next(self._free_states)
+            pickled = pickle.dumps((state, result))
             os.write(self.file.descriptor, _SIZE.pack(len(pickled)) + pickled)
-            result = REPORTED
-        self.states[number] = result
+            self._latest = result, state
+        self.states[number] = state
 
     def results(self, unfinished: Any = None) -> CallResults:
         """Return the results so far. Once the series has ended, pass the result of the calls that are still running."""
         states = np.frombuffer(self.states, np.int32).copy()
         self._read_reported()  # after the states, so that it has every result that they refer to
-        if unfinished is not None:
-            # This includes a call whose result could not be written, which must not pass for a success.
-            for number in np.flatnonzero((states == RUNNING) | (states == REPORTED)).tolist():
-                self._reported.setdefault(number, unfinished)
-                states[number] = REPORTED
-        return CallResults(states, self._reported, np.frombuffer(self.seconds, np.float32).copy())
+        numbers = np.flatnonzero(states <= (REPORTED if unfinished is None else RUNNING))
+        # A call whose result could not be written is unfinished too, because it must not pass for a success.
+        reported = {
+            number: self._by_state.get(state, unfinished)
+            for number, state in zip(numbers.tolist(), states[numbers].tolist(), strict=True)
+            if unfinished is not None or state in self._by_state
+        }
+        states[numbers] = REPORTED
+        return CallResults(states, reported, np.frombuffer(self.seconds, np.float32).copy())
 
     def _read_reported(self) -> None:
         descriptor = self.file.descriptor
         rest = memoryview(os.pread(descriptor, os.fstat(descriptor).st_size - self._read_to, self._read_to))
         # The last result may be incomplete.
         while len(rest) >= _SIZE.size and (end := _SIZE.size + _SIZE.unpack_from(rest)[0]) <= len(rest):
-            number, result = pickle.loads(rest[_SIZE.size : end])
-            self._reported[number] = result
+            state, result = pickle.loads(rest[_SIZE.size : end])
+            self._by_state[state] = result
             rest, self._read_to = rest[end:], self._read_to + end

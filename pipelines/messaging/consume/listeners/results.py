@@ -1,12 +1,13 @@
 """Turn the results of listener calls into delivered and failed messages (docs/rocketmq/consume-filter-ha.md 2.6, 2.7)."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from commitlake.pipelines.engine.plugins.call_runner import Bind, CallFailure
 from commitlake.pipelines.engine.plugins.journal import CallResults
@@ -15,10 +16,11 @@ from commitlake.pipelines.messaging.consume.listeners.calls import ListenerOutco
 from commitlake.pipelines.messaging.consume.listeners.plan import CallPlan
 from commitlake.pipelines.messaging.consume.outcomes import FAILED, BatchOutcome
 from commitlake.pipelines.messaging.consume.statistics import CallDurations
-from commitlake.pipelines.storage.log.message import StoredMessage
+from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 
 # Calls stop once the failures that await their retries have this much error text, which bounds the driver's memory.
 MAX_ERROR_CHARS = 32 * 1024**2
+_KEY_BEGINS = "UNIQ_KEY\x01"
 
 
 @dataclass(frozen=True)
@@ -28,13 +30,11 @@ class FinishedCalls:
     Attributes:
         rows: The delivered rows of the plan's batch, by queue and offset.
         suspects: The rows whose calls ended with their process, if it is not known which message caused that.
-        failed: The failed messages, as rows of FAILED.
         tell_hook: Prepares a call of the hook for each of the `ended` calls that failed with their process.
     """
 
     rows: np.ndarray
     suspects: np.ndarray
-    failed: Sequence[dict[str, Any]]
     outcome: BatchOutcome
     tell_hook: Bind
     ended: int
@@ -43,27 +43,29 @@ class FinishedCalls:
     def of(cls, plan: CallPlan, results: CallResults, is_chosen: np.ndarray) -> "FinishedCalls":
         """Interpret the results of the calls that a mask selects."""
         is_suspect, seconds = np.zeros(len(plan.starts), bool), results.seconds.copy()
-        ended, failed, invalid_result = [], list[dict[str, Any]](), None
-        messages_of = cache(plan.message_reader)  # not needed if all calls succeeded
-        for number in sorted(each for each in results.reported if is_chosen[each]):
-            outcome, messages = results.reported[number], messages_of()(number, None)
+        ended, reported = [], dict[int, ListenerOutcome]()
+        chosen = is_chosen.tolist() if results.reported else []
+        for number, outcome in results.reported.items():
+            if not chosen[number]:
+                continue
             if isinstance(outcome, CallFailure):
-                if not outcome.is_certain or (outcome.is_crash and len(messages) > 1):
+                if not outcome.is_certain or (
+                    outcome.is_crash and plan.ends[number] - plan.starts[number] > 1
+                ):
                     is_suspect[number] = True
                     continue
                 if outcome.is_timeout:
                     seconds[number] = plan.options.timeout_seconds
                 outcome = ListenerOutcome.of(outcome)
                 ended.append((number, outcome.return_type))
-            if outcome.is_invalid:
-                invalid_result = invalid_result or outcome.error
-            failed += _failures(plan, int(plan.queues[number]), messages, outcome)
+            reported[number] = outcome
+        invalid_result = next((each.error for each in reported.values() if each.is_invalid), None)
         is_delivered = is_chosen & ~is_suspect
         rows, batch = plan.rows_of(is_delivered), plan.batch
         outcome = BatchOutcome(
             # A copy, which does not keep the bodies in memory.
             pa.table([batch.column(name).take(rows) for name in POSITIONS.names], schema=POSITIONS),
-            pa.Table.from_pylist(failed, FAILED),
+            _failures(plan, reported) if reported else FAILED.empty_table(),
             POSITIONS.empty_table(),
             int(batch.column("size_bytes").to_numpy()[rows].sum()),
             [],
@@ -71,35 +73,90 @@ class FinishedCalls:
             invalid_result=invalid_result,
         )
         suspects = plan.rows_of(is_suspect) if is_suspect.any() else rows[:0]
-        return cls(rows, suspects, failed, outcome, partial(plan.bind_hook, ended), len(ended))
+        return cls(rows, suspects, outcome, partial(plan.bind_hook, ended), len(ended))
+
+    @property
+    def failed(self) -> list[dict[str, Any]]:
+        """The failed messages, as rows of FAILED."""
+        rows: list[dict[str, Any]] = self.outcome.failed.to_pylist()
+        return rows
+
+    @property
+    def suspended_queues(self) -> list[int]:
+        failed = self.outcome.failed
+        queues: list[int] = failed.column("queue").filter(failed.column("is_suspended")).to_pylist()
+        return queues
+
+    @property
+    def error_chars(self) -> int:
+        texts = self.outcome.failed.select(["error", "traceback"])
+        return sum(pc.sum(pc.utf8_length(column)).as_py() or 0 for column in texts.columns)
 
 
 def error_chars(failed: Sequence[dict[str, Any]]) -> int:
     return sum(len(each["error"] or "") + len(each["traceback"] or "") for each in failed)
 
 
-def _failures(
-    plan: CallPlan, queue: int, messages: Sequence[StoredMessage], outcome: ListenerOutcome
-) -> Iterator[dict[str, Any]]:
-    """Describe the messages that a listener call did not acknowledge.
+def _failures(plan: CallPlan, reported: Mapping[int, ListenerOutcome]) -> pa.Table:
+    """Describe the messages that the calls with these numbers did not acknowledge, as rows of FAILED.
 
-    In ordered consumption all of the call's messages fail: those out of retries are dead-lettered, and the others block
+    In ordered consumption all of a call's messages fail: those out of retries are dead-lettered, and the others block
     their queue.
     """
-    orderly, failed = plan.options.orderly, messages[outcome.ack_index + 1 :]
-    for index, message in enumerate(messages if orderly and failed else failed):
-        yield {
-            "queue": queue,
-            "queue_offset": message.queue_offset,
-            "source_offset": message.physical_offset,
-            "segment": message.segment,
-            "reconsume_times": message.reconsume_times,
-            "delay_level": -1 if orderly else outcome.delay_level,
-            "is_suspended": plan.blocks_queue(message),
-            "suspend_ms": plan.options.pause_ms(outcome.suspend_ms),
-            "return_type": outcome.return_type,
-            "error": outcome.error,
-            "unique_key": message.unique_key,
-            "traceback": None if index else outcome.traceback,
-            "failed_ms": outcome.ended_ms,
-        }
+    options, batch = plan.options, plan.batch
+    # In an outage, many calls share one outcome, which is then converted only once.
+    ids = np.fromiter(map(id, reported.values()), np.uint64, len(reported))
+    _, firsts, kinds = np.unique(ids, return_index=True, return_inverse=True)
+    listed = list(reported.values())
+    outcomes = [listed[first] for first in firsts.tolist()]
+    numbers = np.fromiter(reported, np.int64, len(reported))
+    starts, ends = plan.starts[numbers], plan.ends[numbers]
+    unacknowledged = np.minimum(starts + np.array([each.ack_index + 1 for each in outcomes])[kinds], ends)
+    counts = ends - (np.where(unacknowledged < ends, starts, ends) if options.orderly else unacknowledged)
+    # From here on, arrays have one element per failed message.
+    places = np.arange(counts.sum()) - np.repeat(np.cumsum(counts) - counts, counts)
+    rows, kinds = plan.rows[np.repeat(ends - counts, counts) + places], np.repeat(kinds, counts)
+    queues, offsets = (batch.column(name).take(rows) for name in POSITIONS.names)
+    times = batch.column("reconsume_times").to_numpy()[rows].astype(np.int64)
+    for queue, tries in plan.source.tries.items():
+        for offset, earlier in tries.items():
+            times[(queues.to_numpy() == queue) & (offsets.to_numpy() == offset)] += earlier
+    times = np.minimum(times, INT_MAX)
+    of_outcomes = {
+        "delay_level": [-1 if options.orderly else each.delay_level for each in outcomes],
+        "suspend_ms": [options.pause_ms(each.suspend_ms) for each in outcomes],
+        "return_type": [each.return_type for each in outcomes],
+        "error": [each.error for each in outcomes],
+        "traceback": [each.traceback for each in outcomes],
+        "failed_ms": [each.ended_ms for each in outcomes],
+    }
+    # Only the first message of a call has its traceback.
+    indexes = {"traceback": pa.array(kinds, mask=places > 0)}
+    columns = {
+        "queue": queues,
+        "queue_offset": offsets,
+        "source_offset": batch.column("physical_offset").take(rows),
+        "segment": batch.column("segment").take(rows),
+        "reconsume_times": times,
+        "is_suspended": plan.blocks_after(times),
+        "unique_key": _unique_keys(batch.column("stored_properties").take(rows)),
+        **{
+            name: pa.array(values, FAILED.field(name).type).take(indexes.get(name, kinds))
+            for name, values in of_outcomes.items()
+        },
+    }
+    return pa.table(columns, schema=FAILED)
+
+
+def _unique_keys(properties: pa.Array) -> pa.Array:
+    """Return the last UNIQ_KEY of each properties string, or null."""
+    entries = pc.split_pattern(properties, "\x02")
+    flat = entries.flatten()
+    is_key = pc.and_(pc.starts_with(flat, _KEY_BEGINS), pc.greater(pc.binary_length(flat), len(_KEY_BEGINS)))
+    last = np.full(len(properties), -1)
+    np.maximum.at(
+        last,
+        pc.list_parent_indices(entries).filter(is_key).to_numpy(),
+        pc.indices_nonzero(is_key).to_numpy().astype(np.int64),
+    )
+    return pc.binary_replace_slice(flat.take(pa.array(last, mask=last < 0)), 0, len(_KEY_BEGINS), "")
