@@ -131,23 +131,6 @@ def counter_overflow(failure: BaseException) -> str | None:
     return found[0] if found is not None else None
 
 
-def occurrences(text: Column, part: str) -> Column:
-    """Count the non-overlapping occurrences of a substring (int), or null for null."""
-    jvm = _jvm()
-    found = jvm.call(
-        jvm.string_utils, "countMatches", jvm.integer, jvm.java_text(text), jvm.java_literal(part)
-    )
-    return jvm.column(found)
-
-
-def parts_between(text: Column, opens: str, closes: str) -> Column:
-    """Count the substrings delimited by `opens` and the next `closes` (int), or null if there are none."""
-    jvm = _jvm()
-    marks = map(jvm.java_literal, (opens, closes))
-    pieces = jvm.call(jvm.string_utils, "substringsBetween", jvm.java_strings, jvm.java_text(text), *marks)
-    return jvm.column(jvm.call(jvm.java_array, "getLength", jvm.integer, pieces))
-
-
 def after_last(text: Column, begins: str, ends: str) -> Column:
     """Extract the text between the last `begins` and the next `ends`, or null if it is empty.
 
@@ -188,7 +171,6 @@ class _ExpressionBuilder:
         self.string_utils = class_of("org.apache.commons.lang3.StringUtils")
         self.strings = class_of("com.google.common.base.Strings")
         self.utf8_string = class_of("org.apache.spark.unsafe.types.UTF8String")
-        self.java_array = class_of("java.lang.reflect.Array")
         self.arrays = class_of("java.util.Arrays")
         self.objects = class_of("java.util.Objects")
         self._object_type, self._list = types.ObjectType, types.ObjectType(class_of("java.util.List"))
@@ -213,7 +195,6 @@ class _ExpressionBuilder:
         )
 
         self.java_string = types.ObjectType(class_of("java.lang.String"))
-        self.java_strings = types.ObjectType(class_of("[Ljava.lang.String;"))
         self.longs = types.ObjectType(class_of("[J"))
         self.long = types.DataType.fromJson('"long"')
         self.array_of_longs = types.ArrayType(self.long, False)

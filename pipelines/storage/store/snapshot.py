@@ -40,8 +40,9 @@ from commitlake.pipelines.storage.store.transaction_versions import expect_not_e
 from commitlake.schemas import DERIVED, PROGRESS, STORE_SETTINGS, TABLES_BY_NAME, Table
 
 T = TypeVar("T")
-# A DataFrame, or rows that the driver holds: tuples in column order, or mappings in which a missing key is null.
-Rows = DataFrame | Sequence[Any]
+# A DataFrame, or rows that the driver holds: an Arrow table with the table's schema, tuples in column order, or mappings
+# in which a missing key is null.
+Rows = DataFrame | pa.Table | Sequence[Any]
 
 # The key of a write that covers many consumer groups. It conflicts with the writes of every group.
 ALL_GROUPS = "*"
@@ -369,7 +370,7 @@ def remedy_for_missing(uri: str, tables: Sequence[Table]) -> str:
 
 
 def _writable(table: Table, rows: Rows) -> DataFrame | pa.Table:
-    return rows if isinstance(rows, DataFrame) else table_of(rows, table.columns)
+    return rows if isinstance(rows, DataFrame | pa.Table) else table_of(rows, table.columns)
 
 
 def _with_all_columns(table: Table, rows: DataFrame) -> DataFrame:

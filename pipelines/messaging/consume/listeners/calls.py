@@ -4,6 +4,7 @@ import inspect
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from typing import Any
 
 from commitlake.pipelines.engine.plugins.call_runner import CallFailure, CallRunner, CallTimeout
@@ -70,6 +71,14 @@ class ListenerOutcome:
         return cls(-1, 0, "EXCEPTION", failure.error)
 
 
+@lru_cache(maxsize=1)
+def _failure(
+    level: int, return_type: str, error: str, traceback: str | None, ended_ms: int
+) -> ListenerOutcome:
+    """Return one object for equal failures in a row, so that the journal stores it once."""
+    return ListenerOutcome(-1, level, return_type, error, traceback, ended_ms=ended_ms)
+
+
 def listener_call(
     listener: Listener,
     runner: CallRunner,
@@ -113,9 +122,9 @@ def listener_call(
             outcome = ListenerOutcome.of(CallFailure.timeout(runner.limit_seconds))
             outcome = replace(outcome, traceback=tracebacks.first(timeout.__context__))
         except BaseException as failure:  # even SystemExit fails only its call
-            level = 0 if _context_error(context) else context.delay_level_when_next_consume
+            level = 0 if takes_context and _context_error(context) else context.delay_level_when_next_consume
             error = describe_exception(failure)[:ERROR_CHARS]
-            outcome = ListenerOutcome(-1, level, "EXCEPTION", error, tracebacks.first(failure))
+            outcome = _failure(level, "EXCEPTION", error, tracebacks.first(failure), system_time_ms())
         else:
             is_plain_success = status is success and not takes_context
             outcome = ALL_SUCCEEDED if is_plain_success else _interpret(status, context, len(messages))
@@ -164,7 +173,7 @@ def _interpret(status: Any, context: ConsumeContext, messages: int) -> ListenerO
     if status is None:
         return ListenerOutcome(-1, level, "RETURNNULL", "listener returned None")
     if not status.is_success:
-        return ListenerOutcome(-1, level, "FAILED", f"listener returned {status.name}")
+        return _failure(level, "FAILED", f"listener returned {status.name}", None, system_time_ms())
     if context.ack_index >= messages - 1:
         return ALL_SUCCEEDED
     return ListenerOutcome(

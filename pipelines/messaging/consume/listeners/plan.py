@@ -131,7 +131,11 @@ class CallPlan:
 
     def blocks_queue(self, message: StoredMessage) -> bool:
         """Return whether a failed message blocks its queue, as an orderly one does until it is out of retries."""
-        return self.options.orderly and message.reconsume_times < self.options.max_reconsume_times
+        return bool(self.blocks_after(message.reconsume_times))
+
+    def blocks_after(self, reconsume_times: Any) -> Any:
+        """Like `blocks_queue`, for a retry count or an array of them."""
+        return self.options.orderly & (reconsume_times < self.options.max_reconsume_times)
 
     def bind(self, listener: Listener, runner: CallRunner) -> Call:
         """Prepare the calls in the child process."""

@@ -17,11 +17,7 @@ from commitlake.pipelines.engine.plugins.journal import NOT_CALLED
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS
 from commitlake.pipelines.messaging.consume.listeners.plan import CallPlan, MessageSource
-from commitlake.pipelines.messaging.consume.listeners.results import (
-    MAX_ERROR_CHARS,
-    FinishedCalls,
-    error_chars,
-)
+from commitlake.pipelines.messaging.consume.listeners.results import MAX_ERROR_CHARS, FinishedCalls
 from commitlake.pipelines.messaging.consume.options import CallOptions
 from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome
 
@@ -135,8 +131,8 @@ class _CallScheduler:
         finished = FinishedCalls.of(plan, results, results.states != NOT_CALLED)
         self._is_delivered[finished.rows] = True
         self._outcomes.append(finished.outcome)
-        self._suspended.update(each["queue"] for each in finished.failed if each["is_suspended"])
-        self._error_chars += error_chars(finished.failed)
+        self._suspended.update(finished.suspended_queues)
+        self._error_chars += finished.error_chars
         if self._error_chars > MAX_ERROR_CHARS or (is_sorted and finished.outcome.invalid_result):
             self._deadline = -math.inf
         deque(task.listener.call_each(finished.tell_hook, finished.ended), maxlen=0)

@@ -131,16 +131,6 @@ def test_catalyst_counter_overflow(spark):
     assert catalyst.counter_overflow(failed.value) is not None
 
 
-def test_catalyst_occurrences(spark):
-    """Uses commons-lang's StringUtils.countMatches."""
-    assert evaluate(spark, catalyst.occurrences(F.lit("a,b,c"), ",")) == 2
-
-
-def test_catalyst_parts_between(spark):
-    """Uses commons-lang's StringUtils.substringsBetween and Array.getLength."""
-    assert evaluate(spark, catalyst.parts_between(F.lit("<a><b>"), "<", ">")) == 2
-
-
 def test_catalyst_after_last(spark):
     """Uses commons-lang's StringUtils, Guava's Strings and UTF8String.fromString."""
     assert evaluate(spark, catalyst.after_last(F.lit(";k=a;k=b;"), "k=", ";")) == "b"
