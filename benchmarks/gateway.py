@@ -8,6 +8,7 @@ RocketMQ's Java client 5.3.3 sends signed messages of 200 bytes, each of which i
 - memory: The gateway's peak while all its connections are open, over TLS, and a hundred of them send 4 MiB at once.
 - delay: From a send to the listener of a service with `--every 1`, at up to 40 sends per second.
 - drain: The service alone works off a backlog that 32 threads have sent. The rate leaves out its first three batches.
+  It is compared with the median rate at which the gateway has accepted that backlog.
 """
 
 import argparse
@@ -186,13 +187,15 @@ def measure_delay(work: Path, asked: argparse.Namespace) -> None:
 
 def measure_drain(work: Path, asked: argparse.Namespace) -> None:
     run(work, "create_store")
-    sent = 0
+    sent, send_rates = 0, list[float]()
     with (
         GatewayProcess(work / "inbox", keys=KEYS) as gateway,
         java_producers(5, work / "java", gateway.port, KEYS, JAVA_OPTIONS) as java,
     ):
         while sent < asked.backlog:
-            sent += rate(java, 32, 1)["sent"]
+            result = rate(java, 32, 1)
+            sent += result["sent"]
+            send_rates.append(result["per_second"])
     waiting = deque(
         (path, path.read_bytes().count(b"\n")) for path in sorted((work / "inbox").glob("*.jsonl"))
     )
@@ -208,8 +211,12 @@ def measure_drain(work: Path, asked: argparse.Namespace) -> None:
         progress.append((time.monotonic(), claimed))
     (began, before), (ended, after) = progress[min(WARM_UP_BATCHES, len(progress) - 2)], progress[-1]
     per_second = (after - before) / (ended - began)
-    print(f"drain of {sent:,} messages in {len(progress) - 1} batches: {per_second:,.0f} messages/s")
-    keep("gateway: drain", per_second, "messages/s")
+    accepted = statistics.median(send_rates)
+    print(
+        f"drain of {sent:,} messages in {len(progress) - 1} batches: {per_second:,.0f} messages/s; "
+        f"the gateway accepted {accepted:,.0f}; {per_second / accepted:.2f}×"
+    )
+    keep("gateway: drain", per_second, "messages/s", accepted=accepted)
 
 
 if __name__ == "__main__":
