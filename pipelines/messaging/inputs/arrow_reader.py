@@ -6,12 +6,16 @@ from dataclasses import dataclass
 import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 
+from commitlake.pipelines.engine.spark_internals.arrow import MAX_RECORDS_PER_BATCH
 from commitlake.pipelines.messaging.inputs.column_names import ColumnMapping, ColumnSpec, map_columns
 from commitlake.pipelines.messaging.inputs.files import InputFile
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.inputs.scan import FileScan
 
+# Each split is a task, and becomes a file of the log.
+SPLIT_ROWS = 20_000
 _SETTINGS = {
+    MAX_RECORDS_PER_BATCH: str(SPLIT_ROWS),
     # Otherwise the optimizer interprets the whole put on the driver, where no counter of offsets may run.
     "spark.sql.execution.arrow.localRelationThreshold": "0",
     # One method for a whole stage would be too large for the JIT compiler, and these few rows would not repay it.

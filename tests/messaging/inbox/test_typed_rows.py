@@ -10,6 +10,7 @@ import pytest
 from commitlake.pipelines.messaging.inbox import appending, operation, reading
 from commitlake.pipelines.messaging.inbox.own_rows import as_table, own_rows
 from commitlake.pipelines.messaging.inbox.writing import content_of, write_messages
+from commitlake.pipelines.messaging.inputs.arrow_reader import SPLIT_ROWS
 from commitlake.pipelines.messaging.produce import cancellations, put_input
 from commitlake.pipelines.storage.log.append_ids import INBOX_PREFIX
 from tests.harness import START_MS
@@ -134,8 +135,8 @@ def test_typed_rows_give_the_same_log_as_lines(opened, tmp_path, monkeypatch, fo
 
 
 @pytest.mark.slow
-def test_several_arrow_batches_keep_their_order(spark, opened, inbox):
-    count = int(spark.conf.get("spark.sql.execution.arrow.maxRecordsPerBatch")) + 3
+def test_several_arrow_batches_keep_their_order(opened, inbox):
+    count = SPLIT_ROWS + 3
     write_messages(inbox, [sent(str(number)) for number in range(count)])
     store = opened()
     store.drain(inbox)
