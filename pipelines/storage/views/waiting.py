@@ -50,7 +50,7 @@ def is_returned_sql(real_topic: str, unique_key: str, physical_offset: str, due_
     )
 
 
-_DELAY_LEVELS = f"""coalesce(
+DELAY_LEVELS_SQL = f"""coalesce(
         (SELECT max(value) FROM {{store_settings}} AS setting WHERE name = 'messageDelayLevel'), '{DEFAULT_DELAY_LEVELS}')"""
 _UNIT_MS = f"CASE right(delay, 1) {' '.join(f'WHEN {unit!r} THEN {ms}L' for unit, ms in UNIT_MS.items())} END"
 # A level list's `due_ms` ends its current level, and TIMING-LIST has the later ones. Like `deliver`, this caps a level at
@@ -61,7 +61,7 @@ _LATER_LEVELS_MS = f"""aggregate(
             word -> IF(try_cast(word AS INT) > 0,
                        get(delay_levels, least(try_cast(word AS INT), size(delay_levels)) - 1), NULL)),
         0L, (total, delay) -> total + try_cast(left(delay, length(delay) - 1) AS BIGINT) * {_UNIT_MS})"""
-_FINAL_DUE_MS = (
+FINAL_DUE_MS_SQL = (
     f"try_add(due_ms, IF(parked.topic = '{SCHEDULE_TOPIC}', coalesce({_LATER_LEVELS_MS}, 0L), 0L))"
 )
 
@@ -76,10 +76,10 @@ SCHEDULED_MESSAGES = View(
     f"""
 SELECT
     IF(parked.topic = '{SCHEDULE_TOPIC}', 'schedule', 'timer') AS kind,
-    {timestamp_sql(_FINAL_DUE_MS)} AS due_time,
+    {timestamp_sql(FINAL_DUE_MS_SQL)} AS due_time,
     {_REAL_QUEUE.strip()}
     parked.* EXCEPT (delay_levels)
-FROM (SELECT message.*, split(trim({_DELAY_LEVELS}), ' ') AS delay_levels FROM {{messages}} AS message) AS parked
+FROM (SELECT message.*, split(trim({DELAY_LEVELS_SQL}), ' ') AS delay_levels FROM {{messages}} AS message) AS parked
 LEFT ANTI JOIN (SELECT source_offset FROM {{commitlog}} AS log WHERE claim = 'settle') AS settled
     ON settled.source_offset = parked.physical_offset
 LEFT ANTI JOIN (
