@@ -12,7 +12,7 @@ The driver holds about 100 bytes per request and per matching message.
 """
 
 import uuid
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import pyarrow as pa
@@ -103,10 +103,15 @@ class Cancellations:
             {*messages.to_pylist(), *self.requests.filter(pc.field("by_key"))["request"].to_pylist()}
         )
 
-    def report(self, context: JobContext) -> tuple[int, int]:
+    def report(
+        self, context: JobContext, explain: Callable[[list[str]], str] | None = None
+    ) -> tuple[int, int]:
         """Warn about requests without effect. Call it once the cancellations are in the log.
 
         Returns the number of cancelled messages and the number of requests that cancelled none.
+
+        Args:
+            explain: Says what has become of the messages with some names, which were no longer pending.
         """
         matches = match(self.requests, self.targets)
         if len(stored := matches["source_offset"].drop_null()):
@@ -122,7 +127,11 @@ class Cancellations:
                 f"Messages that wait by delay level cannot be cancelled and will be delivered: {_describe(for_levels)}. "
                 "Only those with delay_ms or deliver_at_ms can."
             )
-        if (others := missed.filter(pc.invert(pc.is_in(missed["name"], delayed)))).num_rows:
+        others = missed.filter(pc.invert(pc.is_in(missed["name"], delayed)))
+        if others.num_rows and explain is not None:
+            states = explain(others["name"][:_NAMED].to_pylist())
+            context.warn(f"{plural(others.num_rows, 'cancellation')} matched no pending message. {states}")
+        elif others.num_rows:
             is_timed = not pc.all(others["by_key"]).as_py()
             context.warn(
                 f"{plural(others.num_rows, 'cancellation')} matched no pending message: {_describe(others)}. It is "
