@@ -22,10 +22,8 @@ from operator import or_
 
 import numpy as np
 import pyarrow as pa
-from pyspark.sql import Column
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.spark_internals.catalyst import search
 from commitlake.pipelines.engine.spark_internals.process import process_of
 from commitlake.pipelines.errors import describe_failure
 from commitlake.pipelines.storage.log.append_ids import is_put_by, near_batches
@@ -75,12 +73,6 @@ class LockedRanges:
 
     def contain(self, origin_offsets: pa.ChunkedArray) -> pa.Array:
         return pa.array(np.searchsorted(self.edges, 2 * origin_offsets.to_numpy()) % 2 == 1)
-
-    def contain_column(self, origin_offset: Column) -> Column:
-        if not len(self.edges):
-            return F.lit(False)
-        preceding = -1 - search(self.edges, 2 * origin_offset)
-        return F.coalesce(preceding % 2 == 1, F.lit(False))
 
 
 def locked_ranges(snapshot: Snapshot, run_id: str, ended_before: BatchLeases | None = None) -> LockedRanges:

@@ -5,16 +5,19 @@ only the marker. An uncommitted message can have several log records, and a requ
 """
 
 from collections.abc import Mapping
-from typing import TypedDict
+from typing import Any, TypedDict
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-from pyspark.sql import Column, DataFrame, Row, Window, WindowSpec
+from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.catalyst import search
 from commitlake.pipelines.messaging.inputs.requests import missing_message
 from commitlake.pipelines.messaging.inputs.values import quoted
 from commitlake.pipelines.messaging.transaction.batch_locks import BatchLeases, locked_ranges
+from commitlake.pipelines.messaging.transaction.end_decisions import decide_ends
 from commitlake.pipelines.messaging.transaction.halves import (
     COMMIT,
     ROLLBACK,
@@ -23,7 +26,7 @@ from commitlake.pipelines.messaging.transaction.halves import (
     settled_before_import,
     settling_claims,
 )
-from commitlake.pipelines.storage.log.claims import MARK, SETTLE, spans_of
+from commitlake.pipelines.storage.log.claims import MARK, SETTLE, may_be_claimed, spans_of_offsets
 from commitlake.pipelines.storage.log.copies import (
     MAX_COPIES_PER_APPEND,
     CopyPlan,
@@ -43,6 +46,7 @@ from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.redaction import is_redacted
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.rocketmq.times import FARTHEST_MS
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
@@ -59,17 +63,11 @@ REASONS_SHOWN = 20
 REFUSED_COMMITS_SHOWN = 10_000
 
 
-def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int, has_running_put: Column) -> DataFrame:
-    """Decide whether each commit or rollback request is applied, ignored as a duplicate, or rejected.
+def _checked_requests(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
+    """Compare each commit or rollback request with the log row that it names, and describe its first `violation`.
 
     Args:
         requests: Requests joined with their log rows. A null `producer_group` or `asked_queue_offset` is not verified.
-        has_running_put: Whether the message at the offset `origin` must not be rolled back, because a put may run its
-            local transaction.
-
-    Returns:
-        Rows with `source_offset` (null if the message is not in the log), `newest` (the offset of its newest record),
-        `unique_key`, `outcome` (`do`, `same` if it already ended this way, or `refused`) and the `reason` for a rejection.
     """
     properties = F.col("properties")
     limit_ms = F.greatest(
@@ -111,91 +109,58 @@ def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int, has_running_pu
             F.format_string("its queue offset is %d, not %d", "queue_offset", "asked_queue_offset"),
         ),
     )
-    ends = (
-        requests.where(~F.col("state").eqNullSafe("UNKNOWN"))
-        .withColumn("violation", violation)
-        .withColumn("origin", F.coalesce("origin_offset", "source_offset"))
-        .select(
-            "request",
-            "state",
-            "source_offset",
-            "asked_offset",
-            "queue_offset",
-            "append_id",
-            "violation",
-            "origin",
-            "due_ms",
-            is_late.alias("is_late"),
-            property_value(properties, "UNIQ_KEY").alias("unique_key"),
-        )
-    )
-    # All records of a half message share its due time, so only that range of `parked` is read.
-    due = ends.agg(F.min("due_ms").alias("first"), F.max("due_ms").alias("last")).first()
-    assert due is not None, "an aggregate has one row"
-    is_near = F.lit(False) if due["first"] is None else F.col("due_ms").between(due["first"], due["last"])
-    near = halves(snapshot, is_near)
-    spans = spans_of(near, "physical_offset")
-    newest = (
-        near.join(
-            F.broadcast(ends.select(F.col("origin").alias("origin_offset")).distinct()),
-            "origin_offset",
-            "left_semi",
-        )
-        .groupBy(F.col("origin_offset").alias("origin"))
-        .agg(F.max("physical_offset").alias("newest"))
-    )
-    known = ends.join(newest, "origin", "left")
-    claims = settling_claims(snapshot, spans).drop("origin_offset")
-    claims = claims.withColumnsRenamed({"source_offset": "newest", "purpose": "settled_as"})
-    known = known.join(claims, "newest", "left")
-    if has_imports(snapshot):
-        imported = settled_before_import(snapshot, ends).withColumnRenamed("settled_as", "imported_as")
-        known = known.join(imported, "source_offset", "left").withColumn(
-            "settled_as", F.coalesce("settled_as", "imported_as")
-        )
-    wanted = F.when(F.col("state") == "COMMIT", COMMIT).when(F.col("state") == "ROLLBACK", ROLLBACK)
-    settled = F.col("settled_as")
-    # Only an open transaction can be ended too late. Repeating a request that was in time must stay a no-op.
-    too_late = F.when(
-        F.col("is_late") & settled.isNull(),
-        "its CHECK_IMMUNITY_TIME_IN_SECONDS has passed, so only check_transactions (with --checker or --outcomes) can "
-        "commit or roll it back",
-    )
-    too_early = F.when(
-        (wanted == ROLLBACK) & settled.isNull() & has_running_put,
-        "a put is running the local transactions of its batch, so it cannot be rolled back until that put has ended",
-    )
-    known = known.withColumn("violation", F.coalesce("violation", too_late, too_early))
-    # If several requests refer to one half message, the first valid one wins and the rest are compared with it.
-    good = known.withColumn("wanted", wanted).withColumn(
-        "first_wanted",
-        F.min_by(F.when(F.col("violation").isNull(), wanted), "request").over(_per_transaction()),
-    )
-    good = good.withColumn("is_first", F.col("request") == F.min("request").over(_per_transaction()))
-    ended = F.coalesce(settled, F.when(~F.col("is_first"), F.col("first_wanted")))
-    outcome = (
-        F.when(F.col("violation").isNotNull(), "refused")
-        .when(ended.isNull(), "do")
-        .when(ended == F.col("wanted"), "same")
-        .otherwise("refused")
-    )
-    reason = F.coalesce(
-        "violation", F.when(ended.isNotNull(), F.format_string("it already ended with a %s", ended))
-    )
-    return good.select(
+    return requests.where(~F.col("state").eqNullSafe("UNKNOWN")).select(
         "request",
+        F.when(F.col("state") == "COMMIT", COMMIT)
+        .when(F.col("state") == "ROLLBACK", ROLLBACK)
+        .alias("wanted"),
         "source_offset",
         "asked_offset",
-        "newest",
-        "unique_key",
-        "wanted",
-        outcome.alias("outcome"),
-        F.when(outcome == "refused", reason).alias("reason"),
+        "queue_offset",
+        "append_id",
+        violation.alias("violation"),
+        F.coalesce("origin_offset", "source_offset").alias("origin"),
+        "due_ms",
+        is_late.alias("is_late"),
+        property_value(properties, "UNIQ_KEY").alias("unique_key"),
     )
 
 
-def _per_transaction() -> WindowSpec:
-    return Window.partitionBy("origin", F.col("violation").isNull())
+def _with_transactions(snapshot: Snapshot, checked: DataFrame) -> pa.Table:
+    """Collect the checked requests, which came from the driver, with the state of the transactions that they name.
+
+    Adds `newest`, the offset of the transaction's newest record, and `settled_as`, which is null while it is open.
+    """
+    rows = checked.drop("queue_offset", "append_id").toArrow()
+    later = _later_records(snapshot, rows.filter(pc.field("violation").is_null()))
+    newest = pc.coalesce(_looked_up(rows["origin"], later), rows["source_offset"])
+    settled_as, offsets = pa.nulls(rows.num_rows, pa.string()), np.unique(newest.drop_null().to_numpy())
+    if len(offsets) and may_be_claimed(snapshot, spans := spans_of_offsets(offsets)):
+        claims = settling_claims(snapshot, spans).where(search(offsets, F.col("source_offset")) >= 0)
+        settled_as = _looked_up(newest, claims.select("source_offset", "purpose").toArrow())
+    if has_imports(snapshot):
+        imported = settled_before_import(snapshot, checked).toArrow()
+        settled_as = pc.coalesce(settled_as, _looked_up(rows["source_offset"], imported))
+    return rows.append_column("newest", newest).append_column("settled_as", settled_as)
+
+
+def _later_records(snapshot: Snapshot, valid: pa.Table) -> pa.Table:
+    """Return the first and the newest offset of each requested half message that has been appended again."""
+    origins, due = np.unique(valid["origin"].to_numpy()), pc.min_max(valid["due_ms"]).as_py()
+    # Appending a message again claims its first record, unless retention has since deleted that record and its claim.
+    is_whole = not len(origins) or origins[0] >= read_log_offsets(snapshot).min_offset
+    if due["min"] is None or (is_whole and not may_be_claimed(snapshot, spans_of_offsets(origins))):
+        return valid.select(["origin", "source_offset"])[:0]
+    origin = F.col("origin_offset")
+    # All records of a half message share its due time, so only that range of `parked` is read.
+    is_near = F.col("due_ms").between(due["min"], due["max"])
+    later = halves(snapshot, is_near & (F.col("physical_offset") > origin) & (search(origins, origin) >= 0))
+    return later.groupBy("origin_offset").agg(F.max("physical_offset")).toArrow()
+
+
+def _looked_up(keys: pa.ChunkedArray, pairs: pa.Table) -> pa.ChunkedArray:
+    """Map each key through a table of keys and values. The result is null for a key that the table lacks."""
+    return pairs.column(1).take(pc.index_in(keys, pairs.column(0).combine_chunks()))
 
 
 class EndStep(TypedDict):
@@ -224,40 +189,40 @@ def plan_end(
         append_id: The run id.
         ended_before: The `ended_leases` from before the states were looked up. A put since then makes a rollback stale.
     """
-    has_running_put = locked_ranges(snapshot, append_id, ended_before).contain_column(F.col("origin"))
-    ends = ends_of(snapshot, requests, now_ms, has_running_put)
-    refused = ends.where(F.col("outcome") == "refused")
-    reasons = [_describe(row) for row in refused.orderBy("request").limit(REASONS_SHOWN).collect()]
-    commits = refused.where(F.col("wanted") == COMMIT).orderBy("request").limit(REFUSED_COMMITS_SHOWN)
+    locked = locked_ranges(snapshot, append_id, ended_before)
+    rows = _with_transactions(snapshot, _checked_requests(snapshot, requests, now_ms))
+    todo, refused = decide_ends(rows.append_column("is_locked", locked.contain(rows["origin"].fill_null(-1))))
+    commits = refused.filter(pc.field("wanted") == COMMIT)[:REFUSED_COMMITS_SHOWN]
     refused_commits = [
-        f"{row.unique_key}, {_describe(row)}" if row.unique_key else _describe(row)
-        for row in (commits.collect() if reasons else ())
+        f"{row['unique_key']}, {_describe(row)}" if row["unique_key"] else _describe(row)
+        for row in commits.to_pylist()
     ]
-    todo = ends.where(F.col("outcome") == "do").orderBy("request").limit(limit + 1)
-    chosen = todo.select(
-        F.col("newest").alias("source_offset"),
-        F.col("request").alias("order"),
-        F.col("wanted").alias("purpose"),
-        "asked_offset",
-    ).toArrow()
-    planned = plan_ending_rows(snapshot, chosen.sort_by("order").slice(0, limit), now_ms, append_id)
+    chosen = pa.table(
+        {
+            "source_offset": todo["newest"],
+            "order": todo["request"],
+            "purpose": todo["wanted"],
+            "asked_offset": todo["asked_offset"],
+        }
+    )
+    planned = plan_ending_rows(snapshot, chosen[:limit], now_ms, append_id)
     committed, rolled_back = count_ends(planned)
     return Plan(
         planned.writes,
         {
             "committed": committed,
             "rolled_back": rolled_back,
-            "refused": refused.count() if reasons else 0,
-            "reasons": reasons,
+            "refused": refused.num_rows,
+            "reasons": [_describe(row) for row in refused[:REASONS_SHOWN].to_pylist()],
             "refused_commits": refused_commits,
             "more": chosen.num_rows > limit,
         },
     )
 
 
-def _describe(refusal: Row) -> str:
-    place = "" if refusal.source_offset is None else f"message at {refusal.asked_offset}: "
-    return f"{place}{refusal.reason}"
+def _describe(refusal: Mapping[str, Any]) -> str:
+    place = "" if refusal["source_offset"] is None else f"message at {refusal['asked_offset']}: "
+    return f"{place}{refusal['reason']}"
 
 
 def plan_ending_rows(snapshot: Snapshot, ends: pa.Table, now_ms: int, append_id: str) -> CopyPlan:

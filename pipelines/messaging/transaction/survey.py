@@ -17,10 +17,9 @@ from commitlake.pipelines.messaging.transaction.batch_locks import locked_ranges
 from commitlake.pipelines.messaging.transaction.check_failures import CheckFailure
 from commitlake.pipelines.messaging.transaction.halves import halves, has_imports, settled_before_import
 from commitlake.pipelines.storage.log.claims import SETTLE, at_offsets, spans_of, unclaimed
-from commitlake.pipelines.storage.log.park import immunity_seconds
+from commitlake.pipelines.storage.log.park import immunity_seconds, is_parked
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value
-from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.progress import ClockProgress, seen_by
 from commitlake.pipelines.storage.store.role import is_mirror, is_slave
@@ -126,18 +125,16 @@ def survey_halves(snapshot: Snapshot, now_ms: int, run_id: str) -> Survey:
     seen, last_append = seen_by(snapshot, FOLLOWER), snapshot.transaction_version(COMMITLOG)
     # A message due exactly at the watermark was not checked then, because the timeout must be exceeded.
     may_be_open = (F.col("append_seq") > seen.append_seq) | (F.col("due_ms") >= seen.clock_ms)
-    candidates = halves(snapshot, may_be_open).select(
-        "segment", F.col("physical_offset").alias("source_offset"), F.lit(SETTLE).alias("claim")
-    )
-    spans = spans_of(candidates)
+    spans = spans_of(halves(snapshot, may_be_open), "physical_offset")
     if not spans:
         return Survey(SURVEY_SCHEMA.empty_table(), last_append, now_ms)
     is_born_in_future = (F.col("born_timestamp") > now_ms) & immunity_seconds(F.col("properties")).isNull()
     details = (
         snapshot.read(COMMITLOG, at_offsets(spans))
-        .where(has_content())
+        .where((F.col("topic") == HALF_TOPIC) & is_parked() & may_be_open)
         .select(
             F.col("physical_offset").alias("source_offset"),
+            F.lit(SETTLE).alias("claim"),
             F.coalesce("origin_offset", "physical_offset").alias("origin_offset"),
             "queue_offset",
             "append_id",
@@ -148,7 +145,7 @@ def survey_halves(snapshot: Snapshot, now_ms: int, run_id: str) -> Survey:
             ((F.col("due_ms") < now_ms) | is_born_in_future).alias("is_due"),
         )
     )
-    waiting = unclaimed(snapshot, candidates, spans).join(details, "source_offset")
+    waiting = unclaimed(snapshot, details, spans)
     if has_imports(snapshot):
         waiting = waiting.join(settled_before_import(snapshot, waiting), "source_offset", "left_anti")
     rows = waiting.select(*SURVEY_SCHEMA.names[:-1]).toArrow()
