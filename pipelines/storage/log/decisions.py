@@ -2,6 +2,7 @@
 
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
@@ -19,17 +20,22 @@ _NUMBERS = {pa.bool_(): "boolean", pa.int32(): "int", pa.int64(): "bigint"}
 def with_decisions(log: DataFrame, decided: pa.Table) -> DataFrame:
     """Inner-join log rows with an Arrow table of per-message values, whose `source_offset` is the row's log offset.
 
-    If the offsets are unique, this uses a binary search instead of a broadcast join. Spark builds a broadcast hash table
+    If the values allow it, this uses a binary search instead of a broadcast join. Spark builds a broadcast hash table
     on one core, which takes a third as long as re-appending the messages. Each task receives eight bytes per decision and
-    column, or 32 MB for a million deliveries.
+    column, or 32 MB for a million deliveries. Several decisions for one row then come in the order of their `rank`.
     """
-    ordered = decided.filter(decided.column("source_offset").is_valid()).sort_by("source_offset")
+    keys = [(name, "ascending") for name in ("source_offset", "rank") if name in decided.column_names]
+    ordered = decided.filter(decided.column("source_offset").is_valid()).sort_by(keys)
     sources, others = ordered.column("source_offset").to_numpy(), ordered.drop_columns("source_offset")
-    is_unique = not (sources[1:] == sources[:-1]).any()
-    if not is_unique or not all(map(_can_be_looked_up, others.columns)):
+    if not all(map(_can_be_looked_up, others.columns)):
         return joined(log, log.sparkSession.createDataFrame(ordered.combine_chunks()))
     place = F.col("place_of_decision")
-    found = log.withColumn("place_of_decision", search(sources, F.col("physical_offset"))).where(place >= 0)
+    distinct, firsts = np.unique(sources, return_index=True)
+    found = log.withColumn("place_of_decision", search(distinct, F.col("physical_offset"))).where(place >= 0)
+    if len(distinct) < len(sources):
+        starts = np.r_[firsts, len(sources)]
+        first, end = (number_at(starts, each).cast("int") for each in (place, place + 1))
+        found = found.withColumn("place_of_decision", F.explode(F.sequence(first, end - 1)))
     columns = {name: _value_at(others.column(name), place) for name in others.column_names}
     return found.withColumns(columns).drop("place_of_decision")
 
@@ -50,6 +56,8 @@ def _can_be_looked_up(values: pa.ChunkedArray) -> bool:
 def _value_at(values: pa.ChunkedArray, place: Column) -> Column:
     if pa.types.is_string(values.type):
         encoded = values.combine_chunks().dictionary_encode()
+        if len(encoded.dictionary) == 1 and not values.null_count:
+            return F.lit(values[0].as_py())
         codes = encoded.indices.fill_null(-1).cast(pa.int64()).to_numpy()
         texts = F.array(*[F.lit(text) for text in encoded.dictionary.to_pylist()]).cast("array<string>")
         return F.get(texts, number_at(codes, place).cast("int"))

@@ -39,10 +39,12 @@ def test_lookup_and_join_give_the_same_decisions(
     assert found.count() == len(OFFSETS)
 
 
-def test_source_with_two_decisions_appears_twice(spark: SparkSession) -> None:
+def test_several_decisions_of_a_source_come_by_rank(spark: SparkSession) -> None:
     log = spark.range(0, 1_001, 100).withColumnRenamed("id", "physical_offset")
-    twice = pa.table({"source_offset": pa.array([100, 100, 500]), "rank": pa.array([0, 1, 0])})
-    assert sorted(map(tuple, with_decisions(log, twice).collect())) == [(100, 0), (100, 1), (500, 0)]
+    twice = pa.table({"source_offset": [900, 100, 500, 100, 900], "rank": [0, 1, 0, 0, 1]})
+    found = with_decisions(log, twice)
+    assert "Join" not in plan_of(found)
+    assert list(map(tuple, found.collect())) == [(100, 0), (100, 1), (500, 0), (900, 0), (900, 1)]
 
 
 def test_decision_without_an_offset_matches_no_row(spark: SparkSession) -> None:
