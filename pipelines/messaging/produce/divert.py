@@ -10,6 +10,7 @@ from functools import reduce
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.method_size import split_method, with_constant
 from commitlake.pipelines.engine.spark_internals.jvm import per_application_by
 from commitlake.pipelines.messaging.delay.level_lists import (
     levels_of,
@@ -45,6 +46,16 @@ DIVERTING_COLUMNS = (
 _TIME_COLUMNS = ("delay_ms", "deliver_at_ms", "cancel_unique_key")
 _HALF_REPLACES = ("TRAN_MSG", "PGROUP", "REAL_TOPIC", "REAL_QID", "__transactionId__")
 _TIMER_REPLACES = ("REAL_TOPIC", "REAL_QID", "TIMER_OUT_MS")
+TIMER_REQUESTS = ("TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS")
+_RAW_PROPERTIES = (
+    "DELAY",
+    *TIMER_REQUESTS,
+    "TIMER_OUT_MS",
+    "TIMER_DEL_UNIQKEY",
+    "TRAN_MSG",
+    "PGROUP",
+    "REAL_TOPIC",
+)
 
 
 # Properties that depend on the time of the put: the same message may later be parked differently, or not at all.
@@ -57,14 +68,19 @@ def may_divert(source: MessageInput) -> bool:
     return has_raw_requests or any(name in source.columns for name in DIVERTING_COLUMNS)
 
 
+def raw_property(name: str) -> Column:
+    """Return the column into which `with_diversion` has read a scheduling property of `properties_raw`."""
+    assert name in _RAW_PROPERTIES
+    return F.col(f"raw_{name}")
+
+
 def has_spent_request() -> Column:
     """Test whether `properties_raw` has a delay level or transaction mark that was already carried out.
 
     As in RocketMQ, a delivered or committed message keeps DELAY or TRAN_MSG, along with REAL_TOPIC (0.4).
     """
-    raw = F.col("properties_raw")
-    is_held = (property_value(raw, "DELAY").try_cast("int") > 0) | (property_value(raw, "TRAN_MSG") == "true")
-    return is_held & property_value(raw, "REAL_TOPIC").isNotNull()
+    is_held = (raw_property("DELAY").try_cast("int") > 0) | (raw_property("TRAN_MSG") == "true")
+    return is_held & raw_property("REAL_TOPIC").isNotNull()
 
 
 def cancelled_name(source: MessageInput) -> Column:
@@ -75,7 +91,7 @@ def cancelled_name(source: MessageInput) -> Column:
     if "properties" in source.columns:
         names.append(F.col("properties")["TIMER_DEL_UNIQKEY"])
     if "properties_raw" in source.columns:
-        names.append(property_value(F.col("properties_raw"), "TIMER_DEL_UNIQKEY"))
+        names.append(raw_property("TIMER_DEL_UNIQKEY"))
     return F.coalesce(*names)
 
 
@@ -115,13 +131,13 @@ def with_diversion(
         - `requested_level`, `requested_time`: The requested delay level and delivery time (epoch milliseconds).
         - `level_list`: The delay levels to wait through in turn, from `deliver_through` or `deliver_at_time`.
         - `list_seconds`: The seconds until `deliver_at_time`.
+        - `immunity`: The text of CHECK_IMMUNITY_TIME_IN_SECONDS.
+        - Those of `raw_property`, if the input has `properties_raw`.
     """
-    rows = rows.withColumn("now_ms", F.lit(now_ms).cast("long"))
-    return reduce(
-        lambda frame, columns: frame.withColumns(columns),
-        _diversion_steps(source, settings, has_begun, from_birth),
-        rows,
-    )
+    rows = with_constant(rows, "now_ms", now_ms)
+    for columns in _diversion_steps(source, settings, has_begun, from_birth):
+        rows = split_method(rows.withColumns(columns))
+    return rows
 
 
 def with_withdrawals(rows: DataFrame, is_chosen: Column, precision_ms: int) -> DataFrame:
@@ -145,7 +161,8 @@ def _diversion_steps(
 ) -> list[dict[str, Column]]:
     """Build the columns of `with_diversion`, in steps that refer to earlier ones.
 
-    The clock is a column, so that a job that keeps running builds them once.
+    The clock is a column, so that a job that keeps running builds them once. A value that is used several times has its
+    own column, because Spark would otherwise generate its code for each use.
     """
     sent_ms = now_ms = F.col("now_ms")
     from_birth = from_birth and "born_timestamp" in source.columns
@@ -156,8 +173,13 @@ def _diversion_steps(
     levels = settings.delay_levels_ms
     topic = F.col("topic")
     steps = [
-        {"list_seconds": requested.list_seconds, "level_list": requested.level_list},
-        {"requested_level": requested.level, "requested_time": requested.time, "is_half": requested.is_half},
+        {"list_seconds": requested.list_seconds, "immunity": requested.immunity, **requested.raw_columns},
+        {"level_list": requested.level_list, "requested_time": requested.unclamped_time},
+        {
+            "requested_level": requested.level,
+            "requested_time": clamp_time(F.col("requested_time")),
+            "is_half": requested.is_half,
+        },
     ]
     if "deliver_window" in source.columns:
         steps += _window_steps(settings, now_ms, sent_ms)
@@ -171,9 +193,14 @@ def _diversion_steps(
     is_later = F.coalesce(F.col("requested_time") > sent_ms, F.lit(False)) | by_key
     if has_begun:
         is_later = is_later | (F.col("requested_time").isNotNull() & cancelled_name(source).isNotNull())
-    is_timed = ~F.col("is_half") & ~is_delayed & is_later & requested.may_be_timed
+    steps.append(
+        {
+            "is_timed": ~F.col("is_half") & ~is_delayed & is_later & requested.may_be_timed,
+            "timer_out_ms": timer_out_ms(F.col("requested_time"), settings["timerPrecisionMs"]),
+        }
+    )
+    is_timed, out_ms = F.col("is_timed"), F.col("timer_out_ms")
     level = clamped_level(F.col("requested_level"), levels)
-    out_ms = timer_out_ms(F.col("requested_time"), settings["timerPrecisionMs"])
     pairs = F.concat(
         F.when(F.col("is_half") | (requested.level > 0), F.lit("")).otherwise(requested.timer_pairs),
         requested.cancel_pair,
@@ -189,6 +216,7 @@ def _diversion_steps(
         )
         .otherwise(F.lit("")),
     )
+    steps.append({"diverting_pairs": pairs})
     stored = F.col("stored_properties")
     cleaned = stored
     if "properties_raw" in source.columns:
@@ -196,11 +224,11 @@ def _diversion_steps(
             F.when(F.col("is_half"), without(stored, *_HALF_REPLACES))
             .when(is_delayed, without(stored, *LEVEL_REPLACES))
             .when(is_timed, without(stored, *_TIMER_REPLACES))
-            .when(pairs != "", _closed(stored))
+            .when(F.col("diverting_pairs") != "", _closed(stored))
             .otherwise(stored)
         )
     born = F.coalesce("born_timestamp", now_ms) if "born_timestamp" in source.columns else now_ms
-    half_due = half_due_ms(born, immunity_seconds(stored), settings["transactionTimeOut"])
+    half_due = half_due_ms(born, F.col("immunity"), settings["transactionTimeOut"])
     due_at_ms = F.when(F.col("is_half"), half_due).when(
         is_timed, out_ms + F.lit(settings["timerPrecisionMs"])
     )
@@ -213,7 +241,6 @@ def _diversion_steps(
             "parked_queue": F.when(is_delayed, level - 1).otherwise(F.lit(0)),
             "due_at_ms": due_at_ms.when(is_delayed, sent_ms + level_ms) if from_birth else due_at_ms,
             "due_after_ms": F.when(is_delayed, level_ms),
-            "diverting_pairs": pairs,
             "stored_properties": cleaned,
         }
     )
@@ -263,13 +290,24 @@ class _ScheduleRequest:
         """Extract a property from `properties_raw`; null if absent."""
         if not self._has("properties_raw"):
             return F.lit(None).cast("string")
-        return property_value(F.col("properties_raw"), name)
+        return raw_property(name)
 
     def _requested(self, name: str) -> Column:
         """Like `_raw`, but null for a copy of a message that has already waited, which has REAL_TOPIC."""
         if not self._has("properties_raw"):
             return self._raw(name)
         return F.when(self._raw("REAL_TOPIC").isNull(), self._raw(name))
+
+    @property
+    def raw_columns(self) -> dict[str, Column]:
+        names = _RAW_PROPERTIES if self._has("properties_raw") else ()
+        return {f"raw_{name}": property_value(F.col("properties_raw"), name) for name in names}
+
+    @property
+    def immunity(self) -> Column:
+        if self._has("properties") or self._has("properties_raw"):
+            return immunity_seconds(F.col("stored_properties"))
+        return F.lit(None).cast("string")
 
     @property
     def list_seconds(self) -> Column:
@@ -298,7 +336,7 @@ class _ScheduleRequest:
         return F.when(F.col("cancel_unique_key").isNull(), F.coalesce(*levels))
 
     @property
-    def time(self) -> Column:
+    def unclamped_time(self) -> Column:
         """The requested delivery time in epoch milliseconds. As in RocketMQ, a delay overrides an absolute time."""
         now = self._sent_ms
         times = [
@@ -310,7 +348,7 @@ class _ScheduleRequest:
             times.append(now + clamp_time(F.col("delay_ms")))
         if self._has("deliver_at_ms"):
             times.append(F.col("deliver_at_ms"))
-        return clamp_time(F.coalesce(*times))
+        return F.coalesce(*times)
 
     @property
     def may_be_timed(self) -> Column:
@@ -370,4 +408,7 @@ def _joined(pairs: list[Column]) -> Column:
 
 
 def _is_true(value: Column) -> Column:
-    return ascii_lower(value.cast("string")) == "true"
+    text = value.cast("string")
+    return (text == "true") | (
+        ascii_lower(text) == "true"
+    )  # the first test spares most rows the slow second one

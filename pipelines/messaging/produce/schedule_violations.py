@@ -9,19 +9,19 @@ from commitlake.pipelines.messaging.delay.level_lists import (
 )
 from commitlake.pipelines.messaging.inputs.messages import MessageInput
 from commitlake.pipelines.messaging.inputs.values import quoted
-from commitlake.pipelines.messaging.produce.divert import cancelled_name, cancels_by_key
-from commitlake.pipelines.messaging.produce.windows import is_valid_window
-from commitlake.pipelines.storage.log.park import (
-    immunity_ms,
-    immunity_seconds,
+from commitlake.pipelines.messaging.produce.divert import (
+    TIMER_REQUESTS,
+    cancelled_name,
+    cancels_by_key,
+    raw_property,
 )
+from commitlake.pipelines.messaging.produce.windows import is_valid_window
+from commitlake.pipelines.storage.log.park import immunity_ms
 from commitlake.pipelines.storage.rocketmq.ascii_case import ascii_lower
-from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.rocketmq.times import FIRST_MS, LAST_MS
 
 VALID_TIMES = "milliseconds since 1970, up to the year 9999"
-TIMER_REQUESTS = ("TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS")
 
 
 def diversion_violations(
@@ -55,7 +55,7 @@ def diversion_violations(
         text = F.col("transaction").cast("string")
         violations.append(
             F.when(
-                text.isNotNull() & ~ascii_lower(text).isin("true", "false"),
+                ~text.isin("true", "false") & ~ascii_lower(text).isin("true", "false"),
                 F.format_string("transaction is %s; expected true or false", quoted(text)),
             )
         )
@@ -116,7 +116,7 @@ def _timer_violations(source: MessageInput, settings: Settings, has_begun: bool)
     violations = []
     if "properties_raw" in source.columns:
         for name in ("DELAY", *TIMER_REQUESTS):
-            value = property_value(F.col("properties_raw"), name)
+            value = raw_property(name)
             is_wrong = value.isNotNull() & value.try_cast("int" if name == "DELAY" else "long").isNull()
             violations.append(
                 F.when(
@@ -180,8 +180,7 @@ def _due_time_violations(source: MessageInput) -> list[Column]:
     is_far = ~F.col("is_half") & (F.coalesce("requested_level", F.lit(0)) <= 0) & (time > LAST_MS)
     violations.append(F.when(is_far, F.format_string(f"delivery time is %d; expected {VALID_TIMES}", time)))
     # Applies only if the half message sets its own immunity. born_timestamp is checked separately.
-    immunity = immunity_seconds(F.col("stored_properties"))
-    due = F.col("due_at_ms")
+    immunity, due = F.col("immunity"), F.col("due_at_ms")
     violations.append(
         F.when(
             F.col("is_half") & immunity_ms(immunity).isNotNull() & ~due.between(FIRST_MS, LAST_MS),
@@ -201,7 +200,7 @@ def _half_violations(source: MessageInput) -> list[Column]:
     if "producer_group" in source.columns:
         groups.append(F.when(F.col("producer_group") != "", F.col("producer_group")))
     if "properties_raw" in source.columns:
-        groups.append(property_value(F.col("properties_raw"), "PGROUP"))
+        groups.append(raw_property("PGROUP"))
     group = F.coalesce(*groups) if groups else F.lit(None).cast("string")
     waits = (F.coalesce("requested_level", F.lit(0)) > 0) | F.col("requested_time").isNotNull()
     return [

@@ -13,7 +13,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.spark_internals.catalyst import number_of
 from commitlake.pipelines.messaging.inputs.messages import MessageInput
 from commitlake.pipelines.messaging.inputs.values import quoted
-from commitlake.pipelines.messaging.produce.divert import may_divert
+from commitlake.pipelines.messaging.produce.divert import may_divert, raw_property
 from commitlake.pipelines.messaging.produce.message_row import (
     BLANK_PROPERTY,
     SEPARATOR_IN_PROPERTY,
@@ -36,7 +36,7 @@ from commitlake.pipelines.storage.rocketmq.names import (
     SEND_FORBIDDEN,
     TOPIC_CHARS,
 )
-from commitlake.pipelines.storage.rocketmq.properties import RESERVED_PROPERTIES, property_value
+from commitlake.pipelines.storage.rocketmq.properties import RESERVED_PROPERTIES
 from commitlake.pipelines.storage.rocketmq.record import BLANK_BYTES
 from commitlake.pipelines.storage.rocketmq.redaction import is_redacted
 from commitlake.pipelines.storage.rocketmq.settings import Settings
@@ -170,10 +170,8 @@ def _seconds_violations(source: MessageInput) -> list[Column]:
     times: dict[str, Column] = {
         name: F.col(name) for name in ("born_timestamp", "deliver_at_ms") if name in source.columns
     }
-    if "properties_raw" in source.columns:
-        times["TIMER_DELIVER_MS"] = property_value(F.col("properties_raw"), "TIMER_DELIVER_MS").try_cast(
-            "long"
-        )
+    if "properties_raw" in source.columns and may_divert(source):
+        times["TIMER_DELIVER_MS"] = raw_property("TIMER_DELIVER_MS").try_cast("long")
     return [
         F.when(
             time.between(EPOCH_SECONDS[0], EPOCH_SECONDS[-1]),
