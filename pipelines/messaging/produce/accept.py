@@ -10,6 +10,7 @@ from functools import reduce
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.method_size import split_method, with_first_of
 from commitlake.pipelines.engine.spark_internals.jvm import per_application_by
 from commitlake.pipelines.messaging.inputs.message_values import with_typed_columns
 from commitlake.pipelines.messaging.inputs.messages import MessageInput
@@ -47,13 +48,20 @@ def accepted(rows: DataFrame, source: MessageInput, rules: AcceptRules) -> DataF
     """
     messages = rows if source.is_staged else rows.transform(with_typed_columns, source)
     plain_body, stored, sizes = _stored_columns(source, rules)
+    # Spark runs a projection with lambdas outside whole-stage code, in small methods. Splitting it would copy the rows.
+    has_lambdas = "properties" in source.columns
+    messages = messages if has_lambdas else split_method(messages)
     messages = messages.withColumn("plain_body", plain_body).withColumns(stored)
     if may_divert(source):
         messages = messages.transform(
             with_diversion, source, rules.settings, rules.now_ms, rules.has_begun, rules.delays_from_birth
         )
         messages = messages.withColumns(_after_diversion(source))
-    messages = messages.withColumns(sizes).withColumn("reason", _reason(source, rules))
+    messages, violations = messages.withColumns(sizes), _violations(source, rules)
+    if has_lambdas:
+        messages = messages.withColumn("reason", F.coalesce(*violations))
+    else:
+        messages = split_method(with_first_of(messages, "reason", violations))
     return _with_schema_violations(with_notices(messages, source), source.columns, rules)
 
 
@@ -71,8 +79,8 @@ def _without_clock(source: MessageInput, rules: AcceptRules) -> Hashable:
 
 
 @per_application_by(_without_clock)
-def _reason(source: MessageInput, rules: AcceptRules) -> Column:
-    return F.coalesce(*violations_of(source, rules, _properties_bytes(source)))
+def _violations(source: MessageInput, rules: AcceptRules) -> list[Column]:
+    return violations_of(source, rules, _properties_bytes(source))
 
 
 @per_application_by(_without_clock)

@@ -12,6 +12,7 @@ import numpy as np
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.method_size import split_method
 from commitlake.pipelines.engine.spark_internals.catalyst import runtime_literal, search
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.produce.accept import final_properties
@@ -228,7 +229,6 @@ class Put:
             "reconsume_times": F.lit(0),
             "prepared_transaction_offset": F.lit(0),
             "body": F.col("stored_body"),
-            "properties": final_properties(source, unique_key),
             **{
                 name: F.lit(None) for name in ("due_ms", "source_offset", "origin_offset", "purpose", "claim")
             },
@@ -245,6 +245,11 @@ class Put:
         if self.withdrawn:
             is_listed = search(np.array(self.withdrawn, np.int64), F.col("input_row")) >= 0
             placed = with_withdrawals(placed, is_listed, rules.settings["timerPrecisionMs"])
+        placed = split_method(placed)
+        if may_divert(source):  # the properties then refer to the key up to four times
+            placed = placed.withColumn("made_key", F.when(F.col("makes_key"), unique_key))
+            unique_key = F.col("made_key")
+        columns["properties"] = final_properties(source, unique_key)
         append_id = f"{self.batch_id}:{placement.from_row}-{placement.to_row}"
         return log_rows(placed, columns, placement.log_offsets, append_id, rules.settings.segment_bytes)
 
