@@ -7,6 +7,7 @@ until retention deletes them.
 
 **Failed?** It is safe to retry. Delivery is at-least-once, so the listener may see messages again whose offsets were not
 committed. Listener errors do not fail the task: those messages count as `failed`, are retried, and finally dead-lettered.
+The task also succeeds while the group is paused, or held by `RetryLater`.
 """
 
 from airflow.sdk import DAG
@@ -26,6 +27,8 @@ with DAG(
         "filter_type": text("TAG, SQL92 or CLASS; default TAG."),
         "filter": text("Filter expression. Default: the filter from subscribe, or all messages."),
         "max_messages": text("Maximum number of messages to deliver.", pattern="^[0-9]*$"),
+        "max_rate": text("Maximum messages per second.", pattern="^[0-9.]*$"),
+        "retry_delays": text("The delay before each retry, such as 1m,5m,30m."),
     },
     **EVERY_DAG,
 ):
@@ -38,6 +41,8 @@ with DAG(
             "--filter-type": given("filter_type"),
             "--filter": given("filter"),
             "--max-messages": given("max_messages"),
+            "--max-rate": given("max_rate"),
+            "--retry-delays": given("retry_delays"),
         },
         outlets=[LOG_GREW],
     )

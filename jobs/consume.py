@@ -20,9 +20,10 @@ from commitlake.pipelines.workflows.cycle.consuming import ConsumerRounds
 @in_panels(
     {
         FIRST: "group listener topic every filter_ filter_type orderly consume_threads",
-        "Listener calls": "batch_size consume_timeout max_reconsume_times suspend_current_queue_time_millis hook trace",
+        "Listener calls": "batch_size consume_timeout max_reconsume_times retry_delays "
+        "suspend_current_queue_time_millis hook trace",
         "Where to start": "from_ timestamp read_from replica",
-        "Limits": "max_messages max_bytes max_seconds for_",
+        "Limits": "max_rate max_messages max_bytes max_seconds for_",
         "Several clients": "rebalance model client_id clients strategy rooms config offsets_file",
         "Metrics": "metrics_port metrics_host",
     }
@@ -76,6 +77,9 @@ def consume(
     max_seconds: Annotated[
         float | None, typer.Option(min=0, help="Stop starting listener calls after about this many seconds.")
     ] = None,
+    max_rate: Annotated[
+        float | None, typer.Option(help="Messages per second for the whole group, including retries.")
+    ] = None,
     batch_size: Annotated[
         int, typer.Option(min=1, help="Maximum messages per call. Above 1, the listener takes a list.")
     ] = 1,
@@ -106,6 +110,10 @@ def consume(
             help="Retries before a message is dead-lettered. Default: the group's --retry-max-times. If that was never "
             "set, an orderly run retries forever.",
         ),
+    ] = None,
+    retry_delays: Annotated[
+        str | None,
+        typer.Option(metavar="1m,5m,30m", help="The delay before each retry. The last one repeats."),
     ] = None,
     suspend_current_queue_time_millis: Annotated[
         int,
@@ -188,6 +196,8 @@ def consume(
         max_messages=max_messages,
         max_bytes=max_bytes,
         max_seconds=max_seconds,
+        max_rate=max_rate,
+        retry_delays=retry_delays,
         batch_size=batch_size,
         consume_threads=consume_threads,
         orderly=orderly,

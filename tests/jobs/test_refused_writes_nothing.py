@@ -71,7 +71,6 @@ def prepared_store(
         ["topics", "create", "WriteOnly", "--perm", "W"],
         ["topics", "create", "%RETRY%stuck", "--perm", "R"],
         ["topics", "create", "%RETRY%deaf", "--perm", "W"],
-        ["topics", "create-group", "closed", "--no-consume-enable"],
         ["topics", "create-group", "quiet", "--no-broadcast-enable"],
     ):
         done = run_job([*map(str, job), "--store", uri, "--now", str(START_MS), "--quiet"])
@@ -103,7 +102,7 @@ REJECTIONS: list[tuple[str, str]] = [
     ("consume --group new --listener code_of_refusals:listen", "SUBSCRIPTION_NOT_FOUND"),
     ("consume --group new --filter a --listener code_of_refusals:listen", "--filter needs --topic"),
     ("consume --group a/b --topic T --listener code_of_refusals:listen", "INVALID_GROUP"),
-    ("consume --group closed --topic T --listener code_of_refusals:listen", "CONSUME_DISABLED"),
+    ("consume --group g --topic T --listener code_of_refusals:listen --max-rate 0", "INVALID_OPTION"),
     (
         "consume --group quiet --topic T --listener code_of_refusals:listen --model broadcasting --client-id c",
         "BROADCAST_DISABLED",

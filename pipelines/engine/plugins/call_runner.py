@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 from inspect import isawaitable
-from time import monotonic
+from time import monotonic, sleep
 from typing import Any, NamedTuple
 
 from commitlake.pipelines.engine.plugins.awaiting import awaited
@@ -23,6 +23,8 @@ from commitlake.pipelines.engine.plugins.process_groups import has_programs
 INTERRUPT_SIGNAL = signal.SIGUSR2
 # How long a call may clean up after its time limit, before its process is killed.
 GRACE_SECONDS = 2.0
+# A call that waits for its rate looks for a stop this often.
+STOP_CHECK_SECONDS = 0.05
 
 # The caller's own function for call number N. An int of at least 0 is the cheapest result, and NOT_CALLED skips the call.
 Call = Callable[[int], Any]
@@ -60,6 +62,7 @@ class CallSeries:
         threads: The number of concurrent calls.
         lanes: A key per call. Calls with the same key never overlap.
         stop_at: Start no call after this `time.monotonic`, except those numbered below `at_least`.
+        try_start: Given a call's number, admits it and returns 0, or returns how long it must wait. See `RateLimit`.
     """
 
     bind: Bind
@@ -68,6 +71,7 @@ class CallSeries:
     lanes: Sequence[int] | None = None
     stop_at: float = math.inf
     at_least: int = 0
+    try_start: Callable[[int], float] | None = None
 
 
 class Reply(Enum):
@@ -112,7 +116,10 @@ class CallRunner:
         call, states, seconds = series.bind(code, self), self._journal.states, self._journal.seconds
         stop_at, at_least, last_start = series.stop_at, series.at_least, self._journal.stop_at
         self._now = monotonic()
+        is_paced = series.try_start is not None
         for number in series.numbers:
+            if is_paced and not self._await_start(series, number):
+                break
             began = self._now
             if (began >= stop_at and number >= at_least) or began >= last_start[0]:
                 break
@@ -154,6 +161,17 @@ class CallRunner:
         if hook_method is not None:
             with suppress(BaseException):
                 self.invoke(hook_method, context)
+
+    def _await_start(self, series: CallSeries, number: int) -> bool:
+        """Wait until the rate admits a call, outside its time limit. Return False if the series ends first."""
+        assert series.try_start is not None
+        while True:
+            now = self._now = monotonic()
+            if (now >= series.stop_at and number >= series.at_least) or now >= self._journal.stop_at[0]:
+                return False
+            if not (seconds := series.try_start(number)):
+                return True
+            sleep(min(seconds, STOP_CHECK_SECONDS))
 
     def _await(self, result: Any, deadline: float) -> Any:
         if not isawaitable(result):

@@ -13,12 +13,13 @@ from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from inspect import isawaitable
-from time import monotonic
+from time import monotonic, sleep
 from typing import Any
 
 from commitlake.pipelines.engine.plugins import call_runner
 from commitlake.pipelines.engine.plugins.awaiting import ThreadLoop
 from commitlake.pipelines.engine.plugins.call_runner import (
+    STOP_CHECK_SECONDS,
     Call,
     CallFailure,
     CallRunner,
@@ -213,21 +214,34 @@ class _ThreadedRunner(CallRunner):
             if is_late:
                 raise CallTimeout
 
+    def _sleep_until(self, end: float) -> None:
+        """Wait for the rate, without letting the supervisor take that for a call that hangs."""
+        if not self._running:
+            self._deadline[0] = monotonic() + self.limit_seconds
+        sleep(max(end - monotonic(), 0))
+
     def _serve(self, call: Call) -> None:
         series, journal, ready = self._series, self._journal, self._ready
+        try_start = series.try_start
         while True:
             with self._starting:
                 if self._is_closed or not ready:
                     return
-                lane, began = ready.popleft(), monotonic()
-                number = self._thread.number = lane.popleft()
+                number, began = ready[0][0], monotonic()
                 if (began >= series.stop_at and number >= series.at_least) or began >= journal.stop_at[0]:
                     self.close()
                     return
-                journal.states[number] = RUNNING
-                self._unstarted -= 1
-                if not self._unstarted:
-                    self.close()
+                seconds = 0.0 if try_start is None else try_start(number)
+                if not seconds:
+                    lane = ready.popleft()
+                    self._thread.number = lane.popleft()
+                    journal.states[number] = RUNNING
+                    self._unstarted -= 1
+                    if not self._unstarted:
+                        self.close()
+            if seconds:
+                self._sleep_until(began + min(seconds, STOP_CHECK_SECONDS))
+                continue
             result = call(number)
             journal.seconds[number] = monotonic() - began
             self.record(number, result)

@@ -39,11 +39,13 @@ class ConsumerArguments:
     max_messages: int | None = None
     max_bytes: int | None = None
     max_seconds: float | None = None
+    max_rate: float | None = None
     batch_size: int = 1
     consume_threads: int = 1
     orderly: bool | None = None
     consume_timeout: float | None = None
     max_reconsume_times: int | None = None
+    retry_delays: str | Sequence[str] | None = None
     suspend_current_queue_time_millis: int = SUSPEND_MS
     hook: Any = None
     trace: bool = False
@@ -88,10 +90,17 @@ class ConsumerArguments:
             timeout_minutes=self.consume_timeout,
             max_reconsume_times=self.max_reconsume_times,
             suspend_ms=self.suspend_current_queue_time_millis,
+            max_rate=self.max_rate,
+            retry_delays=self.retry_delays,
         )
 
     def expect_no_conflict(self) -> None:
-        """Raise BadInput if `offsets_file` or `trace` contradicts another argument."""
+        """Raise BadInput if `max_rate`, `offsets_file` or `trace` contradicts another argument."""
+        if self.max_rate is not None and self.is_broadcasting and not self.clients:
+            raise conflict(
+                "--max-rate limits the whole group, so --model broadcasting needs --clients with the names of all its "
+                "clients. Each gets an equal part of the rate."
+            )
         if self.offsets_file is not None and not self.is_broadcasting:
             raise conflict(
                 "--offsets-file needs --model broadcasting. In clustering mode the store keeps the offsets."

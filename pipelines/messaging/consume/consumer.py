@@ -10,13 +10,20 @@ from functools import cached_property
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.delivery import Delivery
 from commitlake.pipelines.messaging.consume.fetching.tail import LogTail
+from commitlake.pipelines.messaging.consume.flow import Flow
 from commitlake.pipelines.messaging.consume.offsets.absent_clients import AbsentClients
 from commitlake.pipelines.messaging.consume.offsets.awaited import start_at_first_message
-from commitlake.pipelines.messaging.consume.offsets.committed import read_retry_positions
-from commitlake.pipelines.messaging.consume.offsets.position import ClientQueues
+from commitlake.pipelines.messaging.consume.offsets.committed import read_in_flight, read_retry_positions
+from commitlake.pipelines.messaging.consume.offsets.position import ClientQueues, holds_in
 from commitlake.pipelines.messaging.consume.offsets.shared import SharedCommits
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
-from commitlake.pipelines.messaging.consume.options import From, RunLimits, StartOptions, SubscriptionOptions
+from commitlake.pipelines.messaging.consume.options import (
+    ClientOptions,
+    From,
+    RunLimits,
+    StartOptions,
+    SubscriptionOptions,
+)
 from commitlake.pipelines.messaging.consume.push.delivery import PushDelivery
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.assignment import assign_queues, retry_topics_of
@@ -29,16 +36,18 @@ from commitlake.pipelines.messaging.consume.run import ConsumerRun, PollLimits, 
 from commitlake.pipelines.messaging.consume.source import ConsumerStores, consumer_stores
 from commitlake.pipelines.messaging.consume.subscriptions.joining import JOINING, GroupMembership
 from commitlake.pipelines.messaging.consume.subscriptions.own_filter import OwnFilter
-from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection, read_subscriptions
 from commitlake.pipelines.messaging.produce.put_traces import expect_trace_topic
 from commitlake.pipelines.messaging.retry.send_back import group_config
+from commitlake.pipelines.reading.query.holds import read_hold_end_ms
 from commitlake.pipelines.reading.query.queues import awaiting_dispatch, can_read_ahead
-from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
+from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig, read_groups
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.store.context import JobContext, resolve_time
 from commitlake.pipelines.storage.store.role import is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.times import format_time
 
 # How long a consumer that has failed waits for its running calls, so that it can release its queues.
 _PAUSE_WAIT_SECONDS = 5.0
@@ -105,6 +114,8 @@ class Consumer:
         self.has_joined = self.warns_of_stored_filter = False
         self.tally = Tally(context, arguments.group)
         self._waiting = 0, 0
+        self._flow = Flow()
+        self._is_paused = False
 
     @cached_property
     def delivery(self) -> Delivery:
@@ -151,7 +162,8 @@ class Consumer:
         """Deliver the messages that are readable now. If that fails, the consumer releases its queues."""
         try:
             self._read(limits)
-            return self.tally.take_result(*self._waiting)
+            result = self.tally.take_result(*self._waiting)
+            return replace(result, held_until_ms=self._flow.held_until_ms, paused=self._is_paused or None)
         except BaseException as failure:
             if self._context.is_interruption(failure):
                 self.abandon()  # tasks may still be calling the listener
@@ -184,7 +196,7 @@ class Consumer:
         self._locks.stop_renewing()
 
     def pause(self, is_last: bool = False) -> None:
-        """After a failure, commit what has succeeded and release the queues. A call that still runs keeps them locked."""
+        """After a failure or in a pause, commit what has succeeded and release the queues, unless a call still runs."""
         try:
             if self.push is None or self.push.halt(_PAUSE_WAIT_SECONDS):
                 is_pause = self._is_long_running and not is_last
@@ -202,7 +214,7 @@ class Consumer:
         if self._rebalancer is None or not self._locks.held or self.instances.is_waiting:
             return False
         self._read(_HANDOVER_POLL)
-        return True
+        return not self._is_paused
 
     def release_others(self, busy: Collection[Queue]) -> None:
         """See `Handover`."""
@@ -238,6 +250,8 @@ class Consumer:
         if self.push is not None:
             self.push.settle(limits.next_in_seconds)
         snapshot = context.store.snapshot()
+        if self._pauses(snapshot):
+            return
         if arguments.trace:
             expect_trace_topic(snapshot)
         membership = self._filter.membership(snapshot, client.is_broadcasting, self.has_joined)
@@ -259,6 +273,7 @@ class Consumer:
             self._filter.tags,
             limits,
             self._tail,
+            self._flow,
         )
         selections = list(self._selections(snapshot, membership, start))
         assigned = [
@@ -282,12 +297,70 @@ class Consumer:
         if self._absent is not None and self._absent.is_due:
             self._absent.check(context.store.snapshot(), selections, self.instances.others)
         run.follows_filter = self.has_joined
+        self._note_holds()
+        if calls.max_rate is not None:
+            self._flow.rate = calls.max_rate * self._share_of_rate(run, snapshot, selections)
+        held_ms = self._flow.held_last
+        trackers = (
+            sorted(
+                trackers,
+                key=lambda each: max((held_ms.get(queue, 0) for queue in each.client.queues), default=0),
+            )
+            if held_ms
+            else trackers
+        )
         delivery.read(run, trackers, membership.class_filters)
         if self.has_joined:
             self._filter.record_confirmed()
         # A poll that ends early must not always serve the same topic.
         self._trackers = [*trackers[1:], *trackers[:1]]
         self._waiting = left, undispatched
+
+    def _pauses(self, snapshot: Snapshot) -> bool:
+        """Release the queues and return True if an operator has disabled the group's consumption."""
+        group, was_paused = self.arguments.group, self._is_paused
+        config = read_groups(snapshot).get(group)
+        self._is_paused = config is not None and not config.consume_enable
+        if self._is_paused and not was_paused:
+            self._context.warn(
+                f"Group {group} is paused. To resume it, run `commitlake topics update-group {shlex.quote(group)} "
+                "--consume-enable`."
+            )
+        if self._is_paused:
+            self._waiting = 0, 0
+            self.pause()
+        return self._is_paused
+
+    def _note_holds(self) -> None:
+        context, group = self._context, self.arguments.group
+        snapshot = context.store.snapshot()
+        holds = holds_in(read_in_flight(snapshot, group))
+        until_ms = read_hold_end_ms(snapshot, group, context.now_ms) if holds else None
+        if until_ms is not None and until_ms != self._flow.held_until_ms:
+            context.info(
+                f"Group {group} is held until {format_time(until_ms)}, because its listener has raised RetryLater."
+            )
+        self._flow.note_holds(
+            {queue: max(due for _, _, due in waits) for queue, waits in holds.items()}, until_ms
+        )
+
+    def _share_of_rate(self, run: ConsumerRun, snapshot: Snapshot, selections: Sequence[Selection]) -> float:
+        """Return the consumer's part of the group's queues. No other consumer has the same, so the parts add up to 1."""
+        group, topics = self.arguments.group, {each.subscription.topic for each in selections}
+        if others := sorted(
+            {each.topic for each in read_subscriptions(snapshot) if each.group == group} - topics
+        ):
+            self._context.warn_once(
+                f"The rate limit of this run does not count the messages of {', '.join(others)}, to which group {group} "
+                "also subscribes. To limit all topics together, name no topic."
+            )
+        if self.client.is_broadcasting:
+            return 1 / len(self.client.clients)
+        total = sum(
+            len(queues) for each in selections for queues in assign_queues(snapshot, ClientOptions(), each)
+        )
+        own = sum(run.owns(each.lock_name(queue)) for each in self._assigned for queue in each.queues)
+        return max(own, 1) / max(total, own, 1)
 
     def _assign(
         self, snapshot: Snapshot, membership: GroupMembership, selections: Sequence[Selection]
@@ -378,7 +451,9 @@ class Consumer:
     def _lock(self, trackers: Sequence[OffsetTracker], unread: set[Queue]) -> int:
         """Take the locks that a poll needs, and return the number of unread queues that other runs hold."""
         locks = self._locks
-        wanted = self.instances.entries | (_lock_names(trackers) if self._is_long_running else unread)
+        # A run's part of the rate follows from its locks, so it takes those of its empty queues too.
+        locks_all = self._is_long_running or (self.arguments.max_rate is not None and bool(unread))
+        wanted = self.instances.entries | (_lock_names(trackers) if locks_all else unread)
         if not wanted:
             locks.unlock()
         elif unread or wanted != locks.held:

@@ -31,11 +31,13 @@ def consume(
     max_messages: int | None = None,
     max_bytes: int | None = None,
     max_seconds: float | None = None,
+    max_rate: float | None = None,
     batch_size: int = 1,
     consume_threads: int = 1,
     orderly: bool | None = None,
     consume_timeout: float | None = None,
     max_reconsume_times: int | None = None,
+    retry_delays: str | Sequence[str] | None = None,
     suspend_current_queue_time_millis: int = 1_000,
     hook: Any = None,
     trace: bool = False,
@@ -52,7 +54,8 @@ def consume(
     """Deliver a group's dispatched messages and retries to a listener, and commit its offsets.
 
     Delivery is at-least-once. Offsets are committed about every 10 seconds, so a killed run repeats only its last batch.
-    Failed messages are retried with backoff and eventually dead-lettered.
+    Failed messages are retried with backoff and eventually dead-lettered. If the group is paused, or held by `RetryLater`,
+    the run delivers nothing further and succeeds.
 
     Args:
         group: The consumer group. Created on first use.
@@ -72,12 +75,16 @@ def consume(
         max_messages: Deliver at most this many messages.
         max_bytes: Deliver at most this many bytes, but at least one message.
         max_seconds: Stop starting listener calls after about this long.
+        max_rate: The most messages per second, including retries, across the group's threads, processes, tasks and
+            instances. Each instance gets a part in proportion to its queues. `batch_size` may be up to a tenth of it.
         batch_size: Maximum messages per call. Above 1, the listener takes a list.
         consume_threads: Concurrent listener calls per process. Orderly consumption uses at most one per queue.
         orderly: Deliver each queue in order, and block it at a failed message. Default: the group's configuration.
         consume_timeout: Minutes after which a call fails. Default: the group's configuration, initially 15.
         max_reconsume_times: Retries before a message is dead-lettered. Default: the group's `retry_max_times`. If that was
             never set, an orderly run retries forever.
+        retry_delays: The delay before each retry, such as `["1m", "5m", "30m"]`. The last one repeats until
+            `max_reconsume_times`. A delay level that the listener sets overrides it. Default: the store's backoff.
         suspend_current_queue_time_millis: How long an orderly queue pauses after a failure, from 10 to 30,000 ms. A
             listener can override it in its `ConsumeContext`.
         hook: An object, class or "MODULE:NAME" with any of the methods `consume_message_before`, `consume_message_after`

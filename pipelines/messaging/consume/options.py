@@ -1,6 +1,7 @@
 """Classes that hold and validate the options of `consume`, one for each set of related options."""
 
 import json
+import math
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, TypeVar
 from commitlake.pipelines.errors import BadInput, with_period
 from commitlake.pipelines.messaging.consume.allocation import STRATEGIES
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
+from commitlake.pipelines.times import parse_duration_ms
 
 if TYPE_CHECKING:  # a listener's process imports this module, but not PySpark
     from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
@@ -24,6 +26,7 @@ QueueConfig = Mapping[str, Sequence[str]]
 MAX_THREADS = 1_000
 # How long an orderly queue pauses after a failure: RocketMQ's default and limits.
 SUSPEND_MS, MIN_SUSPEND_MS, MAX_SUSPEND_MS = 1_000, 10, 30_000
+MAX_RETRY_DELAY_MS = 365 * 86_400_000
 
 
 class Model(StrEnum):
@@ -156,6 +159,8 @@ class CallOptions:
         timeout_seconds: Time limit per call.
         max_reconsume_times: Retries before a message is dead-lettered.
         suspend_ms: The pause of an orderly queue after a failure.
+        max_rate: The messages per second of the whole group.
+        retry_delays_ms: The group's own backoff schedule, whose last delay repeats. Empty for the store's.
     """
 
     batch_size: int = 1
@@ -164,6 +169,8 @@ class CallOptions:
     timeout_seconds: float = 900.0
     max_reconsume_times: int = INT_MAX
     suspend_ms: int = SUSPEND_MS
+    max_rate: float | None = None
+    retry_delays_ms: tuple[int, ...] = ()
 
     @property
     def is_serial(self) -> bool:
@@ -197,6 +204,8 @@ class CallOptions:
         timeout_minutes: float | None = None,
         max_reconsume_times: int | None = None,
         suspend_ms: int = SUSPEND_MS,
+        max_rate: float | None = None,
+        retry_delays: str | Sequence[str] | None = None,
     ) -> "CallOptions":
         """Validate the options, and take those that are None from the group's configuration."""
         expect_number("--batch-size", batch_size, 1)
@@ -213,9 +222,51 @@ class CallOptions:
         if max_reconsume_times is None:
             # RocketMQ retries orderly messages forever by default (docs/rocketmq/delay-retry-transaction.md 4.7).
             max_reconsume_times = INT_MAX if orderly and not group.has_retry_limit else group.retry_max_times
+        if max_rate is not None:
+            _expect_rate(max_rate, batch_size)
+        if retry_delays is not None and is_broadcasting:
+            raise conflict(
+                "--retry-delays cannot be combined with --model broadcasting, which has no retries."
+            )
+        if retry_delays is not None and orderly:
+            raise conflict(
+                f"--retry-delays does not apply to group {group.group}, because an orderly group retries in place. Set "
+                "--suspend-current-queue-time-millis instead, or raise RetryLater in the listener for a longer pause."
+            )
         return cls(
-            min(batch_size, INT_MAX), threads, orderly, timeout_minutes * 60, max_reconsume_times, suspend_ms
+            min(batch_size, INT_MAX),
+            threads,
+            orderly,
+            timeout_minutes * 60,
+            max_reconsume_times,
+            suspend_ms,
+            max_rate,
+            () if retry_delays is None else _parse_delays_ms(retry_delays),
         )
+
+
+def _expect_rate(max_rate: float, batch_size: int) -> None:
+    if type(max_rate) is bool or not isinstance(max_rate, int | float) or not 0 < max_rate < math.inf:
+        raise BadInput(
+            f"--max-rate is {max_rate!r}; expected a number of messages per second above 0.",
+            code="INVALID_OPTION",
+        )
+    if batch_size > max(max_rate / 10, 1):
+        raise conflict(
+            f"--batch-size is {batch_size}, so one call could exceed --max-rate {max_rate:g} by more than a tenth. Lower "
+            f"--batch-size to {max(int(max_rate / 10), 1)}, or raise --max-rate to {10 * batch_size}."
+        )
+
+
+def _parse_delays_ms(delays: str | Sequence[str]) -> tuple[int, ...]:
+    texts = parse_names(delays) if isinstance(delays, str | list | tuple) else []
+    delays_ms = tuple(parse_duration_ms(str(each), name="A delay of --retry-delays") for each in texts)
+    if not delays_ms or max(delays_ms) > MAX_RETRY_DELAY_MS:
+        raise BadInput(
+            f"--retry-delays is {delays!r}; expected one or more durations of up to 365d, such as 1m, 5m and 30m.",
+            code="INVALID_OPTION",
+        )
+    return delays_ms
 
 
 @dataclass(frozen=True)

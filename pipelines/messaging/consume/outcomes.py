@@ -12,8 +12,10 @@ from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS, FetchBatch, QueueRange
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.statistics import CallDurations, CallStatistics
+from commitlake.pipelines.messaging.consume.status import RETRY_LATER
 
-# One row per failed message. `is_suspended` marks those that block an orderly queue instead of being sent back.
+# One row per failed message. `is_suspended` marks those that block their queue instead of being sent back: in an orderly
+# group, or after RetryLater.
 FAILED = pa.schema(
     [
         *POSITIONS,
@@ -76,8 +78,16 @@ class BatchOutcome:
 
     @property
     def statistics(self) -> CallStatistics:
-        return CallStatistics(
-            self.delivered.num_rows - self.failed.num_rows, self.failed.num_rows, self.durations
+        failures = self.failed.num_rows - self.held.num_rows
+        return CallStatistics(self.delivered.num_rows - self.failed.num_rows, failures, self.durations)
+
+    @property
+    def held(self) -> pa.Table:
+        """The rows of `failed` whose listener has raised RetryLater. They count as neither consumed nor failed."""
+        return (
+            self.failed.filter(pc.field("return_type") == RETRY_LATER)
+            if self.failed.num_rows
+            else self.failed
         )
 
     @property
@@ -94,7 +104,7 @@ class BatchOutcome:
         )
 
     def suspended(self, ranges: Sequence[QueueRange]) -> dict[Queue, list[int]]:
-        """Return, per queue, the sorted offsets of the failed messages that block it in ordered consumption."""
+        """Return, per queue, the sorted offsets of the failed messages that block it."""
         rows = (
             self.failed.filter(pc.field("is_suspended"))
             .group_by("queue")
@@ -105,7 +115,10 @@ class BatchOutcome:
     def pauses_ms(self, ranges: Sequence[QueueRange]) -> dict[Queue, int]:
         """Return how long each suspended queue pauses."""
         rows = self.failed.filter(pc.field("is_suspended")).select(["queue", "suspend_ms"])
-        return {ranges[row["queue"]].queue: row["suspend_ms"] for row in rows.to_pylist()}
+        # The longest pause of a queue remains.
+        return {
+            ranges[row["queue"]].queue: row["suspend_ms"] for row in rows.sort_by("suspend_ms").to_pylist()
+        }
 
     def next_offsets(self, ranges: Sequence[QueueRange]) -> dict[Queue, int]:
         """Return the offsets that are safe to commit: up to the first undelivered or blocking message of each queue."""
@@ -160,7 +173,9 @@ class ConsumeCounts:
         self.isolated += outcome.isolated
         if not outcome.failed.num_rows:
             return
-        self.failed += outcome.failed.num_rows
+        held = outcome.held.num_rows
+        self.delivered -= held
+        self.failed += outcome.failed.num_rows - held
         self.timed_out += outcome.failed.filter(pc.field("return_type") == "TIME_OUT").num_rows
         raised = outcome.failed.filter(pc.field("return_type").isin(["EXCEPTION", "TIME_OUT", "RETURNNULL"]))
         for error in raised.column("error").value_counts().to_pylist():

@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 
 import numpy as np
+import pyarrow as pa
 import pyarrow.compute as pc
 
 from commitlake.pipelines.errors import StoreError
@@ -25,9 +26,11 @@ from commitlake.pipelines.messaging.consume.outcomes import (
     BatchOutcome,
 )
 from commitlake.pipelines.messaging.consume.queues import Queue
+from commitlake.pipelines.messaging.consume.retries.delays import with_own_delays
 from commitlake.pipelines.messaging.consume.retries.failures import send_back_failures
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
+from commitlake.pipelines.reading.query.holds import read_hold_end_ms
 from commitlake.pipelines.storage.metadata.groups import DEFAULT_RETRY_MAX_TIMES
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 
@@ -70,6 +73,7 @@ class ClientReader:
         self._owned = [queue for queue in queues if self._owns(queue)]
         self._ends = dict(self._position.ends)
         self._generations = {queue: offset.generation for queue, offset in self._position.committed.items()}
+        self._may_have_blocked = run.options.orderly or bool(self._position.in_flight)
         # A broadcasting client gets every message, even one that the group has sent back in clustering mode.
         self._claimant = run.group.group if run.sends_back else None
 
@@ -142,16 +146,23 @@ class ClientReader:
             group = replace(run.group, retry_max_times=run.options.max_reconsume_times)
             topic, log = self._selection.subscription.topic, partial(tally.log.sent_back, failed)
             tally.counts.sent_back.update(
-                send_back_failures(run.context, group, topic, failed, ranges, run.hook, log)
+                send_back_failures(
+                    run.context, group, topic, self._with_delays(failed), ranges, run.hook, log
+                )
             )
         elif failed.num_rows:
             tally.counts.not_retried += failed.num_rows
             tally.log.kept(failed)
 
+    def _with_delays(self, failed: pa.Table) -> pa.Table:
+        delays_ms = self._run.options.retry_delays_ms
+        levels_ms = self._run.context.store.settings.delay_levels_ms
+        return with_own_delays(failed, delays_ms, levels_ms) if delays_ms else failed
+
     def _commit(
         self, ranges: Sequence[QueueRange], outcome: BatchOutcome, next_offsets: Mapping[Queue, int]
     ) -> set[Queue]:
-        """Commit the offsets, and the messages that block orderly queues. Return the queues that the run has lost."""
+        """Commit the offsets, and the messages that block queues. Return the queues that the run has lost."""
         run, tally = self._run, self._run.tally
         advances = [
             self._offsets.advance(
@@ -160,8 +171,11 @@ class ClientReader:
             for each in ranges
             if self._owns(each.queue)
         ]
-        if run.options.orderly:
+        held, suspended = outcome.held, dict[Queue, list[int]]()
+        self._may_have_blocked |= bool(held.num_rows)
+        if self._may_have_blocked:
             suspended = outcome.suspended(ranges)
+            holding = {ranges[index].queue for index in held["queue"].to_pylist()}
             retried = {
                 each.queue: set(
                     outcome.delivered.filter(pc.field("queue") == index)["queue_offset"].to_pylist()
@@ -170,15 +184,19 @@ class ClientReader:
                 if each.queue in self._shared
             }
             self._offsets.commit_in_flight(
-                advances, suspended, outcome.pauses_ms(ranges), self._position.in_flight, retried
+                advances, suspended, outcome.pauses_ms(ranges), self._position.in_flight, retried, holding
             )
             self._ends |= {queue: next_offsets[queue] for queue in suspended}
             self._warn_if_endless(suspended)
             if suspended:
                 tally.log.kept(outcome.failed.filter(pc.field("is_suspended")))
+            if holding:
+                context = run.context
+                run.flow.held_until_ms = read_hold_end_ms(
+                    context.store.snapshot(), run.group.group, context.now_ms
+                )
         # A message that was sent back is not called again after a crash, but one that blocks its queue must be the next.
-        is_blocked = run.options.orderly and bool(suspended)
-        return next_offsets.keys() - self._offsets.commit(advances, may_defer=not is_blocked)
+        return next_offsets.keys() - self._offsets.commit(advances, may_defer=not suspended)
 
     def _warn_if_endless(self, suspended: Mapping[Queue, Sequence[int]]) -> None:
         """Warn if a message blocks its queue beyond the default retry limit, which the user may believe to apply."""

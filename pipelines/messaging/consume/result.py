@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from commitlake.pipelines.messaging.consume.outcomes import ERRORS_LISTED, ConsumeCounts
 from commitlake.pipelines.messaging.retry.send_back import SENT_BACK_COUNTS
-from commitlake.pipelines.storage.store.result import COMBINE, SUMMED, OperationResult
+from commitlake.pipelines.storage.store.result import COMBINE, OMIT_IF_NONE, SUMMED, OperationResult
 
 
 def _most_frequent(earlier: dict[str, int], later: dict[str, int]) -> dict[str, int]:
@@ -28,6 +28,8 @@ class ConsumeResult(OperationResult):
         errors: The 20 most frequent exceptions, timeouts, crashes and missing statuses, with their numbers of messages.
         queues_left: Queues skipped because another run holds their locks.
         awaiting_dispatch: Messages of the consumed topics that were not readable because they were not dispatched yet.
+        held_until_ms: The end of the group's latest hold, in epoch milliseconds, if `RetryLater` has stopped the run.
+        paused: True if the run has found the group's consumption disabled.
     """
 
     group: str
@@ -41,6 +43,8 @@ class ConsumeResult(OperationResult):
     errors: dict[str, int] = field(metadata={COMBINE: _most_frequent})
     queues_left: int
     awaiting_dispatch: int
+    held_until_ms: int | None = field(default=None, metadata=OMIT_IF_NONE)
+    paused: bool | None = field(default=None, metadata=OMIT_IF_NONE)
 
     @classmethod
     def of(

@@ -4,12 +4,13 @@ import math
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.fetching.tail import LogTail
+from commitlake.pipelines.messaging.consume.flow import Flow
 from commitlake.pipelines.messaging.consume.listeners.failure_log import WINDOW_SECONDS, FailureLog
 from commitlake.pipelines.messaging.consume.options import CallOptions, RunLimits
 from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome, ConsumeCounts
@@ -109,6 +110,7 @@ class ConsumerRun:
     tags: TagCheck
     poll: PollLimits = PollLimits()
     tail: LogTail | None = None
+    flow: Flow = field(default_factory=Flow)
     follows_filter: bool = False
     taken_messages: int = 0
     taken_bytes: int = 0
@@ -127,9 +129,10 @@ class ConsumerRun:
 
     def batch_seconds(self) -> float:
         """Return the time available for the next batch; zero or less after `--max-seconds`."""
+        seconds = pacing.COMMIT_SECONDS if self.flow.rate is None else pacing.LIMITED_BATCH_SECONDS
         if self.limits.seconds is None:
-            return pacing.COMMIT_SECONDS
-        return min(pacing.COMMIT_SECONDS, self._deadline - time.monotonic())
+            return seconds
+        return min(seconds, self._deadline - time.monotonic())
 
     def remaining(self) -> tuple[int | None, int | None]:
         """Return the messages and bytes that may still be delivered; None for no limit."""

@@ -1,11 +1,19 @@
 """The status that a listener returns, and the contexts passed to listeners and hooks."""
 
+import math
 from dataclasses import dataclass, field
+from datetime import timedelta
 from enum import Enum
 from typing import Any
 
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.storage.rocketmq.limits import MAX_HOLD_MS
+from commitlake.pipelines.times import parse_duration_ms
+
 # RocketMQ's default ackIndex, which acknowledges every message of a call.
 ALL = 2**31 - 1
+# The return type of a call that has raised RetryLater.
+RETRY_LATER = "RETRY_LATER"
 
 
 class ConsumeStatus(Enum):
@@ -22,6 +30,47 @@ class ConsumeStatus(Enum):
     @property
     def is_success(self) -> bool:
         return self in (ConsumeStatus.CONSUME_SUCCESS, ConsumeStatus.SUCCESS)
+
+
+class RetryLater(Exception):
+    """Raise this in a listener to hold its whole group for some time, as after HTTP 429 or during an outage.
+
+    The message keeps its place and uses no attempt. The hold is stored, so other instances and later runs respect it, and
+    a scheduled run ends successfully. Afterwards, the group's other queues go first. A listener that takes a list can set
+    `ack_index` first, to acknowledge the messages that it has completed.
+
+    Args:
+        delay: A duration such as "30s", a timedelta, or seconds, also as text from a Retry-After header. A delay above
+            24 hours counts as 24 hours.
+
+    Raises:
+        BadInput: If the delay is none of these.
+    """
+
+    def __init__(self, delay: str | float | timedelta) -> None:
+        super().__init__(delay)
+        self._delay_ms = math.ceil(min(max(_as_ms(delay), 1), MAX_HOLD_MS))
+
+    @property
+    def delay_ms(self) -> int:
+        """The length of the hold in milliseconds."""
+        return self._delay_ms
+
+
+def _as_ms(delay: object) -> float:
+    if isinstance(delay, str):
+        is_seconds = delay.strip().replace(".", "", 1).isdecimal()
+        return (
+            float(delay) * 1_000 if is_seconds else parse_duration_ms(delay, name="The delay of RetryLater")
+        )
+    if isinstance(delay, timedelta):
+        return delay / timedelta(milliseconds=1)
+    if isinstance(delay, int | float) and not math.isnan(delay):
+        return delay * 1_000
+    raise BadInput(
+        f'The delay of RetryLater is {delay!r}; expected a duration such as "30s", seconds or a timedelta.',
+        code="INVALID_DURATION",
+    )
 
 
 @dataclass
@@ -50,7 +99,7 @@ class ConsumeMessageContext:
 
     Attributes:
         status: The name of the listener's status; None before the call.
-        return_type: SUCCESS, TIME_OUT, EXCEPTION, RETURNNULL or FAILED; None before the call.
+        return_type: SUCCESS, TIME_OUT, EXCEPTION, RETURNNULL, FAILED or RETRY_LATER; None before the call.
         props: Values that the hook wants to pass from before the call to after it.
     """
 

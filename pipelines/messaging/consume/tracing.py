@@ -2,11 +2,14 @@
 
 from itertools import count
 
+import pyarrow as pa
+import pyarrow.compute as pc
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import describe_failure
 from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS, FetchBatch
 from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome
+from commitlake.pipelines.messaging.consume.status import RETRY_LATER
 from commitlake.pipelines.messaging.produce.put_traces import put_traces
 from commitlake.pipelines.messaging.produce.trace import traces_of_consumption
 from commitlake.pipelines.storage.log.append_ids import TRACE_PREFIX
@@ -29,9 +32,9 @@ def trace_deliveries(context: JobContext, group: str, batch: FetchBatch, outcome
     )
     if not (newest := context.store.snapshot()).is_empty(ERASURES):  # a trace quotes its message's keys
         delivered = without_erased(delivered, newest.read(ERASURES))
-    failed = outcome.failed.select(["source_offset", "return_type"]).rename_columns(
-        ["physical_offset", "return_type"]
-    )
+    # RocketMQ's traces have no code for RetryLater.
+    return_types = pc.replace_substring(outcome.failed["return_type"], RETRY_LATER, "EXCEPTION")
+    failed = pa.table({"physical_offset": outcome.failed["source_offset"], "return_type": return_types})
     messages = as_messages(delivered).join(
         F.broadcast(spark.createDataFrame(failed.combine_chunks())), "physical_offset", "left"
     )

@@ -43,6 +43,16 @@ groups:
             Group {{ $labels.group }} has been failing, stopped or in one call on {{ $labels.broker_name }} for 5 minutes.
             Read the warnings of the job that runs it.
 
+      - alert: CommitlakeGroupHeld
+        expr: commitlake_consumer_held_queue_offset unless changes(commitlake_consumer_held_queue_offset[10m]) > 0
+        for: 60m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The same message of {{ $labels.topic }} has held group {{ $labels.group }} on {{ $labels.broker_name }} for an hour.
+            Run commitlake query consumer-status to find it, and check why its listener raises RetryLater.
+
       - alert: CommitlakeGroupAbandoned
         expr: commitlake_retention_wait_seconds > 0
         for: 15m

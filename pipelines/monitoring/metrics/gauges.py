@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping
 from prometheus_client.core import GaugeMetricFamily
 
 from commitlake.pipelines.monitoring.metrics.readings import Backlog, StoreReadings
+from commitlake.pipelines.reading.query.holds import PAUSED
 
 # Name -> (description, labels after `broker_name`). Prometheus reserves the label `job` for the scrape target.
 GAUGES: Mapping[str, tuple[str, tuple[str, ...]]] = {
@@ -24,6 +25,15 @@ GAUGES: Mapping[str, tuple[str, tuple[str, ...]]] = {
         "The time of the last progress of a group of the job that serves the metrics, or 0. Being idle counts, and a hung "
         "call freezes it.",
         ("group",),
+    ),
+    "consumer_paused": ("1 for a group whose consumption is disabled. Absent for other groups.", ("group",)),
+    "consumer_held_until_timestamp_seconds": (
+        "The end of the hold that a group's listener has asked for. Absent unless the group is held.",
+        ("group",),
+    ),
+    "consumer_held_queue_offset": (
+        "The queue offset of a message that has held its group. Absent once the group has passed it.",
+        ("group", "topic", "queue_id"),
     ),
     "replica_lag_bytes": ("Bytes of a master's log that a slave has not acknowledged.", ("replica",)),
     "replica_last_report_timestamp_seconds": ("When a slave last reported to its master.", ("replica",)),
@@ -139,6 +149,13 @@ def _samples(store: StoreReadings) -> Iterator[tuple]:
         yield "inbox_held_timer_age_seconds", age_seconds(Backlog(1, store.held_due_ms))
     for group, succeeded_ms in store.group_successes.items():
         yield "consumer_last_success_timestamp_seconds", group, succeeded_ms / 1000
+    for group, state in store.stopped_groups.items():
+        if state.name == PAUSED:
+            yield "consumer_paused", group, 1
+        if state.held_until_ms is not None:
+            yield "consumer_held_until_timestamp_seconds", group, state.held_until_ms / 1000
+    for (group, topic, queue_id), offset in store.held_offsets.items():
+        yield "consumer_held_queue_offset", group, topic, str(queue_id), offset
     for replica, lag_bytes, reported_ms in store.slaves:
         yield "replica_lag_bytes", replica, lag_bytes
         yield "replica_last_report_timestamp_seconds", replica, reported_ms / 1000

@@ -19,6 +19,7 @@ from commitlake.pipelines.maintenance.erase.journal import COMPLETE, read_erasur
 from commitlake.pipelines.maintenance.retention.policy import retention_waits
 from commitlake.pipelines.messaging.consume.offsets.retry_positions import is_position_row
 from commitlake.pipelines.messaging.transaction.check_failures import count_failing
+from commitlake.pipelines.reading.query.holds import GroupState, held_offsets, stopped_groups
 from commitlake.pipelines.reading.query.queues import coverage_if_behind, read_queues
 from commitlake.pipelines.reading.query.scheduled import summarize_scheduled
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
@@ -85,6 +86,8 @@ class StoreReadings:
         quarantined_files: The files in the quarantine of the serving job's inbox; None without one.
         kept_files: The files that this inbox keeps until they are replicated; None without one.
         held_due_ms: The due time of the earliest timer that waits for this inbox's backlog.
+        stopped_groups: The groups that are paused or held.
+        held_offsets: By group, topic and queue id, the message that has held the group and is not passed yet.
     """
 
     read_ms: int
@@ -113,6 +116,8 @@ class StoreReadings:
     quarantined_files: int | None = None
     kept_files: Backlog | None = None
     held_due_ms: int | None = None
+    stopped_groups: Mapping[str, GroupState] = field(default_factory=dict)
+    held_offsets: Mapping[tuple[str, str, int], int] = field(default_factory=dict)
 
 
 def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
@@ -159,6 +164,8 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
         failing_checks=_failing_checks(snapshot, reader),
         consumer_lag=[row[:3] for row in progress],
         oldest_unread=oldest_unread,
+        stopped_groups=stopped_groups(snapshot, now_ms),
+        held_offsets=held_offsets(snapshot),
         retention_waits=retention_waits(snapshot, oldest_unread, now_ms),
         rejected_messages=0
         if snapshot.is_empty(REJECTED_MESSAGES)

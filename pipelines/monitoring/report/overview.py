@@ -18,6 +18,7 @@ from commitlake.pipelines.monitoring.report import (
 )
 from commitlake.pipelines.monitoring.report.parts import Section
 from commitlake.pipelines.monitoring.report.queries import ReportRows, run_queries
+from commitlake.pipelines.reading.query.holds import GroupState, stopped_groups
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import EPOCHS, REPLICAS, TABLES
 
@@ -68,16 +69,22 @@ def overview(snapshot: Snapshot, now_ms: int, pause: Callable[[], object] | None
     found |= run_queries(snapshot, queries, pause)
     if pause is not None:
         pause()
-    return Overview(snapshot.store.uri, now_ms, sections(found, now_ms, list_tables(snapshot, now_ms)))
+    shown = sections(found, now_ms, list_tables(snapshot, now_ms), stopped_groups(snapshot, now_ms))
+    return Overview(snapshot.store.uri, now_ms, shown)
 
 
-def sections(found: Mapping[str, ReportRows], now_ms: int, tables: Sequence[LakeTable] = ()) -> list[Section]:
+def sections(
+    found: Mapping[str, ReportRows],
+    now_ms: int,
+    tables: Sequence[LakeTable] = (),
+    stopped: Mapping[str, GroupState] | None = None,
+) -> list[Section]:
     """Build the sections from the query results, in display order."""
     ordered = [
         log.glance(found, now_ms),
         log.growth(found),
         readers.topics(found, now_ms),
-        readers.groups(found, now_ms),
+        readers.groups(found, now_ms, stopped or {}),
         waiting.delays(found, now_ms),
         failures.failures(found, now_ms),
         waiting.transactions(found, now_ms),

@@ -3,11 +3,12 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from commitlake.pipelines.formatting import count, duration, listed, plural
+from commitlake.pipelines.formatting import count, duration, listed, moment, plural
 from commitlake.pipelines.monitoring.report.charts import by_name
 from commitlake.pipelines.monitoring.report.links import search_link
 from commitlake.pipelines.monitoring.report.parts import Chart, ReportColumn, Section, table, with_rows_folded
 from commitlake.pipelines.monitoring.report.queries import ROWS_SHOWN, ReportQuery, ReportRows, report_query
+from commitlake.pipelines.reading.query.holds import HELD, GroupState
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
     RESERVED_GROUP_PREFIX,
@@ -101,7 +102,7 @@ def topics(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     )
 
 
-def groups(found: Mapping[str, ReportRows], now_ms: int) -> Section:
+def groups(found: Mapping[str, ReportRows], now_ms: int, stopped: Mapping[str, GroupState]) -> Section:
     result = found["lag"]
     own = [row for row in result.rows if not _is_system_reader(row)]
     behind = [{**row, "reader": f"{row['group']} · {row['topic']}"} for row in own if row["lag"]]
@@ -113,6 +114,14 @@ def groups(found: Mapping[str, ReportRows], now_ms: int) -> Section:
         if own
         else "No group has read anything yet."
     )
+    states = [
+        f"{group} is held until {moment(state.held_until_ms)} UTC"
+        if state.name == HELD
+        else f"{group} is paused"
+        for group, state in stopped.items()
+    ]
+    if states:
+        lead += f" Group {listed(states, 10)}."
     titles = {"group": "group", "topic": "topic", "lag": "lag"}
     chart = Chart("Consumer lag", by_name(behind, "reader", "lag", "messages", titles), "lag", lead)
     shown = table(

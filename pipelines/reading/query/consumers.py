@@ -4,6 +4,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
+from commitlake.pipelines.reading.query.holds import GroupState, stopped_groups
 from commitlake.pipelines.storage.rocketmq.names import retry_topic
 from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
 from commitlake.pipelines.storage.store.consumer_leases import queue_holders
@@ -28,8 +29,9 @@ def consumer_status(snapshot: Snapshot, group: str, now_ms: int | None = None) -
     """Return one row per queue and client of a group, with its filter, offset and lag.
 
     `client_id` is empty in clustering mode, and `generation` increases with each offset reset. `waits_at` (a queue
-    offset), `tries` and `due_time` describe the message that blocks an orderly queue, and are otherwise null. `holder`
-    names the consumer whose lease on the queue is valid at `now_ms`, by default now.
+    offset), `tries` and `due_time` describe the message that blocks a queue, and are otherwise null. `holder`
+    names the consumer whose lease on the queue is valid at `now_ms`, by default now. The group's `state` is `active`,
+    `paused` or `held`, and `held_until` is the end of its hold.
     """
     queue = ["topic", "queue_id"]
     # Read before the log, so that a running group's offsets are not beyond the queues' ends.
@@ -43,7 +45,7 @@ def consumer_status(snapshot: Snapshot, group: str, now_ms: int | None = None) -
         .groupBy(*queue)
         .agg(
             F.min("queue_offset").alias("waits_at"),
-            F.min_by("tries", "queue_offset").alias("tries"),
+            F.abs(F.min_by("tries", "queue_offset")).alias("tries"),
             F.min_by("due_ms", "queue_offset").alias("due_ms"),
         )
     )
@@ -55,7 +57,9 @@ def consumer_status(snapshot: Snapshot, group: str, now_ms: int | None = None) -
     backlog = snapshot.store.spark.sql(
         RETRY_BACKLOG_SQL, consumer_offsets=offsets, commitlog=snapshot.read(COMMITLOG)
     ).toDF(*queue, "surveyed_to", "unread_surveyed")
-    leased = queue_holders(snapshot, group, system_time_ms() if now_ms is None else now_ms)
+    now_ms = system_time_ms() if now_ms is None else now_ms
+    leased = queue_holders(snapshot, group, now_ms)
+    state = stopped_groups(snapshot, now_ms).get(group, GroupState())
     holders = frame_of(snapshot.store.spark, [(*key, name) for key, name in leased.items()], _HOLDERS)
     lag = F.expr(LAG_SQL) + F.coalesce("unread_surveyed", F.lit(0))
     return (
@@ -71,6 +75,7 @@ def consumer_status(snapshot: Snapshot, group: str, now_ms: int | None = None) -
         .join(waiting, queue, "left")
         .join(erased, queue, "left")
         .join(holders, ["client_id", *queue], "left")
+        .withColumn("held_until_ms", F.lit(state.held_until_ms).cast("long"))
         .select(
             "group",
             "client_id",
@@ -86,6 +91,8 @@ def consumer_status(snapshot: Snapshot, group: str, now_ms: int | None = None) -
             "tries",
             F.expr(timestamp_sql("due_ms")).alias("due_time"),
             "holder",
+            F.lit(state.name).alias("state"),
+            F.expr(timestamp_sql("held_until_ms")).alias("held_until"),
         )
         .orderBy("client_id", *queue)
     )

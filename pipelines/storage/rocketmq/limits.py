@@ -32,6 +32,9 @@ FIRST_MS, LAST_MS = 0, 253_402_300_799_999
 # Times and delays are clamped to this magnitude, so that a thousand of them can be added within 64 bits.
 FARTHEST_MS = 2**53
 
+# The longest time for which a listener can hold its group.
+MAX_HOLD_MS = 86_400_000
+
 # The longest error text that is kept for a failed message.
 ERROR_CHARS = 2_000
 

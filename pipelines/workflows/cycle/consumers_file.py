@@ -28,11 +28,13 @@ KEYS: Mapping[str, tuple[type, ...]] = {
     "max_messages": _INTEGER,
     "max_bytes": _INTEGER,
     "max_seconds": _NUMBER,
+    "max_rate": _NUMBER,
     "batch_size": _INTEGER,
     "consume_threads": _INTEGER,
     "orderly": _FLAG,
     "consume_timeout": _NUMBER,
     "max_reconsume_times": _INTEGER,
+    "retry_delays": (list, str),
     "suspend_current_queue_time_millis": _INTEGER,
     "hook": _TEXT,
     "trace": _FLAG,
@@ -52,7 +54,7 @@ _TYPE_NAMES = {
     int: "an integer",
     float: "a decimal number",
     bool: "true or false",
-    list: "a list of names",
+    list: "a list of texts in quotes",
     dict: "a table",
     datetime: "a time",
 }
@@ -141,6 +143,13 @@ def _expect_distinct(file: Path, consumers: tuple[ConsumerArguments, ...]) -> No
                 file,
                 "Two tables read the same topic, so only one listener would get its messages. Give each a different "
                 "topic, or use two groups.",
+                one.group,
+            )
+        if one.group == other.group and not shares_topic and (one.max_rate, other.max_rate) != (None, None):
+            raise _invalid(
+                file,
+                "The key max_rate limits the whole group, but two tables read different topics. Use two groups and "
+                "divide the rate between them, or one table without a topic, which reads all subscriptions.",
                 one.group,
             )
 

@@ -392,8 +392,7 @@ def test_paused_instance_keeps_its_filter_in_effect(group):
     old, new = group.instance("a", filter=BOTH.expression), group.instance("b", filter=PAID.expression)
     settle(old, new)
     group.store.update_group("g", consume_enable=False)
-    with pytest.raises(BadInput):
-        old.poll()
+    assert old.poll().paused
     group.store.update_group("g", consume_enable=True)
     group.put((0, "refunded"), (0, "other"))
     settle(new)

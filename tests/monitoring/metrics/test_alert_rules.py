@@ -91,6 +91,26 @@ def test_served_counters_pass_lint(promtool):
     assert (checked.returncode, 'le="0.5"} 1.0' in served) == (0, True), checked
 
 
+def test_hold_alerts_after_an_hour_at_the_same_message(promtool, rules, tmp_path):
+    def case(values, minutes, fires):
+        series = 'commitlake_consumer_held_queue_offset{group="g",topic="T",queue_id="0"}'
+        check = {
+            "expr": 'count(ALERTS{alertname="CommitlakeGroupHeld",alertstate="firing"})',
+            "eval_time": f"{minutes}m",
+            "exp_samples": [{"labels": "{}", "value": 1}] if fires else [],
+        }
+        return {
+            "interval": "1m",
+            "input_series": [{"series": series, "values": values}],
+            "promql_expr_test": [check],
+        }
+
+    cases = [case("0+0x70", 55, False), case("0+0x70", 62, True), case("0+1x70", 62, False)]
+    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(rules)], "tests": cases}))
+    checked = promtool("test", "rules", tmp_path / "test.yml")
+    assert checked.returncode == 0, checked
+
+
 def test_alerts_fire_only_for_an_unhealthy_store(promtool, rules, tmp_path):
     def case(readings, firing):
         samples = [line.rsplit(" ", 1) for line in exposition(readings).splitlines() if line[0] != "#"]
@@ -110,6 +130,7 @@ def test_alerts_fire_only_for_an_unhealthy_store(promtool, rules, tmp_path):
         }
 
     alerts, absent = set(re.findall(r"alert: (\w+)", rules.read_text())), {"CommitlakeMetricsAbsent"}
+    alerts.remove("CommitlakeGroupHeld")  # it takes an hour, and has its own test
     cases = [case({"a": HEALTHY}, ()), case({"a": FAILING}, alerts - absent), case({}, absent)]
     once = replace(FAILING, proofs=[("/lake/canal", "shop.orders", -90 * 86_400_000, None)])
     cases.append(case({"a": once}, alerts - absent - {"CommitlakeFeedTableUnproved"}))

@@ -14,7 +14,7 @@ from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS, FetchBatch
 from commitlake.pipelines.messaging.consume.outcomes import FAILED, BatchOutcome
 from commitlake.pipelines.messaging.consume.statistics import CallDurations
-from commitlake.pipelines.messaging.consume.status import ConsumeStatus
+from commitlake.pipelines.messaging.consume.status import RETRY_LATER, ConsumeStatus, RetryLater
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
 from commitlake.pipelines.storage.rocketmq.limits import ERROR_CHARS
 from commitlake.pipelines.storage.store.sql_text import text_literal
@@ -34,7 +34,7 @@ def deliver_dataframe(
     """Call a listener with the columns of the view `messages`.
 
     It returns at most one row per message, with `physical_offset`, `status` (the name of a ConsumeStatus) and optionally
-    `delay_level` and `error`. A message without a row has failed.
+    `delay_level` and `error`. A message without a row has failed. If it raises RetryLater, no message is consumed.
 
     Raises:
         StoreError: If it returns anything else.
@@ -54,7 +54,10 @@ def deliver_dataframe(
     origin = F.expr(original_topic_sql(text_literal(selection.subscription.group)))
     topic = F.coalesce(F.when(F.col("topic").isin(*selection.retry_topics), origin), "topic")
     began = time.monotonic()
-    statuses = _collect_statuses(function(messages.withColumn("topic", topic)))
+    try:
+        statuses = _collect_statuses(function(messages.withColumn("topic", topic)))
+    except RetryLater as later:
+        return _held(delivered, later)
     seconds = time.monotonic() - began
     failed = delivered.join(statuses, "source_offset").filter(~pc.field("status").isin(_SUCCESSES))
     columns = {
@@ -75,6 +78,21 @@ def deliver_dataframe(
         [seconds],
         durations=CallDurations.of(np.array([seconds])),
     )
+
+
+def _held(delivered: pa.Table, later: RetryLater) -> BatchOutcome:
+    """Block each queue at its first message."""
+    ordered = delivered.sort_by("queue_offset")
+    firsts = ordered.take(np.unique(ordered.column("queue").to_numpy(), return_index=True)[1])
+    hold = {
+        "is_suspended": True,
+        "suspend_ms": later.delay_ms,
+        "return_type": RETRY_LATER,
+        "error": repr(later),
+        "failed_ms": system_time_ms(),
+    }
+    failed = pa.Table.from_pylist([row | hold for row in firsts.to_pylist()], FAILED)
+    return BatchOutcome(firsts.select(POSITIONS.names), failed, POSITIONS.empty_table(), 0, [])
 
 
 def _collect_statuses(returned: Any) -> pa.Table:

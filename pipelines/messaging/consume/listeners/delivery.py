@@ -13,6 +13,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.plugins.isolation import IsolatedCode
 from commitlake.pipelines.engine.plugins.loading import load_driver_function, load_function, load_hook
 from commitlake.pipelines.engine.plugins.names import UserFunction
+from commitlake.pipelines.engine.plugins.rate_limit import RateLimit
 from commitlake.pipelines.engine.plugins.signatures import Slot, find_slot
 from commitlake.pipelines.engine.runtime.query_size import has_one_partition, note_large_read
 from commitlake.pipelines.engine.spark_internals.arrow import row_limited_batches
@@ -20,11 +21,12 @@ from commitlake.pipelines.engine.spark_internals.partitioning import repartition
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch
 from commitlake.pipelines.messaging.consume.fetching.pacing import OVERRUN_SECONDS
+from commitlake.pipelines.messaging.consume.flow import Flow, callers_for
 from commitlake.pipelines.messaging.consume.listeners.calls import CONTEXT, Listener, takes_a_dataframe
 from commitlake.pipelines.messaging.consume.listeners.dataframe import deliver_dataframe
 from commitlake.pipelines.messaging.consume.listeners.plan import MessageSource
 from commitlake.pipelines.messaging.consume.listeners.task import ListenerTask
-from commitlake.pipelines.messaging.consume.offsets.committed import BlockingMessages
+from commitlake.pipelines.messaging.consume.offsets.committed import BlockingMessages, tries_of
 from commitlake.pipelines.messaging.consume.options import CallOptions, conflict
 from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome
 from commitlake.pipelines.messaging.consume.queues import QUEUE_COLUMNS, Queue
@@ -69,16 +71,16 @@ class LoadedListener:
                 "A DataFrame listener receives a whole batch, so --orderly, --batch-size, --consume-threads and --hook do "
                 "not apply. Omit them, and pass --no-orderly if the group is configured as orderly."
             )
+        if self.is_dataframe and options.max_rate is not None:
+            raise conflict(
+                "A DataFrame listener receives a whole batch at once, so --max-rate cannot pace it. Use a listener that "
+                "takes messages, or limit each run with --max-messages."
+            )
 
 
 def message_rows(batch: FetchBatch) -> DataFrame:
     """Select the columns that a CallPlan needs."""
     return batch.rows.select("queue", *message_columns()).drop(*QUEUE_COLUMNS)
-
-
-def tries_of(blocking: BlockingMessages) -> dict[int, int]:
-    """Return the failed attempts of the messages that block an orderly queue, by offset."""
-    return {offset: tries for offset, tries, _ in blocking}
 
 
 class ListenerDelivery:
@@ -90,10 +92,12 @@ class ListenerDelivery:
         listener: LoadedListener,
         options: CallOptions,
         max_tasks: int | None = None,
+        flow: Flow | None = None,
     ) -> None:
         self._context = context
         self.options = options
         self._max_tasks = max_tasks
+        self._flow = flow or Flow()
         self._function = listener.function
         self._context_slot = listener.context_slot
         self.is_dataframe = listener.is_dataframe
@@ -142,6 +146,7 @@ class ListenerDelivery:
                 for index, queue in enumerate(queues)
                 if queue in in_flight
             },
+            self._task_rates(batch, selection.subscription.group),
         )
         task = ListenerTask(
             IsolatedCode.of("listener", listener, self.options.timeout_seconds),
@@ -168,4 +173,17 @@ class ListenerDelivery:
         """
         worthwhile = math.ceil(sum(each.messages for each in batch.ranges) / MESSAGES_PER_TASK)
         cores = self._context.spark.sparkContext.defaultParallelism
+        if (rate := self._flow.rate) is not None:
+            needed = callers_for(rate, self._flow.seconds_per_message, self.options.threads)
+            # Tasks do not know of each other, so all may start a call at once. That must fit in a tenth of the rate.
+            worthwhile = min(needed, int(rate / 10 / self.options.batch_size))
         return max(min(worthwhile, len(batch.ranges), cores, self._max_tasks or cores), 1)
+
+    def _task_rates(self, batch: FetchBatch, group: str) -> list[RateLimit]:
+        """Divide the consumer's rate among the tasks in proportion to their entries, so that they end together."""
+        if (rate := self._flow.rate) is None:
+            return []
+        tasks = self._task_count(batch)
+        entries = [sum(each.messages for each in batch.ranges[task::tasks]) for task in range(tasks)]
+        name = f"{self._context.run_id} {group}"
+        return [RateLimit(rate * each / max(sum(entries), 1), name) for each in entries]

@@ -12,6 +12,7 @@ import pyarrow.compute as pc
 
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.outcomes import LISTED_ERROR_CHARS
+from commitlake.pipelines.messaging.consume.status import RETRY_LATER
 from commitlake.pipelines.messaging.retry.send_back import DEAD_LETTER, DROPPED, RETRY
 from commitlake.pipelines.storage.log.park import UNKNOWN_LEVEL_MS
 from commitlake.pipelines.storage.store.context import JobContext
@@ -40,15 +41,21 @@ class FailureLog:
 
     def sent_back(self, failed: pa.Table, outcomes: pa.Table) -> None:
         """Log the failed messages that a commit has retried, dead-lettered or dropped."""
-        rows = failed.join(
-            outcomes.select(["source_offset", "outcome", "level"]), "source_offset", join_type="inner"
-        )
+        columns = ["source_offset", "outcome", "level", *({"delay_ms"} & {*outcomes.column_names})]
+        rows = failed.join(outcomes.select(columns), "source_offset", join_type="inner")
         for row, traceback in self._chosen(rows):
-            self._warn(row, self._fate(row["outcome"], row["level"]), traceback)
+            self._warn(row, self._fate(row["outcome"], row["level"], row.get("delay_ms")), traceback)
 
     def kept(self, failed: pa.Table) -> None:
         """Log failed messages that block their queues, or that a broadcasting client skips."""
         for row, traceback in self._chosen(failed):
+            if row["return_type"] == RETRY_LATER:
+                subject = self._subject(row["unique_key"], row["source_offset"], row["failed_ms"])
+                self._context.warn(
+                    f"{subject} holds the group for {row['suspend_ms'] / 1000:g} s, because its listener has raised "
+                    "RetryLater. It keeps its place and its attempts."
+                )
+                continue
             fate = "Broadcasting has no retries"
             if row["is_suspended"]:
                 fate = f"It blocks its queue, and is tried again in {row['suspend_ms'] / 1000:g} s or more"
@@ -122,7 +129,7 @@ class FailureLog:
             self._unnamed += failed.num_rows - len(chosen)
         return iter(chosen)
 
-    def _fate(self, outcome: str, level: int) -> str:
+    def _fate(self, outcome: str, level: int, delay_ms: int | None) -> str:
         if outcome == DROPPED:
             return "It was dropped, because the group has no retry queues"
         if outcome != RETRY:
@@ -130,7 +137,8 @@ class FailureLog:
                 "" if outcome == DEAD_LETTER else ", because it is too large to retry"
             )
         levels_ms = self._context.store.settings.retry_levels_ms
-        delay_ms = levels_ms[min(level, len(levels_ms)) - 1] if levels_ms else UNKNOWN_LEVEL_MS
+        if delay_ms is None:
+            delay_ms = levels_ms[min(level, len(levels_ms)) - 1] if levels_ms else UNKNOWN_LEVEL_MS
         return f"Its next attempt is due in {delay_ms / 1000:g} s"
 
     def _subject(self, unique_key: str | None, physical_offset: int, at_ms: int) -> str:

@@ -14,6 +14,7 @@ from commitlake.pipelines.engine.plugins.call_runner import (
     CallSeries,
 )
 from commitlake.pipelines.engine.plugins.journal import NOT_CALLED
+from commitlake.pipelines.engine.plugins.rate_limit import RateLimit
 from commitlake.pipelines.messaging.consume.listeners.calls import (
     ALL_SUCCEEDED,
     Listener,
@@ -36,6 +37,7 @@ class MessageSource:
     Attributes:
         queues: The queue of each index in the `queue` column.
         tries: Earlier failed attempts of orderly messages, by queue index and offset.
+        rates: The rate limit of each task, if there is one. Task N has the queues whose index is N modulo their number.
     """
 
     group: str
@@ -43,6 +45,7 @@ class MessageSource:
     retry_topics: Sequence[str] = ()
     max_unpacked_bytes: int = MAX_UNPACKED_BYTES
     tries: Mapping[int, Mapping[int, int]] = field(default_factory=dict)
+    rates: Sequence[RateLimit] = ()
 
     @cached_property
     def queues_with_retries(self) -> set[int]:
@@ -105,7 +108,15 @@ class CallPlan:
 
     def series(self, threads: int, stop_at: float, at_least: int) -> CallSeries:
         lanes = self.queues.tolist() if self.options.orderly and threads > 1 else None
-        return CallSeries(self.bind, range(len(self.starts)), threads, lanes, stop_at, at_least)
+        numbers = range(len(self.starts))
+        if not self.source.rates:
+            return CallSeries(self.bind, numbers, threads, lanes, stop_at, at_least)
+        # Only the first call is forced, because each further one would prolong the series by its wait.
+        return CallSeries(self.bind, numbers, threads, lanes, stop_at, min(at_least, 1), self._try_start)
+
+    def _try_start(self, number: int) -> float:
+        rates = self.source.rates
+        return rates[self.queues[number] % len(rates)].try_start(int(self.ends[number] - self.starts[number]))
 
     def rows_of(self, is_chosen: np.ndarray) -> np.ndarray:
         """Return the rows of the calls that a mask selects, by queue and offset."""

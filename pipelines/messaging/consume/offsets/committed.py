@@ -29,7 +29,8 @@ from commitlake.pipelines.storage.store.role import is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import CONSUMER_OFFSETS, IN_FLIGHT, Table
 
-BlockingMessage = tuple[int, int, int]  # queue offset, failed attempts, time of the next attempt (epoch ms)
+# The queue offset, the failed attempts (see `is_hold`), and the time of the next attempt in epoch milliseconds.
+BlockingMessage = tuple[int, int, int]
 # The messages of the failed listener call that blocks an orderly queue, in offset order. Each counts its own attempts.
 BlockingMessages = tuple[BlockingMessage, ...]
 
@@ -303,8 +304,8 @@ def _offset_writes(
 
 
 def read_in_flight(snapshot: Snapshot, group: str) -> dict[Queue, BlockingMessages]:
-    """Read the failed messages that block a group's orderly queues."""
-    # At most --batch-size rows per queue.
+    """Read the messages that block a group's queues."""
+    # At most --batch-size rows per queue and concurrent call.
     rows = sorted(
         (row.topic, row.queue_id, row.queue_offset, row.tries, row.due_ms)
         for row in snapshot.rows(IN_FLIGHT, group=group)
@@ -315,17 +316,23 @@ def read_in_flight(snapshot: Snapshot, group: str) -> dict[Queue, BlockingMessag
     }
 
 
+def tries_of(blocking: BlockingMessages) -> dict[int, int]:
+    """Return the failed attempts of the messages that block a queue, by offset."""
+    return {offset: abs(tries) for offset, tries, _ in blocking}
+
+
 def plan_in_flight(
     snapshot: Snapshot,
     group: str,
     changes: Mapping[Queue, BlockingMessages],
     reached: Iterable[OffsetAdvance],
+    client_id: str = "",
 ) -> Plan:
-    """Plan to update `in_flight`, the table of failed messages that block their queues in ordered consumption.
+    """Plan to update `in_flight`, the table of the messages that block their queues.
 
     Queues that were reset or taken over by another consumer are left unchanged.
     """
-    known = read_offsets(snapshot, group)
+    known = read_offsets(snapshot, group, client_id)
     lost = {
         each.queue
         for each in reached

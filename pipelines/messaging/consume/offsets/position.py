@@ -16,6 +16,7 @@ from commitlake.pipelines.messaging.consume.offsets.start import start_offset
 from commitlake.pipelines.messaging.consume.options import MAX_SUSPEND_MS, StartOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
+from commitlake.pipelines.reading.query.holds import hold_end_ms, is_hold
 from commitlake.pipelines.reading.query.queues import QueueState, can_read_ahead, read_queues
 from commitlake.pipelines.reading.query.replicas import expect_follows
 from commitlake.pipelines.storage.rocketmq.names import retry_topic
@@ -35,9 +36,9 @@ class ConsumerPosition:
         snapshot: The snapshot of the store that holds the offsets.
         source: A snapshot of the replica that serves messages, no older than `snapshot`.
         starts: The next offset to read.
-        ends: The end offset; equal to the start while an orderly queue is suspended.
+        ends: The end offset; equal to the start while an orderly queue is suspended, or the group is held.
         committed: The committed offsets of the queues that have one.
-        in_flight: The failed messages that block orderly queues.
+        in_flight: The messages that block the group's queues. Unless the group is orderly, only its holds.
         is_ahead: Whether the ends include messages that await dispatch.
     """
 
@@ -102,7 +103,10 @@ class ClientQueues:
             # Checked after reading its queues: once promoted, a replica appends different messages.
             expect_follows(self.source.snapshot(), snapshot.store.uri)
         group = self.selection.subscription.group
-        in_flight = read_in_flight(snapshot, group) if self.orderly else {}
+        in_flight = read_in_flight(snapshot, group)
+        holds = holds_in(in_flight)
+        is_held = hold_end_ms((due for waits in holds.values() for _, _, due in waits), now_ms) is not None
+        in_flight = in_flight if self.orderly else holds
         for queue in bounds:
             waits = in_flight.get(queue, ())
             if (origin := self.selection.origin_in(queue[0])) is not None:
@@ -112,7 +116,7 @@ class ClientQueues:
                 others = {offset for topic, offset in positions.behind.items() if topic != origin}
                 waits = tuple(wait for wait in waits if wait[0] == starts[queue] and wait[0] not in others)
             # A later due time was written by a wrong clock and is ignored.
-            if waits and 0 < waits[0][2] - now_ms <= MAX_SUSPEND_MS + MAX_CLOCK_SKEW_MS:
+            if is_held or (waits and 0 < waits[0][2] - now_ms <= MAX_SUSPEND_MS + MAX_CLOCK_SKEW_MS):
                 ends[queue] = starts[queue]
         return ConsumerPosition(
             snapshot, source, starts, ends, committed, in_flight, is_ahead and source is snapshot
@@ -149,6 +153,15 @@ class ClientQueues:
                     code="REPLICA_LACKS_MESSAGES",
                 )
         return ends
+
+
+def holds_in(in_flight: Mapping[Queue, BlockingMessages]) -> dict[Queue, BlockingMessages]:
+    """Select the messages whose listener has raised RetryLater."""
+    return {
+        queue: holds
+        for queue, waits in in_flight.items()
+        if (holds := tuple(wait for wait in waits if is_hold(wait[1])))
+    }
 
 
 def skip_warnings(

@@ -1,6 +1,7 @@
 """Commit the progress of one client, to `consumer_offsets` or to its offsets file."""
 
 import math
+import sys
 import threading
 import time
 from collections.abc import Collection, Mapping, Sequence
@@ -20,6 +21,7 @@ from commitlake.pipelines.messaging.consume.offsets.committed import (
     read_in_flight,
     read_offsets,
     read_retry_positions,
+    tries_of,
 )
 from commitlake.pipelines.messaging.consume.offsets.files import read_broker_offsets, write_broker_offsets
 from commitlake.pipelines.messaging.consume.offsets.position import ClientQueues, ConsumerPosition
@@ -28,6 +30,7 @@ from commitlake.pipelines.messaging.consume.offsets.start import queues_started_
 from commitlake.pipelines.messaging.consume.offsets.truncations import KnownTruncations
 from commitlake.pipelines.messaging.consume.options import From
 from commitlake.pipelines.messaging.consume.queues import Queue
+from commitlake.pipelines.reading.query.holds import is_hold
 from commitlake.pipelines.reading.query.queues import read_queues
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.store.commit import commit
@@ -242,38 +245,43 @@ class OffsetTracker:
         pauses_ms: Mapping[Queue, int],
         before: Mapping[Queue, BlockingMessages],
         retried: Mapping[Queue, Collection[int]],
+        holding: Collection[Queue] = (),
     ) -> None:
-        """Persist which failed messages now block their queues in ordered consumption, and their attempt counts.
+        """Persist which messages now block their queues, and their attempt counts.
 
-        `suspended` has the offsets that just failed. Messages that the consumer has moved past are removed. In a
-        retry queue, other topics have blocking messages too, so `retried` has the offsets that this batch delivered.
+        `suspended` has the offsets that just failed. In the `holding` queues, that was RetryLater, which uses no attempt.
+        Messages that the consumer has moved past are removed. In a retry queue, other topics have blocking messages too,
+        so `retried` has the offsets that this batch delivered.
         """
-        changes: dict[Queue, BlockingMessages] = {}
-        for each in advances:
-            due_ms = self._context.now_ms + pauses_ms.get(each.queue, 0)
-            waits = before.get(each.queue, ())
-            tries = {offset: tried for offset, tried, _ in waits}
-            failed = tuple(
-                (offset, tries.get(offset, 0) + 1, due_ms) for offset in suspended.get(each.queue, ())
+        now_ms, failed = self._context.now_ms, dict[Queue, BlockingMessages]()
+        for queue, offsets in suspended.items():
+            tries, due_ms = tries_of(before.get(queue, ())), now_ms + pauses_ms[queue]
+            failed[queue] = tuple(
+                (offset, -tries.get(offset, 0) if queue in holding else tries.get(offset, 0) + 1, due_ms)
+                for offset in offsets
             )
-            unread = tuple(wait for wait in waits if wait[0] >= each.next_offset and each.origin is None)
-            changes[each.queue] = failed or unread
 
         def plan(snapshot: Snapshot) -> Plan:
             if not self._may_commit(snapshot):
                 return Plan()
-            merged = dict(changes)
+            stored, changes = read_in_flight(snapshot, self._group), dict[Queue, BlockingMessages]()
             for each in advances:
+                lowest, called = each.next_offset, {*suspended.get(each.queue, ())}
                 if each.origin is not None:
                     positions = read_retry_positions(snapshot, self._group)[each.queue]
                     lowest = positions.moved(each.origin, each.next_offset).lowest
-                    others = [
-                        wait
-                        for wait in read_in_flight(snapshot, self._group).get(each.queue, ())
-                        if wait[0] >= lowest and wait[0] not in retried[each.queue]
-                    ]
-                    merged[each.queue] = tuple(sorted([*others, *changes[each.queue]]))
-            return plan_in_flight(snapshot, self._group, merged, self._rebased(advances))
+                    called.update(retried[each.queue])
+                elif called and self.client.orderly:
+                    lowest = sys.maxsize  # the failed call replaces the last one, whatever its size
+                # A broadcasting client can be past the message with which another has just held the group.
+                kept = [
+                    (offset, tried, due_ms)
+                    for offset, tried, due_ms in stored.get(each.queue, ())
+                    if offset not in called
+                    and (offset >= lowest or (self._client_id and is_hold(tried) and due_ms > now_ms))
+                ]
+                changes[each.queue] = tuple(sorted([*kept, *failed.get(each.queue, ())]))
+            return plan_in_flight(snapshot, self._group, changes, self._rebased(advances), self._client_id)
 
         with self.lock:
             self._context.commit(plan)

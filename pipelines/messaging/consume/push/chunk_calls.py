@@ -47,6 +47,7 @@ class ChunkCalls:
             sorted({topic for each in chunk.queues for topic in each.retry_topics}),
             pool.settings.max_unpacked_bytes,
             {index: each.tries for index, each in enumerate(chunk.queues) if each.tries},
+            () if pool.rate is None else (pool.rate,),
         )
         size, threads = (1, 1) if chunk.are_suspects else (options.batch_size, options.threads)
         self._plan = CallPlan.of(source, options, batch, np.arange(batch.num_rows), size)
@@ -58,7 +59,8 @@ class ChunkCalls:
         self.began = time.monotonic()
         self.finished_at = -math.inf
         stop_at = min(self.began + SERIES_SECONDS, pool.calls_until)
-        series = self._plan.series(threads, stop_at, int(not chunk.is_early))
+        # A forced call could wait for its rate long after a stop.
+        series = self._plan.series(threads, stop_at, int(not (chunk.is_early or source.rates)))
         self.run = process.submit(series if refusal is None else replace(series, bind=refusal), chunk.stop_at)
         pool.note_start(chunk, self.run.journal)
 

@@ -3,6 +3,7 @@
 import math
 import os
 import time
+import uuid
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -14,6 +15,7 @@ from commitlake.pipelines.engine.plugins.call_runner import Bind
 from commitlake.pipelines.engine.plugins.hooks import RunningHook
 from commitlake.pipelines.engine.plugins.names import user_directories
 from commitlake.pipelines.engine.plugins.own_process import Interpreter
+from commitlake.pipelines.engine.plugins.rate_limit import RateLimit
 from commitlake.pipelines.engine.spark_internals.outside_tasks import WorkerState
 from commitlake.pipelines.engine.spark_internals.sessions import is_local
 from commitlake.pipelines.errors import StoreError
@@ -79,6 +81,8 @@ class PushDelivery(Delivery):
         self._watch = watch
         self._schedule = schedule
         self._readers: list[BufferedReader] = []
+        # Spark removes its directory when it stops.
+        self._rate_file = os.path.join(SparkFiles.getRootDirectory(), f".rate-{uuid.uuid4().hex}")
         # As of the last poll, because closing the processes empties the buffers.
         self._stop_error: StoreError | None = None
 
@@ -199,7 +203,8 @@ class PushDelivery(Delivery):
         class_filters: Mapping[Subscription, ClassFilter],
     ) -> None:
         """Pull the messages that are readable now as the buffers make room, and settle their results."""
-        pool = self._pool
+        pool, rate = self._pool, run.flow.rate
+        pool.control_flow(run.flow, None if rate is None else RateLimit(rate, self._rate_file, is_file=True))
         try:
             readers = [
                 BufferedReader(

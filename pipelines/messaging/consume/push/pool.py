@@ -8,12 +8,15 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Any
 
 from commitlake.pipelines.engine.plugins.journal import Journal
+from commitlake.pipelines.engine.plugins.rate_limit import RateLimit
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.fetching import pacing
+from commitlake.pipelines.messaging.consume.flow import Flow, callers_for, first_in_line
 from commitlake.pipelines.messaging.consume.listeners.results import MAX_ERROR_CHARS, error_chars
 from commitlake.pipelines.messaging.consume.push.assignment import Capacity, ProcessLoad, assign
 from commitlake.pipelines.messaging.consume.push.buffer import BufferLimits, CallSpeed
@@ -31,6 +34,7 @@ from commitlake.pipelines.messaging.consume.push.work import (
     Vacancy,
 )
 from commitlake.pipelines.messaging.consume.queues import Queue
+from commitlake.pipelines.messaging.consume.status import RETRY_LATER
 
 # A process takes messages for about this long, but at most this many.
 CHUNK_SECONDS, MAX_CHUNK_MESSAGES = 0.25, 20_000
@@ -64,6 +68,9 @@ class MessagePool:
         self._processes = 1
         self._error_chars = 0
         self._speed = CallSpeed()
+        self._flow = Flow()
+        self._rate: RateLimit | None = None
+        self._is_held = False
 
     @property
     def settings(self) -> CallSettings:
@@ -73,6 +80,20 @@ class MessagePool:
     def calls_until(self) -> float:
         """The `time.monotonic` from which no message is taken."""
         return self._calls_until
+
+    @property
+    def rate(self) -> RateLimit | None:
+        """The limit that the processes share."""
+        return self._rate
+
+    @property
+    def could_use_process(self) -> bool:
+        """False if the group is held, or its processes can reach its rate."""
+        if self._rate is None or not self._speed.messages:
+            return not self._is_held
+        seconds = self._speed.seconds / self._speed.messages
+        needed = callers_for(self._rate.per_second, seconds, self._settings.options.threads)
+        return not self._is_held and self._processes < needed
 
     @property
     def has_failed(self) -> bool:
@@ -144,6 +165,22 @@ class MessagePool:
             for queue in self._queues.values():
                 self.rewind(queue)
             self.notify()
+
+    def hold(self) -> None:
+        """Start no further call until a poll finds that the group's hold has ended. The buffers keep their messages."""
+        with self._lock:
+            self._is_held = True
+            self._recall()
+
+    def control_flow(self, flow: Flow, rate: RateLimit | None) -> None:
+        """Apply the hold and the rate of a new poll. A hold that is not settled yet stays in effect."""
+        with self._lock:
+            failed = chain.from_iterable(each.buffer.progress.failed for each in self._queues.values())
+            self._is_held = flow.held_until_ms is not None or _has_hold(failed)
+            if self._is_held or rate != self._rate:
+                self._recall()
+            self._flow = flow
+            self._rate = rate
 
     def wait_for_calls(self, seconds: float) -> bool:
         """Wait up to some time for the running calls, and return whether they have ended."""
@@ -382,6 +419,9 @@ class MessagePool:
                 self._chunks.remove(chunk)
             if report.failure is not None:
                 self.halt(report.failure)
+            if _has_hold(report.failed):
+                self.hold()
+                self._ask_for_poll()  # which stores the hold
             self._note_calls(messages, report.seconds)
             self.notify()
 
@@ -405,6 +445,15 @@ class MessagePool:
     def _stopping_since(self) -> float:
         return min(self._stopped_at(), self._finishing_since)
 
+    def _recall(self) -> None:
+        for chunk in self._chunks:
+            chunk.stop()
+
+    def _pace(self, processes: int) -> float:
+        """Return the messages per second that some processes manage."""
+        pace = self._speed.per_second(self._settings.options.threads) * processes
+        return pace if self._rate is None else min(pace, self._rate.per_second)
+
     def _has(self, queue: BufferedQueue) -> bool:
         return self._queues.get(queue.name) is queue
 
@@ -418,7 +467,7 @@ class MessagePool:
             bool(each.buffer.messages) or each.buffer.pulled_to < each.end for each in self._queues.values()
         )
         return BufferLimits.of(
-            self._speed.per_second(options.threads) * self._processes,
+            self._pace(self._processes),
             max(active, 1),
             options.batch_size * options.threads,
         )
@@ -426,10 +475,18 @@ class MessagePool:
     def _takeable(self) -> Iterator[BufferedQueue]:
         """Yield the queues whose waiting messages a process may take now."""
         now = time.monotonic()
-        if now >= min(self._calls_until, self.last_start) or self.is_clogged:
+        if now >= min(self._calls_until, self.last_start) or self.is_clogged or self._is_held:
             return
-        busy = {each.name for each in self._in_use()}
-        for each in self._queues.values():
+        busy, queues = {each.name for each in self._in_use()}, [*self._queues.values()]
+        if held_last := self._flow.held_last:
+            queues = [
+                each
+                for each in queues
+                if each.buffer.messages and not each.is_stopped(self._settings.options)
+            ]
+            first = first_in_line([each.queue for each in queues], held_last)
+            queues = [each for each in queues if each.queue in first]
+        for each in queues:
             if (
                 each.buffer.waiting_messages
                 and not (self._settings.options.is_serial and each.name in busy)
@@ -458,7 +515,7 @@ class MessagePool:
         waiting = [
             math.ceil(each.buffer.waiting_below(each.limit(self.is_winding_down)) / size) for each in ready
         ]
-        pace = self._speed.per_second(options.threads)
+        pace = self._pace(1)
         series_calls = math.ceil(max(min(pace * CHUNK_SECONDS, most) / size, options.threads))
         assignment = assign(loads, waiting, Capacity(options.threads, options.is_serial, series_calls))
         # Recalled messages would stay uncalled if no call may be taken any more.
@@ -478,7 +535,11 @@ class MessagePool:
         """Learn the listener's pace from calls that have ended, and ask for a pull if they have made room."""
         self._speed.add(messages, seconds, self._settings.options.threads)
         if self._on_room is not None and self.wants_pull({each: each.end for each in self._queues.values()}):
-            callback, self._on_room = self._on_room, None
+            self._ask_for_poll()
+
+    def _ask_for_poll(self) -> None:
+        callback, self._on_room = self._on_room, None
+        if callback is not None:
             callback()
 
     def _count_error_chars(self) -> None:
@@ -496,3 +557,7 @@ class MessagePool:
             chunk.take(each, count, each.limit(self.is_winding_down), is_alone)
         self._chunks.add(chunk)
         return chunk
+
+
+def _has_hold(failed: Iterable[Mapping[str, Any]]) -> bool:
+    return any(row["return_type"] == RETRY_LATER for row in failed)

@@ -162,6 +162,7 @@ class GroupProcesses:
             is_behind = (
                 now < pool.calls_until
                 and not pool.is_stopping
+                and pool.could_use_process
                 and len(self.feeders) < most
                 and sum(backlog.values()) >= MESSAGES_PER_TASK
                 and all(each.has_loaded for each in self.feeders)

@@ -25,8 +25,8 @@ from commitlake.pipelines.messaging.consume.fetching.batches import (
     next_ranges,
 )
 from commitlake.pipelines.messaging.consume.fetching.tail import PulledRange
-from commitlake.pipelines.messaging.consume.listeners.delivery import message_rows, tries_of
-from commitlake.pipelines.messaging.consume.offsets.committed import Offset, read_offsets
+from commitlake.pipelines.messaging.consume.listeners.delivery import message_rows
+from commitlake.pipelines.messaging.consume.offsets.committed import Offset, read_offsets, tries_of
 from commitlake.pipelines.messaging.consume.offsets.position import ClientQueues
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.offsets.truncations import KnownTruncations
@@ -41,6 +41,7 @@ from commitlake.pipelines.messaging.consume.run import ConsumerRun
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription, read_subscriptions
 from commitlake.pipelines.messaging.consume.tracing import trace_deliveries
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
+from commitlake.pipelines.reading.query.holds import read_hold_end_ms
 from commitlake.pipelines.storage.log.redactions import after_redactions, last_redaction
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
@@ -200,6 +201,8 @@ class BufferedReader(ClientReader):
         if not live:
             return
         own = client.selection.subscription
+        if read_hold_end_ms(snapshot, own.group, self._run.context.now_ms) is not None:
+            pool.hold()  # by another instance
         stored = read_offsets(snapshot, own.group, client.offsets_id, client.selection.origin)
         current = [
             each
@@ -233,9 +236,9 @@ class BufferedReader(ClientReader):
         if not run.sends_back or run.context.fixed_now_ms is not None or self._pool.is_clogged:
             return False
         since = time.monotonic() - run.tally.sent_back_at
-        return may_wait(
-            failed, run.context.store.settings.retry_levels_ms, run.context.now_ms, since, seconds
-        )
+        own_ms = run.options.retry_delays_ms
+        levels_ms = (min(own_ms),) if own_ms else run.context.store.settings.retry_levels_ms
+        return may_wait(failed, levels_ms, run.context.now_ms, since, seconds)
 
     def _read_tail(
         self, ranges: Sequence[QueueRange], max_bytes: int, called: Mapping[Queue, np.ndarray]

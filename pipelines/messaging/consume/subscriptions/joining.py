@@ -146,12 +146,6 @@ def new_subscription(
 
 def _enabled_group(snapshot: Snapshot, group: str, is_broadcasting: bool) -> SubscriptionGroupConfig:
     config = group_config(snapshot, group)
-    if not config.consume_enable:
-        raise BadInput(
-            f"Consumption is disabled for group {group}. Enable it with `topics update-group {shlex.quote(group)} "
-            "--consume-enable`.",
-            code="CONSUME_DISABLED",
-        )
     if is_broadcasting and not config.consume_broadcast_enable:
         raise BadInput(
             f"Broadcasting is disabled for group {group}. Enable it with `topics update-group {shlex.quote(group)} "

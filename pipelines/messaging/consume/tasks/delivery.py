@@ -43,12 +43,14 @@ class TaskDelivery(Delivery):
         trackers: Sequence[OffsetTracker],
         class_filters: Mapping[Subscription, ClassFilter],
     ) -> None:
-        batches = ListenerDelivery(self._context, self._listener, run.options, run.poll.max_tasks)
+        batches = ListenerDelivery(self._context, self._listener, run.options, run.poll.max_tasks, run.flow)
         reached: list[tuple[Queue, int]] = []
         failure = None
+        # A group that has just been held may be held again, which would leave gaps in an unsorted batch.
+        must_sort = self._arguments.rebalance or run.flow.rate is not None or bool(run.flow.held_last)
         for tracker in trackers:
             class_filter = class_filters.get(tracker.client.selection.subscription)
-            reader = TaskReader(run, tracker, class_filter, batches, must_sort=self._arguments.rebalance)
+            reader = TaskReader(run, tracker, class_filter, batches, must_sort=must_sort)
             reader.read()
             reached += reader.reached.items()
             failure = failure or reader.send_back_error

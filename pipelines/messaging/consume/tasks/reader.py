@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 import numpy as np
 
+from commitlake.pipelines.engine.plugins.call_runner import STOP_CHECK_SECONDS
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.fetching import pacing
@@ -14,6 +15,7 @@ from commitlake.pipelines.messaging.consume.fetching.batches import (
     QueueRange,
     next_ranges,
 )
+from commitlake.pipelines.messaging.consume.flow import first_in_line
 from commitlake.pipelines.messaging.consume.listeners.delivery import ListenerDelivery
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome, uncommitted
@@ -23,6 +25,7 @@ from commitlake.pipelines.messaging.consume.reader import ClientReader, invalid_
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
 from commitlake.pipelines.messaging.consume.tracing import trace_deliveries
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
+from commitlake.pipelines.reading.query.holds import read_hold_end_ms
 
 
 class TaskReader(ClientReader):
@@ -48,6 +51,7 @@ class TaskReader(ClientReader):
         self._must_sort = must_sort
         self._starts = {queue: self._position.starts[queue] for queue in self._owned}
         self._pace = pacing.Pace()
+        self._is_held = False
         self.send_back_error: StoreError | None = None
         # An unsorted batch that stops early may have delivered offsets beyond an undelivered one. Later batches skip them.
         self._ahead: dict[Queue, np.ndarray] = {}
@@ -62,7 +66,13 @@ class TaskReader(ClientReader):
         while (batch := self._next_batch()) is not None:
             self._consume(batch)
         self._offsets.flush()
-        if repeated := sum(int((self._ahead[queue] >= self._starts[queue]).sum()) for queue in self._ahead):
+        repeated = sum(int((self._ahead[queue] >= self._starts[queue]).sum()) for queue in self._ahead)
+        if repeated and self._is_held:
+            self._run.context.warn(
+                f"Concurrent calls had passed the held message by {plural(repeated, 'message')}, which the group "
+                "delivers again after the hold. Deduplicate external effects by unique_key."
+            )
+        elif repeated:
             self._run.context.warn(
                 f"The run reached its limit with {plural(repeated, 'message')} delivered ahead of the committed offsets, "
                 "because the listener slowed down during a batch. The next run delivers them again."
@@ -70,7 +80,7 @@ class TaskReader(ClientReader):
 
     def _next_batch(self) -> FetchBatch | None:
         run = self._run
-        if run.has_reached_limit():
+        if run.has_reached_limit() or self._is_held or run.flow.held_until_ms is not None:
             return None
         self._abandon([queue for queue in self._starts if not self._owns(queue)])
         options, is_dataframe = run.options, self._delivery.is_dataframe
@@ -79,10 +89,30 @@ class TaskReader(ClientReader):
             self._batch_seconds(),
             pacing.MIN_DATAFRAME_ENTRIES if is_dataframe else max(pacing.MIN_ENTRIES, one_round),
         )
-        if not next_ranges(self._starts, self._ends, {}, 1) or run.poll.must_end():
+        if not next_ranges(self._starts, self._ends, {}, 1) or run.poll.must_end() or not self._await_rate():
             return None
+        # Another instance may have held the group since the poll began.
+        context = run.context
+        if run.taken_messages and (
+            until_ms := read_hold_end_ms(context.store.snapshot(), run.group.group, context.now_ms)
+        ):
+            run.flow.held_until_ms = until_ms
+            return None
+        starts = self._starts
+        if held_last := run.flow.held_last:
+            unread = [queue for queue, start in starts.items() if start < self._ends[queue]]
+            starts = {queue: starts[queue] for queue in first_in_line(unread, held_last)}
         max_bytes = math.inf if is_dataframe else self._pace.max_bytes
-        return self._fetch(self._starts, self._ends, entries, max_bytes, self._ahead)
+        return self._fetch(starts, self._ends, entries, max_bytes, self._ahead)
+
+    def _await_rate(self) -> bool:
+        """Wait until the rate allows the next batch. Return False if the run or its poll ends first."""
+        run = self._run
+        while (seconds := run.flow.next_batch_at - time.monotonic()) > 0:
+            if run.has_reached_limit() or run.poll.must_end():
+                return False
+            time.sleep(min(seconds, STOP_CHECK_SECONDS))
+        return True
 
     def _batch_seconds(self) -> float:
         run = self._run
@@ -108,6 +138,13 @@ class TaskReader(ClientReader):
         self._adapt_pace(
             sum(next_offsets[each.queue] - each.from_offset for each in batch.ranges), seconds, outcome
         )
+        run.flow.note_batch(
+            outcome.delivered.num_rows,
+            max(outcome.task_seconds, default=0),
+            outcome.durations.total_seconds,
+            len(outcome.task_seconds) * run.options.batch_size,
+        )
+        self._is_held = bool(outcome.held.num_rows)
         run.tally.add_calls(outcome)
         run.tally.counts.add_filtered(batch, outcome, next_offsets, self._shared)
         run.taken_messages += outcome.delivered.num_rows
@@ -144,9 +181,12 @@ class TaskReader(ClientReader):
     def _remember_ahead(
         self, ranges: Sequence[QueueRange], outcome: BatchOutcome, next_offsets: Mapping[Queue, int]
     ) -> None:
-        indexes, offsets = (
-            each.to_numpy() for each in uncommitted(outcome.delivered, ranges, next_offsets).columns
-        )
+        ahead = uncommitted(outcome.delivered, ranges, next_offsets)
+        if self._is_held:
+            ahead = ahead.join(
+                outcome.held.select(ahead.column_names), ahead.column_names, join_type="left anti"
+            )
+        indexes, offsets = (each.to_numpy() for each in ahead.columns)
         for index in np.unique(indexes).tolist():
             queue = ranges[index].queue
             self._ahead[queue] = np.concatenate(

@@ -1,0 +1,75 @@
+"""A consumer's flow control from poll to poll: its part of `max_rate`, and the group's hold."""
+
+import math
+import time
+from collections.abc import Collection, Mapping
+
+from commitlake.pipelines.engine.plugins.rate_limit import gap_seconds
+from commitlake.pipelines.messaging.consume.queues import Queue
+
+# After a hold, the other queues go first for at most this long, so that their backlog cannot starve the held ones.
+HEAD_START_SECONDS = 30.0
+# A task gets this many times the threads that the listener has needed, because the duration of calls varies.
+_HEADROOM = 1.5
+
+
+def first_in_line(with_work: Collection[Queue], held_ms: Mapping[Queue, int]) -> list[Queue]:
+    """Select the queues that have not held the group, or else those whose hold has ended first.
+
+    >>> held_ms = {("T", 0): 9_000, ("T", 1): 5_000}
+    >>> first_in_line([("T", 0), ("T", 1), ("T", 2)], held_ms), first_in_line([("T", 0), ("T", 1)], held_ms)
+    ([('T', 2)], [('T', 1)])
+    """
+    first_ms = min((held_ms.get(queue, 0) for queue in with_work), default=0)
+    return [queue for queue in with_work if held_ms.get(queue, 0) == first_ms]
+
+
+def callers_for(rate: float, seconds_per_message: float, threads: int) -> int:
+    """Return how many processes or tasks a listener needs to reach a rate.
+
+    >>> callers_for(50, 0.001, threads=1), callers_for(50, 0.05, threads=1), callers_for(50, 0.05, threads=8)
+    (1, 4, 1)
+    """
+    return max(math.ceil(rate * seconds_per_message * _HEADROOM / threads), 1)
+
+
+class Flow:
+    """The thread of a poll changes it, and any thread may read it.
+
+    Attributes:
+        rate: The messages per second that this consumer may deliver; None for no limit.
+        held_until_ms: The end of the group's hold, if it is held.
+        next_batch_at: The `time.monotonic` before which the rate allows no batch of Spark tasks.
+        seconds_per_message: The listener's time in the last such batch.
+    """
+
+    def __init__(self) -> None:
+        self.rate: float | None = None
+        self.held_until_ms: int | None = None
+        self.next_batch_at = -math.inf
+        self.seconds_per_message = 0.0
+        self._held_ms: Mapping[Queue, int] = {}
+        self._latest_ms = 0
+        self._head_start_ends = -math.inf
+
+    @property
+    def held_last(self) -> Mapping[Queue, int]:
+        """The queues that must let others go first, each with the end of its hold. See `first_in_line`."""
+        return self._held_ms if time.monotonic() < self._head_start_ends else {}
+
+    def note_holds(self, held_ms: Mapping[Queue, int], until_ms: int | None) -> None:
+        """Begin a poll, given the end of each queue's stored hold, and of the group's if that is still to come."""
+        self._held_ms = held_ms
+        self.held_until_ms = until_ms
+        latest_ms = max(held_ms.values(), default=0)
+        if until_ms is None and latest_ms > self._latest_ms:
+            self._latest_ms = latest_ms
+            self._head_start_ends = time.monotonic() + HEAD_START_SECONDS
+
+    def note_batch(self, messages: int, task_seconds: float, call_seconds: float, last_messages: int) -> None:
+        """Account for a batch that has just ended. Its tasks may have ended with calls of `last_messages` in all."""
+        if self.rate is None or not messages:
+            return
+        self.seconds_per_message = call_seconds / messages
+        left = gap_seconds(messages, self.rate) - task_seconds
+        self.next_batch_at = time.monotonic() + max(left, min(gap_seconds(last_messages, self.rate), 1.0))
