@@ -177,6 +177,7 @@ class Consumer:
             self._is_stopping = True
             if self.push is not None:
                 self.push.finish(self)
+            self._flow.await_last_gap(self.arguments.batch_size)
         except BaseException as failure:
             if not self._context.is_interruption(failure):
                 self.pause(is_last=True)

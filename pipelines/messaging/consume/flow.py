@@ -66,6 +66,11 @@ class Flow:
             self._latest_ms = latest_ms
             self._head_start_ends = time.monotonic() + HEAD_START_SECONDS
 
+    def await_last_gap(self, batch_size: int) -> None:
+        """Wait before the queues are released, so that the next run's first call cannot crowd this run's last second."""
+        if self.rate is not None:
+            time.sleep(min(gap_seconds(batch_size, self.rate), 1.0))
+
     def note_batch(self, messages: int, task_seconds: float, call_seconds: float, last_messages: int) -> None:
         """Account for a batch that has just ended. Its tasks may have ended with calls of `last_messages` in all."""
         if self.rate is None or not messages:
