@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from commitlake.pipelines.messaging.consume.operation import ConsumeResult as ConsumeResult
     from commitlake.pipelines.messaging.consume.reset import ResetOffsetsResult as ResetOffsetsResult
     from commitlake.pipelines.messaging.consume.status import ConsumeContext as ConsumeContext
+    from commitlake.pipelines.messaging.consume.status import RetryLater as RetryLater
     from commitlake.pipelines.messaging.consume.subscribe import SubscribeResult as SubscribeResult
     from commitlake.pipelines.messaging.consume.unsubscribe import UnsubscribeResult as UnsubscribeResult
     from commitlake.pipelines.messaging.delay.operation import DeliverResult as DeliverResult
@@ -91,6 +92,7 @@ _MODULE_OF = {
     "Message": "pipelines.messaging.consume",
     "ConsumeStatus": "pipelines.messaging.consume",
     "ConsumeContext": "pipelines.messaging.consume.status",
+    "RetryLater": "pipelines.messaging.consume.status",
     "TransactionState": "pipelines.messaging.transaction",
     "allocate": "pipelines.messaging.consume",
     "sql92_condition": "pipelines.reading.filter",

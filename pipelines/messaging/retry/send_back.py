@@ -165,11 +165,11 @@ def decide_retries(failures: DataFrame, group: SubscriptionGroupConfig) -> DataF
     Args:
         failures: `segment`, `source_offset`, `reconsume_times` (including orderly attempts), `generation`, `delay_level`
             and `max_reconsume_times` (null for the defaults), a unique `order`, and optionally `error`, and `failed_ms`
-            if the delay counts from that time instead of from the append.
+            if the delay counts from that time instead of from the append. A `delay_ms` replaces the level's delay.
 
     Returns:
         `segment`, `source_offset`, `claim`, `purpose`, `level` (not clamped), `reconsume_times`, `order`, `error`, and
-        `failed_ms` if it was given.
+        `failed_ms` and `delay_ms` if they were given.
     """
     times, requested = F.col("reconsume_times"), F.coalesce("delay_level", F.lit(0))
     limit = F.coalesce("max_reconsume_times", F.lit(group.retry_max_times))
@@ -183,7 +183,7 @@ def decide_retries(failures: DataFrame, group: SubscriptionGroupConfig) -> DataF
         times.alias("reconsume_times"),
         "order",
         "error" if "error" in failures.columns else F.lit(None).cast("string").alias("error"),
-        *({"failed_ms"} & {*failures.columns}),
+        *sorted({"failed_ms", "delay_ms"} & {*failures.columns}),
     )
 
 
@@ -297,12 +297,16 @@ def sent_back_copies(rows: DataFrame, group: SubscriptionGroupConfig, settings: 
 
     A retry goes to the schedule topic, and moves to the group's retry topic once its backoff has elapsed.
     """
-    return copies_of(rows, _sent_back_columns(group, settings, "failed_ms" in rows.columns))
+    return copies_of(
+        rows, _sent_back_columns(group, settings, "failed_ms" in rows.columns, "delay_ms" in rows.columns)
+    )
 
 
-@per_application_by(lambda group, settings, flag: (group.group, group.retry_queue_nums, repr(settings), flag))
+@per_application_by(
+    lambda group, settings, *flags: (group.group, group.retry_queue_nums, repr(settings), flags)
+)
 def _sent_back_columns(
-    group: SubscriptionGroupConfig, settings: Settings, counts_from_failure: bool
+    group: SubscriptionGroupConfig, settings: Settings, counts_from_failure: bool, has_delays: bool
 ) -> dict[str, Column]:
     """Build the overrides for `copies_of`."""
     levels = settings.delay_levels_ms
@@ -334,6 +338,8 @@ def _sent_back_columns(
         F.when(is_dead, "DELAY\x010\x02").otherwise(delayed),
     )
     delay_ms = F.when(~is_dead, level_delay_ms(F.col("level"), settings.retry_levels_ms))
+    if has_delays:
+        delay_ms = F.when(~is_dead, F.coalesce("delay_ms", delay_ms))
     return {
         "topic": F.when(is_dead, dead_letter_topic(group.group)).otherwise(F.lit(SCHEDULE_TOPIC)),
         "queue_id": F.when(is_dead, F.lit(0)).otherwise(level - 1),

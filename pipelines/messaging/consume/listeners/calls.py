@@ -12,7 +12,13 @@ from commitlake.pipelines.engine.plugins.names import describe_exception, text_o
 from commitlake.pipelines.engine.plugins.signatures import Slot, context_argument, with_slot
 from commitlake.pipelines.engine.plugins.tracebacks import Tracebacks
 from commitlake.pipelines.messaging.consume.options import CallOptions
-from commitlake.pipelines.messaging.consume.status import ConsumeContext, ConsumeMessageContext, ConsumeStatus
+from commitlake.pipelines.messaging.consume.status import (
+    RETRY_LATER,
+    ConsumeContext,
+    ConsumeMessageContext,
+    ConsumeStatus,
+    RetryLater,
+)
 from commitlake.pipelines.storage.log.message import StoredMessage
 from commitlake.pipelines.storage.rocketmq.limits import ERROR_CHARS
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
@@ -48,10 +54,11 @@ class ListenerOutcome:
     """The result of a listener call in which the messages after position `ack_index` in the call's list failed.
 
     Attributes:
-        return_type: SUCCESS, TIME_OUT, EXCEPTION, RETURNNULL or FAILED.
+        return_type: SUCCESS, TIME_OUT, EXCEPTION, RETURNNULL, FAILED or RETRY_LATER.
         traceback: Set for the first exception from each place in a series of calls.
         is_invalid: The return value indicates a bug in the listener rather than a bad message.
         suspend_ms: The pause that the listener has asked for, or -1.
+        hold_ms: How long RetryLater holds the group, or 0.
     """
 
     ack_index: int
@@ -61,6 +68,7 @@ class ListenerOutcome:
     traceback: str | None = None
     is_invalid: bool = False
     suspend_ms: int = -1
+    hold_ms: int = 0
     ended_ms: int = field(default_factory=system_time_ms)
 
     @classmethod
@@ -118,6 +126,11 @@ def listener_call(
         try:
             argument = list(messages) if takes_list else first
             status = invoke(function, argument, context) if takes_context else invoke(function, argument)
+        except RetryLater as later:
+            runner.stop()
+            is_partial = _context_error(context) is None and 0 <= context.ack_index < len(messages) - 1
+            ack_index = context.ack_index if is_partial else -1
+            outcome = ListenerOutcome(ack_index, 0, RETRY_LATER, repr(later), hold_ms=later.delay_ms)
         except CallTimeout as timeout:
             outcome = ListenerOutcome.of(CallFailure.timeout(runner.limit_seconds))
             outcome = replace(outcome, traceback=tracebacks.first(timeout.__context__))

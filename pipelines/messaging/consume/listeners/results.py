@@ -124,7 +124,7 @@ def _failures(plan: CallPlan, reported: Mapping[int, ListenerOutcome]) -> pa.Tab
     times = np.minimum(times, INT_MAX)
     of_outcomes = {
         "delay_level": [-1 if options.orderly else each.delay_level for each in outcomes],
-        "suspend_ms": [options.pause_ms(each.suspend_ms) for each in outcomes],
+        "suspend_ms": [each.hold_ms or options.pause_ms(each.suspend_ms) for each in outcomes],
         "return_type": [each.return_type for each in outcomes],
         "error": [each.error for each in outcomes],
         "traceback": [each.traceback for each in outcomes],
@@ -138,7 +138,7 @@ def _failures(plan: CallPlan, reported: Mapping[int, ListenerOutcome]) -> pa.Tab
         "source_offset": batch.column("physical_offset").take(rows),
         "segment": batch.column("segment").take(rows),
         "reconsume_times": times,
-        "is_suspended": plan.blocks_after(times),
+        "is_suspended": plan.blocks_after(times) | np.array([each.hold_ms > 0 for each in outcomes])[kinds],
         "unique_key": _unique_keys(batch.column("stored_properties").take(rows)),
         **{
             name: pa.array(values, FAILED.field(name).type).take(indexes.get(name, kinds))

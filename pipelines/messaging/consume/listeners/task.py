@@ -135,5 +135,7 @@ class _CallScheduler:
         self._error_chars += finished.error_chars
         if self._error_chars > MAX_ERROR_CHARS or (is_sorted and finished.outcome.invalid_result):
             self._deadline = -math.inf
+        if finished.outcome.held.num_rows:
+            self._deadline = -math.inf
         deque(task.listener.call_each(finished.tell_hook, finished.ended), maxlen=0)
         return finished.suspects
