@@ -36,6 +36,9 @@ def send(
     deliver_at: Annotated[
         str | None, typer.Option(metavar="TIME", help="Deliver at this time, such as 2027-01-04T09:00:00Z.")
     ] = None,
+    unique_key: Annotated[
+        str | None, typer.Option(help="Key by which a unique topic recognizes a repeat. Default: a new one.")
+    ] = None,
     force_clock: ForceClock = False,
 ) -> operation.SendResult:
     """Append one message and update the queues that consumers read."""
@@ -49,6 +52,7 @@ def send(
         sharding_key=sharding_key,
         delay=delay,
         deliver_at=deliver_at,
+        unique_key=unique_key,
         force_clock=force_clock,
     )
 

@@ -61,6 +61,12 @@ def topics(
             help="Set or remove a topic attribute, such as +message.type=FIFO. Stored but ignored.",
         ),
     ] = None,
+    unique_for: Annotated[
+        str | None,
+        typer.Option(
+            metavar="DURATION|off", help="Accept each unique_key only once within this time, such as 30d."
+        ),
+    ] = None,
     force: Annotated[
         bool, typer.Option("--force", help="Update or delete a topic even if that strands unread messages.")
     ] = False,
@@ -156,6 +162,7 @@ def topics(
         order=order,
         filter_type=filter_type,
         attributes=attributes or None,
+        unique_for=unique_for,
     )
     group_options = _given(
         retry_queues=retry_queues,

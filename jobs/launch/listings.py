@@ -12,14 +12,20 @@ from commitlake.jobs.launch.printable import printable
 from commitlake.pipelines.formatting import count, duration, listed, moment, plural
 from commitlake.pipelines.lake.listing import LakeTable
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
-from commitlake.pipelines.storage.metadata.topics import TopicConfig, is_system_topic, permission_letters
+from commitlake.pipelines.storage.metadata.topics import (
+    UNIQUE_FOR,
+    TopicConfig,
+    is_system_topic,
+    permission_letters,
+)
+from commitlake.pipelines.storage.metadata.unique_windows import format_window
 from commitlake.pipelines.storage.rocketmq.setting_names import OLD_SPELLINGS
 from commitlake.pipelines.storage.rocketmq.settings import KNOWN_NAMES, RECOVERY_SETTINGS, SETTINGS, Settings
 
 
 def list_topics(configs: Sequence[TopicConfig], settings: Settings, output: Output, quiet: bool) -> None:
     """Print topics in the given order."""
-    heading = ("topic", "read", "write", "perm", "order", "attributes", "system")
+    heading = ("topic", "read", "write", "perm", "order", "unique for", "attributes", "system")
     lines = [
         (
             config.topic,
@@ -27,7 +33,10 @@ def list_topics(configs: Sequence[TopicConfig], settings: Settings, output: Outp
             str(config.write_queue_nums),
             permission_letters(config.perm),
             "yes" if config.order else "",
-            ", ".join(f"{key}={value}" for key, value in sorted(config.attributes.items())),
+            format_window(config.unique_for_ms) if config.unique_for_ms else "",
+            ", ".join(
+                f"{key}={value}" for key, value in sorted(config.attributes.items()) if key != UNIQUE_FOR
+            ),
             "yes" if is_system_topic(config.topic, settings) else "",
         )
         for config in configs

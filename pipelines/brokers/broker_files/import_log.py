@@ -146,7 +146,7 @@ def _with_queue_changes(snapshot: Snapshot, topics: Topics, log: BrokerLog) -> I
             yield new
         else:
             added = [log.end.offset] if name in used and may_move_keys(snapshot, old, new) else []
-            yield new.with_queue_changes([*old.queue_changes, *added])
+            yield new.with_queue_changes([*old.queue_changes, *added]).with_unique_for(old.unique_for_ms)
 
 
 class ImportedRange(TypedDict):

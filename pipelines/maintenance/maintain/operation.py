@@ -24,7 +24,12 @@ from commitlake.pipelines.maintenance.maintain.upkeep import (
 )
 from commitlake.pipelines.maintenance.retention.expire import expire, would_expire
 from commitlake.pipelines.maintenance.retention.losses import GroupLosses, added_losses
-from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, Retention, is_delete_hour
+from commitlake.pipelines.maintenance.retention.policy import (
+    HOUR_MS,
+    Retention,
+    covering_windows,
+    is_delete_hour,
+)
 from commitlake.pipelines.maintenance.retention.remainders import expire_remainders
 from commitlake.pipelines.maintenance.retention.topics import TopicExpiry, expire_topics, explain_topic_expiry
 from commitlake.pipelines.storage.dispatch.runs import mergeable, plan_merge, runs_of
@@ -117,6 +122,8 @@ def maintain(
         return MaintainResult(0, 0, 0, 0)
     is_time = force or retention_hours is not None or is_delete_hour(store.settings, context.now_ms)
     retention = retention_of_run(context, retention_hours, is_time)
+    if retention_hours is None:
+        retention = covering_windows(retention, store.snapshot())
     if purging is not None:
         return _expire_and_purge(context, retention, is_time, purging)
     if dry_run:
@@ -128,7 +135,8 @@ def maintain(
 def maintain_as_scheduled(context: JobContext) -> MaintainResult:
     """Do at any hour what `maintain` does in a `deleteWhen` hour."""
     _expect_plausible_clock(context)
-    return _maintain(context, Retention.of(context.store.settings), is_time=True, dry_run=False)
+    retention = covering_windows(Retention.of(context.store.settings), context.store.snapshot())
+    return _maintain(context, retention, is_time=True, dry_run=False)
 
 
 def _expire_and_purge(

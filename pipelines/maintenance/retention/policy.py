@@ -18,6 +18,8 @@ from commitlake.pipelines.maintenance.retention.groups import (
 )
 from commitlake.pipelines.messaging.delay.revive import has_pop_checkpoints
 from commitlake.pipelines.storage.log.claims import claims_taken
+from commitlake.pipelines.storage.metadata.topics import read_topics
+from commitlake.pipelines.storage.metadata.unique_windows import unique_windows, window_hours
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.rocketmq.times import LAST_MS
 from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append
@@ -58,6 +60,14 @@ class Retention:
     def awaits_groups(self, age_ms: int) -> bool:
         """Return whether a segment of this age stays for a group that has not read it."""
         return self.unread_hours is None or age_ms < self.unread_hours * HOUR_MS
+
+
+def covering_windows(retention: Retention | None, snapshot: Snapshot) -> Retention | None:
+    """Extend the retention of the settings to every unique topic's window. A slave can get such a topic at any time."""
+    if retention is None:
+        return None
+    hours = max([retention.hours, *window_hours(unique_windows(read_topics(snapshot))).values()])
+    return Retention(hours, None if retention.unread_hours is None else max(retention.unread_hours, hours))
 
 
 @dataclass(frozen=True)

@@ -21,6 +21,8 @@ from commitlake.pipelines.maintenance.retention.losses import GroupLosses, descr
 from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, describe_slowest_slave, lowest_acked
 from commitlake.pipelines.reading.query.queues import read_queues
 from commitlake.pipelines.storage.log.redactions import expiring_topic_hours
+from commitlake.pipelines.storage.metadata.topics import read_topics
+from commitlake.pipelines.storage.metadata.unique_windows import unique_windows, window_hours
 from commitlake.pipelines.storage.rocketmq.redaction import EXPIRED_MARK, has_content
 from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
 from commitlake.pipelines.storage.store.context import JobContext
@@ -75,8 +77,9 @@ def expire_topics(context: JobContext, dry_run: bool, log_start: int = 0) -> Top
         log_start: A dry run does not count messages below this offset, because their segments would be deleted first.
     """
     store, snapshot = context.store, context.store.snapshot()
+    unique_hours = window_hours(unique_windows(read_topics(snapshot)))
     cutoffs = {
-        topic: context.now_ms - hours * HOUR_MS
+        topic: context.now_ms - max(hours, unique_hours.get(topic, 0)) * HOUR_MS
         for topic, hours in expiring_topic_hours(store.settings).items()
     }
     for table in (PROGRESS, *DERIVED, QUEUE_BOUNDS):

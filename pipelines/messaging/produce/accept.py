@@ -194,7 +194,7 @@ def _makes_key(source: MessageInput) -> Column:
 @per_application_by(lambda source: source.columns)
 def _after_diversion(source: MessageInput) -> dict[str, Column]:
     """Build `transaction_key`, and redirect a half message that the gateway has discarded, so that no checker gets it."""
-    columns = {"transaction_key": _transaction_key(source)}
+    columns = {"transaction_key": own_unique_key(source)}
     if {"properties_raw", "transaction"} <= set(source.columns):
         is_discarded = F.col("is_half") & property_value(F.col("properties_raw"), DISCARDED_BY).isNotNull()
         columns["parked_topic"] = F.when(is_discarded, DISCARD_TOPIC).otherwise(F.col("parked_topic"))
@@ -202,7 +202,7 @@ def _after_diversion(source: MessageInput) -> dict[str, Column]:
     return columns
 
 
-def _transaction_key(source: MessageInput) -> Column:
+def own_unique_key(source: MessageInput) -> Column:
     """Return the producer's own unique key, which is also a transactional message's transaction id; null if none."""
     keys = []
     given = _given_key(source)

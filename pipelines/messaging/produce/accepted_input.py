@@ -1,7 +1,7 @@
 """Read an input as validated messages, with the same file splits in the put's counting pass and in its write pass."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 
 from pyspark.sql import DataFrame, SparkSession
@@ -13,7 +13,9 @@ from commitlake.pipelines.messaging.inputs.messages import MessageInput
 from commitlake.pipelines.messaging.inputs.scan import ALL_FILES
 from commitlake.pipelines.messaging.produce.accept import accepted
 from commitlake.pipelines.messaging.produce.divert import may_divert
+from commitlake.pipelines.messaging.produce.unique_columns import Uniqueness, with_uniqueness
 from commitlake.pipelines.messaging.produce.violations import AcceptRules
+from commitlake.pipelines.storage.log.count import CARRIED
 
 # These columns are nearly unique, so Parquet would build a dictionary per file only to discard it.
 UNIQUE_COLUMNS = ("physical_offset", "properties", "body", "body_crc")
@@ -28,6 +30,7 @@ _COUNTED_OPTIONAL = (
     "parked_topic",
     "parked_queue",
     "reason",
+    CARRIED,
 )
 
 _MIB = 1024**2
@@ -66,6 +69,7 @@ class AcceptedInput:
     source: MessageInput
     rules: AcceptRules
     whole_files: bool = False
+    unique: Uniqueness = field(default_factory=Uniqueness)
 
     @cached_property
     def _reader(self) -> SparkSession:
@@ -105,7 +109,8 @@ class AcceptedInput:
         return self._accepted(None)
 
     def _accepted(self, files: Sequence[int] | None) -> DataFrame:
-        return self.source.read(self._reader, files).transform(accepted, self.source, self.rules)
+        messages = self.source.read(self._reader, files).transform(accepted, self.source, self.rules)
+        return with_uniqueness(messages, self.source, self.unique, self.rules.is_whole)
 
     def counted_columns(self, with_reasons: bool) -> list[str]:
         """List the small columns, such as topic and size, that a put's first pass needs to compute offsets."""
@@ -114,6 +119,8 @@ class AcceptedInput:
             has.add("shard")
         if with_reasons:
             has.add("reason")
+        if self.unique.windows:
+            has.add(CARRIED)
         if may_divert(self.source):
             has |= {"parked_topic", "parked_queue"}
         return [*_COUNTED, *[name for name in _COUNTED_OPTIONAL if name in has]]

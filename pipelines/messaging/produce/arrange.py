@@ -65,8 +65,8 @@ def arrange(
     columns = source.columns | ({"queue_id"} if selects else set())
     staged = replace(staged_input(spark, directory, source), columns=columns)
     # Read whole files: file boundaries are deterministic, but row group boundaries may not be.
-    return AcceptedInput(
-        counted.given.spark, staged, replace(rules, queues_are_selected=selects), whole_files=True
+    return replace(
+        counted.given, source=staged, rules=replace(rules, queues_are_selected=selects), whole_files=True
     )
 
 

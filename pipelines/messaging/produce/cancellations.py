@@ -46,7 +46,7 @@ TARGETS = pa.schema(
     }
 )
 _NAMED = 5
-_WIDEST_SLOT_MS = 1_000
+WIDEST_SLOT_MS = 1_000
 
 
 @dataclass(frozen=True)
@@ -152,7 +152,7 @@ def match(requests: pa.Table, targets: pa.Table) -> pa.Table:
     """Pair each request with the timed messages that it cancels: those in its slot, or by key, those before it."""
     slot, due_ms, is_earlier = pc.field("slot"), pc.field("due_ms"), pc.field("row") < pc.field("request")
     # The precision may have changed since the message's due time was rounded up.
-    is_named = slot.is_null() | ((slot <= due_ms) & (due_ms - _WIDEST_SLOT_MS < slot))
+    is_named = slot.is_null() | ((slot <= due_ms) & (due_ms - WIDEST_SLOT_MS < slot))
     applies = pc.if_else(pc.field("by_key"), is_earlier & is_named, slot == due_ms)
     timers = targets.filter(pc.field("kind") == "timer")
     return requests.join(timers, "name", join_type="inner", use_threads=False).filter(applies)

@@ -55,6 +55,19 @@ class CountedInput:
         return sum(split.bad_rows for split in self.splits)
 
     @property
+    def skipped_rows(self) -> int:
+        """The number of rows that unique topics count as repeats."""
+        return sum(split.skipped_rows for split in self.splits)
+
+    @property
+    def has_only_good_rows(self) -> bool:
+        return self.good_rows == self.rows
+
+    def counted_again(self, given: AcceptedInput) -> "CountedInput":
+        """Count the same splits under other rules."""
+        return CountedInput(given, tuple(_counted(given, self.rules)), self.rules)
+
+    @property
     def topics(self) -> frozenset[str]:
         return frozenset(topic for split in self.splits for topic in split.topics)
 
@@ -121,7 +134,7 @@ class CountedInput:
             return list(splits)
         wanted = {split.id for split in splits}
         rules = replace(self.rules, with_sizes=True)
-        again = _counted(self.given, rules, self.bad_rows > 0, self._files_of(splits))
+        again = _counted(self.given, rules, not self.has_only_good_rows, self._files_of(splits))
         return [split for split in again if split.id in wanted]
 
     def _files_of(self, splits: Sequence[CountedSplit]) -> list[int]:
@@ -139,10 +152,10 @@ class CountedInput:
         return place(splits, first_row, log_offsets, segment_bytes, self.queue_nums, store_timestamp)
 
     def placed(self, placement: Placement) -> DataFrame:
-        """Read the input rows of one append and add their offsets. Invalid rows get a null `physical_offset`."""
+        """Read the input rows of one append and add their offsets. Invalid and skipped rows get a null `physical_offset`."""
         files = sorted({self.source.hashes[file_hash] for file_hash, _ in placement.splits})
         messages = self.given.messages(files)
-        if not self.bad_rows:
+        if self.has_only_good_rows:
             messages = messages.drop("reason")  # avoids validating the rows again
         counted = {split.id for split in self.splits if self.source.hashes[split.id[0]] in set(files)}
         if counted - set(placement.splits):

@@ -142,14 +142,14 @@ def end_row_of(counted: CountedInput) -> int:
 
 
 def with_counts(entries: Sequence[JournalInput], put: Put) -> list[JournalInput]:
-    """Assign the entries to the put's batch, with their numbers of valid and invalid rows."""
+    """Assign the entries to the put's batch, with their numbers of valid and invalid rows. A repeat is valid."""
     valid, invalid = Counter[int](), Counter[int]()
     if len(entries) == 1:
-        valid[0], invalid[0] = put.counted.good_rows, put.counted.bad_rows
+        valid[0], invalid[0] = put.counted.good_rows + put.counted.skipped_rows, put.counted.bad_rows
     else:
         for split in put.listed.splits:
             file = put.listed.source.hashes[split.id[0]]
-            valid[file] += split.good_rows
+            valid[file] += split.good_rows + split.skipped_rows
             invalid[file] += split.bad_rows
     return [
         replace(entry, batch_id=put.batch_id, messages=valid[index], rejected=invalid[index])

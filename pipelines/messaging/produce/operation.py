@@ -67,6 +67,8 @@ class PutResult(OperationResult):
         unknown: Half messages left for `check_transactions`; None without `local_transaction`.
         dispatch: Result of the dispatch; None unless it was requested.
         cancelled: Pending messages that the input's cancellations withdrew. None if it has none, or if the put was resumed.
+        duplicates: Rows left out because their unique topic already has their key and body. None if the put has read no
+            row for such a topic.
     """
 
     appended: int = field(metadata=SUMMED)
@@ -82,6 +84,7 @@ class PutResult(OperationResult):
     unknown: int | None = field(default=None, metadata=OMIT_IF_NONE | SUMMED)
     dispatch: DispatchResult | None = field(default=None, metadata=OMIT_IF_NONE | NESTED)
     cancelled: int | None = field(default=None, metadata=OMIT_IF_NONE | SUMMED)
+    duplicates: int | None = field(default=None, metadata=OMIT_IF_NONE | SUMMED)
 
 
 def put_messages(
@@ -123,6 +126,9 @@ def put_messages(
     and appended in partition order. With a `batch_id` it is put exactly once; for a streaming DataFrame,
     use `sink`. Repeating an interrupted put resumes it. Changed parsing or mapping options do not put
     a path again; a new `batch_id` or a different `topic` does.
+
+    A unique topic accepts each `unique_key` once, whatever the input and batch id. A row with a known key counts in
+    `duplicates` if its body is the same. It is invalid if its body differs, or if it has no `unique_key`.
 
     Args:
         messages: A Spark DataFrame, the path of a Delta table, or one or more files, directories or globs.
@@ -199,17 +205,17 @@ def put_messages(
     if trace:
         expect_trace_topic(context.store.snapshot())
     delta = DeltaOptions(starting_version, skip_change_commits)
-    with _warning_of_unsafe_retries(context, messages, batch_id):
+    with warning_of_unsafe_retries(context, messages, batch_id):
         with nullcontext() if execute is None else BatchLocks(context) as locks:
             if locks is not None:
                 options = replace(options, reserve_batch=locks.reserve)
             batches = _put(context, messages, options, batch_id, delta)
-            result = _finish(context, batches, wait_for_replicas_ms, execute, locks, trace)
+            result = finish_put(context, batches, wait_for_replicas_ms, execute, locks, trace)
         return replace(result, dispatch=dispatching.dispatch(context)) if dispatch else result
 
 
 @contextmanager
-def _warning_of_unsafe_retries(
+def warning_of_unsafe_retries(
     context: JobContext, messages: DataFrame | InputPaths, batch_id: str | None
 ) -> Iterator[None]:
     """Warn if a put that is not idempotent is likely to be repeated: by Spark in a stream, or after a late failure."""
@@ -266,13 +272,13 @@ def _put(
     return put_paths(context, messages, options, batch_id, delta)
 
 
-def _finish(
+def finish_put(
     context: JobContext,
     batches: Sequence[BatchCounts],
-    wait_ms: int | None,
-    execute: Checker | None,
-    locks: BatchLocks | None,
-    trace: bool,
+    wait_ms: int | None = None,
+    execute: Checker | None = None,
+    locks: BatchLocks | None = None,
+    trace: bool = False,
 ) -> PutResult:
     """Run the steps that follow a put's appends, and build its result.
 
@@ -283,9 +289,7 @@ def _finish(
     status, next_offset = SendStatus.SEND_OK, None
     if current:
         last = current[-1]
-        status = await_replicas(
-            context, lambda: last.next_offset or end_of(context.store.snapshot(), last.batch_id), wait_ms
-        )
+        status = await_replicas(context, lambda: _end_offset(context, current), wait_ms)
         next_offset = None if trace or execute is not None else last.next_offset
     ended = Counter[str]()
     if execute is not None and locks is not None:
@@ -306,6 +310,7 @@ def _finish(
     if quarantined := sum(batch.rejected for batch in batches if not batch.is_skipped):
         context.warn(f"Quarantined {plural(quarantined, 'invalid row')} in the table rejected_messages.")
     cancelled = [batch.cancelled for batch in batches if batch.cancelled is not None]
+    duplicates = [batch.duplicates for batch in batches if batch.duplicates is not None]
     return PutResult(
         appended=sum(batch.appended for batch in batches),
         already=sum(batch.already for batch in batches),
@@ -315,8 +320,20 @@ def _finish(
         send_status=str(status),
         dispatch=None,
         cancelled=sum(cancelled) if cancelled else None,
+        duplicates=sum(duplicates) if duplicates else None,
         **ended,
     )
+
+
+def _end_offset(context: JobContext, batches: Sequence[BatchCounts]) -> int:
+    """Return the offset up to which replicas need the log. A repeat is only as safe as the message that it repeats."""
+    last = batches[-1]
+    if last.next_offset:
+        return last.next_offset
+    snapshot = context.store.snapshot()
+    if any(batch.duplicates for batch in batches):
+        return read_log_offsets(snapshot).next_offset
+    return end_of(snapshot, last.batch_id)
 
 
 def _expect_one_of(option: str, value: str, choices: Sequence[str]) -> None:

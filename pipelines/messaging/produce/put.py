@@ -19,6 +19,7 @@ from commitlake.pipelines.messaging.produce.accept import final_properties
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
 from commitlake.pipelines.messaging.produce.divert import PARKING_PROPERTIES, may_divert, with_withdrawals
 from commitlake.pipelines.messaging.produce.put_topics import PutTopics
+from commitlake.pipelines.messaging.produce.repeats import KeyCheck
 from commitlake.pipelines.storage.log.append import append_writes, log_rows
 from commitlake.pipelines.storage.log.append_ids import is_put_by, near_batches
 from commitlake.pipelines.storage.log.count import CountedSplit
@@ -120,6 +121,7 @@ class Put:
         is_user_id: Whether the user chose the id, in which case existing appends must be compared with the input.
         journaled: Appends of the batch according to the ingestion journal.
         withdrawn: The input rows, in ascending order, that are stored outside their timer slots. See `Cancellations`.
+        key_check: The state in which unique topics accepted the rows; None if their rule does not apply.
     """
 
     counted: CountedInput
@@ -128,6 +130,7 @@ class Put:
     is_user_id: bool
     journaled: Mapping[InputRows, int] | None = None
     withdrawn: Sequence[int] = ()
+    key_check: KeyCheck | None = None
 
     def plan(
         self,
@@ -149,12 +152,16 @@ class Put:
 
         Raises:
             QueuesChangedError: If the input must be counted again.
+            KeysChangedError: If the rows of unique topics must be decided again.
             StoreError: If the input has changed.
             BadInput: If the batch id was used for different content.
         """
         settings = self.counted.given.rules.settings
         if not self.counted.is_counted_for(PutTopics(read_topics(snapshot), settings)):
             raise QueuesChangedError
+        if self.key_check is not None:
+            snapshot.version(QUEUE_BOUNDS)  # must not be newer than the log
+            self.key_check.expect_current(snapshot, self.counted.topics)
         found = self.known(snapshot, found)
         log_offsets = found.log_offsets
         first_row, splits = self._next_splits(first_row, splits, found.parts)
@@ -176,6 +183,12 @@ class Put:
             "found": found,
         }
         return Plan(writes, result)
+
+    def after_append(self, placement: Placement) -> "Put":
+        """Return the put after one of its own appends, whose keys do not make its verdicts stale."""
+        if self.key_check is None:
+            return self
+        return replace(self, key_check=replace(self.key_check, append_seq=placement.log_offsets.append_seq))
 
     def known(self, snapshot: Snapshot, found: BatchProgress) -> BatchProgress:
         """Return which input rows are already in the log: `found`, refreshed if another writer has committed since.
@@ -240,7 +253,7 @@ class Put:
                 "due_after_ms": F.col("due_after_ms"),
             }
         placed = self.counted.placed(placement)
-        if self.counted.bad_rows:
+        if not self.counted.has_only_good_rows:
             placed = placed.where(F.col("physical_offset").isNotNull())
         if self.withdrawn:
             is_listed = search(np.array(self.withdrawn, np.int64), F.col("input_row")) >= 0

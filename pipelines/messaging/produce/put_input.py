@@ -38,9 +38,17 @@ from commitlake.pipelines.messaging.produce.put import (
 )
 from commitlake.pipelines.messaging.produce.put_topics import PutTopics
 from commitlake.pipelines.messaging.produce.quarantine import first_bad_rows, plan_quarantine
+from commitlake.pipelines.messaging.produce.repeats import (
+    EarlierAttempt,
+    KeysChangedError,
+    decide_rows,
+    leaving_out,
+    with_current_windows,
+)
 from commitlake.pipelines.messaging.produce.selectors import Selector
 from commitlake.pipelines.messaging.produce.send_hooks import call_after_hook, call_before_hook
 from commitlake.pipelines.messaging.produce.staging import temporarily_staged
+from commitlake.pipelines.messaging.produce.unique_columns import Uniqueness
 from commitlake.pipelines.messaging.produce.violations import AcceptRules
 from commitlake.pipelines.messaging.retry.send_back import plan_group
 from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory
@@ -51,6 +59,7 @@ from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.metadata.permissions import expect_store_writable
 from commitlake.pipelines.storage.metadata.topic_warnings import commit_topics
 from commitlake.pipelines.storage.metadata.topics import plan_make_topics, read_topics
+from commitlake.pipelines.storage.metadata.unique_windows import unique_windows
 from commitlake.pipelines.storage.rocketmq.compression import Codec
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.recent_versions import forget_versions
@@ -72,6 +81,8 @@ class PutOptions:
         withdrawn: Those of these rows that cancel a withdrawn message. See `Cancellations`.
         reserve_batch: Called with the id of each batch before its first append.
         delays_from_birth: Whether delays count from each row's `born_timestamp` instead of from the put.
+        are_sends: Whether the rows are an application's sends, which unique topics treat differently from a put's rows.
+        keeps_repeats: Whether the rows are appended even to a unique topic that has their keys.
     """
 
     input: InputOptions = field(default_factory=InputOptions)
@@ -86,6 +97,8 @@ class PutOptions:
     withdrawn: Sequence[int] = ()
     reserve_batch: Callable[[str], object] | None = None
     delays_from_birth: bool = False
+    are_sends: bool = False
+    keeps_repeats: bool = False
 
     @property
     def selects(self) -> bool:
@@ -102,6 +115,8 @@ class BatchCounts:
         cancelled: Messages that the batch cancelled; None if it has no cancellation, or an earlier put began it.
         created_topics: The topics that the batch created.
         first_reason: Why the first of the rejected rows is invalid, if this put has read it.
+        duplicates: Rows that unique topics left out as repeats; None if the batch has no row for such a topic.
+        holder_offset: The newest record that an earlier put has stored with one of the batch's unique keys.
     """
 
     batch_id: str
@@ -114,6 +129,8 @@ class BatchCounts:
     cancelled: int | None = None
     created_topics: tuple[str, ...] = ()
     first_reason: str | None = None
+    duplicates: int | None = None
+    holder_offset: int | None = None
 
 
 class InvalidRowsError(BadInput):
@@ -148,7 +165,7 @@ def put_input(
     Args:
         batch_id: Defaults to the digest of the files.
         journaled: When resuming, the row ranges already appended. They are not compared with the input again.
-        before_append: Called after validation and before the first append.
+        before_append: Called after validation and before the first append, and again if other rows are then left out.
     """
     store = context.store
     forget_versions()  # the sender may have changed a topic just before it wrote the files
@@ -172,10 +189,11 @@ def put_input(
         body_schemas=options.body_schemas,
         delays_from_birth=options.delays_from_birth,
     )
+    given = AcceptedInput(context.spark, source, rules, unique=_uniqueness(topics, options))
     with ExitStack() as cleanup:
         with spark_thread_pool(context.spark) as thread, context.progress("counting", None, "rows"):
             lookup = thread.submit(read_batch_progress, store.snapshot(), batch_id, journaled)
-            counted = count_input(AcceptedInput(context.spark, source, rules), topics, options.split_batches)
+            counted = count_input(given, topics, options.split_batches)
             progress = lookup.result()
             if options.on_bad == "reject":
                 counted = _revalidate_started_batch(counted, progress, topics, options)
@@ -197,36 +215,82 @@ def put_input(
                     arranged = arrange(counted, rules, staging, batch_id, options.selects, select)
                 counted = count_input(arranged, topics, options.split_batches)
         counted = _revalidate_started_batch(counted, progress, topics, options)
-        _reject_invalid_rows(counted, options, progress)
         put = Put(counted, listed, batch_id, is_user_id, journaled, options.withdrawn)
-        with _detecting_changed_input():
-            progress = put.known(store.snapshot(), progress)
-            if counted.bad_rows:
-                context.commit(lambda snapshot: plan_quarantine(snapshot, counted, put.batch_id))
-        warn_of_notices(context, counted.splits)
-        if before_append is not None:
-            before_append(put)
+        prepare = _Preparation(context, options, before_append)
+        put, progress = prepare(put, progress, has_cancelled=bool(progress.parts))
+        warn_of_notices(context, put.counted.splits)
         if options.reserve_batch is not None:
             options.reserve_batch(put.batch_id)
-        return _put_with_cancellations(context, put, topics, progress, options)
+        return _put_with_cancellations(context, put, topics, progress, prepare)
+
+
+def _uniqueness(topics: PutTopics, options: PutOptions) -> Uniqueness:
+    """Select the unique topics that the input can have rows for."""
+    windows = {} if options.keeps_repeats else unique_windows(topics.existing)
+    only = None if options.input.topic_map else options.input.topic
+    return Uniqueness(
+        {topic: ms for topic, ms in windows.items() if only in (None, topic)}, options.are_sends
+    )
+
+
+@dataclass(frozen=True)
+class _Preparation:
+    """Settles which rows a put appends, and records that. It is repeated if another writer uses one of their keys."""
+
+    context: JobContext
+    options: PutOptions
+    before_append: Callable[[Put], None] | None
+
+    def __call__(
+        self, put: Put, progress: BatchProgress, *, has_cancelled: bool
+    ) -> tuple[Put, BatchProgress]:
+        with _detecting_changed_input():
+            if not self.options.keeps_repeats:
+                put, progress = self._without_repeats(put, progress, has_cancelled)
+            _reject_invalid_rows(put.counted, self.options, progress)
+            progress = put.known(self.context.store.snapshot(), progress)
+            if put.counted.bad_rows:
+                self.context.commit(partial(plan_quarantine, counted=put.counted, batch_id=put.batch_id))
+        if self.before_append is not None:
+            self.before_append(put)
+        return put, progress
+
+    def _without_repeats(
+        self, put: Put, progress: BatchProgress, has_cancelled: bool
+    ) -> tuple[Put, BatchProgress]:
+        snapshot, counted = self.context.store.snapshot(), put.counted
+        if not counted.topics.isdisjoint(counted.given.unique.windows):
+            snapshot.version(QUEUE_BOUNDS)  # must not be newer than the log
+            if progress.append_seq != snapshot.transaction_version(COMMITLOG):
+                progress = replace(
+                    read_batch_progress(snapshot, put.batch_id, put.journaled), same=progress.same
+                )
+        append_ids = [f"{put.batch_id}:{first}-{end}" for first, end in progress.parts]
+        end_row = max((end for _, end in progress.parts), default=0)
+        refused, check = decide_rows(snapshot, counted, EarlierAttempt(append_ids, end_row, has_cancelled))
+        counted = leaving_out(counted, refused)
+        listed = put.listed if counted.source.is_staged else counted
+        return replace(put, counted=counted, listed=listed, key_check=check), progress
 
 
 def append_cancellations(context: JobContext, cancellations: Cancellations) -> int | None:
     """Append the records that carry out requests to cancel by key. Returns their end offset, or None if there are none."""
     if (records := cancellations.records(context.spark)) is None:
         return None
-    options = PutOptions(InputOptions("parquet"), is_resolved=True, withdrawn=records.withdrawn)
+    options = PutOptions(
+        InputOptions("parquet"), is_resolved=True, withdrawn=records.withdrawn, keeps_repeats=True
+    )
     with temporarily_staged(context, records.rows, options.input) as listing:
         return put_input(context, listing, options, f"cancel-{uuid.uuid4().hex}").next_offset
 
 
 def _put_with_cancellations(
-    context: JobContext, put: Put, topics: PutTopics, progress: BatchProgress, options: PutOptions
+    context: JobContext, put: Put, topics: PutTopics, progress: BatchProgress, prepare: _Preparation
 ) -> BatchCounts:
     """Carry out the input's cancellations, append its rows, and report the messages that will not be delivered."""
     counted, cancellations, is_resumed = put.counted, None, bool(progress.parts)
     if rows_with(Notice.CANCELS, counted.splits) and not (
-        options.is_resolved or progress.covers(counted.rows)
+        prepare.options.is_resolved or progress.covers(counted.rows)
     ):
         snapshot = context.store.snapshot()
         is_resumed = is_resumed or bool(appended_ranges(snapshot, put.batch_id))
@@ -234,7 +298,7 @@ def _put_with_cancellations(
             cancellations = cancellations_of_input(snapshot, counted, is_resumed=is_resumed)
         append_cancellations(context, cancellations)
         put = replace(put, withdrawn=cancellations.withdrawn_rows())
-    counts = _put_counted(context, put, topics, progress, options)
+    counts = _put_counted(context, put, topics, progress, prepare)
     if cancellations is not None and not is_resumed:
         counts.cancelled, _ = cancellations.report(context)
     if rows_with(Notice.TIMED_WITH_OWN_KEY, counted.splits) and counts.first_offset is not None:
@@ -279,10 +343,10 @@ def _revalidate_started_batch(
 
 
 def _put_counted(
-    context: JobContext, put: Put, topics: PutTopics, progress: BatchProgress, options: PutOptions
+    context: JobContext, put: Put, topics: PutTopics, progress: BatchProgress, prepare: _Preparation
 ) -> BatchCounts:
     """Create missing topics and groups, then append the rows not yet stored. Calls the user's hook before and after."""
-    hook, counted = options.hook, put.counted
+    hook, counted = prepare.options.hook, put.counted
     # Repeating a completed batch must not recreate topics that were deleted since.
     targets = () if progress.covers(counted.rows) else counted.topics
     for group in topics.missing_groups(targets):
@@ -293,10 +357,7 @@ def _put_counted(
         context.info(f"created topics: {created}")
     if hook is not None and targets and progress.rows < counted.good_rows:
         call_before_hook(counted.given.given_rows(), hook)
-    counts = BatchCounts(
-        put.batch_id, rejected=counted.bad_rows, created_topics=tuple(each.topic for each in new)
-    )
-    counts.first_reason = next((reason for split in counted.splits for _, reason in split.bad), None)
+    counts = BatchCounts(put.batch_id, created_topics=tuple(each.topic for each in new))
     with context.progress("appending", counted.good_rows) as advance:
         while True:
             try:
@@ -305,13 +366,25 @@ def _put_counted(
                 break
             except QueuesChangedError:
                 put = replace(put, counted=_recount(context, put))
+            except KeysChangedError:
+                put = replace(put, counted=with_current_windows(context.store.snapshot(), put.counted))
+                put, progress = prepare(put, progress, has_cancelled=True)
+    _count_left_out(put, counts)
     # This includes rows that a concurrent put of the same batch appended.
-    counts.already = counted.good_rows - counts.appended
+    counts.already = put.counted.good_rows - counts.appended
     if hook is not None and counts.first_offset is not None:
         is_new = is_put_by(put.batch_id) & (F.col("physical_offset") >= counts.first_offset)
         stored = context.store.snapshot().read(COMMITLOG).where(is_new)
         call_after_hook(stored, hook, context.store.settings["maxUnpackedBytes"])
     return counts
+
+
+def _count_left_out(put: Put, counts: BatchCounts) -> None:
+    counted = put.counted
+    counts.rejected = counted.bad_rows
+    counts.first_reason = next((reason for split in counted.splits for _, reason in split.bad), None)
+    if put.key_check is not None and (put.key_check.windows or counted.given.unique.refused):
+        counts.duplicates, counts.holder_offset = counted.skipped_rows, put.key_check.holder_offset
 
 
 @contextmanager
@@ -355,6 +428,7 @@ def _append_remaining(
             progress = committed.result["found"].after_append(
                 placement, QUEUE_BOUNDS.name in committed.counts
             )
+            put = put.after_append(placement)
             appended_to = placement.to_row
             counts.appended += placement.rows
             if counts.first_offset is None:

@@ -8,7 +8,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
-from commitlake.pipelines.storage.log.count import CountedSplit
+from commitlake.pipelines.storage.log.count import SKIPPED, CountedSplit
 from commitlake.pipelines.storage.log.place import input_row
 from commitlake.pipelines.storage.rocketmq.redaction import ERASED_TEXT
 from commitlake.pipelines.storage.store.log_offsets import EMPTY_LOG_OFFSETS
@@ -85,7 +85,9 @@ def plan_quarantine(snapshot: Snapshot, counted: CountedInput, batch_id: str) ->
     if not counted.bad_rows:
         return Plan()
     placement = counted.place(counted.with_sizes(counted.splits), 0, EMPTY_LOG_OFFSETS, 0)
-    bad = counted.placed(placement).where(F.col("physical_offset").isNull())
+    bad = counted.placed(placement).where(
+        F.col("physical_offset").isNull() & ~F.col("reason").eqNullSafe(SKIPPED)
+    )
     batch_reason = F.lit("its batch was rejected")
     rows = bad.select(
         F.lit(batch_id).alias("batch_id"),

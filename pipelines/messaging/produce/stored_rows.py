@@ -17,6 +17,8 @@ from commitlake.pipelines.messaging.produce.accepted_input import AcceptedInput
 from commitlake.pipelines.messaging.produce.violations import AcceptRules
 from commitlake.pipelines.storage.log.append_ids import near_batches
 from commitlake.pipelines.storage.log.park import is_parking_topic, target_queue
+from commitlake.pipelines.storage.metadata.topics import read_topics
+from commitlake.pipelines.storage.metadata.unique_windows import unique_windows
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.redaction import is_redacted
 from commitlake.pipelines.storage.store.context import JobContext
@@ -46,6 +48,8 @@ def overlaps(
 ) -> dict[tuple[int, str], Overlap]:
     """Measure each pair of a group of files and a batch id that have a message in common.
 
+    Messages within the window of a unique topic are left out, because that topic recognizes their repeats itself.
+
     Args:
         groups: The number of each listed file's group, by URI.
     """
@@ -53,7 +57,7 @@ def overlaps(
     numbers = [groups[source.files[index].uri] for index in source.hashes.values()]
     grouping = context.spark.createDataFrame(pa.table({"file_hash": list(source.hashes), "number": numbers}))
     given = _given(context, source).join(F.broadcast(grouping), "file_hash").drop("file_hash").distinct()
-    stored = _stored(context, batch_ids).distinct()
+    stored = _stored(context, batch_ids, without_held=True).distinct()
     counts = (
         given.join(stored, "content")
         .groupBy("number", "batch_id")
@@ -99,13 +103,16 @@ def _given(context: JobContext, source: MessageInput) -> DataFrame:
     return rows.select("file_hash", _content(F.col("topic"), F.col("stored_properties"), body))
 
 
-def _stored(context: JobContext, batch_ids: Collection[str]) -> DataFrame:
+def _stored(context: JobContext, batch_ids: Collection[str], without_held: bool = False) -> DataFrame:
     snapshot = context.store.snapshot()
     near = near_batches(*batch_ids) if len(batch_ids) <= _MAX_PREDICATES else EVERY_ROW
     batch_id = F.regexp_extract("append_id", r"\A(.*):[0-9]+-[0-9]+\z", 1)
     rows = snapshot.read(COMMITLOG, near).where(batch_id.isin(*batch_ids) & ~is_redacted())
     topic, properties, body = F.col("topic"), F.col("properties"), F.col("body")
     real_topic = F.when(is_parking_topic(topic), target_queue(properties)[0]).otherwise(topic)
+    for unique, window_ms in unique_windows(read_topics(snapshot)).items() if without_held else ():
+        arrives_ms = F.greatest("store_timestamp", "due_ms")
+        rows = rows.where(~real_topic.eqNullSafe(unique) | (arrives_ms <= context.now_ms - window_ms))
     plain_body = _decompressed(context, body) if may_be_compressed(snapshot) else body
     return rows.select(batch_id.alias("batch_id"), _content(real_topic, properties, plain_body))
 

@@ -148,12 +148,16 @@ def _plan_record(
             if old.position == WHOLE and old.name not in names
         ]
     members = {name for name, old in known.items() if old.batch_id == batch.batch_id}
+    # Rows that have turned out to be repeats need no append.
+    is_changed = bool(changes) or (
+        earlier is not None and not earlier.is_complete and batch.end_row < earlier.end_row
+    )
     result: _Recorded = {
         "joined": [entry.name for entry in entries if entry.name not in kept and entry.name not in members],
         "repeated": [entry.uri for entry, old in others if _holds_rows_of(entry, old)],
-        "seq": journal.seq + bool(changes),
+        "seq": journal.seq + is_changed,
     }
-    if not changes:
+    if not is_changed:
         return Plan((), result)
     # The batch's earlier appends are not copied: the journal finds them in the log, or this put repeats them.
     batch = replace(batch, verified_offset=read_log_offsets(snapshot).next_offset)

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Any
 
 from commitlake.pipelines.errors import BadInput
@@ -30,11 +31,12 @@ from commitlake.pipelines.storage.metadata.topics import (
     read_topics,
     with_topic_updated,
 )
+from commitlake.pipelines.storage.metadata.unique_windows import expect_retention_covers, parse_window_ms
 from commitlake.pipelines.storage.rocketmq.names import is_system_topic
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.result import PYTHON_ONLY, OperationResult
-from commitlake.pipelines.storage.store.role import expect_master
+from commitlake.pipelines.storage.store.role import expect_master, settings_now
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import CONSUMER_OFFSETS
 
@@ -87,6 +89,7 @@ def create_topic(
     order: bool | None = None,
     filter_type: str | None = None,
     attributes: str | Sequence[str] = (),
+    unique_for: str | timedelta | None = None,
 ) -> MetadataChangeResult:
     """Create a topic. Idempotent if it already exists with the same configuration.
 
@@ -99,13 +102,23 @@ def create_topic(
         order: RocketMQ's global ordering flag. Stored but ignored.
         filter_type: `SINGLE_TAG` (the default) or `MULTI_TAG`.
         attributes: RocketMQ attributes, each written `+name=value`. Stored but ignored.
+        unique_for: Accept each `unique_key` only once within this time, such as "30d". It starts when a message arrives in
+            the topic, and a delayed message also holds its key while it waits. "off" is the default.
 
     Raises:
-        BadInput: If an argument is invalid, the topic exists with another configuration, or the store is a slave.
+        BadInput: If an argument is invalid, the topic exists with another configuration, the store's retention is
+            shorter than `unique_for`, or the store is a slave.
     """
     columns = _topic_columns(queues, read_queues, write_queues, perm, order, filter_type)
     config = TopicConfig(name, **columns, attributes=altered_attributes(None, _as_list(attributes)))
-    result = _change_topic(context, name, lambda snapshot: plan_create_topic(snapshot, config))
+    config = config.with_unique_for(0 if unique_for is None else parse_window_ms(unique_for))
+
+    def plan(snapshot: Snapshot) -> Plan:
+        creation = plan_create_topic(snapshot, config)
+        expect_retention_covers({name: config.unique_for_ms}, settings_now(snapshot))
+        return creation
+
+    result = _change_topic(context, name, plan)
     if result.topics:
         for warning in pending_warnings(context.store.snapshot(), config):
             context.warn(warning)
@@ -123,13 +136,15 @@ def update_topic(
     order: bool | None = None,
     filter_type: str | None = None,
     attributes: str | Sequence[str] = (),
+    unique_for: str | timedelta | None = None,
     force: bool = False,
 ) -> MetadataChangeResult:
     """Change the given options of a topic.
 
     Warns if the change lets a key's new messages overtake its unread ones.
 
-    The options are those of `create_topic`. In addition, `-name` in `attributes` removes an attribute.
+    The options are those of `create_topic`. In addition, `-name` in `attributes` removes an attribute. A new
+    `unique_for` also applies to the keys of the messages that the topic already has.
 
     Args:
         force: Close queues that have unread or pending messages, and move keys although an orderly group is behind.
@@ -139,14 +154,16 @@ def update_topic(
             store is a slave.
     """
     columns = _topic_columns(queues, read_queues, write_queues, perm, order, filter_type)
-    if not columns and not attributes:
+    window_ms = None if unique_for is None else parse_window_ms(unique_for)
+    if not columns and not attributes and window_ms is None:
         raise BadInput(
             f"Nothing to update for topic {name}; give at least one option, such as --queues.",
             code="MISSING_OPTION",
         )
 
     def plan(snapshot: Snapshot) -> Plan:
-        update = plan_update_topic(snapshot, name, columns, _as_list(attributes))
+        update = plan_update_topic(snapshot, name, columns, _as_list(attributes), window_ms)
+        expect_retention_covers({name: window_ms or 0}, settings_now(snapshot))
         if not force:
             after = with_topic_updated(read_topics(snapshot), name, columns, (), snapshot.store.settings)
             expect_nothing_stranded(snapshot, name, after[name])

@@ -56,6 +56,8 @@ IMPLICIT_ATTRIBUTES = {"queue.type": "SimpleCQ", "cleanup.policy": "DELETE"}
 # The store's own attribute: the physical offsets at which the topic's keys moved to other queues, separated by spaces.
 # Messages do not carry their sharding key, so nothing else tells a redrive that two queues may hold the same key.
 QUEUE_CHANGES = "commitlake.queue.changes"
+# The store's own attribute of a unique topic: for how many milliseconds it accepts each unique key only once.
+UNIQUE_FOR = "commitlake.unique.ms"
 
 
 @dataclass(frozen=True)
@@ -103,11 +105,25 @@ class TopicConfig:
 
     @property
     def rocketmq_attributes(self) -> dict[str, str]:
-        return {name: value for name, value in self.attributes.items() if name != QUEUE_CHANGES}
+        return {
+            name: value for name, value in self.attributes.items() if name not in (QUEUE_CHANGES, UNIQUE_FOR)
+        }
+
+    @property
+    def unique_for_ms(self) -> int:
+        """The time for which the topic accepts each unique key only once; 0 if it is not a unique topic."""
+        text = self.attributes.get(UNIQUE_FOR, "")
+        return int(text) if text.isdecimal() else 0
+
+    def with_unique_for(self, window_ms: int) -> "TopicConfig":
+        return self._with_attribute(UNIQUE_FOR, str(window_ms or ""))
 
     def with_queue_changes(self, offsets: Iterable[int]) -> "TopicConfig":
-        text = " ".join(map(str, sorted(set(offsets))))
-        return replace(self, attributes=self.rocketmq_attributes | ({QUEUE_CHANGES: text} if text else {}))
+        return self._with_attribute(QUEUE_CHANGES, " ".join(map(str, sorted(set(offsets)))))
+
+    def _with_attribute(self, name: str, text: str) -> "TopicConfig":
+        others = {other: value for other, value in self.attributes.items() if other != name}
+        return replace(self, attributes=others | ({name: text} if text else {}))
 
     @property
     def without_effect(self) -> list[str]:
@@ -274,12 +290,18 @@ def plan_create_topic(snapshot: Snapshot, config: TopicConfig) -> Plan:
 
 
 def plan_update_topic(
-    snapshot: Snapshot, name: str, changes: Mapping[str, Any], attributes: Iterable[str] = ()
+    snapshot: Snapshot,
+    name: str,
+    changes: Mapping[str, Any],
+    attributes: Iterable[str] = (),
+    unique_for_ms: int | None = None,
 ) -> Plan:
-    """Plan updating the topic's columns named in `changes`, and its attributes (see altered_attributes)."""
+    """Plan updating the topic's columns named in `changes`, its attributes (see altered_attributes) and its window."""
     return _plan_topics(
         snapshot,
-        lambda topics: with_topic_updated(topics, name, changes, attributes, snapshot.store.settings),
+        lambda topics: with_topic_updated(
+            topics, name, changes, attributes, snapshot.store.settings, unique_for_ms
+        ),
     )
 
 
@@ -372,7 +394,12 @@ def with_topic_created(topics: Topics, config: TopicConfig, settings: Settings) 
 
 
 def with_topic_updated(
-    topics: Topics, name: str, changes: Mapping[str, Any], attributes: Iterable[str], settings: Settings
+    topics: Topics,
+    name: str,
+    changes: Mapping[str, Any],
+    attributes: Iterable[str],
+    settings: Settings,
+    unique_for_ms: int | None = None,
 ) -> Topics:
     if name not in topics:
         raise BadInput(
@@ -381,6 +408,8 @@ def with_topic_updated(
         )
     old = topics[name]
     new = replace(old, **changes, attributes=altered_attributes(old.attributes, attributes))
+    if unique_for_ms is not None:
+        new = new.with_unique_for(unique_for_ms)
     _check_topic(new, settings)
     return {**topics, name: new}
 
@@ -406,6 +435,8 @@ def _check_topic(config: TopicConfig, settings: Settings) -> None:
             f'topic {config.topic} has filter type "{config.topic_filter_type}"; '
             f"expected one of {', '.join(FILTER_TYPES)}"
         )
+    if violation is None and config.unique_for_ms and belongs_to_group(config.topic):
+        violation = f"topic {config.topic} holds a group's retries or dead letters, so it cannot be unique"
     if violation is not None:
         raise BadInput(as_sentence(violation), code="INVALID_TOPIC")
 

@@ -6,6 +6,8 @@ from functools import partial
 from typing import TypedDict, TypeVar
 
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.storage.metadata.topics import read_topics
+from commitlake.pipelines.storage.metadata.unique_windows import expect_retention_covers, unique_windows
 from commitlake.pipelines.storage.rocketmq.setting_names import OLD_SPELLINGS
 from commitlake.pipelines.storage.rocketmq.settings import KNOWN_NAMES, SETTINGS, Settings
 from commitlake.pipelines.storage.store.context import JobContext
@@ -24,6 +26,7 @@ Text = TypeVar("Text", str, str | None)
 
 # Physical offsets and the queue entries of scheduled messages depend on these.
 FIXED_BY_MESSAGES = ("mappedFileSizeCommitLog", "messageDelayLevel", "timerPrecisionMs")
+RETENTION_SETTINGS = frozenset({"fileReservedTime", "topicReservedTime", "topicExpiryEnable"})
 # Only `replicate` and `promote` change these.
 REPLICATION_SETTINGS = ("brokerId", "haMasterAddress")
 
@@ -62,7 +65,8 @@ def change_settings(
         dry_run: Validate and report the changes without applying them.
 
     Raises:
-        BadInput: If a setting is invalid or managed by replication, or if stored messages depend on it.
+        BadInput: If a setting is invalid or managed by replication, if stored messages depend on it, or if
+            it is a retention shorter than the window of a unique topic.
     """
     if not changes:
         raise BadInput(
@@ -148,6 +152,8 @@ def plan_change(snapshot: Snapshot, changes: Mapping[str, str | None]) -> Plan[S
             "on it. Nothing was changed. Create a new store and put or import the messages there.",
             code="SETTING_IMMUTABLE",
         )
+    if not RETENTION_SETTINGS.isdisjoint(changes):
+        expect_retention_covers(unique_windows(read_topics(snapshot)), after)
     differences = {
         name: (before.text(name), after.text(name))
         for name in sorted(before.given.keys() | after.given.keys())

@@ -181,7 +181,10 @@ class Loader:
     def _put(self, listing: InputListing, batch_id: str) -> int:
         with self.appending():
             expect_master(self.context.store.snapshot())
-            return put_input(self.context, listing, PutOptions(STAGED), batch_id).next_offset or 0
+            return (
+                put_input(self.context, listing, PutOptions(STAGED, keeps_repeats=True), batch_id).next_offset
+                or 0
+            )
 
 
 def read_completely(

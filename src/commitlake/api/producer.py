@@ -109,8 +109,8 @@ class Producer:
         the drain sets the store timestamp.
 
         Args:
-            unique_key: The key by which `cancel` and `query` find the message. Default: a new one. It does not deduplicate:
-                two sends with the same key are two messages.
+            unique_key: The key by which `cancel` and `query` find the message. Default: a new one. Two sends with the same
+                key are two messages, unless the topic is unique.
             queue_id: The topic's queue, instead of a `sharding_key`. The store rejects a queue that the topic lacks.
 
         Raises:

@@ -1,0 +1,210 @@
+"""Find the stored messages that hold some keys.
+
+The key index and the undispatched rows give candidates, and only those are read from the log. A lookup of new keys
+therefore reads no bodies.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection
+from functools import reduce
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.engine.spark_internals.catalyst import search
+from commitlake.pipelines.engine.spark_internals.delta_file_lists import row_count
+from commitlake.pipelines.messaging.delay.deliver import WAITING_KINDS, delivery_columns, with_settled_flag
+from commitlake.pipelines.messaging.unique.keys import HOLDING_TOPICS, real_topic, stored_name
+from commitlake.pipelines.messaging.unique.rule import Holder, State
+from commitlake.pipelines.storage.log.claims import SETTLE, at_offsets, spans_of_offsets, unclaimed_of_many
+from commitlake.pipelines.storage.log.park import parked_messages
+from commitlake.pipelines.storage.metadata.unique_windows import Windows
+from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, PLAIN, TRANSACTION_BITS
+from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC, HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.storage.rocketmq.properties import stored_property
+from commitlake.pipelines.storage.rocketmq.redaction import has_content
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
+from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append, undispatched
+from commitlake.pipelines.storage.store.row_filter import EVERY_ROW, RowFilter, between, one_of
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.bodies import decompressed_body, may_be_compressed
+from commitlake.schemas import COMMITLOG, MESSAGE_INDEX
+
+# Up to this many hashes are named in the query, so that Parquet skips most of the index. More would be slow to plan.
+MAX_NAMED_HASHES = 100
+# Up to this size, scanning all columns of the index costs less than a further query.
+LARGE_INDEX_ENTRIES = 1_000_000
+
+RECORDS = pa.schema(
+    {
+        "name": pa.string(),
+        "body": pa.int64(),
+        "topic": pa.string(),
+        "real_topic": pa.string(),
+        "source_offset": pa.int64(),
+        "queue_offset": pa.int64(),
+        "store_timestamp": pa.int64(),
+        "due_ms": pa.int64(),
+        "append_id": pa.string(),
+    }
+)
+
+
+def find_records(
+    snapshot: Snapshot, keys: pa.Table, topics: Collection[str], since_ms: int | None
+) -> pa.Table:
+    """Collect the log records of the messages with some keys, as RECORDS. `source_offset` is a record's own offset.
+
+    Args:
+        keys: Rows with the columns of `key_columns`.
+        topics: The topics of these keys.
+        since_ms: Indexed messages that arrived in their topic before this time are not needed.
+    """
+    offsets = _candidates(snapshot, keys, topics, since_ms)
+    if not len(offsets):
+        return RECORDS.empty_table()
+    body = F.col("body")
+    if may_be_compressed(snapshot):
+        body = plain_body(body, snapshot.store.settings["maxUnpackedBytes"])
+    is_message = (F.col("topic") != TIMER_TOPIC) | stored_property("TIMER_DEL_UNIQKEY").isNull()
+    # A broker's log can have prepared and rolled-back records in an ordinary topic, where no consumer sees them.
+    is_visible = F.col("topic").isin(*HOLDING_TOPICS) | F.col("sys_flag").bitwiseAND(TRANSACTION_BITS).isin(
+        PLAIN, COMMITTED
+    )
+    found = (
+        rows_at(snapshot, offsets)
+        .where(is_message & is_visible)
+        .withColumns({"name": stored_name(), "real_topic": real_topic(), "body": F.xxhash64(body)})
+        .withColumn("source_offset", F.col("physical_offset"))
+        .select(*RECORDS.names)
+        .toArrow()
+        .cast(RECORDS)
+    )
+    return found.filter(pc.is_in(found["name"], keys["name"].combine_chunks())).sort_by("source_offset")
+
+
+def is_any_key_appended(
+    snapshot: Snapshot, keys: pa.Table, topics: Collection[str], after_append: int
+) -> bool:
+    """Return whether the log has gained a record with one of the keys since an append."""
+    later = between("append_seq", after_append + 1) & one_of("topic", [*topics, *HOLDING_TOPICS])
+    return snapshot.may_have(COMMITLOG, later) and not _with_keys(snapshot, keys, later).isEmpty()
+
+
+def holders_among(
+    snapshot: Snapshot, records: pa.Table, windows: Windows, now_ms: int
+) -> dict[str, list[Holder]]:
+    """Return the messages among `records` that hold their key now, by name.
+
+    A key is held while its message waits, and for the window after the message has arrived in its topic. A cancelled
+    message counts as having arrived when it was due.
+    """
+    is_cancelled = _cancelled_flags(
+        snapshot, records.filter(pc.field("topic").isin([SCHEDULE_TOPIC, TIMER_TOPIC]))
+    )
+    halves = records.filter(pc.field("topic") == HALF_TOPIC)
+    open_halves = set(
+        unclaimed_of_many(snapshot, halves, SETTLE)["source_offset"].to_pylist() if halves else ()
+    )
+    holders = defaultdict(list)
+    names = ("name", "body", "topic", "real_topic", "source_offset", "store_timestamp", "due_ms")
+    for name, body, topic, real, offset, stored_ms, due_ms in zip(
+        *(records[each].to_pylist() for each in names), strict=True
+    ):
+        expired_ms = now_ms - windows[real]
+        if topic == HALF_TOPIC:
+            state, is_held = State.OPEN, offset in open_halves
+        elif topic not in (SCHEDULE_TOPIC, TIMER_TOPIC):
+            state, is_held = State.OPEN if topic == DISCARD_TOPIC else State.COMMITTED, stored_ms > expired_ms
+        elif is_cancelled.get(offset):
+            state, is_held = State.CANCELLED, max(stored_ms, due_ms) > expired_ms
+        else:
+            state, is_held = State.COMMITTED, offset in is_cancelled
+        if is_held:
+            holders[name].append(
+                Holder(body, state, due_ms if topic == TIMER_TOPIC else None, is_stored=True)
+            )
+    return holders
+
+
+def plain_body(body: Column, max_bytes: int) -> Column:
+    """Return the bytes by which a body is compared: decompressed, unless that fails. The row needs a `sys_flag`."""
+    return F.coalesce(decompressed_body(body, max_bytes), body)
+
+
+def rows_at(snapshot: Snapshot, offsets: np.ndarray) -> DataFrame:
+    """Read the log rows at some ascending offsets, except those that are erased or have expired."""
+    rows = snapshot.read(COMMITLOG, at_offsets(spans_of_offsets(offsets)))
+    return rows.where((search(offsets, F.col("physical_offset")) >= 0) & has_content())
+
+
+def _cancelled_flags(snapshot: Snapshot, scheduled: pa.Table) -> dict[int, bool]:
+    """Map the offset of each scheduled record that no later record has replaced to whether it is cancelled."""
+    if not scheduled:
+        return {}
+    parked = parked_messages(rows_at(snapshot, scheduled["source_offset"].to_numpy()))
+    chunk = parked.where(F.col("kind").isin(*WAITING_KINDS)).select(*delivery_columns()).toArrow()
+    if not chunk:
+        return {}
+    left = with_settled_flag(snapshot, chunk.sort_by("due_ms"), is_whole=False)
+    flags = left.select("source_offset", "is_settled").toArrow()
+    return dict(zip(flags["source_offset"].to_pylist(), flags["is_settled"].to_pylist(), strict=True))
+
+
+def _candidates(
+    snapshot: Snapshot, keys: pa.Table, topics: Collection[str], since_ms: int | None
+) -> np.ndarray:
+    """Return the ascending offsets of all log rows that may have one of the keys."""
+    last_indexed = last_derived_append(snapshot, MESSAGE_INDEX)
+    used = {topic for (topic, _), end in read_log_offsets(snapshot).next_queue_offsets.items() if end}
+    hash_columns = {f"index_hash_{n}": topic for n, topic in enumerate(HOLDING_TOPICS) if topic in used}
+    stored_topics = [*used.intersection(topics), *hash_columns.values()]
+    found = []
+    if stored_topics and last_indexed >= 0:
+        hashes = np.unique(np.concatenate([keys[name].to_numpy() for name in ("index_hash", *hash_columns)]))
+        hashes = _narrowed(snapshot, hashes.astype(np.int64))
+        if len(hashes):
+            found.append(_indexed(snapshot, hashes, keys, stored_topics, since_ms))
+    later = undispatched(snapshot, MESSAGE_INDEX) & one_of("topic", stored_topics)
+    if stored_topics and snapshot.may_have(COMMITLOG, later):
+        found.append(_with_keys(snapshot, keys, later))
+    if not found:
+        return np.zeros(0, np.int64)
+    return np.unique(reduce(DataFrame.union, found).toArrow()["physical_offset"].to_numpy())
+
+
+def _narrowed(snapshot: Snapshot, hashes: np.ndarray) -> np.ndarray:
+    """Drop the hashes that a large index lacks, if few enough will remain to be named. That scans only one column."""
+    entries = row_count(snapshot.listed_files(MESSAGE_INDEX) or ()) or 0
+    chance_hits = len(hashes) * entries / 2**31
+    if (
+        len(hashes) <= MAX_NAMED_HASHES
+        or entries <= LARGE_INDEX_ENTRIES
+        or chance_hits > MAX_NAMED_HASHES / 2
+    ):
+        return hashes
+    stored = followed_rows(snapshot, MESSAGE_INDEX).select(F.col("key_hash").cast("long"))
+    return np.unique(stored.where(search(hashes, F.col("key_hash")) >= 0).toArrow()["key_hash"].to_numpy())
+
+
+def _indexed(
+    snapshot: Snapshot, hashes: np.ndarray, keys: pa.Table, stored_topics: list[str], since_ms: int | None
+) -> DataFrame:
+    named = one_of("key_hash", hashes.tolist()) if len(hashes) <= MAX_NAMED_HASHES else EVERY_ROW
+    is_needed = F.col("topic").isin(*stored_topics) & _is_among(keys["word_hash"], F.xxhash64("key"))
+    if since_ms is not None:
+        is_needed &= (F.col("store_timestamp") >= since_ms) | F.col("topic").isin(*HOLDING_TOPICS)
+    has_hash = search(hashes, F.col("key_hash").cast("long")) >= 0
+    return followed_rows(snapshot, MESSAGE_INDEX, named).where(has_hash & is_needed).select("physical_offset")
+
+
+def _with_keys(snapshot: Snapshot, keys: pa.Table, within: RowFilter) -> DataFrame:
+    has_key = _is_among(keys["name_hash"], F.xxhash64(stored_name()))
+    return snapshot.read(COMMITLOG, within).where(has_key).select("physical_offset")
+
+
+def _is_among(hashes: pa.ChunkedArray, value: Column) -> Column:
+    return search(np.sort(hashes.to_numpy()), value) >= 0

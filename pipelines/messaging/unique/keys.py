@@ -1,0 +1,52 @@
+"""The columns by which messages of unique topics are compared, and found in the key index."""
+
+from pyspark.sql import Column
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.storage.dispatch.entries import key_hash
+from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC, HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.storage.rocketmq.properties import stored_property
+from commitlake.pipelines.storage.rocketmq.record import java_hash
+
+# The system topics whose messages can hold a key of their real topic. The index lists them under the system topic.
+HOLDING_TOPICS = (SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC, DISCARD_TOPIC)
+
+
+def key_columns(topic: Column, key: Column, word: Column) -> dict[str, Column]:
+    """Build the columns that `find_records` needs in order to look up a key, whose `indexed_word` is `word`.
+
+    `name` is `TOPIC+KEY`, as in a cancellation, and `name_hash` its hash. `word_hash` is the hash of one of the key's
+    entries in the index, `index_hash` that entry's `key_hash`, and `index_hash_N` the same in each of HOLDING_TOPICS.
+    """
+    name = F.concat(topic, F.lit("+"), key)
+
+    def index_hash(stored_topic: Column) -> Column:
+        return key_hash(java_hash(F.concat(stored_topic, F.lit("#"), word)))
+
+    return {
+        "name": name,
+        "name_hash": F.xxhash64(name),
+        "word_hash": F.xxhash64(word),
+        "index_hash": index_hash(topic),
+        **{f"index_hash_{n}": index_hash(F.lit(each)) for n, each in enumerate(HOLDING_TOPICS)},
+    }
+
+
+def indexed_word(key: Column) -> Column:
+    """The index splits a key at spaces. Any word finds the message, but one with a digit finds the fewest others."""
+    numbered = F.get(F.regexp_extract_all(key, F.lit("[^ 0-9]*[0-9][^ ]*"), 0), 0)
+    last = F.substring_index(F.trim(key), " ", -1)
+    return (
+        F.when(~key.contains(" "), key).when(last.rlike("[0-9]"), last).otherwise(F.coalesce(numbered, last))
+    )
+
+
+def real_topic() -> Column:
+    """Return the topic to which a log row is addressed."""
+    topic = F.col("topic")
+    return F.when(topic.isin(*HOLDING_TOPICS), stored_property("REAL_TOPIC")).otherwise(topic)
+
+
+def stored_name() -> Column:
+    """Return the `name` of a log row."""
+    return F.concat(real_topic(), F.lit("+"), stored_property("UNIQ_KEY"))
