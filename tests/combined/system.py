@@ -38,6 +38,7 @@ from tests.model.deployment import (
     QUEUES,
     SYNCED,
     UPSTREAM_DEAD_LETTERS,
+    Change,
     Deployment,
     Schema,
 )
@@ -163,6 +164,7 @@ class System:
 
     def put(self, step: steps.Put | steps.Binlog, topic: str = ORDERS) -> None:
         path = self.directory / f"input-{self.model.day}.jsonl"
+        repeated = step.repeated if topic == ORDERS else ()
         if not path.exists():
             rows = (
                 {
@@ -170,18 +172,28 @@ class System:
                     "body": body_of(message, topic),
                     "keys": [change.secret for change in message],
                 }
-                | ({"sharding_key": message[0].key} if topic == ORDERS else {})
-                for message in step.messages
+                | (
+                    {"sharding_key": message[0].key, "unique_key": _unique_key(message)}
+                    if topic == ORDERS
+                    else {}
+                )
+                for message in (*repeated, *step.messages)
             )
             path.write_text("".join(json.dumps(row) + "\n" for row in rows))
-        self.master.put_messages(str(path), now_ms=self.now_ms)
+        with self._unique_orders() if repeated else nullcontext():
+            self.master.put_messages(str(path), now_ms=self.now_ms)
 
     def _send(self, step: steps.Drain) -> None:
         producer = Producer(self.directory / "inbox")
-        for message in step.messages:
+        for message in (*step.repeated, *step.messages):
             # One character hashes to its code, so the key has the same queue as the number that `put` gives.
             keys, shard = [change.secret for change in message], chr(message[0].key)
-            arguments = {"keys": keys, "sharding_key": shard, "now_ms": self.now_ms}
+            arguments = {
+                "keys": keys,
+                "sharding_key": shard,
+                "unique_key": _unique_key(message),
+                "now_ms": self.now_ms,
+            }
             if message[0].number % 2:
                 producer.send(ORDERS, body_of(message), **arguments)
                 continue
@@ -192,7 +204,8 @@ class System:
 
     def drain(self, step: steps.Drain) -> None:
         master, inbox = DrainingStore(self.spark, self.master.uri), self.directory / "inbox"
-        master.drain(inbox, now_ms=self.now_ms)
+        with self._unique_orders() if step.repeated else nullcontext():
+            master.drain(inbox, now_ms=self.now_ms)
         assert left_in(inbox) == []
 
     def binlog(self, step: steps.Binlog) -> None:
@@ -382,6 +395,15 @@ class System:
         yield
         self._is_preparing = False
 
+    @contextmanager
+    def _unique_orders(self) -> Iterator[None]:
+        """Make the orders unique only for one step, because the window would forbid the retention of other steps."""
+        with self._preparing():
+            self.master.update_topic(ORDERS, unique_for=f"{self.model.day}d", now_ms=self.now_ms)
+        yield
+        with self._preparing():
+            self.master.update_topic(ORDERS, unique_for="off", now_ms=self.now_ms)
+
     def _report_lag(self) -> None:
         with self._preparing():
             self.master.dispatch(now_ms=self.now_ms)
@@ -428,6 +450,10 @@ class System:
             for row in files.read_table(files.local_path(store.uri) / table):
                 if not files.local_path(row["uri"]).exists():
                     store.maintain(forget_replica=row[column], scheduled=True, now_ms=self.now_ms)
+
+
+def _unique_key(message: tuple[Change, ...]) -> str:
+    return f"order-{message[0].number}"
 
 
 def _hours(days: int) -> int:

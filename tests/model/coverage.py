@@ -11,6 +11,11 @@ from tests.model.operations.base import Operation
 SITUATIONS = {
     "messages expire upstream",
     "a message is retried",
+    "a put repeats messages",
+    "a drain repeats messages",
+    "a repeat meets a promoted store",
+    "a repeat follows an erasure",
+    "a put with repeats is killed",
     "the write queues shrink",
     "a key with unread messages moves",
     "hidden messages count as lag",

@@ -40,14 +40,23 @@ def new_messages(model: Deployment, chance: Random, count: int) -> tuple[Message
 
 @dataclass(frozen=True)
 class Put(Operation):
+    """Orders are put. If some are `repeated` from earlier steps, their topic is unique meanwhile, and leaves those out."""
+
     name, reads, writes = "put", {"queues"}, {"log"}
     messages: tuple[Message, ...]
+    repeated: tuple[Message, ...] = ()
 
     @classmethod
     def choose(cls, model, chance):
-        return cls(new_messages(model, chance, chance.randint(4, 6)))
+        held = [each.changes for _, each in model.master.readable() if each.shard is not None]
+        return cls(new_messages(model, chance, chance.randint(4, 6)), (*held[:1], *held[-1:]))
 
     def apply(self, model, observed):
+        if self.repeated:
+            model.note(f"a {self.name} repeats messages")
+            model.note("a repeat meets a promoted store", model.master.is_promoted)
+            model.note("a repeat follows an erasure", model.master.erasures)
+            model.note("a put with repeats is killed", self.kill is not None)
         for message in self.messages:
             model.produced += message
             shard = message[0].key
