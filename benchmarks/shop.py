@@ -7,6 +7,8 @@ every fiftieth order, `audit` reads one tag, and any further group reads everyth
 are sent with `send_batch`. The way `streaming` is the baseline in shop_streaming.py, of which only the delay of plain
 messages and the costs are comparable. The figures leave out the first `--warm-up` seconds, so run this on an idle machine.
 
+With `--unique`, the orders are a unique topic. `--stored` first puts that many messages into another topic.
+
 With `--kills`, the service is killed that often and restarted, and `--standby` adds a second instance once the first works.
 With `--restarts`, it gets SIGTERM and ten seconds later SIGKILL, as a container does. The benchmark fails if the service
 loses a message, delivers one early or reorders a customer's orders, or if it repeats a call although it had no `--kills`.
@@ -45,6 +47,12 @@ DELAY_SECONDS, CUSTOMERS, PATIENCE_SECONDS = 5, 37, 300
 GRACE_SECONDS = 10
 MAX_SINGLE_SENDS, BATCHES_PER_SECOND = 200, 20
 GROUP_OPTIONS = {"shipping": "orderly = true", "billing": "", "audit": 'filter = "paid"'}
+FILL = """
+import sys
+sys.path.append({project!r})
+from benchmarks.unique_put import fill
+fill({store!r}, "history", {count})
+"""
 LISTENER = """
 import json, os, time
 from commitlake import ConsumeStatus
@@ -257,6 +265,10 @@ def measure(way: str, rate: float, groups: int, asked: argparse.Namespace) -> di
     with tempfile.TemporaryDirectory(prefix="commitlake-bench-") as work, ExitStack() as stack:
         s3 = stack.enter_context(minio(Path(work))) if asked.s3 else None
         shop, pauses, stops = Shop(Path(work), way, groups, asked, s3), [], []
+        if way == "service" and asked.stored:
+            shop.run_python("-c", FILL.format(project=str(PROJECT), store=shop.store, count=asked.stored))
+        if way == "service" and asked.unique:
+            shop.run_job("topics", "create", "orders", "--queues", "4", "--unique-for", "30d")
         sending = threading.Thread(target=shop.send_orders, args=(rate, asked.seconds), daemon=True)
         try:
             shop.keeps_sending = True  # until the last restart, even beyond `--seconds`
@@ -330,6 +342,8 @@ def main() -> None:
     options.add_argument("--kills", type=int, default=0)
     options.add_argument("--restarts", type=int, default=0)
     options.add_argument("--standby", action="store_true")
+    options.add_argument("--unique", action="store_true")
+    options.add_argument("--stored", type=int, default=0)
     options.add_argument("--s3", action="store_true", help="keep the store in a local MinIO")
     options.add_argument("--python", default=sys.executable, help="the interpreter of the release to measure")
     asked = options.parse_args()
