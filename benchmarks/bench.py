@@ -38,6 +38,7 @@ SIZES: Mapping[str, str] = {
     "gateway": "--rounds 3",
     "rocketmq": "--messages 2000000 --rounds 3",
     "put_messages": "--messages 1000000 --rounds 3 --warm-ups 8",
+    "unique_put": "--stored 2000000",
     "ingest": "--files 10000 --rounds 3",
     "csv_parsing": "--messages 200000",
     "bodies": "--messages 1000000",

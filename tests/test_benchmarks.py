@@ -24,6 +24,7 @@ SMALL = {
     "life_cycle": "--messages 2000 --through library --warm-up 0",
     "due_to_listener": "--groups 2 --messages 1 --lead 0 --idle 1",
     "shop": "--loads 20x3 --seconds 2 --warm-up 0",
+    "unique_put": "--stored 2000 --messages 200 --rounds 1 --warm-ups 0",
     "ingest": "--files 3 --rounds 1 --warm-ups 0",
     "csv_parsing": "--messages 2000 --rounds 1",
     "bodies": "--messages 2000 --rounds 1",

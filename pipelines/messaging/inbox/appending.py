@@ -23,7 +23,7 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.uris import local_path
 
-_OPTIONS = PutOptions(InputOptions("jsonl"), on_bad="quarantine", delays_from_birth=True)
+_OPTIONS = PutOptions(InputOptions("jsonl"), on_bad="quarantine", delays_from_birth=True, are_sends=True)
 
 
 def append_lines(context: JobContext, batch_id: str, files: Sequence[FileLines]) -> BatchCounts:

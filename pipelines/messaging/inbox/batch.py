@@ -42,6 +42,7 @@ class Manifest:
         verified_offset: An offset before which the log is known not to have the append.
         earlier_ids: The ids under which former masters have appended these files. Any replica may have one of them.
         replayed_in: The term in which a kept batch was given `batch_id`, to be put again.
+        has_append: False for a kept batch of which the log has nothing, because a unique topic had its messages.
     """
 
     batch_id: str
@@ -49,6 +50,7 @@ class Manifest:
     files: tuple[InboxFile, ...]
     earlier_ids: tuple[str, ...] = ()
     replayed_in: str | None = None
+    has_append: bool = True
 
     @property
     def ids(self) -> tuple[str, ...]:
@@ -94,7 +96,12 @@ class ClaimedBatch:
         files = tuple(InboxFile(**file) for file in stored["files"])
         earlier_ids = tuple(stored.get("earlier_ids", ()))
         return Manifest(
-            stored["batch_id"], stored["verified_offset"], files, earlier_ids, stored.get("replayed_in")
+            stored["batch_id"],
+            stored["verified_offset"],
+            files,
+            earlier_ids,
+            stored.get("replayed_in"),
+            stored.get("has_append", True),
         )
 
     def present(self, manifest: Manifest) -> list[InboxFile]:

@@ -47,6 +47,8 @@ def delete_or_keep(
     is_needed = end_offset is not None and not _is_replicated(context.store.snapshot(), end_offset)
     for batch, manifest in batches.items():
         if end_offset is not None and is_needed:
+            if not context.store.snapshot().may_have(COMMITLOG, near_batches(*manifest.ids)):
+                batch.record(replace(manifest, has_append=False))
             kept.keep(batch, len(manifest.files), end_offset)
             result = result.followed_by(InboxResult(files=len(manifest.files)))
         else:
@@ -73,11 +75,14 @@ def is_rewound(snapshot: Snapshot, kept: KeptBatches) -> bool:
     """Return whether metadata shows that the log has lost the newest kept batch, as after a restore or a repair."""
     if not (names := kept.of_this_term):
         return False
-    offsets, manifest = read_log_offsets(snapshot), _manifest_of(kept.batch(names[-1]))
+    offsets = read_log_offsets(snapshot)
+    if offsets.next_offset < names[-1].end_offset:
+        return True
+    manifests = (_manifest_of(kept.batch(name)) for name in reversed(names))
+    if (manifest := next((each for each in manifests if each.has_append), None)) is None:
+        return False
     may_have_expired = manifest.verified_offset < offsets.min_offset
-    return offsets.next_offset < names[-1].end_offset or not (
-        may_have_expired or snapshot.may_have(COMMITLOG, near_batches(*manifest.ids))
-    )
+    return not (may_have_expired or snapshot.may_have(COMMITLOG, near_batches(*manifest.ids)))
 
 
 def replay(context: JobContext, kept: KeptBatches, max_files: int, max_bytes: int) -> InboxResult:
@@ -96,7 +101,7 @@ def replay(context: JobContext, kept: KeptBatches, max_files: int, max_bytes: in
     flush_commit(context.store.delta(COMMITLOG), snapshot.version(COMMITLOG))
     # Retention raises the start offset before it deletes rows, so read the offset after the log.
     log_start = read_log_offsets(context.store.snapshot()).min_offset
-    stored = {batch: each for batch, each in batches.items() if stored_ids.intersection(each.ids)}
+    stored = _stored_batches(batches, stored_ids)
     result = replace(delete_or_keep(context, kept, stored, log_end), files=0)
     missing = {batch: manifest for batch, manifest in batches.items() if batch not in stored}
     for batch in [batch for batch, manifest in missing.items() if manifest.verified_offset < log_start]:
@@ -150,6 +155,16 @@ def _oldest_of_earlier_terms(kept: KeptBatches, max_files: int, max_bytes: int) 
             break
         batches[batch] = manifest
     return batches
+
+
+def _stored_batches(batches: Batches, stored_ids: set[str]) -> Batches:
+    """Select the batches that the log has. If it has a later batch, it has the messages that an earlier one repeated."""
+    is_found = [not stored_ids.isdisjoint(each.ids) for each in batches.values()]
+    return {
+        batch: each
+        for place, (batch, each) in enumerate(batches.items())
+        if is_found[place] or (not each.has_append and any(is_found[place:]))
+    }
 
 
 def _plan_fence(snapshot: Snapshot) -> Plan:

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from commitlake.pipelines.storage.store.result import PYTHON_ONLY, SUMMED, OperationResult
+from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, PYTHON_ONLY, SUMMED, OperationResult
 
 
 @dataclass(frozen=True)
@@ -17,6 +17,7 @@ class InboxResult(OperationResult):
         has_more: Whether the drain stopped at its limit of 10,000 files or 16 MiB, with more files ready.
         created_topics: The topics that the messages created. The result line does not have them.
         drained_to_ms: With `has_more`, when the last file that was taken had been sent. It is not in the result line either.
+        duplicates: Messages that their unique topic already had. None if no message was for such a topic.
     """
 
     appended: int = field(default=0, metadata=SUMMED)
@@ -26,3 +27,4 @@ class InboxResult(OperationResult):
     has_more: bool = False
     created_topics: tuple[str, ...] = field(default=(), compare=False, metadata=SUMMED | PYTHON_ONLY)
     drained_to_ms: int | None = field(default=None, compare=False, metadata=PYTHON_ONLY)
+    duplicates: int | None = field(default=None, metadata=OMIT_IF_NONE | SUMMED)

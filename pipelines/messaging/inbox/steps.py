@@ -46,8 +46,16 @@ def append_batch(
                 "false, and may have committed otherwise."
             )
         )
-    end = read_log_offsets(context.store.snapshot()).next_offset if counts.already else counts.next_offset
-    return InboxResult(counts.appended, rejected=counts.rejected, created_topics=counts.created_topics), end
+    # A repeat is only as safe as the earlier message with its key.
+    has_earlier = counts.already or counts.duplicates
+    end = read_log_offsets(context.store.snapshot()).next_offset if has_earlier else counts.next_offset
+    result = InboxResult(
+        counts.appended,
+        rejected=counts.rejected,
+        created_topics=counts.created_topics,
+        duplicates=counts.duplicates,
+    )
+    return result, end
 
 
 def delete_batch(context: JobContext, batch: ClaimedBatch, manifest: Manifest) -> InboxResult:

@@ -38,6 +38,7 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 class AnsweredEnds(TypedDict):
     committed: int
     rolled_back: int
+    duplicates: int
     settled: pa.ChunkedArray
 
 
@@ -63,7 +64,15 @@ def plan_answered_ends(
     )
     planned = plan_ending_rows(snapshot, ends, now_ms, run_id + CHECK_APPEND_SUFFIX)
     committed, rolled_back = count_ends(planned)
-    return Plan(planned.writes, {"committed": committed, "rolled_back": rolled_back, "settled": offsets})
+    return Plan(
+        planned.writes,
+        {
+            "committed": committed,
+            "rolled_back": rolled_back,
+            "duplicates": planned.duplicates,
+            "settled": offsets,
+        },
+    )
 
 
 def plan_counted_checks(

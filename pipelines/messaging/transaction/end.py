@@ -5,6 +5,7 @@ only the marker. An uncommitted message can have several log records, and a requ
 """
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any, TypedDict
 
 import numpy as np
@@ -26,6 +27,7 @@ from commitlake.pipelines.messaging.transaction.halves import (
     settled_before_import,
     settling_claims,
 )
+from commitlake.pipelines.messaging.unique.commits import repeated_commits
 from commitlake.pipelines.storage.log.claims import MARK, SETTLE, may_be_claimed, spans_of_offsets
 from commitlake.pipelines.storage.log.copies import (
     MAX_COPIES_PER_APPEND,
@@ -166,6 +168,7 @@ def _looked_up(keys: pa.ChunkedArray, pairs: pa.Table) -> pa.ChunkedArray:
 class EndStep(TypedDict):
     committed: int
     rolled_back: int
+    duplicates: int
     refused: int
     reasons: list[str]
     refused_commits: list[str]
@@ -210,6 +213,7 @@ def plan_end(
     return Plan(
         planned.writes,
         {
+            "duplicates": planned.duplicates,
             "committed": committed,
             "rolled_back": rolled_back,
             "refused": refused.num_rows,
@@ -225,29 +229,50 @@ def _describe(refusal: Mapping[str, Any]) -> str:
     return f"{place}{refusal['reason']}"
 
 
-def plan_ending_rows(snapshot: Snapshot, ends: pa.Table, now_ms: int, append_id: str) -> CopyPlan:
-    """Plan the append that ends open transactions.
+@dataclass(frozen=True)
+class EndingPlan(CopyPlan):
+    """The append that ends transactions. `duplicates` counts the commits whose unique topic already has their key."""
+
+    duplicates: int = 0
+
+
+def plan_ending_rows(snapshot: Snapshot, ends: pa.Table, now_ms: int, append_id: str) -> EndingPlan:
+    """Plan the append that ends open transactions. A commit that a unique topic counts as a repeat gets only its marker.
 
     Args:
         ends: One row per transaction: `source_offset` (of its newest record), `order`, `purpose` (COMMIT or ROLLBACK) and
             `asked_offset`.
     """
 
-    def rows_of(purpose: str, rank: int, claim: str) -> pa.Table:
-        rows = ends.filter(pc.field("purpose") == purpose)
+    planned = _plan_rows(snapshot, ends, pa.array([], pa.int64()), now_ms, append_id)
+    commits = ends.filter(pc.field("purpose") == COMMIT)
+    if repeats := repeated_commits(snapshot, commits, planned.log_offsets, now_ms):
+        planned = _plan_rows(snapshot, ends, repeats, now_ms, append_id)
+    return EndingPlan(**vars(planned), duplicates=len(repeats))
+
+
+def _plan_rows(
+    snapshot: Snapshot, ends: pa.Table, repeats: pa.Array, now_ms: int, append_id: str
+) -> CopyPlan:
+    has_message = (pc.field("purpose") == COMMIT) & ~pc.field("source_offset").isin(repeats)
+
+    def rows_of(is_chosen: pc.Expression, rank: int, claim: str) -> pa.Table:
+        rows = ends.filter(is_chosen)
         ranks = pa.repeat(pa.scalar(rank, pa.int32()), rows.num_rows)
         return rows.append_column("rank", ranks).append_column("claim", pa.repeat(claim, rows.num_rows))
 
     chosen = pa.concat_tables(
-        [rows_of(COMMIT, 0, SETTLE), rows_of(COMMIT, 1, MARK), rows_of(ROLLBACK, 1, SETTLE)]
+        [rows_of(has_message, 0, SETTLE), rows_of(has_message, 1, MARK), rows_of(~has_message, 1, SETTLE)]
     )
     settings = snapshot.store.settings
     return plan_copies(snapshot, chosen, lambda rows: ending_rows(rows, now_ms, settings), now_ms, append_id)
 
 
-def count_ends(planned: CopyPlan) -> tuple[int, int]:
-    """Count the commits and the rollbacks of a plan. A commit has two rows: the message and its end marker."""
-    return planned.rows_by_purpose.get(COMMIT, 0) // 2, planned.rows_by_purpose.get(ROLLBACK, 0)
+def count_ends(planned: EndingPlan) -> tuple[int, int]:
+    """Count the commits and the rollbacks of a plan. A commit has two rows, or as a repeat only its marker."""
+    return (planned.rows_by_purpose.get(COMMIT, 0) + planned.duplicates) // 2, planned.rows_by_purpose.get(
+        ROLLBACK, 0
+    )
 
 
 def ending_rows(rows: DataFrame, now_ms: int, settings: Settings) -> DataFrame:

@@ -43,7 +43,7 @@ from commitlake.pipelines.storage.store.commit_in_parts import commit_in_parts
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import seen_write
-from commitlake.pipelines.storage.store.result import SUMMED, OperationResult
+from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, SUMMED, OperationResult
 from commitlake.pipelines.storage.store.role import expect_master, expect_not_mirror, is_mirror
 from commitlake.pipelines.storage.store.row_filter import one_of
 from commitlake.schemas import COMMITLOG
@@ -63,15 +63,17 @@ class EndTransactionsResult(OperationResult):
     """The outcome of committing and rolling back transactional ("half") messages.
 
     Attributes:
-        committed: Half messages appended to their target topics.
+        committed: Half messages committed, and so appended to their target topics unless they are `duplicates`.
         rolled_back: Half messages rolled back.
         refused: Requests that match no half message, name the wrong producer group or contradict an earlier end, and
             rollbacks of messages whose put is still running its local transactions.
+        duplicates: Committed messages whose unique topic already had their key. None if there are none.
     """
 
     committed: int = field(default=0, metadata=SUMMED)
     rolled_back: int = field(default=0, metadata=SUMMED)
     refused: int = 0
+    duplicates: int | None = field(default=None, metadata=OMIT_IF_NONE | SUMMED)
 
 
 @dataclass(frozen=True)
@@ -86,6 +88,7 @@ class CheckTransactionsResult(OperationResult):
         discarded: Checked messages that were moved to `TRANS_CHECK_MAX_TIME_TOPIC` after too many UNKNOWN answers.
         errors: Checker calls that raised, timed out or returned the wrong type. They also count as `unknown`, but use up
             no check. The result line has this key only if it is not 0.
+        duplicates: As in the result of `end_transactions`.
     """
 
     checked: int = field(default=0, metadata=SUMMED)
@@ -94,6 +97,7 @@ class CheckTransactionsResult(OperationResult):
     unknown: int = field(default=0, metadata=SUMMED)
     discarded: int = field(default=0, metadata=SUMMED)
     errors: int = field(default=0, metadata=SUMMED)
+    duplicates: int | None = field(default=None, metadata=OMIT_IF_NONE | SUMMED)
 
     def as_dict(self) -> dict[str, Any]:
         return {name: value for name, value in super().as_dict().items() if value or name != "errors"}
@@ -147,7 +151,7 @@ def apply_end_requests(
         lambda snapshot, _: plan_end(
             snapshot, located, context.now_ms, context.run_id, ended_before=ended_before
         ),
-        ("committed", "rolled_back"),
+        ("committed", "rolled_back", "duplicates"),
     )
     for reason in result["reasons"]:
         context.info(f"refused: {reason}")
@@ -158,7 +162,9 @@ def apply_end_requests(
             f"{at_least}{plural(len(commits), 'commit was', 'commits were')} refused. If a transaction took effect, put "
             f"a message that was rolled back again, and redrive one that was discarded to {DISCARD_TOPIC}:{lines}"
         )
-    return EndTransactionsResult(result["committed"], result["rolled_back"], result["refused"])
+    return EndTransactionsResult(
+        result["committed"], result["rolled_back"], result["refused"], result["duplicates"] or None
+    )
 
 
 def end_by_states(
@@ -271,7 +277,9 @@ def _apply_answers(
         # Another job has appended these again or ended them. As requests, they find the newest record or are reported.
         overtaken = decided.filter(~pc.field("source_offset").isin(ends["settled"].combine_chunks()))
         states = pa.table({"physical_offset": overtaken["source_offset"], "state": overtaken["state"]})
-        ended = EndTransactionsResult(ends["committed"], ends["rolled_back"])
+        ended = EndTransactionsResult(
+            ends["committed"], ends["rolled_back"], duplicates=ends["duplicates"] or None
+        )
         ended = ended.followed_by(end_by_states(context, states, ended_before))
     if (unknown := answers.filter(state == "UNKNOWN")).num_rows:
         counted = commit_append(
@@ -287,6 +295,7 @@ def _apply_answers(
     result = CheckTransactionsResult(
         checked=answers.num_rows,
         committed=ended.committed,
+        duplicates=ended.duplicates,
         rolled_back=ended.rolled_back,
         unknown=answers.num_rows - ended.committed - ended.rolled_back - discarded,
         discarded=discarded,

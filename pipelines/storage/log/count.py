@@ -29,6 +29,10 @@ SAMPLE_INTERVAL_ROWS = 100
 DEFAULT_ARRIVAL = 0
 # Invalid rows kept per split for error messages.
 BAD_ROWS_SHOWN = 20
+# The `reason` of a row that is left out although it is valid.
+SKIPPED = ""
+# A struct column whose values the driver collects, and the field that it adds for a row's number in its split.
+CARRIED, CARRIED_ROW = "carried", "row"
 
 
 @dataclass
@@ -37,7 +41,7 @@ class CountedSplit:
 
     Attributes:
         rows: Number of rows.
-        good_rows: Number of valid rows.
+        good_rows: Number of valid rows that are not skipped.
         size_bytes: Total record size of the valid rows.
         sizes: Record size (int32) of each valid row; None unless `CountRules.with_sizes` is set.
         rows_by_queue: Rows with an explicit or hashed queue, per queue.
@@ -49,6 +53,8 @@ class CountedSplit:
             store their target queue id as text, so their size depends on the queue.
         bad: (row, reason) of the first BAD_ROWS_SHOWN invalid rows.
         bad_rows: Number of invalid rows.
+        skipped_rows: Number of rows whose reason is SKIPPED.
+        carried: The values of CARRIED in the good rows that have one.
         notices: Valid rows per non-zero value of the column `notices`.
         arrival: (first, last, is sorted) for the valid rows' `arrival`; None if none has a value.
         without_arrival: Number of valid rows with a null `arrival`.
@@ -69,6 +75,8 @@ class CountedSplit:
     wide: dict[str, tuple[np.ndarray, np.ndarray]] = field(default_factory=dict)
     bad: list[tuple[int, str]] = field(default_factory=list)
     bad_rows: int = 0
+    skipped_rows: int = 0
+    carried: list[pa.RecordBatch] = field(default_factory=list)
     notices: Counter[int] = field(default_factory=Counter)
     arrival: tuple[int, int, bool] | None = None
     without_arrival: int = 0
@@ -203,11 +211,16 @@ def _count_rows(counted: CountedSplit, run: pa.RecordBatch) -> pa.Array | None:
     reasons = run.column("reason") if "reason" in run.schema.names else None
     if reasons is not None and reasons.null_count < len(reasons):
         good = pc.is_null(reasons)
-        bad = np.flatnonzero(~good.to_numpy(zero_copy_only=False))
+        bad = pc.indices_nonzero(pc.not_equal(reasons, SKIPPED)).to_numpy()
+        counted.skipped_rows += len(reasons) - reasons.null_count - len(bad)
         counted.bad_rows += len(bad)
         for row in bad[: BAD_ROWS_SHOWN - len(counted.bad)].tolist():
             counted.bad.append((first_row + row, reasons[row].as_py()))
-    counted.good_rows = counted.rows - counted.bad_rows
+    counted.good_rows = counted.rows - counted.bad_rows - counted.skipped_rows
+    if CARRIED in run.schema.names and (values := run.column(CARRIED)).null_count < run.num_rows:
+        rows = pc.indices_nonzero(values.is_valid() if good is None else pc.and_(values.is_valid(), good))
+        carried = pa.RecordBatch.from_struct_array(values.take(rows))
+        counted.carried.append(carried.append_column(CARRIED_ROW, pc.add(rows.cast(pa.int64()), first_row)))
     if "arrival" in run.schema.names:
         _count_arrival(counted, run.column("arrival"), first_row, good)
     if "notices" in run.schema.names and pc.max(notices := run.column("notices")).as_py():
