@@ -163,6 +163,11 @@ class Command:
 
     def call(self, store: Path, job: str, options: Mapping[str, Any]) -> tuple[Cost, Mapping[str, Any]]:
         flags = [flag(name, value) for name, value in options.items()]
+        if negations := {each for each in flags if each.startswith("--no-")}:
+            # In a release whose option is off by default, it has no negation.
+            self._run("-m", "commitlake", job, "--help")
+            unknown = negations - {*self._log.read_text().split()}
+            flags = [each for each in flags if each not in unknown]
         cost = self._run("-m", "commitlake", job, "--store", store, "--quiet", *flags)
         *_, result = (line for line in self._log.read_text().splitlines() if line.startswith("{"))
         return cost, json.loads(result)
@@ -267,7 +272,8 @@ def run_step(interface: Library | Command, store: Path, step: Step, inputs: Path
         calls.append(interface.call(store, step.job, options))
     costs, results = zip(*calls, strict=True)
     key, expected = (step.count_key, count * step.count_per_message) if step.count_key else ("broken", 0)
-    if sum(result[key] for result in results) != expected:
+    counts = [result["dispatch"] for result in results] if is_drain else results
+    if sum(each[key] for each in counts) != expected:
         raise SystemExit(f"{step.job}: expected {key} to be {expected:,}, found {results}")
     return Cost(*map(sum, zip(*costs, strict=True)))
 
