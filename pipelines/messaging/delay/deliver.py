@@ -11,7 +11,6 @@ from functools import partial
 from typing import TypedDict
 
 import pyarrow as pa
-import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
@@ -20,12 +19,11 @@ from commitlake.pipelines.messaging.delay.imported import settled_by_import
 from commitlake.pipelines.messaging.delay.level_lists import levels_of, rest_of
 from commitlake.pipelines.storage.log.claims import (
     SETTLE,
-    at_offsets,
     spans_of_offsets,
     unclaimed,
     unclaimed_of_many,
 )
-from commitlake.pipelines.storage.log.copies import MAX_COPIES_PER_APPEND, copies_of, plan_copies
+from commitlake.pipelines.storage.log.copies import MAX_COPIES_PER_APPEND, CopyPlan, copies_of, plan_copies
 from commitlake.pipelines.storage.log.park import (
     LEVEL_LIST,
     clamped_level,
@@ -45,7 +43,7 @@ from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX, OF_AN_EXPOR
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import ClockProgress, seen_by, seen_write
-from commitlake.pipelines.storage.store.row_filter import RowFilter, between, equal_to, starts_with
+from commitlake.pipelines.storage.store.row_filter import RowFilter, between, starts_with
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import CLAIMS, COMMITLOG, FLOORS, PARKED
 
@@ -127,7 +125,7 @@ def plan_deliver(
     if after is not None:
         candidates = candidates.where(_follows(after.due_ms, after.physical_offset))
     # About 40 bytes per row. The extra row shows whether another append is needed.
-    found = candidates.orderBy("due_ms", "source_offset").limit(limit + 1).toArrow()
+    found = candidates.orderBy(*_due_order()).limit(limit + 1).toArrow()
     is_last = found.num_rows <= limit
     first_append = snapshot.transaction_version(COMMITLOG) if after is None else after.first_append
     all_seen = partial(
@@ -148,17 +146,17 @@ def plan_deliver(
             "source_offset", F.col("due_ms").alias("order"), "is_settled"
         )
     settings = snapshot.store.settings
-    levels = settings.delay_levels_ms if _has_level_lists(snapshot, chunk) else None
-    precision_ms = settings["timerPrecisionMs"]
-    planned = plan_copies(
-        snapshot,
-        chosen,
-        lambda rows: delivered_copies(rows, now_ms, levels, precision_ms),
-        now_ms,
-        run_id,
-        left,
-        leaves_out_too_large=True,
-    )
+
+    def plan(levels_ms: Sequence[int] | None) -> CopyPlan:
+        copy = partial(
+            delivered_copies, now_ms=now_ms, levels_ms=levels_ms, precision_ms=settings["timerPrecisionMs"]
+        )
+        return plan_copies(snapshot, chosen, copy, now_ms, run_id, left, leaves_out_too_large=True)
+
+    # Level lists are rare, and their expressions generate more code than the JVM compiles, so the first plan omits them.
+    planned = plan(None)
+    if HOP in planned.rows_by_purpose or planned.too_large:
+        planned = plan(settings.delay_levels_ms)
     stopped = None
     if not is_last:
         last = chunk.slice(limit - 1).to_pylist()[0]
@@ -204,13 +202,17 @@ def due_messages(snapshot: Snapshot, now_ms: int, since: ClockProgress) -> DataF
 
     Some may have been delivered since, so the caller must check. The columns are those of `delivery_columns`.
     """
-    waits = F.col("kind").isin(*WAITING_KINDS)
     is_new = (F.col("due_ms") > since.clock_ms) | (F.col("append_seq") > since.append_seq)
-    due = parked_rows(snapshot, is_new & waits, between("due_ms", last=now_ms))
+    due = parked_rows(snapshot, is_new & _waits(), between("due_ms", last=now_ms))
     log_ms = log_time_ms(snapshot, now_ms)
     if _may_be_too_far(snapshot, log_ms, since):
         due = due.unionByName(_too_far(snapshot, log_ms, since))
     return due.select(*delivery_columns())
+
+
+@per_application
+def _waits() -> Column:
+    return F.col("kind").isin(*WAITING_KINDS)
 
 
 def log_time_ms(snapshot: Snapshot, now_ms: int) -> int:
@@ -320,19 +322,6 @@ def _cancels_in_time_of(snapshot: Snapshot, chunk: pa.Table) -> DataFrame:
     return parked_rows(snapshot, is_cancel, is_near).select(*delivery_columns())
 
 
-def _has_level_lists(snapshot: Snapshot, parked: pa.Table) -> bool:
-    """Return whether any of the messages waits through a sequence of delay levels (a level list).
-
-    Level lists are rare, and their expressions generate more code than the JVM compiles, so most plans omit them.
-    """
-    scheduled = parked.filter(pc.equal(parked.column("kind"), "schedule")).column("source_offset")
-    if not len(scheduled):
-        return False
-    spans = spans_of_offsets(scheduled.to_numpy())
-    log = snapshot.read(COMMITLOG, at_offsets(spans) & equal_to(topic=SCHEDULE_TOPIC))
-    return not log.where(F.col("properties").contains(f"{LEVEL_LIST}{NAME_END}")).isEmpty()
-
-
 def delivered_copies(
     rows: DataFrame, now_ms: int, levels_ms: Sequence[int] | None, precision_ms: int = 1_000
 ) -> DataFrame:
@@ -341,13 +330,14 @@ def delivered_copies(
     Args:
         rows: Log rows with `order` and `is_settled`. A row that needs no delivery (`is_settled`) or names no
             target (REAL_TOPIC, REAL_QID) gets a null `purpose`, so that it is not appended.
-        levels_ms: The delay of each level, or None if no row has a multi-level delay.
+        levels_ms: The delay of each level, or None to mark the rows with a multi-level delay as HOP, without
+            building their next stage.
     """
     properties = F.col("properties")
     target, is_deliverable, back, delivered = _delivery_expressions(precision_ms)
     returning = rows.withColumns({**target, "dequeue_ms": F.lit(now_ms)})
     if levels_ms is None:
-        return copies_of(returning.withColumn("purpose", F.when(is_deliverable, DELIVER)), delivered)
+        return copies_of(returning, delivered)
     steps = _next_levels(returning, now_ms, levels_ms)
     is_hop = F.col("hop") > 0
     level = clamped_level(F.get("left_levels", F.col("hop") - 1), levels_ms)
@@ -382,14 +372,17 @@ def _delivery_expressions(precision_ms: int) -> tuple[dict[str, Column], Column,
     # The two timestamps are informational. Omit them rather than exceed the limit, which would block exports.
     has_room = F.octet_length(properties) <= LONGEST - TIMER_STAMP_BYTES
     back = F.when((F.col("topic") == TIMER_TOPIC) & has_room, timed)
+    is_deliverable = ~F.col("is_settled") & has_target
+    has_list = (F.col("topic") == SCHEDULE_TOPIC) & properties.contains(f"{LEVEL_LIST}{NAME_END}")
     delivered = {
+        "purpose": F.when(is_deliverable, F.when(has_list, HOP).otherwise(DELIVER)),
         "topic": F.col("real_topic"),
         "queue_id": F.col("real_queue_id"),
         "properties": back.otherwise(properties),
         "due_ms": F.lit(None).cast("long"),
     }
     target = {"real_topic": topic, "real_queue_id": queue_id, "claim": F.lit(SETTLE)}
-    return target, ~F.col("is_settled") & has_target, back, delivered
+    return target, is_deliverable, back, delivered
 
 
 def _next_levels(rows: DataFrame, now_ms: int, levels_ms: Sequence[int]) -> DataFrame:
@@ -433,7 +426,7 @@ def next_due_ms(snapshot: Snapshot, now_ms: int) -> int | None:
 def _next_due_ms(snapshot: Snapshot, now_ms: int) -> int | None:
     after = (now_ms, 2**63 - 1)
     while True:
-        waiting = parked_rows(snapshot, F.col("kind").isin(*WAITING_KINDS), between("due_ms", after[0]))
+        waiting = parked_rows(snapshot, _waits(), between("due_ms", after[0]))
         later = waiting.select(*delivery_columns()).where(_follows(*after))
         page = later.orderBy("due_ms", "source_offset").limit(NEXT_DUE_PAGE).toArrow()
         if not page.num_rows:
@@ -445,6 +438,11 @@ def _next_due_ms(snapshot: Snapshot, now_ms: int) -> int | None:
             return due_ms
         last = page.slice(page.num_rows - 1).to_pylist()[0]
         after = (last["due_ms"], last["source_offset"])
+
+
+@per_application
+def _due_order() -> list[Column]:
+    return [F.col("due_ms"), F.col("source_offset")]
 
 
 def _follows(due_ms: int, physical_offset: int) -> Column:
