@@ -18,7 +18,9 @@ def redrive(
     where: Annotated[
         str,
         typer.Option(
-            metavar="SQL", help="Predicate over the view messages, such as topic = '%DLQ%shipping'."
+            metavar="SQL",
+            help="Predicate over the view messages, such as topic = '%DLQ%shipping'. It can also use a dead letter's "
+            "last error, as in error LIKE 'ConnectionError%'.",
         ),
     ],
     all_groups: Annotated[

@@ -14,7 +14,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.retry.send_back import with_oversized_marked
-from commitlake.pipelines.storage.log.claims import Span, spans_of
+from commitlake.pipelines.storage.log.claims import Span
 from commitlake.pipelines.storage.log.copies import MAX_COPIES_PER_APPEND, copies_of, plan_copies
 from commitlake.pipelines.storage.log.park import LEVEL_LIST
 from commitlake.pipelines.storage.metadata.topics import TopicConfig
@@ -104,6 +104,8 @@ class RedriveStep(TypedDict):
 def plan_redrive(
     snapshot: Snapshot,
     rows: DataFrame,
+    spans: Sequence[Span],
+    at_most: int,
     topics: Mapping[str, TopicConfig],
     now_ms: int,
     append_id: str,
@@ -112,14 +114,17 @@ def plan_redrive(
 ) -> Plan[RedriveStep]:
     """Plan one append that republishes up to `limit` selected messages, oldest first, skipping those already done.
 
-    `rows` come from `in_key_order`. The result has the counts `redriven` and `oversized`, and `more`: the next
-    `from_order`, or None after the last append.
+    Args:
+        rows: Rows from `in_key_order`.
+        spans: Offset ranges that cover the rows.
+        at_most: An upper bound on their number.
+
+    Returns:
+        A plan whose result has the counts `redriven` and `oversized`, and `more`: the next `from_order`, or None after
+        the last append.
     """
     if from_order is not None:
         rows = rows.where(F.col("order") >= from_order)
-    spans = spans_of(rows)
-    if not spans:
-        return Plan((), {"redriven": 0, "oversized": 0, "more": None})
     # Any append conflicts with this plan, so concurrent redrives with different ids cannot both take a dead letter.
     pending = not_redriven(snapshot, rows, spans).select(
         "source_offset",
@@ -128,9 +133,11 @@ def plan_redrive(
         "original_topic",
         "original_queue",
         "order",
-        F.lit(REDRIVE).alias("purpose"),
     )
-    chosen, more = pending.orderBy(*SEQUENCE).limit(limit + 1).toArrow(), None
+    chosen, more = (
+        (pending if at_most <= limit else pending.orderBy(*SEQUENCE).limit(limit + 1)).toArrow(),
+        None,
+    )
     if chosen.num_rows > limit:
         # The next append resumes after an original, so this one takes all rows of its last, such as one per group.
         last = chosen.column("order")[limit - 1].as_py()
@@ -142,6 +149,7 @@ def plan_redrive(
     sources = chosen.column("source_offset").to_numpy()
     ranks = np.arange(len(sources)) - np.searchsorted(sources, sources)
     chosen = chosen.append_column("rank", pa.array(ranks, pa.int32()))
+    chosen = chosen.append_column("purpose", pa.repeat(REDRIVE, chosen.num_rows))
     settings = snapshot.store.settings
     planned = plan_copies(
         snapshot,

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -21,6 +22,7 @@ from commitlake.pipelines.messaging.retry.redrive_order import Originals, in_key
 from commitlake.pipelines.messaging.retry.redrive_selection import (
     Routing,
     ended_discards,
+    listed,
     select_messages,
     still_parked,
     without_other_records,
@@ -91,7 +93,8 @@ def redrive(
     message's other records. Any other message is redriven once per redrive id.
 
     Args:
-        where: A SQL predicate over the view `messages`, such as `topic = '%DLQ%shipping'`.
+        where: A SQL predicate over the view `messages`, such as `topic = '%DLQ%shipping'`. It can also use
+            `error`, a dead letter's last error, as in `error LIKE 'ConnectionError%'`.
         all_groups: Return dead letters and retries to their original topic, so that every group receives them again.
         group_only: Refuse the redrive if `where` also matches messages that no group has failed on.
         to_topic: Publish everything that `where` matches to this topic.
@@ -107,11 +110,27 @@ def redrive(
     routing = Routing(to_topic, all_groups, group_only)
     _validate(routing, redrive_id, limit)
     name = redrive_id or default_redrive_id(where, to_topic, group_only)
+    with ExitStack() as cache:
+        return _redrive(context, cache, where, routing, name, redrive_id is not None, limit, dry_run)
+
+
+def _redrive(
+    context: JobContext,
+    cache: ExitStack,
+    where: str,
+    routing: Routing,
+    name: str,
+    has_own_id: bool,
+    limit: int | None,
+    dry_run: bool,
+) -> RedriveResult:
     snapshot = context.store.snapshot()
     expect_master(snapshot)
     expect_not_mirror(snapshot)
     with sql_errors():  # the predicate may fail on a value
-        rows = select_messages(snapshot, where, f"redrive:{name}", routing, redrive_id is not None)
+        rows = select_messages(snapshot, where, f"redrive:{name}", routing, has_own_id)
+        # The log is then searched only once. Unlike with a checkpoint, the result's `selection` outlives this cache.
+        cache.callback(rows.persist().unpersist)
         matched = _routes(rows)
         warn_of_misses(context, snapshot, where, bool(matched))
         _expect_groups(matched)
@@ -122,10 +141,10 @@ def redrive(
             rows = pending = pending.orderBy(*SEQUENCE).limit(min(limit, MAX_ROWS))
             routes = _routes(rows)
         _expect_not_pending(snapshot, rows, routes)
-    if routing.prefers_group and not group_only:
+    if routing.prefers_group and not routing.group_only:
         _expect_receivers(snapshot, routes, originals)
     topics, missing = target_topics(context.store.snapshot(), {route.target for route in routes})
-    if redrive_id is None:
+    if not has_own_id:
         context.info(f"redrive id {name}")
     selected = _count(routes)
     if originals and (repeated := count_repeats(snapshot, pending, _spans(routes))):
@@ -145,7 +164,7 @@ def redrive(
         totals = commit_in_parts(
             partial(commit_append, context),
             lambda snapshot, start: plan_redrive(
-                snapshot, pending, topics, context.now_ms, context.run_id, start
+                snapshot, pending, _spans(routes), selected, topics, context.now_ms, context.run_id, start
             ),
             ("redriven", "oversized"),
         )
@@ -165,8 +184,9 @@ def redrive(
         context.info(
             f"other groups {'would' if dry_run else 'will'} receive these messages too: {', '.join(others)}"
         )
-    selection = rows.orderBy("source_offset", "claim").select("message_id", "topic", "queue_id", "target")
-    return RedriveResult(selected + skipped, redriven, already, skipped + oversized, name, others, selection)
+    return RedriveResult(
+        selected + skipped, redriven, already, skipped + oversized, name, others, listed(rows)
+    )
 
 
 def _validate(routing: Routing, redrive_id: str | None, limit: int | None) -> None:

@@ -114,10 +114,16 @@ def _joined(rows: DataFrame, candidates: DataFrame, key: str) -> DataFrame:
 def _by_lineage(snapshot: Snapshot, topics: Set[str], span: tuple[int, int]) -> DataFrame:
     """Find the first record that each message has in these topics. For a delayed message, that is its delivery."""
     log = snapshot.read(COMMITLOG, one_of("topic", topics) & between("physical_offset", *span))
+    fields = ("order", "queue_id", "chosen_at")
     return (
         _candidates(log, F.coalesce("origin_offset", "physical_offset").alias("origin_offset"))
         .groupBy("original_topic", "origin_offset")
-        .agg(F.min_by("candidate", "physical_offset").alias("candidate"))
+        # Field by field, because Spark aggregates a struct by sorting instead of hashing.
+        .agg(
+            F.struct(
+                *(F.min_by(f"candidate.{name}", "physical_offset").alias(name) for name in fields)
+            ).alias("candidate")
+        )
     )
 
 

@@ -1,14 +1,17 @@
 """Select the messages of a redrive, find their target topics, and detect those that must not be published again."""
 
+import re
 from dataclasses import dataclass
 
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.messaging.retry.failures import oversized_failures
 from commitlake.pipelines.messaging.retry.redrive import GROUP_SEPARATOR, claim_without_group
 from commitlake.pipelines.storage.log.park import is_parking_topic
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
+from commitlake.pipelines.storage.rocketmq.message_ids import message_id_sql
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
     DISCARD_TOPIC,
@@ -20,10 +23,15 @@ from commitlake.pipelines.storage.rocketmq.names import (
 )
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
+from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX, read_floors
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.views.read import read_view
-from commitlake.pipelines.storage.views.read_only_sql import expect_predicate, matching_rows
+from commitlake.pipelines.storage.views.read import messages_of, read_view
+from commitlake.pipelines.storage.views.read_only_sql import (
+    expect_predicate,
+    is_predicate_over,
+    matching_rows,
+)
 from commitlake.pipelines.storage.views.retries import (
     GROUP_SQL,
     OVERSIZED_COLUMNS,
@@ -31,6 +39,14 @@ from commitlake.pipelines.storage.views.retries import (
     original_topic_sql,
 )
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, FAILURES, SUBSCRIPTION_GROUPS, TOPICS
+
+# The properties as stored. Looking up the few that route a message is much faster than building the view's map.
+_STORED = "_commitlake_properties"
+_ROUTING_PROPERTIES = ("RETRY_TOPIC", "DLQ_ORIGIN_TOPIC", "INSTANCE_ID", "REAL_TOPIC", "REAL_QID", "UNIQ_KEY")
+_OVERSIZED_COLUMNS = {
+    **OVERSIZED_COLUMNS,
+    _STORED: f"concat('RETRY_TOPIC', chr(1), topic, chr(2), {_STORED})",  # the message's own entry wins
+}
 
 
 @dataclass(frozen=True)
@@ -65,29 +81,22 @@ def select_messages(
         has_own_id: Whether the user chose the redrive id, so that redrives with other ids do not count.
 
     Returns:
-        `segment`, `source_offset`, `claim`, `topic`, `queue_id`, `message_id`, `is_parked`, `is_dead` (a dead letter or a
+        `source_offset`, `claim`, `topic`, `queue_id`, `store_host`, `is_parked`, `is_dead` (a dead letter or a
         discarded transaction), `group` (null unless the row is a retry or dead letter), `original_topic` and `target`. To
         find the original, also `has_lineage`, `origin_offset` (never null), `unique_key` and `real_queue_id` (its queue, if
         a property names it). `once_per_topic` and `once_per_group` say which redrives with other ids count.
 
     Raises:
-        BadInput: If `where` is not a predicate over the columns of the view `messages`.
+        BadInput: If `where` is not a predicate over the columns of the view `messages` and `error`.
     """
     spark = snapshot.store.spark
     expect_predicate(spark, "--where", where)
-    messages = read_view(snapshot, "messages")
-    matched = matching_rows(messages, "--where", where, "the view messages")
+    messages = messages_of(snapshot, snapshot.read(COMMITLOG), _STORED)
+    searched = messages if is_predicate_over(messages, where) else _with_errors(snapshot, messages)
+    matched = matching_rows(searched, "--where", where, "the view messages").drop("error")
     has_oversized = not snapshot.is_empty(FAILURES) and not oversized_failures(snapshot).isEmpty()
     if has_oversized:
         matched = _with_oversized(snapshot, messages, matched, where, routing.prefers_group)
-    pop_topics = spark.sql(
-        POP_RETRY_TOPICS_SQL,
-        consumer_offsets=snapshot.read(CONSUMER_OFFSETS),
-        subscription_groups=snapshot.read(SUBSCRIPTION_GROUPS),
-        topics=snapshot.read(TOPICS),
-    )
-    # Two rows per subscription. Evaluated once, because the selection is read several times.
-    pop_topics = spark.createDataFrame(pop_topics.toArrow().combine_chunks(), pop_topics.schema)
     topic, properties = F.col("topic"), F.col("properties")
     is_internal = topic.isin(SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC, DISCARD_TOPIC)
     origin = F.coalesce(
@@ -106,20 +115,19 @@ def select_messages(
         of_group = F.concat_ws(GROUP_SEPARATOR, own_claim, "group")
         own_claim = F.when(F.col("queue_offset").isNull(), of_group).otherwise(own_claim)
     return (
-        matched.where(~claim_without_group("claim").eqNullSafe(claim))
-        .join(F.broadcast(pop_topics), topic == F.col("pop_topic"), "left")
+        _with_pop_group(snapshot, matched.where(~claim_without_group("claim").eqNullSafe(claim)))
+        .withColumn("properties", _routing_properties())
         .withColumn("group", group)
         .withColumn("original_topic", origin)
         .select(
-            "segment",
             F.col("physical_offset").alias("source_offset"),
             own_claim.alias("claim"),
             "topic",
             "queue_id",
-            "message_id",
+            "store_host",
             F.col("origin_offset").isNotNull().alias("has_lineage"),
             F.coalesce("origin_offset", "physical_offset").alias("origin_offset"),
-            "unique_key",
+            properties["UNIQ_KEY"].alias("unique_key"),
             F.when(
                 properties["REAL_TOPIC"] == F.col("original_topic"), properties["REAL_QID"].try_cast("int")
             ).alias("real_queue_id"),
@@ -132,6 +140,47 @@ def select_messages(
             routing.target().alias("target"),
         )
     )
+
+
+def listed(rows: DataFrame) -> DataFrame:
+    """Describe selected messages for the user, in log order."""
+    message_id = F.expr(message_id_sql("store_host", "source_offset")).alias("message_id")
+    return rows.orderBy("source_offset", "claim").select(message_id, "topic", "queue_id", "target")
+
+
+@per_application
+def _routing_properties() -> Column:
+    """Look up the properties that route a message. The struct's fields are accessed like the entries of the view's map."""
+    return F.struct(*(property_value(F.col(_STORED), name).alias(name) for name in _ROUTING_PROPERTIES))
+
+
+def _with_pop_group(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
+    """Add `pop_group`: the group whose POP retry topic a row is in, or null."""
+    topics = {topic for topic, _ in read_unverified_log_offsets(snapshot).next_queue_offsets}
+    may_be_pop = any(topic.startswith(RETRY_PREFIX) and re.search("[_+]", topic) for topic in topics)
+    # An imported log can also have messages of queues that the broker had deleted.
+    if not may_be_pop and not read_floors(snapshot):
+        return rows.withColumn("pop_group", F.lit(None).cast("string"))
+    spark = snapshot.store.spark
+    pop_topics = spark.sql(
+        POP_RETRY_TOPICS_SQL,
+        consumer_offsets=snapshot.read(CONSUMER_OFFSETS),
+        subscription_groups=snapshot.read(SUBSCRIPTION_GROUPS),
+        topics=snapshot.read(TOPICS),
+    )
+    # Two rows per subscription. Evaluated once, because the selection is read several times.
+    pop_topics = spark.createDataFrame(pop_topics.toArrow().combine_chunks(), pop_topics.schema)
+    return rows.join(F.broadcast(pop_topics), F.col("topic") == F.col("pop_topic"), "left")
+
+
+def _with_errors(snapshot: Snapshot, messages: DataFrame) -> DataFrame:
+    """Add `error`: a dead letter's last error, as in the view `dead_letters`. It is null for other messages."""
+    errors = snapshot.read(FAILURES).selectExpr(
+        "source_offset AS failed_offset", "claim AS failed_claim", "error"
+    )
+    is_cause = (F.col("source_offset") == F.col("failed_offset")) & (F.col("claim") == F.col("failed_claim"))
+    is_dead = F.col("topic").startswith(DEAD_LETTER_PREFIX)
+    return messages.join(errors, is_cause & is_dead, "left").drop("failed_offset", "failed_claim")
 
 
 def without_other_records(rows: DataFrame) -> DataFrame:
@@ -158,13 +207,16 @@ def _with_oversized(
     group that failed on it.
     """
     failures = oversized_failures(snapshot).selectExpr(
-        "source_offset AS physical_offset", "`group` AS failed_group", "failed_ms"
+        "source_offset AS physical_offset", "`group` AS failed_group", "failed_ms", "error"
     )
     dead = (
         messages.join(F.broadcast(failures), "physical_offset")
         .where("failed_ms >= store_timestamp")
-        .selectExpr(*(f"{OVERSIZED_COLUMNS.get(name, name)} AS {name}" for name in messages.columns))
+        .selectExpr(
+            *(f"{_OVERSIZED_COLUMNS.get(name, name)} AS {name}" for name in messages.columns), "error"
+        )
         .where(F.expr(where))
+        .drop("error")
         .dropDuplicates(["physical_offset", "topic"] if per_group else ["physical_offset"])
     )
     is_replaced = F.col("physical_offset") == F.col("dead_offset")

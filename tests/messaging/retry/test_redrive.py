@@ -118,3 +118,22 @@ def test_redrive_maps_a_missing_queue_to_an_existing_one(
     assert place(copies[0]) == ("T", 1)
     assert {copy.queue_id for copy in copies} <= {0, 1}
     store.assert_log_invariants()
+
+
+@pytest.mark.slow
+def test_dead_letters_are_selected_by_their_error(harness: Callable[..., StoreHarness]) -> None:
+    store = harness()
+    too_large = {"properties": raw(UNIQ_KEY="large", FILL="x" * 32_700)}
+    rows = store.append(*({"properties": raw(UNIQ_KEY=key)} for key in ("down", "bad", "retried")), too_large)
+    errors = ["ConnectionError: down", "ValueError: bad", "ConnectionError: down", "ConnectionError: reset"]
+    requests = (
+        {"physical_offset": row.physical_offset, "error": error, "delay_level": level}
+        for row, error, level in zip(rows, errors, (-1, -1, 0, -1), strict=True)
+    )
+    sent = store.job("send_back", START_MS, "--group", "g", "--input", store.input(*requests)).result
+    assert (sent["sent_back"], sent["dead_lettered"], sent["oversized"]) == (1, 3, 1)
+    where = ("--where", "error LIKE 'ConnectionError%'", "--all-groups")
+    result = store.job("redrive", START_MS + 1, *where).result
+    assert (result["matched"], result["redriven"]) == (2, 2)
+    redriven = [row for row in store.rows() if row.purpose == "redrive"]
+    assert [read_properties(row.properties)["UNIQ_KEY"] for row in redriven] == ["down", "large"]
