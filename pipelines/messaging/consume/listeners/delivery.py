@@ -174,7 +174,8 @@ class ListenerDelivery:
         worthwhile = math.ceil(sum(each.messages for each in batch.ranges) / MESSAGES_PER_TASK)
         cores = self._context.spark.sparkContext.defaultParallelism
         if (rate := self._flow.rate) is not None:
-            needed = callers_for(rate, self._flow.seconds_per_message, self.options.threads)
+            seconds = self._flow.seconds_per_message  # unknown before the first batch
+            needed = callers_for(rate, seconds, self.options.threads) if seconds else worthwhile
             # Tasks do not know of each other, so all may start a call at once. That must fit in a tenth of the rate.
             worthwhile = min(needed, int(rate / 10 / self.options.batch_size))
         return max(min(worthwhile, len(batch.ranges), cores, self._max_tasks or cores), 1)
