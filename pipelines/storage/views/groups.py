@@ -28,7 +28,7 @@ LAG_SQL = """greatest(coalesce(try_subtract(max_offset, next_offset), 9223372036
     0L, (total, one) -> total + one.slots), 0), 0)"""
 
 # The groups that have existed but have no configuration now, as `metadata/deleted_groups.py` defines them.
-_DELETED_GROUPS_SQL = f"""
+DELETED_GROUPS_SQL = f"""
     SELECT explode(IF(array_contains(existing, '{FIRST_GROUPS[0]}'), array_except(former, existing), NULL)) AS deleted_group
     FROM (
         SELECT collect_set(existing) AS existing, collect_set(former) AS former
@@ -92,7 +92,7 @@ unread AS (
            greatest(committed_offset, IF(config.topic IS NULL, surveyed_to, min_offset)) AS next_offset,
            coalesce(unread_surveyed, 0) AS unread_surveyed
     FROM queues
-    LEFT JOIN ({_DELETED_GROUPS_SQL}) AS deleted ON deleted_group = `group`
+    LEFT JOIN ({DELETED_GROUPS_SQL}) AS deleted ON deleted_group = `group`
     LEFT JOIN (
         SELECT topic AS retry_topic, queue_id AS retry_queue_id, count(*) AS unread_surveyed
         FROM ({UNREAD_SURVEYED_SQL}) AS retry

@@ -23,6 +23,7 @@ from commitlake.pipelines.storage.views.bodies import (
 from commitlake.pipelines.storage.views.groups import CONSUMER_PROGRESS
 from commitlake.pipelines.storage.views.messages import MESSAGE_LINEAGE, MESSAGES, messages_sql
 from commitlake.pipelines.storage.views.retries import DEAD_LETTERS, RETRIES
+from commitlake.pipelines.storage.views.states import MESSAGE_STATES
 from commitlake.pipelines.storage.views.topics import TOPIC_STATUS
 from commitlake.pipelines.storage.views.traces import MESSAGE_TRACES
 from commitlake.pipelines.storage.views.view import View
@@ -40,6 +41,7 @@ VIEWS: Mapping[str, View] = {
         DEAD_LETTERS,
         TOPIC_STATUS,
         CONSUMER_PROGRESS,
+        MESSAGE_STATES,
         MESSAGE_LINEAGE,
         MESSAGE_TRACES,
         ARCHIVED_MESSAGES,

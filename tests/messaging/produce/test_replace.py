@@ -8,10 +8,6 @@ import pytest
 from commitlake import Producer
 from commitlake.pipelines.brokers.export_store.timer import UNIT
 from commitlake.pipelines.messaging.produce import cancel
-from commitlake.pipelines.monitoring.ui.history import MessageHistory, group_by_message
-from commitlake.pipelines.monitoring.ui.positions import ReadPositions
-from commitlake.pipelines.monitoring.ui.records import LogRecord
-from commitlake.pipelines.monitoring.ui.states import State, message_status
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import START_MS, StoreHarness, apply_retention
 from tests.messaging.inbox.drains import DrainingStore
@@ -34,15 +30,11 @@ def request(key="meeting-7"):
 
 
 def assert_pending(one, *bodies):
-    """Check the view and the message browser's states."""
+    """Check both views."""
     assert sorted(row.body_text for row in one.store.scheduled_messages.collect()) == sorted(bodies)
     rows = {row.physical_offset: row for row in one.rows()}
-    messages = group_by_message(LogRecord.of(row, {}) for row in rows.values())
-    scheduled = [
-        bytes(rows[history.copies[-1].physical_offset].body).decode()
-        for history in (MessageHistory(each, []) for each in messages)
-        if history.copies and message_status(history, ReadPositions()).state is State.SCHEDULED
-    ]
+    states = one.store.message_states.where("state = 'scheduled'").collect()
+    scheduled = [bytes(rows[state.physical_offset].body).decode() for state in states]
     assert sorted(scheduled) == sorted(bodies)
 
 

@@ -20,6 +20,12 @@ def test_view_sql_has_no_setting_dependent_literals(name):
     assert not {"\\", '"'} & set(VIEWS[name].text)
 
 
+@pytest.mark.parametrize("name", VIEWS)
+def test_view_sql_fits_an_embedded_hive_metastore(name):
+    text = VIEWS[name].over({read: f"`{'d' * 128}`.`{read}`" for read in VIEWS[name].reads})
+    assert (text.isascii(), len(text) <= 32_700) == (True, True)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", VIEWS)
 def test_rows_do_not_depend_on_session_settings(real_broker, harness, name):

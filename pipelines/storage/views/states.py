@@ -1,0 +1,238 @@
+"""The view `message_states`: the rules that decide a message's state in each consumer group.
+
+The message browser and `cancel` evaluate the same view, over the records of a few messages.
+"""
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+from commitlake.pipelines.storage.rocketmq.cancel_bounds import bound_sql
+from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC, HALF_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
+from commitlake.pipelines.storage.views.histories import CANCELS, histories_sql
+from commitlake.pipelines.storage.views.retries import IS_POSITION_SQL, SURVEYED_ID, TOPIC_ID_PREFIX
+from commitlake.pipelines.storage.views.view import View
+from commitlake.pipelines.storage.views.waiting import DELAY_LEVELS_SQL, FINAL_DUE_MS_SQL, property_sql
+
+
+class State(StrEnum):
+    """The values of the column `state`."""
+
+    SCHEDULED = "scheduled"
+    CANCELLED = "cancelled"
+    OPEN_TRANSACTION = "open_transaction"
+    ROLLED_BACK = "rolled_back"
+    DISCARDED = "discarded"
+    STORED = "stored"
+    WAITING = "waiting"
+    FILTERED = "filtered_out"
+    CONSUMED = "consumed"
+    RETRYING = "retrying"
+    DEAD_LETTERED = "dead_lettered"
+    REDRIVEN = "redriven"
+    DROPPED = "dropped"
+    ERASED = "erased"
+    EXPIRED = "expired"
+    UNKNOWN = "unknown"
+
+
+@dataclass(frozen=True)
+class _Rule:
+    """A state, and SQL expressions for its condition and for the view's other columns."""
+
+    state: State
+    condition: str
+    detail: str = "NULL"
+    attempts: str = "0"
+    due_ms: str = "NULL"
+
+    @property
+    def sql(self) -> str:
+        values = f"'{self.state}' state, {self.detail} detail, {self.attempts} attempts, {self.due_ms} due_ms"
+        return f"WHEN {self.condition} THEN struct({values})"
+
+
+def _ascii(text: str) -> str:
+    """Return a literal that survives a metastore's character set."""
+    return f"CAST(X'{text.encode().hex()}' AS STRING)"
+
+
+def _after(count: str, noun: str) -> str:
+    return f"IF({count} > 0, concat('after ', {count}, ' {noun}', IF({count} = 1, '', 's')), NULL)"
+
+
+def _last(condition: str, events: str = "events") -> str:
+    return f"try_element_at(filter({events}, it -> {condition}), -1)"
+
+
+def _retrying(condition: str, failed: str, due_ms: str, more: str = "") -> _Rule:
+    return _Rule(State.RETRYING, condition, f"concat('attempt ', {failed} + 1L, '{more}')", failed, due_ms)
+
+
+_IS_HELD_PENDING = "array_contains(pending.physical_offset, held.physical_offset)"
+_FAILED = "latest.reconsume_times"
+_IS_UNREAD = "coalesce(position <= latest.queue_offset, true)"
+# The characters that Java's trim() removes from a tag.
+_BLANKS = _ascii("".join(map(chr, range(0x21))))
+
+# The first rule that applies decides. Its conditions use these events:
+#   held: the newest record of a message that has not reached its topic
+#   dead, redriven: the group's newest dead letter that has not been redriven, and that has been
+#   backoff: the group's retry that is not delivered yet
+#   latest: the newest record in a queue that the group reads
+_RULES = (
+    _Rule(State.ERASED, "is_erased", attempts="NULL"),
+    _Rule(State.EXPIRED, "is_expired AND size(pending) = 0 OR NOT held.has_content", attempts="NULL"),
+    # A broker writes its markers late, so it can also discard a transaction that was rolled back.
+    _Rule(State.DISCARDED, f"held.topic = '{DISCARD_TOPIC}' AND NOT is_marked"),
+    _Rule(State.OPEN_TRANSACTION, f"held.topic = '{HALF_TOPIC}' AND {_IS_HELD_PENDING}", _after("held.checks", "check")),
+    _Rule(State.ROLLED_BACK, f"held.topic = '{DISCARD_TOPIC}' OR held.topic = '{HALF_TOPIC}' AND held.due_ms IS NOT NULL",
+        "IF(is_committed, 'its commit was a repeat of another message', NULL)"),
+    _Rule(State.CANCELLED, """exists(cancellations, it ->
+        it.topic = held.target AND origin < it.bound OR it.is_bare AND held.is_imported)"""),
+    _Rule(State.SCHEDULED, _IS_HELD_PENDING, due_ms="final_due_ms"),
+    _Rule(State.UNKNOWN, "held IS NOT NULL", "'no longer scheduled, but no delivery is linked to it'", "NULL"),
+    _Rule(State.STORED, "`group` IS NULL", "'no group in this store reads it'"),
+    _Rule(State.DEAD_LETTERED, "dead IS NOT NULL", _after("dead.reconsume_times", "attempt"), "dead.reconsume_times"),
+    _retrying("backoff IS NOT NULL", "backoff.reconsume_times", "backoff.due_ms"),
+    _Rule(State.REDRIVEN, "redriven.physical_offset >= coalesce(latest.physical_offset, 0)", "concat('to ', redriven_to)"),
+    _Rule(State.DROPPED, "dropped.physical_offset >= coalesce(latest.physical_offset, 0)",
+        attempts="dropped.reconsume_times"),
+    _Rule(State.UNKNOWN, "latest IS NULL", "'its retry is not in the log'", "NULL"),
+    _Rule(State.EXPIRED, "NOT latest.has_content", attempts="NULL"),
+    _Rule(State.FILTERED, """NOT has_failed AND (array_contains(latest.rejected_by, concat(`group`, ' ', latest.topic))
+        OR NOT coalesce(array_contains(selected_tags, labels.tags), selected_tags IS NULL))""",
+        f"concat('because the group selects only ', {_ascii('“')}, expression, {_ascii('”')})"),
+    _retrying(f"tries <> 0 AND {_IS_UNREAD}", f"{_FAILED} + abs(CAST(tries AS BIGINT))", "paused_to_ms",
+        ", blocking its queue"),
+    _Rule(State.REDRIVEN, f"{_IS_UNREAD} AND latest.purpose = 'redrive'", "'not consumed yet'", due_ms="paused_to_ms"),
+    _Rule(State.WAITING, f"{_IS_UNREAD} AND latest.owner IS NULL", "IF(tries = 0, 'held by its listener', NULL)",
+        due_ms="paused_to_ms"),
+    _Rule(State.UNKNOWN, "latest.is_archived AND position IS NULL", "'retried on the upstream broker'", "NULL"),
+    _retrying(_IS_UNREAD, _FAILED, "paused_to_ms"),
+    _Rule(State.UNKNOWN, """NOT has_failed
+        AND (expression_type = 'CLASS' OR expression_type = 'SQL92' AND latest.rejected_by IS NULL)""",
+        "concat('consumed, unless its ', expression_type, ' filter left it out')", "NULL"),
+    _Rule(State.CONSUMED, "true", f"""CASE WHEN latest.purpose = 'redrive' THEN 'after a redrive'
+        WHEN latest.owner IS NOT NULL THEN concat('on attempt ', {_FAILED} + 1L) END""",
+        f"IF(latest.owner IS NULL, 1, {_FAILED} + 1L)"),
+)  # fmt: skip
+
+# A held record awaits its delivery or outcome until this store settles it, or its broker has appended the message again.
+_PENDING = """filter(events, it -> it.kind = 'held' AND it.due_ms IS NOT NULL AND NOT it.is_finished AND NOT it.is_marked
+        AND NOT exists(events, other -> (other.source_offset <=> it.physical_offset AND other.claim <=> 'settle')
+            OR (it.is_imported AND other.is_imported <=> true AND other.owner <=> it.owner
+                AND other.physical_offset > it.physical_offset)))"""
+# Several groups can share the row of an oversized dead letter, so a redrive to another group's retry topic does not count.
+_REDRIVE = "{0}.purpose <=> 'redrive' AND coalesce({0}.owner, `group`) = `group`"
+_IS_REDRIVEN = (
+    f"exists(events, other -> {_REDRIVE.format('other')} AND other.source_offset = it.physical_offset)"
+)
+_IS_DEAD = "it.kind = 'dead' AND it.owner = `group`"
+_IS_READABLE = "it.kind = 'queued' AND NOT it.is_finished AND (it.owner = `group` OR array_contains(it.readers, `group`))"
+# In a group's retry queue, each topic has a position of its own.
+_OWN_POSITION = _last(f"it.client_id = concat('{TOPIC_ID_PREFIX}', latest.retried_topic)", "behind")
+
+
+def message_states_sql(rejected_by: str = "CAST(NULL AS ARRAY<STRING>)") -> str:
+    """Build the view's text.
+
+    Args:
+        rejected_by: A SQL expression over a log row. It lists, as `GROUP TOPIC`, the subscriptions whose SQL92 filter
+            rejects the row. A view cannot evaluate stored filters, so by default that is unknown.
+    """
+    text = f"""
+WITH message AS (
+    SELECT *, {_PENDING} AS pending,
+           IF(exists(events, it -> it.kind = 'queued' OR it.owner IS NOT NULL), NULL, {_last("it.kind = 'held'")}) AS held,
+           array_contains(events.is_erased, true) AS is_erased, array_contains(events.is_marked, true) <=> true AS is_marked,
+           array_contains(events.purpose, 'commit') AS is_committed,
+           NOT array_max(transform(events, it -> IF(it.kind IN ('queued', 'dead'), it.has_content, NULL))) AS is_expired
+    FROM ({histories_sql(rejected_by)}) AS history
+),
+in_group AS (
+    SELECT * EXCEPT (events),
+           {_last(f"{_IS_DEAD} AND NOT {_IS_REDRIVEN}")} AS dead,
+           {_last(_IS_DEAD)} AS redriven,
+           {_last(_REDRIVE.format("it"))}.topic AS redriven_to,
+           {_last("it.owner = `group`", "pending")} AS backoff,
+           {_last("it.kind = 'dropped' AND it.owner = `group`")} AS dropped,
+           {_last(_IS_READABLE)} AS latest,
+           exists(events, it -> it.owner <=> `group`) AS has_failed,
+           array_max(transform(filter(events, it -> it.owner = `group` AND it.error IS NOT NULL),
+               it -> named_struct('time', it.store_timestamp, 'at', it.physical_offset, 'error', it.error))).error AS error
+    FROM message
+    LATERAL VIEW OUTER explode(array_distinct(flatten(transform(events,
+        it -> IF(it.owner IS NULL, coalesce(it.readers, array()), array(it.owner)))))) AS `group`
+),
+facts AS (
+    SELECT in_group.*, expression_type, expression, selected_tags, cancellations, tries, paused_to_ms,
+           greatest(committed, least(surveyed_to, {_OWN_POSITION}.next_offset)) AS position,
+           split(trim({DELAY_LEVELS_SQL}), ' ') AS delay_levels, map('TIMING-LIST', held.levels) AS properties
+    FROM in_group
+    LEFT JOIN (
+        SELECT `group` AS reader, topic AS read_topic, queue_id AS read_queue,
+               min(next_offset) FILTER (WHERE {IS_POSITION_SQL} IS NOT TRUE) AS committed,
+               max(next_offset) FILTER (WHERE {IS_POSITION_SQL} AND client_id = '{SURVEYED_ID}') AS surveyed_to,
+               collect_list(struct(client_id, next_offset)) FILTER (WHERE {IS_POSITION_SQL}) AS behind
+        FROM {{consumer_offsets}} AS offsets
+        GROUP BY `group`, topic, queue_id
+    ) AS offsets ON reader = `group` AND read_topic = latest.topic AND read_queue = latest.queue_id
+    LEFT JOIN (
+        SELECT `group` AS subscriber, topic AS subscribed, expression_type, expression,
+               IF(expression_type = 'TAG' AND expression NOT IN ('', '*'),
+                  transform(split(expression, '[|][|]'), tag -> btrim(tag, {_BLANKS})), NULL) AS selected_tags
+        FROM {{subscriptions}} AS subscription
+    ) AS subscription ON subscriber = `group` AND subscribed = latest.topic AND latest.owner IS NULL
+    LEFT JOIN (
+        SELECT `group` AS paused, topic AS paused_topic, queue_id AS paused_queue, queue_offset AS paused_offset, tries,
+               due_ms AS paused_to_ms
+        FROM {{in_flight}} AS flight
+    ) AS pause
+        ON paused = `group` AND paused_topic = latest.topic AND paused_queue = latest.queue_id
+       AND paused_offset = latest.queue_offset
+    LEFT JOIN (
+        SELECT slot, substring(name, instr(name, '+') + 1) AS cancelled_key, collect_list(named_struct(
+                   'topic', left(name, instr(name, '+') - 1), 'bound', bound,
+                   'is_bare', is_imported AND NOT contains(name, '+'))) AS cancellations
+        FROM (
+            SELECT due_ms AS slot, {property_sql(CANCELS)} AS name, {bound_sql(property_sql("UNIQ_KEY"))} AS bound,
+                   startswith(append_id, 'import:') AS is_imported
+            FROM {{commitlog}} AS log
+            WHERE topic = '{TIMER_TOPIC}' AND contains(properties, '{CANCELS}')
+        ) AS request
+        GROUP BY 1, 2
+    ) AS cancel ON slot = IF(held.topic = '{TIMER_TOPIC}', held.due_ms, NULL) AND cancelled_key = labels.unique_key
+)
+SELECT
+    home AS topic,
+    `group`,
+    verdict.state,
+    labels.unique_key,
+    coalesce(array_remove(split(labels.keys, ' '), ''), array()) AS keys,
+    labels.tags,
+    CAST(verdict.attempts AS BIGINT) AS attempts,
+    {timestamp_sql("verdict.due_ms")} AS due_time,
+    verdict.due_ms,
+    error,
+    verdict.detail,
+    {timestamp_sql("store_timestamp")} AS store_time,
+    store_timestamp,
+    physical_offset
+FROM (
+    SELECT *, CASE {" ".join(rule.sql for rule in _RULES)} END AS verdict
+    FROM (
+        SELECT *, {FINAL_DUE_MS_SQL} AS final_due_ms
+        FROM (SELECT * EXCEPT (topic), topic AS home, held.topic AS topic, held.due_ms AS due_ms FROM facts) AS parked
+    ) AS timed
+) AS decided
+"""
+    return " ".join(text.split())  # an embedded Hive metastore stores at most 32,700 characters
+
+
+MESSAGE_STATES = View(
+    "message_states",
+    "The state of each message in each consumer group, with its attempts, next due time and last error. group is null if "
+    "no group reads the topic. A filter on topic and store_timestamp skips files.",
+    message_states_sql(),
+)

@@ -1,0 +1,257 @@
+"""The rules of `message_states`. One query decides all cases, each of which has its own topic and groups."""
+
+from collections import defaultdict
+from dataclasses import dataclass, field
+
+import pytest
+
+from commitlake.pipelines.engine.spark_internals.arrow import frame_of
+from commitlake.pipelines.storage.rocketmq.redaction import ERASED_MARK, EXPIRED_MARK
+from commitlake.pipelines.storage.views.read import ViewReader
+from tests.harness import DISCARDED, HALF, OP, SCHEDULE, START_MS, WHEEL, raw
+
+pytestmark = pytest.mark.slow
+
+DUE_MS = START_MS + 60_000
+# Upper-case names are properties, and the others are columns. `#` stands for the number of the case.
+DELAYED = {"topic": SCHEDULE, "REAL_TOPIC": "T#", "due_ms": DUE_MS}
+TIMED = {"topic": WHEEL, "REAL_TOPIC": "T#", "due_ms": DUE_MS, "TIMER_OUT_MS": DUE_MS}
+UNLINKED = {"origin_offset": None, "source_offset": None}
+CANCEL = TIMED | UNLINKED | {"UNIQ_KEY": "other", "TIMER_DEL_UNIQKEY": "T#+u#"}
+PREPARED = {"topic": HALF, "REAL_TOPIC": "T#", "due_ms": DUE_MS, "queue_offset": 50}
+MARKED, MARKER = PREPARED | {"queue_offset": 77}, {"topic": OP, "UNIQ_KEY": "", "body": b"76,77,"}
+DISCARD = {"topic": DISCARDED, "REAL_TOPIC": "T#"}
+OF_GROUP = {"RETRY_TOPIC": "T#", "reconsume_times": 1, "claim": "group"}
+BACKOFF = DELAYED | OF_GROUP | {"REAL_TOPIC": "%RETRY%g#"}
+RETRY = OF_GROUP | {"topic": "%RETRY%g#", "claim": "settle"}
+DEAD = OF_GROUP | {"topic": "%DLQ%g#", "reconsume_times": 2}
+REDRIVEN = {"purpose": "redrive", "queue_offset": 1, "reconsume_times": 0}
+ERASED, EXPIRED = ({"sys_flag": mark, "UNIQ_KEY": ""} for mark in (ERASED_MARK, EXPIRED_MARK))
+ARCHIVED = UNLINKED | {"append_id": "archive 0A 1 0 0 broker-a"}
+DELETED = {"origin_offset": -99}  # the original has left the log
+FLOORS = {
+    "schedule:6": 1,
+    "timer:queue_offset": 1,
+    "timer:read_time_ms": DUE_MS,
+    "half": 1,
+    "deleted:Gone": 10**9,
+}
+
+
+def imported(*rows: dict) -> list[dict]:
+    return [row | UNLINKED | {"append_id": "import:0", "claim": None} for row in rows]
+
+
+@dataclass
+class Case:
+    """Log rows, each derived from the one before, and the (state, attempts, due time) of each message in group `g`.
+
+    Attributes:
+        read, retries_read: The group's offsets in its topic and retry topic, by client id if there are several.
+    """
+
+    rows: list[dict]
+    expected: list[tuple]
+    read: int | dict | None = 1
+    retries_read: int | dict | None = None
+    tables: dict[str, list[dict]] = field(default_factory=dict)
+    group: str | None = "g#"
+
+
+def case(rows, state, attempts=0, due_ms=None, read=1, retries_read=None, group="g#", **tables) -> Case:
+    listed = {name: each if isinstance(each, list) else [each] for name, each in tables.items()}
+    return Case(rows, [(state, attempts, due_ms)], read, retries_read, listed, group)
+
+
+def subscribed(kind: str, expression: str) -> dict:
+    return {"topic": "T#", "expression_type": kind, "expression": expression}
+
+
+def failure(outcome: str, at: int = 0, **more) -> dict:
+    return {
+        "source_offset": at,
+        "origin_offset": 0,
+        "attempt": 1,
+        "failed_ms": START_MS + at,
+        "outcome": outcome,
+        **more,
+    }
+
+
+def paused(tries: int) -> dict:
+    return {"topic": "T#", "queue_id": 0, "queue_offset": 0, "tries": tries, "due_ms": DUE_MS}
+
+
+CASES = {
+    "no group": case([{}], "stored", read=None, group=None),
+    "scheduled without a group": case([TIMED], "scheduled", 0, DUE_MS, read=None, group=None),
+    "unread": case([{}], "waiting", read=0),
+    "only subscribed": case([{}], "waiting", read=None, subscriptions=subscribed("TAG", "*")),
+    "queue without an offset": case([{"queue_id": 1}], "waiting"),
+    "slowest client": case([{}], "waiting", read={"a": 1, "b": 0}),
+    "read": case([{}], "consumed", 1),
+    "delayed": case([DELAYED], "scheduled", 0, DUE_MS),
+    "further levels": case([DELAYED | {"TIMING-LIST": "1,2,"}], "scheduled", 0, DUE_MS + 6_000),
+    "level above the highest": case([DELAYED | {"TIMING-LIST": "99"}], "scheduled", 0, DUE_MS + 7_200_000),
+    "invalid levels": case([DELAYED | {"TIMING-LIST": "1,x"}], "scheduled", 0, DUE_MS),
+    "delivered": case([DELAYED, {}], "consumed", 1),
+    "rolled": case([TIMED, TIMED | {"purpose": "roll"}], "scheduled", 0, DUE_MS),
+    "cancelled": case([TIMED, CANCEL], "cancelled"),
+    "cancelled twice": case([TIMED, CANCEL, CANCEL], "cancelled"),
+    "cancelled too late": case([TIMED, {}, CANCEL], "consumed", 1),
+    "other slot": case([TIMED, CANCEL | {"due_ms": 1}], "scheduled", 0, DUE_MS),
+    "other topic": case([TIMED, CANCEL | {"TIMER_DEL_UNIQKEY": "Other+u#"}], "scheduled", 0, DUE_MS),
+    "sent after the cancellation": case([TIMED, CANCEL | {"UNIQ_KEY": "CANCEL-BEFORE-1-a"}], "scheduled", 0, DUE_MS),
+    "checked": case([PREPARED, PREPARED], "open_transaction"),
+    "rolled back": case([PREPARED, {"topic": OP, "purpose": "rollback"}], "rolled_back"),
+    "committed": case([PREPARED, {}, {"topic": OP, "purpose": "commit"}], "consumed", 1),
+    "repeated commit": case([PREPARED, {"topic": OP, "purpose": "commit"}], "rolled_back"),
+    "discarded": case([PREPARED, DISCARD], "discarded"),
+    "backoff": case([{}, BACKOFF], "retrying", 1, DUE_MS),
+    "retry unread": case([{}, BACKOFF, RETRY], "retrying", 1),
+    "retry read": case([{}, BACKOFF, RETRY], "consumed", 2, retries_read=1),
+    "own topic behind": case([{}, BACKOFF, RETRY], "retrying", 1, retries_read={"": 0, "topic": 5, "topic:T#": 0}),
+    "other topic behind": case([{}, BACKOFF, RETRY], "consumed", 2, retries_read={"": 0, "topic": 5, "topic:X": 0}),
+    "dead": case([{}, BACKOFF, RETRY, DEAD], "dead_lettered", 2, retries_read=1),
+    "redriven": case([{}, DEAD, REDRIVEN], "redriven"),
+    "redrive read": case([{}, DEAD, RETRY | REDRIVEN], "consumed", 1, retries_read=2),
+    "redriven elsewhere": case([{}, DEAD, REDRIVEN | {"topic": "Manual"}], "redriven"),
+    "dead again": case([{}, DEAD, REDRIVEN, DEAD], "dead_lettered", 2, read=2),
+    "dropped": case([{}], "dropped", 1, failures=failure("dropped")),
+    "oversized": case([{}], "dead_lettered", 1, failures=failure("oversized")),
+    "oversized and redriven": case([{}, REDRIVEN], "consumed", 1, read=2, failures=failure("oversized")),
+    "errors": case([{}, BACKOFF, RETRY, DEAD], "dead_lettered", 2,
+                   failures=[failure("dead_letter", 2, error="last"), failure("retry", error="first")]),
+    "orderly": case([{}], "retrying", 2, DUE_MS, read=0, in_flight=paused(2)),
+    "held after two attempts": case([{}], "retrying", 2, DUE_MS, read=0, in_flight=paused(-2)),
+    "held": case([{}], "waiting", 0, DUE_MS, read=0, in_flight=paused(0)),
+    "other tag": case([{"TAGS": "c"}], "filtered_out", subscriptions=subscribed("TAG", "a || b")),
+    "no tag": case([{}], "filtered_out", subscriptions=subscribed("TAG", "a ||")),
+    "own tag": case([{"TAGS": "b"}], "consumed", 1, subscriptions=subscribed("TAG", "a ||\tb ")),
+    "SQL92 unread": case([{}], "waiting", read=0, subscriptions=subscribed("SQL92", "a > 1")),
+    "SQL92 read": case([{}], "unknown", None, subscriptions=subscribed("SQL92", "a > 1")),
+    "class read": case([{}], "unknown", None, subscriptions=subscribed("CLASS", "Mine")),
+    "SQL92 retried": case([{}, BACKOFF, RETRY], "consumed", 2, retries_read=1, subscriptions=subscribed("SQL92", "a > 1")),
+    "erased": case([DELAYED | ERASED], "erased", None),
+    "expired": case([EXPIRED], "expired", None),
+    "expired after its delivery": case([TIMED, EXPIRED], "expired", None, read=None, group=None),
+    "dead letter of an expired message": case([EXPIRED, DEAD], "dead_lettered", 2),
+    "rolled by retention": case([TIMED | DELETED, TIMED | DELETED], "scheduled", 0, DUE_MS),
+    "original deleted": case([RETRY | DELETED, DEAD | DELETED], "dead_lettered", 2),
+    "imported delivery": case(imported(TIMED, {}), "consumed", 1),
+    "imported, delivered here": case([*imported(TIMED), {}], "consumed", 1),
+    "imported retry": case(imported({}, BACKOFF, RETRY | {"born_timestamp": 1}), "consumed", 2, retries_read=1),
+    "imported dead letter": case(imported(DEAD), "dead_lettered", 2),
+    "imported, redriven here": case([*imported({}, DEAD), REDRIVEN | {"origin_offset": 1}], "redriven"),
+    "imported bare cancellation": case(imported(TIMED, CANCEL | {"TIMER_DEL_UNIQKEY": "u#"}), "cancelled"),
+    "imported check": case(imported(PREPARED, PREPARED), "open_transaction"),
+    "imported rollback": case(imported(MARKED, MARKER), "rolled_back"),
+    "imported late marker": case(imported(MARKED, MARKER, DISCARD), "rolled_back"),
+    "imported check after commit": case(imported(PREPARED, {"sys_flag": 8}, PREPARED), "consumed", 1),
+    "imported keyless commit": case(
+        imported(PREPARED | {"UNIQ_KEY": ""}, {"UNIQ_KEY": "", "sys_flag": 8, "prepared_transaction_offset": 0}),
+        "consumed", 1),
+    "imported erasure": case(imported(ERASED, DEAD | ERASED), "erased", None),
+    "imported resend": Case(imported({}, {"queue_offset": 1}), [("consumed", 1, None), ("waiting", 0, None)]),
+    "below the level's watermark": case(imported(DELAYED | {"queue_id": 5}), "unknown", None),
+    "above the timer's watermark": case(imported(TIMED), "scheduled", 0, DUE_MS),
+    "below the timer's watermark": case(imported(TIMED | {"TIMER_OUT_MS": DUE_MS - 1}), "unknown", None),
+    "below the half watermark": case(imported(PREPARED | {"queue_offset": 0}), "rolled_back"),
+    "deleted topic": case(imported({"topic": "Gone"}), "stored", group=None,
+                          subscriptions=subscribed("TAG", "*") | {"topic": "Gone"}),
+    "POP retry": case(imported({}, {"topic": "%RETRY%g#_T#", "reconsume_times": 1}), "retrying", 1),
+    "retried upstream": case([ARCHIVED, RETRY | ARCHIVED], "unknown", None),
+}  # fmt: skip
+_OFFSETS = ("physical_offset", "origin_offset", "source_offset", "prepared_transaction_offset")
+_ZEROS = dict.fromkeys(("queue_id", "queue_offset", "sys_flag", "body_crc", "reconsume_times"), 0)
+
+
+def numbered(row: dict, number: int) -> dict:
+    """Give a row the names and offsets of its case."""
+
+    def own(name, value):
+        if name in _OFFSETS and value is not None:
+            return number if value < 0 else (number + 1) * 1_000 + value
+        return value.replace("#", str(number)) if isinstance(value, str) else value
+
+    return {name: own(name, value) for name, value in row.items()}
+
+
+def table_rows(each: Case) -> dict[str, list[dict]]:
+    log = []
+    for at, row in enumerate(each.rows):
+        lineage = {"origin_offset": 0, "source_offset": at - 1, "claim": "settle"} if at else {}
+        plain = {
+            "topic": "T#",
+            "append_id": "put",
+            "born_timestamp": START_MS,
+            "store_timestamp": START_MS + at,
+        }
+        properties = raw(
+            **{"UNIQ_KEY": "u#"} | {name: value for name, value in row.items() if name.isupper()}
+        )
+        columns = {name: value for name, value in row.items() if not name.isupper()}
+        log.append(
+            _ZEROS
+            | plain
+            | lineage
+            | columns
+            | {"segment": 1_000, "physical_offset": at, "properties": properties}
+        )
+    offsets = [
+        {"topic": topic, "queue_id": 0, "client_id": client, "next_offset": offset}
+        for topic, read in (("T#", each.read), ("%RETRY%g#", each.retries_read))
+        if read is not None
+        for client, offset in (read if isinstance(read, dict) else {"": read}).items()
+    ]
+    of_group = each.tables | {"consumer_offsets": offsets}
+    return {"commitlog": log} | {
+        name: [{"group": "g#"} | row for row in rows] for name, rows in of_group.items()
+    }
+
+
+@pytest.fixture(scope="module")
+def states(spark) -> dict[str, list]:
+    tables = defaultdict(list, floors=list(FLOORS.items()))
+    for number, each in enumerate(CASES.values()):
+        for name, rows in table_rows(each).items():
+            tables[name] += [numbered(row, number) for row in rows]
+
+    class Tables:
+        def read(self, table):
+            return frame_of(spark, tables[table.name], table.columns)
+
+    found, names = defaultdict(list), list(CASES)
+    for row in ViewReader(Tables()).frame("message_states").orderBy("physical_offset").collect():
+        found[names[row.physical_offset // 1_000 - 1]].append(row)
+    return found
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_state_follows_from_the_records(states, name):
+    each, number = CASES[name], str(list(CASES).index(name))
+    assert [(row.state, row.attempts, row.due_ms) for row in states[name]] == each.expected
+    assert {row["group"] for row in states[name]} == {each.group and each.group.replace("#", number)}
+    assert {row.topic for row in states[name]} == {"Gone" if name == "deleted topic" else f"T{number}"}
+
+
+def test_error_is_the_last_one(states):
+    assert [row.error for row in states["errors"] + states["read"]] == ["last", None]
+
+
+@pytest.mark.parametrize(
+    ("name", "detail"),
+    [
+        ("backoff", "attempt 2"),
+        ("orderly", "attempt 3, blocking its queue"),
+        ("repeated commit", "its commit was a repeat of another message"),
+        ("retry read", "on attempt 2"),
+        ("oversized", "after 1 attempt"),
+        ("redriven elsewhere", "to Manual"),
+        ("redrive read", "after a redrive"),
+        ("other tag", "because the group selects only “a || b”"),
+        ("SQL92 read", "consumed, unless its SQL92 filter left it out"),
+    ],
+)
+def test_detail_explains_the_state(states, name, detail):
+    assert [row.detail for row in states[name]] == [detail]
