@@ -3,13 +3,17 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from pyspark.sql import Row
+
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.produce.cancellations import cancellations_of_names
 from commitlake.pipelines.messaging.produce.put_input import append_cancellations, expect_accepts_puts
 from commitlake.pipelines.messaging.produce.send_status import SendStatus, await_replicas
 from commitlake.pipelines.reading.query.queues import expect_topic
+from commitlake.pipelines.reading.query.states import states_of_keys
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.result import OperationResult
+from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 
 @dataclass(frozen=True)
@@ -18,7 +22,7 @@ class CancelResult(OperationResult):
 
     Attributes:
         cancelled: Pending messages that will not be delivered.
-        unmatched: Keys that cancelled no message. A warning names them.
+        unmatched: Keys that cancelled no message. A warning gives the state of the first five, such as `retrying`.
         send_status: As in the result of `put_messages`.
     """
 
@@ -52,4 +56,28 @@ def cancel(context: JobContext, topic: str, unique_keys: str | Sequence[str]) ->
     cancellations = cancellations_of_names(snapshot, [f"{topic}+{key}" for key in dict.fromkeys(keys)])
     end = append_cancellations(context, cancellations)
     status = SendStatus.SEND_OK if end is None else await_replicas(context, lambda: end, None)
-    return CancelResult(*cancellations.report(context), str(status))
+
+    def explain(names: list[str]) -> str:
+        return _describe_states(context.store.snapshot(), topic, [name.partition("+")[2] for name in names])
+
+    return CancelResult(*cancellations.report(context, explain), str(status))
+
+
+def _describe_states(snapshot: Snapshot, topic: str, keys: Sequence[str]) -> str:
+    """Say what has become of the newest message with each key."""
+    newest_first = states_of_keys(snapshot, topic, keys)
+    sentences = []
+    for key in keys:
+        rows = [row for row in newest_first if row.unique_key == key]
+        states = [_describe_state(row) for row in rows if row.physical_offset == rows[0].physical_offset]
+        sentences.append(
+            f"The state of {key!r} is {', '.join(states)}."
+            if states
+            else f"Topic {topic} has no message {key!r}."
+        )
+    return " ".join([*sentences, "The view message_states has the state of every message."])
+
+
+def _describe_state(row: Row) -> str:
+    in_group = "" if row["group"] is None else f" in group {row['group']}"
+    return f"{row.state}{in_group}" + (f" ({row.detail})" if row.detail else "")

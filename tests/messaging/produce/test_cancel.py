@@ -113,6 +113,20 @@ def test_request_applies_only_to_earlier_messages(harness, crash_after, tmp_path
 
 
 @pytest.mark.slow
+def test_late_cancellation_reports_the_state(harness):
+    scenario = harness()
+    scenario.put(START_MS, timed("failed", MINUTE_MS), timed("twice"))
+    scenario.job("cancel", START_MS, "--topic", "T", "twice")
+    scenario.deliver(START_MS + MINUTE_MS)
+    failure = scenario.input({"physical_offset": scenario.by_key("failed")[-1].physical_offset})
+    scenario.job("send_back", START_MS + MINUTE_MS, "--group", "billing", "--input", failure)
+    run = scenario.job("cancel", START_MS + MINUTE_MS, "--topic", "T", "failed", "twice", "unknown")
+    assert (run.result["cancelled"], run.result["unmatched"]) == (0, 3)
+    for state in ("'failed' is retrying in group billing", "'twice' is cancelled", "no message 'unknown'"):
+        assert state in run.stderr
+
+
+@pytest.mark.slow
 def test_cancel_counts_only_what_is_never_delivered(harness, monkeypatch):
     scenario = harness()
     scenario.put(START_MS, timed("a"), timed("b"), timed("raced", MINUTE_MS))
