@@ -1,21 +1,40 @@
 """
-**cycle** runs the whole queue once a minute, in one task. It puts the files of `inbox`, dispatches, delivers due messages
+**cycle** runs the whole queue once a minute, in one job. It puts the files of `inbox`, dispatches, delivers due messages
 and retries, checks transactions, and lets each group in `consumers` read its messages. It also runs the daily
 maintenance, unless **maintain** is doing so or `more` has `--no-maintain`. Enable it instead of **dispatch**,
 **deliver** and the groups' own DAGs. For a delay of seconds, enable **tick** instead.
+
+Each topic that has grown gets an event for its asset, such as `Asset("commitlake-topic-orders")`. A delayed message counts
+once it is delivered, and dead letters count for `commitlake-topic-%DLQ%GROUP`.
 
 **Late or missed?** Nothing is lost: the next run does everything that is due. It waits for the current run, so give a group
 `max_seconds` if it can have a long backlog.
 
 **Failed?** The next run does the same work. It is also safe to retry, even concurrently, although a listener may see a
-message again. If every run fails, the task log has the cause.
+message again. If every run fails, the task log has the cause. If only a group failed, the topics still have their events. A
+run that ended without its counts has none.
 """
 
 from datetime import timedelta
+from typing import Any
 
-from airflow.sdk import DAG
+from airflow.sdk import DAG, Asset, AssetAlias, task
 
 from commitlake_jobs import CYCLE_OPTIONS, CYCLE_PARAMS, EVERY_DAG, QUEUES_GREW, SHARED_PARAMS, Job
+
+TOPIC_GREW = AssetAlias("commitlake-topic-grew")
+
+
+# Airflow drops the events of a failed task, so one failing group would silence all topics if `run_cycle` emitted them. It
+# needs no Spark driver, and so no slot in their pool.
+@task(outlets=[TOPIC_GREW], pool="default_pool")
+def grown_topics(**context: Any) -> None:
+    """Emit an event for each topic in the result of `run_cycle`."""
+    result = context["ti"].xcom_pull(task_ids="run_cycle") or {}
+    for topic in result.get("grown_topics", ()):
+        extra = {"store": result["store"], "topic": topic}
+        context["outlet_events"][TOPIC_GREW].add(Asset(f"commitlake-topic-{topic}"), extra=extra)
+
 
 with DAG(
     dag_id="cycle",
@@ -25,7 +44,7 @@ with DAG(
     params=SHARED_PARAMS | CYCLE_PARAMS,
     **EVERY_DAG,
 ):
-    Job(
+    cycle = Job(
         job="run_cycle",
         options=CYCLE_OPTIONS,
         outlets=[QUEUES_GREW],
@@ -34,3 +53,5 @@ with DAG(
         # Runs are sequential, so a hung run would block all later ones.
         execution_timeout=timedelta(hours=1),
     )
+    # A teardown runs after a failure too, and does not hide it in the state of the DAG run.
+    cycle >> grown_topics().as_teardown()

@@ -152,6 +152,7 @@ def test_dags_are_linked_by_assets(found: dict[str, Any]) -> None:
         ("transactions", "check_transactions"): grew,
         ("consume", "consume"): grew,
         ("cycle", "run_cycle"): ["commitlake-queues-grew"],
+        ("cycle", "grown_topics"): ["commitlake-topic-grew"],
         ("tick", "run_cycle"): ["commitlake-queues-grew"],
         ("maintain", "maintain"): grew,
         ("mirror", "import_store"): ["commitlake-queues-grew"],

@@ -16,6 +16,7 @@ from commitlake.pipelines.messaging.transaction.state_source import CHECK_TIMEOU
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.workflows import upkeep
 from commitlake.pipelines.workflows.cycle.consumers_file import ConsumersFile
+from commitlake.pipelines.workflows.cycle.grown_topics import last_dispatched_append, topics_grown_since
 from commitlake.pipelines.workflows.cycle.rounds import Cycle
 from commitlake.pipelines.workflows.cycle.rounds import CycleResult as CycleResult
 from commitlake.pipelines.workflows.cycle.service import QueueService
@@ -107,8 +108,13 @@ def run_single_cycle(
     Args:
         cycle_context: Runs the cycle instead of `context`, in a session of its own.
     """
+    dispatched_before = last_dispatched_append(context)
+
+    def with_grown_topics(result: CycleResult) -> CycleResult:
+        return replace(result, grown_topics=topics_grown_since(context, dispatched_before))
+
     if not maintain:
-        return Round(cycle.run(cycle_context or context))
+        return Round(with_grown_topics(cycle.run(cycle_context or context)))
     housekeeping, backoff = Housekeeping(context, maintains=True), reporting_backoff(context, False)
     with housekeeping.running():
         result = cycle.run(cycle_context or context)
@@ -119,7 +125,7 @@ def run_single_cycle(
             result = replace(result, maintain=backoff.attempt("the maintenance", step))
         elif result.dispatch.queue_entries:  # the log has grown
             housekeeping.finish()
-    return Round(result, step_failure(backoff) or housekeeping.failure)
+    return Round(with_grown_topics(result), step_failure(backoff) or housekeeping.failure)
 
 
 def _run_with_groups(

@@ -70,6 +70,8 @@ class CycleResult(OperationResult):
         materialize: Result of refreshing the materialized tables; None without `materialize`.
         consumers: The result of each consumer group; None without `consumers`.
         maintain: Result of the last maintenance; None if none was due.
+        grown_topics: The topics whose consume queues have grown during the run, except system and retry topics. None
+            if there are none, or with `--every`.
         rounds: Number of rounds.
         ticks: Number of cycles that `run_cycle --every` ran; otherwise None.
     """
@@ -83,6 +85,7 @@ class CycleResult(OperationResult):
     materialize: MaterializeResult | None = field(default=None, metadata=OMIT_IF_NONE | NESTED)
     consumers: Mapping[str, ConsumeResult] | None = field(default=None, metadata=OMIT_IF_NONE | _BY_GROUP)
     maintain: MaintainResult | None = field(default=None, metadata=OMIT_IF_NONE)
+    grown_topics: tuple[str, ...] | None = field(default=None, metadata=OMIT_IF_NONE)
     rounds: int = field(metadata=SUMMED)
     ticks: int | None = field(default=None, metadata=OMIT_IF_NONE | SUMMED)
 

@@ -30,6 +30,7 @@ from commitlake.pipelines.workflows.cycle.checks import TransactionChecks
 from commitlake.pipelines.workflows.cycle.consumers_file import ConsumersFile
 from commitlake.pipelines.workflows.cycle.deferral import Deferral
 from commitlake.pipelines.workflows.cycle.groups import Groups
+from commitlake.pipelines.workflows.cycle.grown_topics import last_dispatched_append, topics_grown_since
 from commitlake.pipelines.workflows.cycle.rounds import Cycle, CycleMode, CycleResult, raise_input_errors
 from commitlake.pipelines.workflows.cycle.standby import cycle_hash
 from commitlake.pipelines.workflows.cycle.traffic import TrafficLog
@@ -73,6 +74,7 @@ class QueueService(RepeatingJob[CycleResult]):
         note_large_read(context.spark)  # this session maintains the store, and each other step has its own
         self._context = context
         self._own = StepContext(context, context.run_id)
+        self._dispatched_before = -1 if self._is_repeating else last_dispatched_append(context)
         self.maintains = maintain
         self._has_groups = file is not None
         # By name, the derived tables that await a merge. It can take minutes, so the cycle does not wait for it.
@@ -164,6 +166,9 @@ class QueueService(RepeatingJob[CycleResult]):
             CycleResult(
                 dispatch=dispatched,
                 deliver=DeliverResult(0, 0, next_delivery_ms(self._own, self._last.deliver)),
+                grown_topics=None
+                if self._is_repeating
+                else topics_grown_since(self._own, self._dispatched_before),
                 rounds=0,
             )
         )
