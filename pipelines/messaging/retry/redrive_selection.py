@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.method_size import split_method
 from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.messaging.retry.failures import oversized_failures
 from commitlake.pipelines.messaging.retry.redrive import GROUP_SEPARATOR, claim_without_group
@@ -116,7 +117,9 @@ def select_messages(
         own_claim = F.when(F.col("queue_offset").isNull(), of_group).otherwise(own_claim)
     return (
         _with_pop_group(snapshot, matched.where(~claim_without_group("claim").eqNullSafe(claim)))
+        .transform(split_method)
         .withColumn("properties", _routing_properties())
+        .transform(split_method)
         .withColumn("group", group)
         .withColumn("original_topic", origin)
         .select(
