@@ -14,6 +14,7 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.method_size import split_method
 from commitlake.pipelines.engine.spark_internals.catalyst import search
 from commitlake.pipelines.messaging.inputs.requests import missing_message
 from commitlake.pipelines.messaging.inputs.values import quoted
@@ -71,17 +72,18 @@ def _checked_requests(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> D
     Args:
         requests: Requests joined with their log rows. A null `producer_group` or `asked_queue_offset` is not verified.
     """
-    properties = F.col("properties")
+    properties, immunity, group = F.col("properties"), F.col("immunity"), F.col("stored_group")
+    read = {
+        "immunity": immunity_seconds(properties),
+        "stored_group": property_value(properties, "PGROUP"),
+        "unique_key": property_value(properties, "UNIQ_KEY"),
+    }
+    ends = split_method(requests.where(~F.col("state").eqNullSafe("UNKNOWN")).withColumns(read))
     limit_ms = F.greatest(
-        immunity_ms(immunity_seconds(properties)),
+        immunity_ms(immunity),
         F.lit(min(snapshot.store.settings["transactionTimeOut"], FARTHEST_MS)).cast("long"),
     )
-    is_late = (
-        ~F.col("from_check")
-        & immunity_seconds(properties).isNotNull()
-        & (F.col("born_timestamp") < now_ms - limit_ms)
-    )
-    group = property_value(properties, "PGROUP")
+    is_late = ~F.col("from_check") & immunity.isNotNull() & (F.col("born_timestamp") < now_ms - limit_ms)
     is_end = F.coalesce(F.col("state").isin("COMMIT", "ROLLBACK"), F.lit(False))
     violation = F.coalesce(
         # Request readers validate the state too, but an unrecognized one must never end a transaction.
@@ -111,7 +113,7 @@ def _checked_requests(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> D
             F.format_string("its queue offset is %d, not %d", "queue_offset", "asked_queue_offset"),
         ),
     )
-    return requests.where(~F.col("state").eqNullSafe("UNKNOWN")).select(
+    return ends.select(
         "request",
         F.when(F.col("state") == "COMMIT", COMMIT)
         .when(F.col("state") == "ROLLBACK", ROLLBACK)
@@ -124,7 +126,7 @@ def _checked_requests(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> D
         F.coalesce("origin_offset", "source_offset").alias("origin"),
         "due_ms",
         is_late.alias("is_late"),
-        property_value(properties, "UNIQ_KEY").alias("unique_key"),
+        "unique_key",
     )
 
 
