@@ -6,7 +6,8 @@ from the files that it opens, so it starts with `assume_small_reads`, and its re
 """
 
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum, auto
 from weakref import WeakKeyDictionary
@@ -123,6 +124,15 @@ def note_large_read(spark: SparkSession, more: Mapping[str, str] | None = None) 
     with _lock:
         if spark not in _fixed:
             _apply(spark, {**_replaced.pop(spark, {}), **(more or {})})
+
+
+@contextmanager
+def isolated_reads(spark: SparkSession) -> Iterator[None]:
+    """Resume `assume_small_reads` after the block, whose large reads have small results."""
+    was_small = spark in _replaced and spark not in _fixed
+    yield
+    if was_small:
+        assume_small_reads(spark)
 
 
 def _make_small(spark: SparkSession) -> None:

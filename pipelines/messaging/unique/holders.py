@@ -14,6 +14,7 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.query_size import isolated_reads
 from commitlake.pipelines.engine.spark_internals.catalyst import search
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import row_count
 from commitlake.pipelines.messaging.delay.deliver import WAITING_KINDS, delivery_columns, with_settled_flag
@@ -28,7 +29,7 @@ from commitlake.pipelines.storage.rocketmq.properties import stored_property
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append, undispatched
-from commitlake.pipelines.storage.store.row_filter import EVERY_ROW, RowFilter, between, one_of
+from commitlake.pipelines.storage.store.row_filter import RowFilter, between, one_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.bodies import decompressed_body, may_be_compressed
 from commitlake.schemas import COMMITLOG, MESSAGE_INDEX
@@ -37,6 +38,9 @@ from commitlake.schemas import COMMITLOG, MESSAGE_INDEX
 MAX_NAMED_HASHES = 100
 # Up to this size, scanning all columns of the index costs less than a further query.
 LARGE_INDEX_ENTRIES = 1_000_000
+# Without any range, the index would be read through Delta, which first runs queries of its own.
+_EVERY_ENTRY = between("key_hash")
+_HOUR_MS = 3_600_000
 
 RECORDS = pa.schema(
     {
@@ -63,7 +67,8 @@ def find_records(
         topics: The topics of these keys.
         since_ms: Indexed messages that arrived in their topic before this time are not needed.
     """
-    offsets = _candidates(snapshot, keys, topics, since_ms)
+    with isolated_reads(snapshot.store.spark):
+        offsets = _candidates(snapshot, keys, topics, since_ms)
     if not len(offsets):
         return RECORDS.empty_table()
     body = F.col("body")
@@ -165,9 +170,9 @@ def _candidates(
     found = []
     if stored_topics and last_indexed >= 0:
         hashes = np.unique(np.concatenate([keys[name].to_numpy() for name in ("index_hash", *hash_columns)]))
-        hashes = _narrowed(snapshot, hashes.astype(np.int64))
+        hashes, within = _narrowed(snapshot, hashes.astype(np.int64))
         if len(hashes):
-            found.append(_indexed(snapshot, hashes, keys, stored_topics, since_ms))
+            found.append(_indexed(snapshot, within, hashes, keys, stored_topics, since_ms))
     later = undispatched(snapshot, MESSAGE_INDEX) & one_of("topic", stored_topics)
     if stored_topics and snapshot.may_have(COMMITLOG, later):
         found.append(_with_keys(snapshot, keys, later))
@@ -176,29 +181,40 @@ def _candidates(
     return np.unique(reduce(DataFrame.union, found).toArrow()["physical_offset"].to_numpy())
 
 
-def _narrowed(snapshot: Snapshot, hashes: np.ndarray) -> np.ndarray:
-    """Drop the hashes that a large index lacks, if few enough will remain to be named. That scans only one column."""
+def _narrowed(snapshot: Snapshot, hashes: np.ndarray) -> tuple[np.ndarray, RowFilter]:
+    """Return the hashes that the index may have, and a filter that covers their entries.
+
+    For a few keys in a large index, a scan of one column leaves so few hashes that the filter can name them.
+    """
     entries = row_count(snapshot.listed_files(MESSAGE_INDEX) or ()) or 0
     chance_hits = len(hashes) * entries / 2**31
-    if (
-        len(hashes) <= MAX_NAMED_HASHES
-        or entries <= LARGE_INDEX_ENTRIES
-        or chance_hits > MAX_NAMED_HASHES / 2
-    ):
-        return hashes
-    stored = followed_rows(snapshot, MESSAGE_INDEX).select(F.col("key_hash").cast("long"))
-    return np.unique(stored.where(search(hashes, F.col("key_hash")) >= 0).toArrow()["key_hash"].to_numpy())
+    if entries <= LARGE_INDEX_ENTRIES or chance_hits > MAX_NAMED_HASHES:
+        return hashes, _EVERY_ENTRY
+    with isolated_reads(snapshot.store.spark):
+        stored = followed_rows(snapshot, MESSAGE_INDEX, _EVERY_ENTRY).select(
+            F.col("key_hash").cast("long").alias("code")
+        )
+        hits = np.unique(stored.where(search(hashes, F.col("code")) >= 0).toArrow()["code"].to_numpy())
+    return hits, one_of("key_hash", hits.tolist()) if len(hits) <= MAX_NAMED_HASHES else _EVERY_ENTRY
 
 
 def _indexed(
-    snapshot: Snapshot, hashes: np.ndarray, keys: pa.Table, stored_topics: list[str], since_ms: int | None
+    snapshot: Snapshot,
+    within: RowFilter,
+    hashes: np.ndarray,
+    keys: pa.Table,
+    stored_topics: list[str],
+    since_ms: int | None,
 ) -> DataFrame:
-    named = one_of("key_hash", hashes.tolist()) if len(hashes) <= MAX_NAMED_HASHES else EVERY_ROW
     is_needed = F.col("topic").isin(*stored_topics) & _is_among(keys["word_hash"], F.xxhash64("key"))
     if since_ms is not None:
+        # Spark compiles the query again whenever this literal changes.
+        since_ms -= since_ms % _HOUR_MS
         is_needed &= (F.col("store_timestamp") >= since_ms) | F.col("topic").isin(*HOLDING_TOPICS)
     has_hash = search(hashes, F.col("key_hash").cast("long")) >= 0
-    return followed_rows(snapshot, MESSAGE_INDEX, named).where(has_hash & is_needed).select("physical_offset")
+    return (
+        followed_rows(snapshot, MESSAGE_INDEX, within).where(has_hash & is_needed).select("physical_offset")
+    )
 
 
 def _with_keys(snapshot: Snapshot, keys: pa.Table, within: RowFilter) -> DataFrame:

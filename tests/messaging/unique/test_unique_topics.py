@@ -106,7 +106,6 @@ def test_command_sets_lists_and_removes_the_window(billing, commitlake):
 @pytest.mark.slow
 @pytest.mark.usefixtures("on_driver_and_executors")
 def test_index_gives_only_candidates(billing, monkeypatch):
-    monkeypatch.setattr(holders, "MAX_NAMED_HASHES", 2)
     monkeypatch.setattr(holders, "LARGE_INDEX_ENTRIES", 0)
     # "Aa" and "BB" have the same Java hash.
     first = [
