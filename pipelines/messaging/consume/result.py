@@ -59,4 +59,5 @@ class ConsumeResult(OperationResult):
             errors=dict(counts.errors.most_common(ERRORS_LISTED)),
             queues_left=queues_left,
             awaiting_dispatch=awaiting_dispatch,
+            paused=None,
         )
