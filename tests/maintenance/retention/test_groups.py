@@ -153,6 +153,9 @@ def test_open_transaction_outlives_any_retention(harness):
             assert expire(run, Retention(0, unread_hours=0)).rolled == 1
     one.job("dispatch", now_ms)
     (half,) = (row for row in one.rows() if row.topic == HALF_TOPIC)
-    ends = one.input({"physical_offset": half.physical_offset, "producer_group": "shop", "state": "COMMIT"})
-    assert one.job("end_transactions", now_ms, "--input", ends).result["committed"] == 1
+    commit_of = {"producer_group": "shop", "state": "COMMIT"}
+    for offset, committed in ((half.origin_offset, 1), (half.physical_offset, 0)):
+        ends = one.input(commit_of | {"physical_offset": offset})
+        result = one.job("end_transactions", now_ms, "--input", ends).result
+        assert (result["committed"], result["refused"]) == (committed, 0)
     assert [bytes(row.body) for row in one.rows() if row.topic == "T"] == [b"order"]

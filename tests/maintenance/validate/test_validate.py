@@ -284,3 +284,15 @@ def test_docs_list_every_invariant() -> None:
     listed = re.findall(row, page, re.MULTILINE)
     invariants = [*INVARIANTS, FILES, LOST, ERASED, targets.COMPARABLE, targets.MATCHES]
     assert sorted(listed) == sorted((invariant.description, invariant.severity) for invariant in invariants)
+
+
+def test_keys_are_checked_if_keywords_are_reserved(spark: SparkSession, store: StoreTables) -> None:
+    """The command `validate` runs in the SQL dialect of the user's profile."""
+    snapshot, name = store.snapshot(), "spark.sql.ansi.enforceReservedKeywords"
+    before = spark.conf.get(name)
+    spark.conf.set(name, "true")
+    try:
+        checked = state.keys_of_state(snapshot).rows.collect()
+    finally:
+        spark.conf.set(name, str(before))
+    assert {row[state.KEYS.column] for row in checked} == {None}

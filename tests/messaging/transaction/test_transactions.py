@@ -18,6 +18,7 @@ from commitlake.pipelines.messaging.transaction.requests import (
 )
 from tests.harness import DISCARDED, HALF, OP, START_MS, StoreHarness, lineage, place, raw
 from tests.model.log import read_properties
+from tests.replication.replicate.test_damaged_master import lose_an_append
 
 ANSWERS = """
 from commitlake.pipelines.messaging.transaction import TransactionState
@@ -361,3 +362,18 @@ def test_end_resolves_the_newest_copy_vectors_34_35_and_37(
     )  # fmt: skip
     assert store.job("end_transactions", START_MS + 72_000, "--input", named).result["committed"] == 0
     store.assert_log_invariants()
+
+
+@pytest.mark.slow
+def test_end_finds_the_newest_copy_beyond_a_lost_one(
+    harness: Callable[..., StoreHarness], answers: None
+) -> None:
+    store = harness()
+    store.put(START_MS, half("h"))
+    assert [checked(store, START_MS + after_ms) for after_ms in (7_000, 100_000)] == [1, 1]
+    first, lost, newest = store.rows()
+    lose_an_append(store, lost.append_seq)
+    end = store.input({"producer_group": "pg", "physical_offset": first.physical_offset, "state": "COMMIT"})
+    for _ in range(2):
+        assert store.job("end_transactions", START_MS + 101_000, "--input", end).result["refused"] == 0
+    assert [row.source_offset for row in store.rows() if row.topic == "T"] == [newest.physical_offset]
