@@ -151,7 +151,9 @@ def count_if_equal(expected: DataFrame, actual: DataFrame, derived: DerivedTable
 
     That spares a valid table the comparison of single rows, which shuffles both sides.
     """
-    row_hash = F.xxhash64(*(F.col(field.name).cast(field.dataType) for field in derived.table.columns))
+    values = [F.col(field.name).cast(field.dataType) for field in derived.table.columns]
+    # The hash skips NULLs, so it would miss a value that has moved into a neighbouring NULL column.
+    row_hash = F.xxhash64(*values, *(value.isNull() for value in values))
     # Each half of the hash has its own sum, which cannot overflow.
     halves = F.shiftright("hash", 32), F.shiftright(F.shiftleft("hash", 32), 32)
     checksum = F.array(F.count("*"), *map(F.sum, halves))

@@ -144,6 +144,6 @@ def keys_of_state(snapshot: Snapshot) -> InvariantCheck:
         for row in snapshot.rows(table)
     )
     keys = [(*key, count) for key, count in counts.items()]
-    rows = frame_of(snapshot.store.spark, keys, "table string, key string, count long")
+    rows = frame_of(snapshot.store.spark, keys, "`table` string, key string, count long")
     twice = F.format_string("%s has %d rows with the key %s", "table", "count", "key")
     return check("settings", rows, F.lit(0), {KEYS: violation(F.col("count") == 1, twice)})

@@ -409,6 +409,5 @@ def _joined(pairs: list[Column]) -> Column:
 
 def _is_true(value: Column) -> Column:
     text = value.cast("string")
-    return (text == "true") | (
-        ascii_lower(text) == "true"
-    )  # the first test spares most rows the slow second one
+    # The first test spares most rows the slow second one.
+    return (text == "true") | (ascii_lower(text) == "true")

@@ -49,7 +49,7 @@ from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.redaction import is_redacted
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.rocketmq.times import FARTHEST_MS
-from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
+from commitlake.pipelines.storage.store.holes import holes_of_log
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
@@ -149,11 +149,14 @@ def _with_transactions(snapshot: Snapshot, checked: DataFrame) -> pa.Table:
 
 
 def _later_records(snapshot: Snapshot, valid: pa.Table) -> pa.Table:
-    """Return the first and the newest offset of each requested half message that has been appended again."""
+    """Return the first and the newest offset of each requested half message that has been appended again.
+
+    The result may omit a message whose requested record is its newest.
+    """
     origins, due = np.unique(valid["origin"].to_numpy()), pc.min_max(valid["due_ms"]).as_py()
-    # Appending a message again claims its first record, unless retention has since deleted that record and its claim.
-    is_whole = not len(origins) or origins[0] >= read_log_offsets(snapshot).min_offset
-    if due["min"] is None or (is_whole and not may_be_claimed(snapshot, spans_of_offsets(origins))):
+    # Appending a message again claims its previous record. That claim outlives the record, unless log files were lost.
+    spans = spans_of_offsets(valid["source_offset"].to_numpy())
+    if due["min"] is None or not (may_be_claimed(snapshot, spans) or holes_of_log(snapshot)):
         return valid.select(["origin", "source_offset"])[:0]
     origin = F.col("origin_offset")
     # All records of a half message share its due time, so only that range of `parked` is read.

@@ -40,7 +40,7 @@ def decide_ends(requests: pa.Table) -> EndDecisions:
     )
     origins = pc.if_else(violation.is_null(), rows["origin"], None).combine_chunks()
     first = pc.index_in(origins, origins, skip_nulls=True)
-    ended = pc.coalesce(rows["settled_as"], wanted.take(first))
+    ended = pc.coalesce(rows["settled_as"], wanted.take(first)).cast(pa.string())
     contradiction = pc.binary_join_element_wise("it already ended with a ", ended, "")
     reason = pc.coalesce(violation, pc.if_else(pc.not_equal(ended, wanted), contradiction, None))
     is_first = pc.equal(first, np.arange(rows.num_rows))

@@ -32,3 +32,11 @@ def test_checksum_ignores_only_the_order(
     spark: SparkSession, expected: str, actual: str, checked: int | None
 ) -> None:
     assert count_if_equal(index_of(spark, expected), index_of(spark, actual), INDEX) == checked
+
+
+def test_checksum_notices_which_column_is_null(spark: SparkSession) -> None:
+    keyed, keyless = (
+        frame_of(spark, [(0, *names, 7, 1, 1_000, 0)], MESSAGE_INDEX.columns)
+        for names in ((None, "a"), ("a", None))
+    )
+    assert count_if_equal(keyed, keyless, INDEX) is None

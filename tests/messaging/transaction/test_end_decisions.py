@@ -20,10 +20,10 @@ COMMIT = {"wanted": "commit", "origin": 0, "is_late": False, "is_locked": False}
 ROLLBACK = COMMIT | {"wanted": "rollback"}
 
 
-def decided(*rows):
+def decided(*rows, schema=SCHEMA):
     """Return the positions of the requests to apply, and the reasons by position. Spark returns rows in any order."""
     numbered = [{**row, "request": at} for at, row in enumerate(rows)]
-    todo, refused = decide_ends(pa.Table.from_pylist(numbered[::-1], SCHEMA))
+    todo, refused = decide_ends(pa.Table.from_pylist(numbered[::-1], schema))
     return todo["request"].to_pylist(), {row["request"]: row["reason"] for row in refused.to_pylist()}
 
 
@@ -52,3 +52,11 @@ def test_first_valid_request_ends_an_open_transaction(rows, todo, refused):
 def test_refusal_gives_the_violation_before_the_earlier_end():
     _, reasons = decided(COMMIT, ROLLBACK, ROLLBACK | {"violation": "wrong group"})
     assert reasons == {1: "it already ended with a commit", 2: "wrong group"}
+
+
+def test_large_strings_are_decided_alike():
+    """Spark returns them with spark.sql.execution.arrow.useLargeVarTypes."""
+    large = pa.schema(
+        each.with_type(pa.large_string()) if each.type == pa.string() else each for each in SCHEMA
+    )
+    assert decided(COMMIT, ROLLBACK, schema=large) == ([0], {1: "it already ended with a commit"})
