@@ -134,10 +134,8 @@ def plan_redrive(
         "original_queue",
         "order",
     )
-    chosen, more = (
-        (pending if at_most <= limit else pending.orderBy(*SEQUENCE).limit(limit + 1)).toArrow(),
-        None,
-    )
+    chosen = (pending if at_most <= limit else pending.orderBy(*SEQUENCE).limit(limit + 1)).toArrow()
+    more = None
     if chosen.num_rows > limit:
         # The next append resumes after an original, so this one takes all rows of its last, such as one per group.
         last = chosen.column("order")[limit - 1].as_py()

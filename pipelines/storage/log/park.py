@@ -65,7 +65,7 @@ def level_pairs(level: Column, rest: Column | None, topic: Column) -> Column:
 
 
 def delayed_properties(
-    properties: Column, level: Column, rest: Column | None, topic: Column, queue_id: Column
+    properties: Column, level: Column, rest: Column, topic: Column, queue_id: Column
 ) -> Column:
     """Add a delay level and the target topic and queue to a message's properties, replacing any earlier schedule."""
     return F.concat(

@@ -436,10 +436,8 @@ def _target_columns(layout: _Layout, names: frozenset[str]) -> _TargetColumns:
     def pair_of(split: Column, topic: str) -> Column:
         return search(pairs, split.cast("long") * _NUMBERS + number_of(topics, F.col(topic)))
 
-    split, has_pair = (
-        _split_number(layout.splits),
-        F.col("reason").isNull() if "reason" in names else F.lit(True),
-    )
+    split = _split_number(layout.splits)
+    has_pair = F.col("reason").isNull() if "reason" in names else F.lit(True)
     if any(layout.has_units):
         has_pair = has_pair & (number_at(_longs(layout.has_units), split) == 0)
     pair, queue_id, size_bytes = map(F.col, ("pair", "chosen_queue_id", "size_bytes"))
