@@ -47,7 +47,7 @@ def test_send_has_the_arguments_of_the_store():
             (each.name, each.kind, each.default) for each in inspect.signature(method).parameters.values()
         ]
 
-    shared = [each for each in parameters(Producer.send) if each[0] not in ("unique_key", "queue_id")]
+    shared = [each for each in parameters(Producer.send) if each[0] != "queue_id"]
     assert shared == parameters(Store.send)
 
 
