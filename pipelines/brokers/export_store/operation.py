@@ -1,5 +1,6 @@
 """The export operation: write a store as a RocketMQ store directory, or selected messages as rows."""
 
+import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -9,6 +10,8 @@ from commitlake.pipelines.brokers.export_store.export import Export
 from commitlake.pipelines.brokers.export_store.rows import MessageSelection, write_rows
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.consume.offsets.retry_positions import retry_positions
+from commitlake.pipelines.storage.metadata.topics import read_topics
+from commitlake.pipelines.storage.metadata.unique_windows import format_window, unique_windows
 from commitlake.pipelines.storage.rocketmq.names import LIGHT_PREFIX
 from commitlake.pipelines.storage.rocketmq.properties import LONGEST
 from commitlake.pipelines.storage.store.context import JobContext, resolve_time
@@ -107,6 +110,12 @@ def _export_broker_directory(context: JobContext, to: str) -> ExportStoreResult:
             f"topic {name!r} has no queue files, because its queue.type is BatchCQ, it is a light queue ({LIGHT_PREFIX}) "
             "or its name is not a valid directory name. Its messages are in the log. To have the broker rebuild the "
             "queues, delete the file `checkpoint` and create an empty file `abort` before starting it."
+        )
+    for topic, window_ms in sorted(unique_windows(read_topics(context.store.snapshot())).items()):
+        context.warn(
+            f"Topic {topic} is unique, but a broker has no such setting, so it will accept repeated keys. If you import "
+            f"this export, restore the setting with `commitlake topics update {shlex.quote(topic)} --unique-for "
+            f"{format_window(window_ms)}`."
         )
     if exported.settled.sooner:
         context.warn(

@@ -97,6 +97,12 @@ class AcceptedInput:
             session.conf.set(f"spark.sql.files.{name}", value)
         return session
 
+    def max_splits(self) -> int:
+        """Return an upper bound on the number of file splits."""
+        sizes = [file.size_bytes for file in self.source.files]
+        whole_splits = self.source.stored_bytes(self.spark) // max_split_bytes(sizes, self.whole_files)
+        return max(whole_splits + len(sizes), 1)
+
     def messages(self, files: Sequence[int] | None = None) -> DataFrame:
         """Return the messages to store, without offsets, from the files with these indexes (default: all)."""
         if files is not None and len(files) < len(self.source.files):

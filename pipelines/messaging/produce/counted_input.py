@@ -22,6 +22,8 @@ APPEND_BYTES = 2 * 1024**3
 MAX_APPENDS_PER_FILE = 8
 # Up to this input size, all record sizes are collected at once (four bytes per row); above it, per append.
 COUNT_AT_ONCE_BYTES = 8 * 1024**3
+# The driver holds the keys of a put's rows for unique topics, at about 100 bytes per row.
+MAX_KEY_BYTES = 100 * 1024**2
 
 
 @dataclass(frozen=True)
@@ -206,5 +208,24 @@ def _counted(
 ) -> list[CountedSplit]:
     with reporting_read_errors(given.source):
         projected = given.messages(files).select(*given.counted_columns(with_reasons))
-        counted = counted_splits(projected, rules, given.source.is_short)
+        # Until their total size is known, each split returns its keys only if they fit its share of the limit.
+        for share in (MAX_KEY_BYTES // (given.max_splits() if given.unique.windows else 1), MAX_KEY_BYTES):
+            counted = counted_splits(
+                projected, replace(rules, max_carried_bytes=share), given.source.is_short
+            )
+            _expect_keys_fit(counted)
+            if all(split.carried_bytes <= share for split in counted):
+                break
     return sorted(counted, key=lambda split: (given.source.hashes[split.id[0]], split.id[1]))
+
+
+def _expect_keys_fit(splits: Sequence[CountedSplit]) -> None:
+    key_bytes, rows = sum(split.carried_bytes for split in splits), sum(split.rows for split in splits)
+    if key_bytes > MAX_KEY_BYTES:
+        raise BadInput(
+            f"The input has {rows:,} rows, but one put can compare the unique keys of only about "
+            f"{rows * MAX_KEY_BYTES // key_bytes:,} such rows ({MAX_KEY_BYTES // 1024**2} MiB). Put it in smaller parts: "
+            "fewer files at a time, a filtered DataFrame, or smaller micro-batches. A unique topic also recognizes "
+            "repeats between the parts.",
+            code="INPUT_LIMIT_EXCEEDED",
+        )

@@ -36,6 +36,8 @@ from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory, re
 from commitlake.pipelines.storage.dispatch import operation as dispatching
 from commitlake.pipelines.storage.dispatch.operation import DispatchResult
 from commitlake.pipelines.storage.log.append_ids import expect_batch_id
+from commitlake.pipelines.storage.metadata.topics import read_topics
+from commitlake.pipelines.storage.metadata.unique_windows import unique_windows
 from commitlake.pipelines.storage.rocketmq.compression import Codec
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
@@ -331,9 +333,12 @@ def _end_offset(context: JobContext, batches: Sequence[BatchCounts]) -> int:
     if last.next_offset:
         return last.next_offset
     snapshot = context.store.snapshot()
+    log_end = read_log_offsets(snapshot).next_offset
     if any(batch.duplicates for batch in batches):
-        return read_log_offsets(snapshot).next_offset
-    return end_of(snapshot, last.batch_id)
+        return log_end
+    # An earlier put may have completed the batch without an append, because all of its rows were repeats.
+    may_be_repeats = last.already and unique_windows(read_topics(snapshot))
+    return end_of(snapshot, last.batch_id) or (log_end if may_be_repeats else 0)
 
 
 def _expect_one_of(option: str, value: str, choices: Sequence[str]) -> None:

@@ -1,7 +1,7 @@
 """Apply the rule of unique topics to a put's input, and notice when the verdicts are out of date.
 
-The counting pass brings the keys to the driver, at about 100 bytes per row of a unique topic. The verdicts hold for one
-version of the log. Each append checks them against later versions, under its compare-and-swap.
+The counting pass brings the keys to the driver, and refuses an input with more than MAX_KEY_BYTES. The verdicts hold for
+one version of the log. Each append checks them against later versions, under its compare-and-swap.
 
 No verdict is stored. A resumed put finds the rows that it has appended by their keys, and leaves out the others again.
 """

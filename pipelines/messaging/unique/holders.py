@@ -81,7 +81,8 @@ def find_records(
     )
     found = (
         rows_at(snapshot, offsets)
-        .where(is_message & is_visible)
+        # Any number of messages can share a word with a key, so these must not reach the driver.
+        .where(is_message & is_visible & _is_among(keys["name_hash"], F.xxhash64(stored_name())))
         .withColumns({"name": stored_name(), "real_topic": real_topic(), "body": F.xxhash64(body)})
         .withColumn("source_offset", F.col("physical_offset"))
         .select(*RECORDS.names)

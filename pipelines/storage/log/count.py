@@ -54,7 +54,8 @@ class CountedSplit:
         bad: (row, reason) of the first BAD_ROWS_SHOWN invalid rows.
         bad_rows: Number of invalid rows.
         skipped_rows: Number of rows whose reason is SKIPPED.
-        carried: The values of CARRIED in the good rows that have one.
+        carried: The values of CARRIED in the good rows that have one; empty if they exceed `max_carried_bytes`.
+        carried_bytes: The size of those values.
         notices: Valid rows per non-zero value of the column `notices`.
         arrival: (first, last, is sorted) for the valid rows' `arrival`; None if none has a value.
         without_arrival: Number of valid rows with a null `arrival`.
@@ -77,6 +78,7 @@ class CountedSplit:
     bad_rows: int = 0
     skipped_rows: int = 0
     carried: list[pa.RecordBatch] = field(default_factory=list)
+    carried_bytes: int = 0
     notices: Counter[int] = field(default_factory=Counter)
     arrival: tuple[int, int, bool] | None = None
     without_arrival: int = 0
@@ -108,6 +110,7 @@ class CountRules:
         with_sizes: Collect every record size on the driver, at 4 bytes per row.
         split_batches: Split oversized message batches instead of rejecting them.
         max_unit_bytes: Maximum stored size of a message batch, which cannot span segments.
+        max_carried_bytes: A split with more bytes of CARRIED than this returns only their size.
     """
 
     queue_nums: QueueNums
@@ -115,6 +118,7 @@ class CountRules:
     with_sizes: bool = True
     split_batches: bool = False
     max_unit_bytes: int = LONG_MAX
+    max_carried_bytes: int = LONG_MAX
 
 
 def counted_splits(projected: DataFrame, rules: CountRules, is_short: bool = False) -> list[CountedSplit]:
@@ -147,6 +151,8 @@ def split_counter(rules: CountRules) -> Callable[[Iterable[pa.RecordBatch]], Ite
             for run in runs:
                 first_good_row = counted.good_rows
                 good = _count_rows(counted, run)
+                if counted.carried_bytes > rules.max_carried_bytes:
+                    counted.carried.clear()
                 if "batch" in run.schema.names:
                     kept.append(run)
                 good_rows = run.filter(good) if good is not None else run
@@ -221,6 +227,7 @@ def _count_rows(counted: CountedSplit, run: pa.RecordBatch) -> pa.Array | None:
         rows = pc.indices_nonzero(values.is_valid() if good is None else pc.and_(values.is_valid(), good))
         carried = pa.RecordBatch.from_struct_array(values.take(rows))
         counted.carried.append(carried.append_column(CARRIED_ROW, pc.add(rows.cast(pa.int64()), first_row)))
+        counted.carried_bytes += counted.carried[-1].nbytes
     if "arrival" in run.schema.names:
         _count_arrival(counted, run.column("arrival"), first_row, good)
     if "notices" in run.schema.names and pc.max(notices := run.column("notices")).as_py():

@@ -9,12 +9,13 @@ import pytest
 
 from commitlake import BadInput, Producer, Store
 from commitlake.pipelines.messaging.inbox.kept import list_kept
-from commitlake.pipelines.messaging.produce import put_input
+from commitlake.pipelines.messaging.produce import counted_input, put_input
 from commitlake.pipelines.messaging.transaction import TransactionState
 from commitlake.pipelines.messaging.unique import holders
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.schemas import STORE_SETTINGS
+from tests.brokers.gateway.serving import serving
 from tests.harness import HALF, START_MS, apply_retention
 from tests.messaging.inbox.drains import DrainingStore
 from tests.messaging.produce.conftest import crash_after as crash_after
@@ -326,3 +327,83 @@ def test_resend_with_raw_properties_is_stored_once(billing):
     (billing.inbox / "resend.jsonl").write_text("".join(lines))
     result = billing.store.drain(billing.inbox, now_ms=START_MS)
     assert (result.appended, result.duplicates) == (1, 1)
+
+
+@pytest.mark.slow
+def test_resend_to_the_gateway_is_stored_once(billing):
+    with serving(billing.inbox) as served:
+        client = served.connect()
+        for key in "aab":
+            client.send(key.encode(), properties={"UNIQ_KEY": key})
+        first = billing.store.drain(billing.inbox)
+        client.send(b"b", properties={"UNIQ_KEY": "b"})
+    second = billing.store.drain(billing.inbox)
+    assert [(each.appended, each.duplicates) for each in (first, second)] == [(2, 1), (0, 1)]
+    assert billing.bodies() == ["a", "b"]
+
+
+@pytest.mark.slow
+def test_stream_adds_only_new_keys(billing, spark):
+    landing = billing.directory / "landing"
+    landing.mkdir()
+    for keys in ("ab", "ba", "bc"):
+        (landing / f"{keys}.json").write_text("".join(json.dumps(row(key)) + "\n" for key in keys))
+    reader = spark.readStream.schema("topic string, unique_key string, body string")
+    writer = reader.option("maxFilesPerTrigger", 1).json(str(landing)).writeStream
+    writer.foreachBatch(billing.store.sink()).option(
+        "checkpointLocation", str(billing.directory / "checkpoint")
+    )
+    writer.trigger(availableNow=True).start().awaitTermination()
+    assert sorted(billing.bodies()) == ["a", "b", "c"]
+
+
+@pytest.mark.slow
+def test_backup_keeps_the_window_and_the_keys(billing, spark):
+    billing.put(row("a"))
+    billing.store.backup(str(billing.directory / "backup"), now_ms=START_MS)
+    restored = Store(spark, billing.directory / "backup")
+    result = restored.put_messages(billing.file(row("a"), row("b")), now_ms=START_MS)
+    assert (result.appended, result.duplicates) == (1, 1)
+
+
+@pytest.mark.slow
+def test_export_reports_the_lost_window_and_imported_messages_hold_their_keys(billing, spark, caplog):
+    rows = [row("plain"), row("timed", delay_ms=HOUR_MS)]
+    billing.put(*rows, dispatch=True)
+    billing.store.export_store(str(billing.directory / "broker"), now_ms=START_MS)
+    assert "commitlake topics update T --unique-for 2h" in caplog.text
+    imported = Store(spark, billing.directory / "imported")
+    imported.import_store(str(billing.directory / "broker"), now_ms=START_MS)
+    assert {each.unique_for_ms for each in imported.list_topics().configs} == {0}
+    imported.update_topic("T", unique_for="2h", now_ms=START_MS)
+    result = imported.put_messages(billing.file(*rows, row("new")), now_ms=START_MS)
+    assert (result.appended, result.duplicates) == (1, 2)
+
+
+@pytest.mark.slow
+def test_input_with_too_many_keys_is_refused_and_fits_in_parts(billing, monkeypatch):
+    monkeypatch.setattr(counted_input, "MAX_KEY_BYTES", 10_000)
+    rows = [row(str(number)) for number in range(200)]
+    assert code_of(billing.put, *rows) == "INPUT_LIMIT_EXCEEDED"
+    assert (billing.bodies(), table_rows(billing.tables, "ingestions")) == ([], [])
+    assert billing.put(*rows[:100]) == (100, 0, 0)
+    # The first file exceeds its share of the limit, so the keys are collected in a second pass.
+    files = [billing.file(*rows[10:110]), billing.file(rows[0])]
+    result = billing.store.put_messages(files, now_ms=START_MS)
+    assert (result.appended, result.duplicates) == (10, 91)
+
+
+@pytest.mark.slow
+def test_put_of_repeats_is_acknowledged_only_with_its_originals(spark, new_store, tmp_path):
+    billing = Billing(spark, new_store(brokerRole="SYNC_MASTER", **SETTINGS), tmp_path)
+    slave = Store(spark, tmp_path / "slave")
+    slave.replicate(master=billing.tables.uri, now_ms=START_MS)
+    billing.put(row("a"), wait_for_replicas_ms=0)
+    path = billing.file(row("a"), row("a"))
+
+    def status():
+        return billing.store.put_messages(path, wait_for_replicas_ms=0, now_ms=START_MS).send_status
+
+    assert [status(), status()] == ["FLUSH_SLAVE_TIMEOUT"] * 2
+    slave.replicate(now_ms=START_MS)
+    assert status() == "SEND_OK"

@@ -2,6 +2,7 @@
 
 import pickle
 from collections import Counter
+from dataclasses import replace
 from typing import Any
 
 import pyarrow as pa
@@ -59,6 +60,19 @@ def test_split_spanning_arrow_batches_is_counted_once_in_order() -> None:
     )
     assert (first.id, first.rows, first.size_bytes, list(first.sizes)) == ((1, 0), 3, 6, [1, 2, 3])
     assert (second.id, second.rows, second.size_bytes, list(second.sizes)) == ((1, 64), 1, 4, [4])
+
+
+def test_split_over_the_carried_limit_returns_only_the_size() -> None:
+    def carrying(block_start: int, rows: int) -> pa.RecordBatch:
+        return batch(*[{"block_start": block_start}] * rows).append_column(
+            "carried", pa.array([{"key": 1}] * rows)
+        )
+
+    batches = (carrying(0, 2), carrying(64, 2), carrying(64, 2), carrying(64, 1))
+    within, over = counted(*batches, rules=replace(RULES, max_carried_bytes=40))
+    assert [each.to_pylist() for each in within.carried] == [[{"key": 1, "row": 0}, {"key": 1, "row": 1}]]
+    assert over.carried == []
+    assert over.carried_bytes == counted(*batches)[1].carried_bytes >= 5 * 16
 
 
 def test_splits_in_one_arrow_batch_are_counted_separately() -> None:
