@@ -12,7 +12,7 @@ _AIMED_AT = 0.98
 # A call that starts late shortens the next gap by at most this much. Idle time therefore allows no burst.
 _CATCH_UP_SECONDS = 0.01
 _TIME = struct.Struct("d")
-# By the name of a limit that is not shared, when this process may start its next call.
+# When this process may start its next call, under the name of the last unshared limit that it has used.
 _NEXT_AT: dict[str, float] = {}
 
 
@@ -38,7 +38,8 @@ class RateLimit:
 
     Attributes:
         name: Calls with the same name share the limit.
-        is_file: The name is a path, through which the processes of one machine share it. Otherwise each has its own.
+        is_file: The name is a path, through which the processes of one machine share it. Otherwise the limit lasts
+            until its process uses another name.
     """
 
     per_second: float
@@ -49,7 +50,9 @@ class RateLimit:
         """Count a call as started and return 0, or return the seconds after which to ask again."""
         gap = gap_seconds(units, self.per_second)
         if not self.is_file:
-            wait, _NEXT_AT[self.name] = admit(_NEXT_AT.get(self.name, -math.inf), monotonic(), gap)
+            next_at = _NEXT_AT.get(self.name, -math.inf)
+            _NEXT_AT.clear()
+            wait, _NEXT_AT[self.name] = admit(next_at, monotonic(), gap)
             return wait
         descriptor = os.open(self.name, os.O_RDWR | os.O_CREAT, 0o600)
         try:

@@ -2,7 +2,7 @@
 
 import os
 import shlex
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from functools import cached_property
@@ -150,6 +150,8 @@ class Consumer:
 
     def needs_poll_for_others(self, snapshot: Snapshot) -> bool:
         """Return whether the group's other instances or clients call for a poll, even if no queue has grown."""
+        if self._is_paused:  # its polls do not look at the others, so a change among them would stay due
+            return False
         if self.instances.is_waiting:
             return self.instances.have_changed(snapshot)
         if self._rebalancer is not None:
@@ -301,15 +303,7 @@ class Consumer:
         self._note_holds()
         if calls.max_rate is not None:
             self._flow.rate = calls.max_rate * self._share_of_rate(run, snapshot, selections)
-        held_ms = self._flow.held_last
-        trackers = (
-            sorted(
-                trackers,
-                key=lambda each: max((held_ms.get(queue, 0) for queue in each.client.queues), default=0),
-            )
-            if held_ms
-            else trackers
-        )
+        trackers = _held_ones_last(trackers, self._flow.held_last)
         delivery.read(run, trackers, membership.class_filters)
         if self.has_joined:
             self._filter.record_confirmed()
@@ -512,6 +506,12 @@ class Consumer:
             replays_all_retries = start.ignores_offsets and topic == retry_topics[0]
             reads_all = self.client.is_broadcasting or replays_all_retries
             yield Selection(subscription, retry_topics, None if reads_all else topic)
+
+
+def _held_ones_last(trackers: Sequence[OffsetTracker], held_ms: Mapping[Queue, int]) -> list[OffsetTracker]:
+    return sorted(
+        trackers, key=lambda each: max((held_ms.get(queue, 0) for queue in each.client.queues), default=0)
+    )
 
 
 def _lock_names(trackers: Sequence[OffsetTracker]) -> set[Queue]:

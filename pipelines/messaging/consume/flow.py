@@ -2,9 +2,10 @@
 
 import math
 import time
-from collections.abc import Collection, Mapping
+import uuid
+from collections.abc import Collection, Mapping, Sequence
 
-from commitlake.pipelines.engine.plugins.rate_limit import gap_seconds
+from commitlake.pipelines.engine.plugins.rate_limit import RateLimit, gap_seconds
 from commitlake.pipelines.messaging.consume.queues import Queue
 
 # After a hold, the other queues go first for at most this long, so that their backlog cannot starve the held ones.
@@ -33,8 +34,17 @@ def callers_for(rate: float, seconds_per_message: float, threads: int) -> int:
     return max(math.ceil(rate * seconds_per_message * _HEADROOM / threads), 1)
 
 
+def task_limits(rate: float, entries: Sequence[int]) -> list[RateLimit]:
+    """Divide a rate among the tasks of a batch in proportion to their entries, so that they end together.
+
+    Each limit is new. A task with few entries has gaps of minutes, which must not delay the next task in its process.
+    `Flow.next_batch_at` spaces the batches instead.
+    """
+    return [RateLimit(rate * each / max(sum(entries), 1), uuid.uuid4().hex) for each in entries]
+
+
 class Flow:
-    """The thread of a poll changes it, and any thread may read it.
+    """A consumer's rate and holds. The thread of a poll changes them, and any thread may read them.
 
     Attributes:
         rate: The messages per second that this consumer may deliver; None for no limit.

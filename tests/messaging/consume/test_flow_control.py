@@ -12,7 +12,7 @@ from commitlake.pipelines.monitoring.metrics.gauges import gauges
 from commitlake.pipelines.monitoring.metrics.readings import take_readings
 from commitlake.pipelines.monitoring.report.overview import overview
 from tests.harness import START_MS
-from tests.messaging.consume.instances import RunningInstances
+from tests.messaging.consume.instances import RunningInstances, settle
 from tests.stored import table_rows
 
 pytestmark = pytest.mark.slow
@@ -256,6 +256,21 @@ def test_instances_divide_the_rate_by_their_queues(group):
     assert sum(rates()) == 60
     running.pop().stop()
     assert rates() == [60]
+
+
+def test_paused_instances_ask_for_no_handover(group):
+    group.put("a", "x")
+    running = [group.start(f"{group.module}:listen", client_id=name, rebalance=True) for name in "ab"]
+    settle(*running)
+    group.store.update_group("g", consume_enable=False)
+    assert [instance.poll().paused for instance in running] == [True, True]
+    assert [(instance.held, instance.consumer.has_due_handover()) for instance in running] == [
+        ([], False)
+    ] * 2
+    group.store.update_group("g", consume_enable=True)
+    group.put("b", "y")
+    settle(*running)
+    assert sorted(group.calls()) == ["a/0", "b/0", "x/0", "y/0"]
 
 
 @dataclass

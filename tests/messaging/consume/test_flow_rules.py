@@ -70,6 +70,15 @@ def test_limits_with_one_file_share_their_rate(tmp_path, monkeypatch):
     assert (other.try_start(1), one.try_start(1) > 0) == (0, True)
 
 
+def test_gap_of_a_short_task_does_not_delay_the_next_batch(monkeypatch):
+    monkeypatch.setattr(rate_limit, "monotonic", lambda: 100.0)
+    _, short = flow.task_limits(50, [19_999, 1])
+    assert (short.try_start(1), round(short.try_start(1))) == (0, 408)
+    for limit in flow.task_limits(50, [100, 100]):
+        assert (limit.try_start(1), round(limit.try_start(1), 2)) == (0, 0.03)
+    assert len(rate_limit._NEXT_AT) == 1
+
+
 @pytest.mark.parametrize("threads", [1, 3])
 def test_call_that_waits_for_its_rate_starts_only_when_admitted_and_can_be_stopped(threads):
     code = IsolatedCode.of("function", abs)

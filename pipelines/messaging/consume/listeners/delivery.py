@@ -21,7 +21,7 @@ from commitlake.pipelines.engine.spark_internals.partitioning import repartition
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch
 from commitlake.pipelines.messaging.consume.fetching.pacing import OVERRUN_SECONDS
-from commitlake.pipelines.messaging.consume.flow import Flow, callers_for
+from commitlake.pipelines.messaging.consume.flow import Flow, callers_for, task_limits
 from commitlake.pipelines.messaging.consume.listeners.calls import CONTEXT, Listener, takes_a_dataframe
 from commitlake.pipelines.messaging.consume.listeners.dataframe import deliver_dataframe
 from commitlake.pipelines.messaging.consume.listeners.plan import MessageSource
@@ -146,7 +146,7 @@ class ListenerDelivery:
                 for index, queue in enumerate(queues)
                 if queue in in_flight
             },
-            self._task_rates(batch, selection.subscription.group),
+            self._task_rates(batch),
         )
         task = ListenerTask(
             IsolatedCode.of("listener", listener, self.options.timeout_seconds),
@@ -180,11 +180,9 @@ class ListenerDelivery:
             worthwhile = min(needed, int(rate / 10 / self.options.batch_size))
         return max(min(worthwhile, len(batch.ranges), cores, self._max_tasks or cores), 1)
 
-    def _task_rates(self, batch: FetchBatch, group: str) -> list[RateLimit]:
-        """Divide the consumer's rate among the tasks in proportion to their entries, so that they end together."""
+    def _task_rates(self, batch: FetchBatch) -> list[RateLimit]:
         if (rate := self._flow.rate) is None:
             return []
         tasks = self._task_count(batch)
         entries = [sum(each.messages for each in batch.ranges[task::tasks]) for task in range(tasks)]
-        name = f"{self._context.run_id} {group}"
-        return [RateLimit(rate * each / max(sum(entries), 1), name) for each in entries]
+        return task_limits(rate, entries)

@@ -243,7 +243,7 @@ class PushDelivery(Delivery):
         try:
             while time.monotonic() < self._pool.last_start and handover.poll_for_handover():
                 pass
-        except StoreError:  # the group may have been disabled, which must not end its running calls
+        except StoreError:  # the group may have lost a permission, which must not end its running calls
             self._finish_calls(handover)
             raise
         self._finish_calls(handover)
