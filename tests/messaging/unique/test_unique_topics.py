@@ -2,6 +2,7 @@
 
 import base64
 import json
+import shutil
 import uuid
 import zlib
 
@@ -407,3 +408,20 @@ def test_put_of_repeats_is_acknowledged_only_with_its_originals(spark, new_store
     assert [status(), status()] == ["FLUSH_SLAVE_TIMEOUT"] * 2
     slave.replicate(now_ms=START_MS)
     assert status() == "SEND_OK"
+
+
+@pytest.mark.slow
+def test_new_master_stores_a_kept_repeat_only_if_it_lacks_the_original(spark, new_store, tmp_path):
+    billing = Billing(spark, new_store(brokerRole="SYNC_MASTER", **SETTINGS), tmp_path)
+    billing.put(row("copied"))
+    slave = DrainingStore(spark, tmp_path / "slave")
+    slave.replicate(master=billing.tables.uri, now_ms=START_MS)
+    billing.put(row("lost"))
+    for key in ("copied", "lost"):
+        Producer(billing.inbox).send("T", key, unique_key=key, now_ms=START_MS)
+        assert billing.store.drain(billing.inbox, now_ms=START_MS).duplicates == 1
+    shutil.rmtree(billing.tables.uri)
+    slave.promote(accept_loss=True, now_ms=START_MS)
+    result = slave.drain(billing.inbox, now_ms=START_MS)
+    assert (result.appended, result.duplicates) == (1, 1)
+    assert [bytes(each.body) for each in log_records(slave)] == [b"copied", b"lost"]
