@@ -4,7 +4,7 @@ import shlex
 from collections.abc import Callable, Mapping, Sequence
 from functools import reduce
 from operator import and_, or_
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 import pyarrow as pa
 from pyspark.sql import DataFrame, Row, SparkSession
@@ -42,7 +42,7 @@ from commitlake.schemas import DERIVED, PROGRESS, STORE_SETTINGS, TABLES_BY_NAME
 T = TypeVar("T")
 # A DataFrame, or rows that the driver holds: an Arrow table with the table's schema, tuples in column order, or mappings
 # in which a missing key is null.
-Rows = DataFrame | pa.Table | Sequence[Any]
+Rows: TypeAlias = DataFrame | pa.Table | Sequence[Any]
 
 # The key of a write that covers many consumer groups. It conflicts with the writes of every group.
 ALL_GROUPS = "*"
