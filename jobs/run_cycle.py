@@ -46,6 +46,7 @@ from commitlake.pipelines.workflows.cycle.service import QueueService
     {
         FIRST: "every consumers inbox maintain materialize",
         "Metrics": "metrics_port metrics_host",
+        "Result": "grown_since",
         "When to stop": "for_ until_quiet",
         "Transactions": "checker producer_group check_timeout outcomes ends",
         "Input": "input_ batch_id on_bad skip_change_commits force_clock",
@@ -94,6 +95,14 @@ def run_cycle(
             help="Run the daily maintenance, which applies any retention, and compact small files, if either is due.",
         ),
     ] = True,
+    grown_since: Annotated[
+        int | None,
+        typer.Option(
+            metavar="OFFSET",
+            min=0,
+            help="Also list in grown_topics the topics that have grown since an earlier result's dispatched_to.",
+        ),
+    ] = None,
     every: Every = None,
     for_: For = None,
     metrics_port: MetricsPort = None,
@@ -116,6 +125,7 @@ def run_cycle(
         force_clock=force_clock,
         materialize=materialize,
         inbox=inbox,
+        grown_since=grown_since,
     )
     if every is None and consumers is None:
         return _run_single_cycle(run, cycle, maintain)

@@ -41,7 +41,7 @@ def test_installed_dags_load(environment: str, tmp_path: Path) -> None:
         "--to t --unregister",
     ]
     assert found["cycles"] == {
-        "cycle": "--consumers c.toml --inbox in --producer-group p",
+        "cycle": "--consumers c.toml --inbox in --producer-group p --grown-since 0",
         "service": "--every 1 --for 660 --consumers c.toml --inbox in",
         "own interval": "--every 3 --for 660 --consumers c.toml --inbox in",
         "other store": "--every 5 --for 660",
@@ -60,7 +60,7 @@ def test_installed_dags_load(environment: str, tmp_path: Path) -> None:
         "another's": "s --scheduled",
         "the run's": "s --every 1 --for 660 --consumers c.toml --inbox own --debug",
         "the run's store": "staging --every 5 --for 660 --maintain",
-        "own store": "other --inbox other-in",
+        "own store": "other --inbox other-in --grown-since 0",
         "own target": "s --to t",
         "shared": "s --debug",
         "emptied": "s --scheduled",

@@ -26,3 +26,10 @@ def test_cycle_announces_the_topics_that_have_grown(airflow, store, tmp_path):
     assert cycle["tasks"] == {"run_cycle": "success", "grown_topics": "success"}, output
     of_topics = [event for event in cycle["told"] if event[0].startswith("commitlake-topic-")]
     assert of_topics == [["commitlake-topic-orders", {"store": store.uri, "topic": "orders"}]]
+
+    queue.send("invoices", "dispatched by another job")
+    queue.dispatch()
+    runs = [["cycle", given | {"more": "--no-such-option"}], ["cycle", given]]
+    (failed, later), output = installed.ask("run", str(folder), json.dumps(runs))
+    assert (failed["state"], failed["told"]) == ("failed", []), output
+    assert [name for name, _ in later["told"] if "-topic-" in name] == ["commitlake-topic-invoices"], output

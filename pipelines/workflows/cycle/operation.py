@@ -45,6 +45,7 @@ def run_cycle(
     inbox: str | None = None,
     consumers: str | None = None,
     maintain: bool = True,
+    grown_since: int | None = None,
 ) -> CycleResult:
     """Put new messages, then run a round: dispatch, deliver, end and check transactions, and dispatch again.
 
@@ -69,6 +70,8 @@ def run_cycle(
         consumers: A TOML file that lists consumer groups. After the round, they consume their messages concurrently.
         maintain: Run the daily maintenance and compact small files, if either is due. The maintenance applies any
             retention that is set, and is left to another job that is already running it.
+        grown_since: The `dispatch.dispatched_to` of an earlier result. `grown_topics` then also lists the topics that
+            have grown since, through another job or in a run that failed.
 
     Raises:
         BadInput: If an argument or input is invalid, or the store is a slave.
@@ -89,6 +92,7 @@ def run_cycle(
         force_clock=force_clock,
         materialize=materialize,
         inbox=inbox,
+        grown_since=grown_since,
     )
     if consumers is None:
         outcome = run_single_cycle(context, cycle, maintain)
@@ -111,7 +115,7 @@ def run_single_cycle(
     dispatched_before = last_dispatched_append(context)
 
     def with_grown_topics(result: CycleResult) -> CycleResult:
-        return replace(result, grown_topics=topics_grown_since(context, dispatched_before))
+        return replace(result, grown_topics=topics_grown_since(context, dispatched_before, cycle.grown_since))
 
     if not maintain:
         return Round(with_grown_topics(cycle.run(cycle_context or context)))

@@ -70,8 +70,8 @@ class CycleResult(OperationResult):
         materialize: Result of refreshing the materialized tables; None without `materialize`.
         consumers: The result of each consumer group; None without `consumers`.
         maintain: Result of the last maintenance; None if none was due.
-        grown_topics: The topics whose consume queues have grown during the run, except system and retry topics. None
-            if there are none, or with `--every`.
+        grown_topics: The topics whose consume queues have grown during the run or since `grown_since`, except system and
+            retry topics. None if there are none. `--every` reports them only with `--grown-since`.
         rounds: Number of rounds.
         ticks: Number of cycles that `run_cycle --every` ran; otherwise None.
     """
@@ -150,6 +150,7 @@ class Cycle:
     force_clock: bool = False
     materialize: bool = False
     inbox: str | None = None
+    grown_since: int | None = None
     mode: CycleMode = CycleMode.STANDALONE
     spacing: RewriteSpacing | None = None
     deferral: Deferral | None = None

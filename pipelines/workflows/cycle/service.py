@@ -74,7 +74,8 @@ class QueueService(RepeatingJob[CycleResult]):
         note_large_read(context.spark)  # this session maintains the store, and each other step has its own
         self._context = context
         self._own = StepContext(context, context.run_id)
-        self._dispatched_before = -1 if self._is_repeating else last_dispatched_append(context)
+        lists_grown_topics = not self._is_repeating or cycle.grown_since is not None
+        self._dispatched_before = last_dispatched_append(context) if lists_grown_topics else None
         self.maintains = maintain
         self._has_groups = file is not None
         # By name, the derived tables that await a merge. It can take minutes, so the cycle does not wait for it.
@@ -167,8 +168,8 @@ class QueueService(RepeatingJob[CycleResult]):
                 dispatch=dispatched,
                 deliver=DeliverResult(0, 0, next_delivery_ms(self._own, self._last.deliver)),
                 grown_topics=None
-                if self._is_repeating
-                else topics_grown_since(self._own, self._dispatched_before),
+                if self._dispatched_before is None
+                else topics_grown_since(self._own, self._dispatched_before, self._cycle.grown_since),
                 rounds=0,
             )
         )
