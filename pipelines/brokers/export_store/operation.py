@@ -115,7 +115,7 @@ def _export_broker_directory(context: JobContext, to: str) -> ExportStoreResult:
         context.warn(
             f"Topic {topic} is unique, but a broker has no such setting, so it will accept repeated keys. If you import "
             f"this export, restore the setting with `commitlake topics update {shlex.quote(topic)} --unique-for "
-            f"{format_window(window_ms)}`."
+            f"{shlex.quote(format_window(window_ms))}`."
         )
     if exported.settled.sooner:
         context.warn(
