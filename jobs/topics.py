@@ -208,10 +208,16 @@ def topics(
             return _infer_schema(run, name, out, _given(sample=sample, **text_options))
         case TopicsAction.delete_body_schema:
             return schemas.delete_body_schema(run, name)
+        case _:
+            return _change_group(run, action, name, group_options)
+
+
+def _change_group(run: Run, action: TopicsAction, name: str, options: Mapping[str, Any]) -> OperationResult:
+    match action:
         case TopicsAction.create_group:
-            return operation.create_group(run, name, **group_options)
+            return operation.create_group(run, name, **options)
         case TopicsAction.update_group:
-            return operation.update_group(run, name, **group_options)
+            return operation.update_group(run, name, **options)
         case _:
             return operation.delete_group(run, name)
 
