@@ -8,10 +8,11 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.monitoring.ui.bodies import BodyDisplay, TypedBody, display_body, typed_body
+from commitlake.pipelines.monitoring.ui.history import Status
 from commitlake.pipelines.monitoring.ui.positions import ReadPositions
 from commitlake.pipelines.monitoring.ui.records import RECORD_COLUMNS, LogRecord
 from commitlake.pipelines.monitoring.ui.related import read_histories
-from commitlake.pipelines.monitoring.ui.states import Status, group_statuses, message_status
+from commitlake.pipelines.monitoring.ui.states import group_statuses, message_status
 from commitlake.pipelines.monitoring.ui.timeline import TimelineEvent, timeline
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -64,8 +65,8 @@ def message_details(snapshot: Snapshot, physical_offset: int) -> MessageDetails:
         record,
         row.message_id,
         row.born_host,
-        message_status(history, positions),
-        group_statuses(history, positions),
+        message_status(history),
+        group_statuses(history),
         body,
         typed,
         events[-MAX_EVENTS:],

@@ -16,18 +16,27 @@ from commitlake.pipelines.storage.rocketmq.message_ids import is_message_id, off
 
 
 @dataclass(frozen=True)
+class Status:
+    """A state, a phrase with its details, and the time of the next delivery if one is scheduled."""
+
+    state: str
+    note: str = ""
+    due_ms: int | None = None
+
+
+@dataclass(frozen=True)
 class MessageHistory:
     """Everything that the store has recorded about one message.
 
     Attributes:
         records: Its log records, in log order.
         failures: Its rows of the `failures` table.
-        excluding_filters: The filters that do not select it, by consumer group.
+        statuses: Its state by consumer group. The only key is None if no group reads it.
     """
 
     records: Sequence[LogRecord]
     failures: Sequence[Row] = ()
-    excluding_filters: Mapping[str, str] = field(default_factory=dict)
+    statuses: Mapping[str | None, Status] = field(default_factory=dict)
 
     @property
     def copies(self) -> list[LogRecord]:

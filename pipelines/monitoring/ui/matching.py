@@ -11,8 +11,9 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.monitoring.ui.positions import ReadPositions
-from commitlake.pipelines.monitoring.ui.records import CANCELS, HOLDING_TOPICS, RECORD_COLUMNS
+from commitlake.pipelines.monitoring.ui.records import RECORD_COLUMNS
 from commitlake.pipelines.monitoring.ui.request import GROUP_VIEWS, UNREAD, SearchRequest
+from commitlake.pipelines.monitoring.ui.states import read_states
 from commitlake.pipelines.reading.query.lookup import rows_with_key
 from commitlake.pipelines.storage.rocketmq.message_ids import is_message_id, message_id, offset_of_id
 from commitlake.pipelines.storage.rocketmq.names import (
@@ -31,6 +32,7 @@ from commitlake.pipelines.storage.views.bodies import (
     may_be_compressed,
     only_compressed,
 )
+from commitlake.pipelines.storage.views.histories import CANCELS, HOLDING_TOPICS
 from commitlake.pipelines.storage.views.read import ViewReader
 from commitlake.pipelines.storage.views.retries import retry_origin_sql
 from commitlake.schemas import COMMITLOG
@@ -53,6 +55,8 @@ def matching_records(
 ) -> tuple[DataFrame, ScanLimit | None]:
     """Return the records that match, ignoring the page cursor, and where a body search stopped if it hit its bound."""
     rows = _candidates(snapshot, request, positions)
+    if request.state is not None:
+        rows = rows.join(_in_state(snapshot, request), "physical_offset", "left_semi")
     if request.begin is not None or request.end is not None:
         rows = rows.where(is_first_stored_between(request.begin, request.end))
     if request.below is not None:
@@ -94,9 +98,24 @@ def _candidates(snapshot: Snapshot, request: SearchRequest, positions: ReadPosit
         if request.topic is None:
             return found
         return found.where(_belongs_to(request.topic, F.col("properties").getItem))
-    assert request.topic is not None, "a request has at least one condition"
+    if request.topic is None:  # the state is the only condition
+        return snapshot.read(COMMITLOG)
     belongs = _belongs_to(request.topic, partial(property_value, F.col("properties")))
-    return snapshot.read(COMMITLOG).where(belongs & (has_content() | is_erased()))
+    # A message can be expired, or still be a dead letter, after its first record has lost its content.
+    is_listed = F.lit(True) if request.state is not None else has_content() | is_erased()
+    return snapshot.read(COMMITLOG).where(belongs & is_listed)
+
+
+def _in_state(snapshot: Snapshot, request: SearchRequest) -> DataFrame:
+    """Return the offset of the first record of each message that is in the requested state."""
+    states = read_states(snapshot, None if request.topic is None else [request.topic], {}).where(
+        F.col("state") == request.state
+    )
+    if request.group is not None:
+        states = states.where(F.col("group") == request.group)
+    if request.topic is not None:
+        states = states.where(F.col("topic") == request.topic)
+    return states.select("physical_offset")
 
 
 def _with_id(snapshot: Snapshot, text: str) -> DataFrame:

@@ -9,8 +9,9 @@ from commitlake.pipelines import formatting
 from commitlake.pipelines.monitoring.report.links import message_link, search_link
 from commitlake.pipelines.monitoring.ui.highlights import split_at_key, split_at_text
 from commitlake.pipelines.monitoring.ui.request import SEARCH_VIEWS
-from commitlake.pipelines.monitoring.ui.states import EXPLANATIONS
+from commitlake.pipelines.monitoring.ui.states import EXPLANATIONS, LABELS
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED
+from commitlake.pipelines.storage.views.states import State
 from commitlake.pipelines.times import format_time
 
 
@@ -43,6 +44,8 @@ def _templates() -> Environment:
         search_link=search_link,
         message_link=message_link,
         explanations=EXPLANATIONS,
+        labels=LABELS,
+        states=State,
         views=SEARCH_VIEWS,
     )
     return templates

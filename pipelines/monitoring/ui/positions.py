@@ -4,16 +4,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Self
 
-from pyspark.sql import Row
-
 from commitlake.pipelines.messaging.consume.offsets.retry_positions import RetryPositions, retry_positions
-from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription, read_subscriptions
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.metadata.topics import read_topics
-from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX, dead_letter_topic, original_topic
+from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX, dead_letter_topic
 from commitlake.pipelines.storage.store.floors import read_floors
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.schemas import CONSUMER_OFFSETS, IN_FLIGHT
+from commitlake.schemas import CONSUMER_OFFSETS
 
 
 @dataclass(frozen=True)
@@ -22,8 +19,6 @@ class ReadPositions:
 
     Attributes:
         offsets: By topic and group, then by queue id: the next offset to read. In broadcasting mode, the slowest client's.
-        subscriptions: By topic and group.
-        blocked: The `in_flight` rows of orderly groups, by group, topic, queue id and queue offset.
         pop_groups: The group of each possible POP retry topic.
         floors: The import watermarks.
         delay_levels_ms: The delay of each level, starting at level 1.
@@ -31,8 +26,6 @@ class ReadPositions:
     """
 
     offsets: Mapping[str, Mapping[str, Mapping[int, int]]] = field(default_factory=dict)
-    subscriptions: Mapping[str, Mapping[str, Subscription]] = field(default_factory=dict)
-    blocked: Mapping[tuple[str, str, int, int], Row] = field(default_factory=dict)
     pop_groups: Mapping[str, str] = field(default_factory=dict)
     floors: Mapping[str, int] = field(default_factory=dict)
     delay_levels_ms: Sequence[int] = ()
@@ -48,9 +41,6 @@ class ReadPositions:
         for row in snapshot.rows(CONSUMER_OFFSETS):
             queues = offsets.setdefault(row.topic, {}).setdefault(row.group, {})
             queues[row.queue_id] = min(row.next_offset, queues.get(row.queue_id, row.next_offset))
-        subscriptions: dict[str, dict[str, Subscription]] = {}
-        for each in read_subscriptions(snapshot):
-            subscriptions.setdefault(each.topic, {})[each.group] = each
         groups, topics = read_groups(snapshot), read_topics(snapshot)
         # The rule of POP_RETRY_TOPICS_SQL: a group named `a_b` owns `%RETRY%a_b`, even if group `a` reads topic `b`.
         pop_groups = {
@@ -59,22 +49,6 @@ class ReadPositions:
             for group in readers
             if (name := f"{group}_{topic}") not in groups and dead_letter_topic(name) not in topics
         }
-        blocked = {
-            (row.group, row.topic, row.queue_id, row.queue_offset): row for row in snapshot.rows(IN_FLIGHT)
-        }
         levels_ms = snapshot.store.settings.delay_levels_ms
         retries = retry_positions(snapshot.rows(CONSUMER_OFFSETS))
-        return cls(offsets, subscriptions, blocked, pop_groups, read_floors(snapshot), levels_ms, retries)
-
-    def readers(self, topic: str) -> set[str]:
-        """Return the groups that have an offset or a subscription for a topic."""
-        return {*self.offsets.get(topic, ()), *self.subscriptions.get(topic, ())}
-
-    def next_offset(self, group: str, topic: str, queue_id: int, properties: Mapping[str, str]) -> int | None:
-        """Return the queue offset that a group reads next, or None if it has not committed one.
-
-        In the group's retry topic, it depends on the topic that a message's `properties` name.
-        """
-        if topic == RETRY_PREFIX + group and (topic, queue_id) in self.retries:
-            return self.retries[topic, queue_id].of(original_topic(group, topic, properties))
-        return self.offsets.get(topic, {}).get(group, {}).get(queue_id)
+        return cls(offsets, pop_groups, read_floors(snapshot), levels_ms, retries)

@@ -3,14 +3,13 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Self
+from typing import Any, Self
 
 from pyspark.sql import Row
 
 from commitlake.pipelines.storage.rocketmq.cancel_bounds import bound_of
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
-    DISCARD_TOPIC,
     HALF_TOPIC,
     OP_TOPIC,
     RETRY_PREFIX,
@@ -22,11 +21,9 @@ from commitlake.pipelines.storage.rocketmq.properties import NAME_END, PROPERTY_
 from commitlake.pipelines.storage.rocketmq.redaction import ERASED_MARK, EXPIRED_MARK, ROCKETMQ_BITS
 from commitlake.pipelines.storage.rocketmq.upstream import ARCHIVE_WORD
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
+from commitlake.pipelines.storage.views.histories import CANCELS, HOLDING_TOPICS
 
 DELAY_TOPICS = (SCHEDULE_TOPIC, TIMER_TOPIC)
-# The system topics whose records name their real topic in the property REAL_TOPIC.
-HOLDING_TOPICS = (*DELAY_TOPICS, HALF_TOPIC, DISCARD_TOPIC)
-CANCELS = "TIMER_DEL_UNIQKEY"
 
 RECORD_COLUMNS = (
     "physical_offset", "topic", "queue_id", "queue_offset", "sys_flag", "body_crc", "born_timestamp", "store_timestamp",
@@ -83,6 +80,16 @@ class LogRecord:
             entries = (entry.partition(NAME_END) for entry in (row.properties or "").split(PROPERTY_END))
             values["properties"] = {name: value for name, _, value in entries if name and value}
         return cls(**values, group=_group(_target(row.topic, values["properties"]), pop_groups), ends=ends)
+
+    def as_row(self) -> dict[str, Any]:
+        """Return the columns of the log that decide a message's state. Of the bodies, only a marker's matters."""
+        return {name: getattr(self, name) for name in RECORD_COLUMNS} | {
+            "segment": self.physical_offset,
+            "properties": "".join(
+                f"{name}{NAME_END}{value}{PROPERTY_END}" for name, value in self.properties.items()
+            ),
+            "body": ",".join(map(str, self.ends)).encode(),
+        }
 
     @property
     def target(self) -> str:

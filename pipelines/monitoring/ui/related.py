@@ -1,18 +1,16 @@
 """Read the full histories of a few messages, given any of their records."""
 
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import replace
 
 from pyspark.sql import Column, DataFrame, Row
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
-from commitlake.pipelines.messaging.consume.subscriptions.stored import SQL92, TAG, Selection, Subscription
 from commitlake.pipelines.monitoring.ui.history import MessageHistory, group_by_message
 from commitlake.pipelines.monitoring.ui.order import BY_OFFSET, ResultOrder
 from commitlake.pipelines.monitoring.ui.positions import ReadPositions
-from commitlake.pipelines.monitoring.ui.records import CANCELS, RECORD_COLUMNS, LogRecord
-from commitlake.pipelines.reading.filter.tags import TagFilter
+from commitlake.pipelines.monitoring.ui.records import RECORD_COLUMNS, LogRecord
+from commitlake.pipelines.monitoring.ui.states import with_statuses
 from commitlake.pipelines.reading.query.lookup import rows_with_key, rows_with_keys
 from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC, HALF_TOPIC, OP_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value
@@ -20,6 +18,7 @@ from commitlake.pipelines.storage.rocketmq.redaction import is_erased
 from commitlake.pipelines.storage.rocketmq.upstream import is_archived
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.histories import CANCELS
 from commitlake.schemas import ARCHIVE_POSITIONS, COMMITLOG, FAILURES
 
 # The most rows that one query collects. The newest are kept, because they decide a message's state.
@@ -41,7 +40,7 @@ def read_histories(
     for message in group_by_message(known):
         origins = {record.origin for record in message}
         histories.append(MessageHistory(message, [row for row in failures if row.origin_offset in origins]))
-    histories = _with_filters(snapshot, positions, histories)
+    histories = with_statuses(snapshot, histories)
     by_offset = {record.physical_offset: history for history in histories for record in history.records}
     return {record.physical_offset: by_offset[record.physical_offset] for record in records}
 
@@ -145,56 +144,6 @@ def _failures(snapshot: Snapshot, origins: Collection[int]) -> list[Row]:
         return []
     failures = snapshot.read(FAILURES).where(is_among("origin_offset", origins))
     return failures.orderBy(F.desc("failed_ms")).limit(MAX_RELATED_ROWS).collect()
-
-
-def _with_filters(
-    snapshot: Snapshot, positions: ReadPositions, histories: Sequence[MessageHistory]
-) -> list[MessageHistory]:
-    """Add the tag and SQL92 filters that exclude each message. Class filters are user code, which a search never runs."""
-    checks = [
-        [
-            (record, subscription)
-            for record in history.copies
-            if record.group is None and record.has_content
-            for subscription in positions.subscriptions.get(record.topic, {}).values()
-        ]
-        for history in histories
-    ]
-    unselected = _unselected_by_sql92(snapshot, [check for each in checks for check in each])
-
-    def excludes(record: LogRecord, subscription: Subscription) -> bool:
-        if subscription.expression_type != TAG:
-            return (record.physical_offset, subscription) in unselected
-        tags = TagFilter.parse(subscription.expression)
-        return not tags.matches_all and record.properties.get("TAGS") not in tags.tags
-
-    return [
-        replace(
-            history,
-            excluding_filters={each.group: each.expression for record, each in own if excludes(record, each)},
-        )
-        for history, own in zip(histories, checks, strict=True)
-    ]
-
-
-def _unselected_by_sql92(
-    snapshot: Snapshot, checks: Sequence[tuple[LogRecord, Subscription]]
-) -> set[tuple[int, Subscription]]:
-    checks = [check for check in checks if check[1].expression_type == SQL92]
-    filters = list({subscription for _, subscription in checks})
-    if not filters:
-        return set()
-    is_checked = is_among("physical_offset", (record.physical_offset for record, _ in checks))
-    verdicts = F.array(*(Selection(subscription).of_row() for subscription in filters))
-    return {
-        (offset, subscription)
-        for offset, selected in snapshot.read(COMMITLOG)
-        .where(is_checked)
-        .select("physical_offset", verdicts)
-        .collect()
-        for subscription, is_selected in zip(filters, selected, strict=True)
-        if not is_selected
-    }
 
 
 def _in_timer_slots(records: Iterable[LogRecord]) -> Column:

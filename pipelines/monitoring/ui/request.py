@@ -6,6 +6,9 @@ from dataclasses import asdict, dataclass, fields
 from typing import Any, Self
 
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.storage.rocketmq.names import belongs_to_group
+from commitlake.pipelines.storage.views.histories import HOLDING_TOPICS
+from commitlake.pipelines.storage.views.states import State
 from commitlake.pipelines.times import format_time, parse_time
 
 UNREAD = "unread"
@@ -39,6 +42,8 @@ class SearchRequest:
         before: The cursor of the next page: only messages whose newest matching record is older than the one at this offset.
         text: Text that the body contains, in any case.
         view: One of SEARCH_VIEWS.
+        state: A state of `message_states`: in `group`, or else in any group. The other conditions then apply to the
+            message's first record.
         group: The consumer group whose state is shown. With one of GROUP_VIEWS, only its retries or dead letters.
         below: Only records below this physical offset. It continues a body search beyond its bound.
     """
@@ -51,6 +56,7 @@ class SearchRequest:
     before: int | None = None
     text: str | None = None
     view: str | None = None
+    state: str | None = None
     group: str | None = None
     below: int | None = None
 
@@ -89,7 +95,7 @@ class SearchRequest:
 
 
 def _expect_conditions(given: Mapping[str, str]) -> None:
-    if not given.keys() & {"key", "id", "topic", "view"}:
+    if not given.keys() & {"key", "id", "topic", "view", "state"}:
         needed = (
             "To search bodies, also enter a topic."
             if "text" in given
@@ -100,11 +106,20 @@ def _expect_conditions(given: Mapping[str, str]) -> None:
         raise BadInput("Search by key or by message id, not both.", code="CONFLICTING_OPTIONS")
     if given.get("view") == UNREAD and not given.keys() >= {"topic", "group"}:
         raise BadInput("To find unread messages, enter a topic and a consumer group.", code="MISSING_OPTION")
-    if "view" in given and given["view"] not in SEARCH_VIEWS:
+    if "view" in given and "state" in given:
+        raise BadInput("Search by kind or by state, not both.", code="CONFLICTING_OPTIONS")
+    topic = given.get("topic", "")
+    if "state" in given and (belongs_to_group(topic) or topic in HOLDING_TOPICS):
         raise BadInput(
-            f"The parameter view is {given['view']!r}. Expected one of {', '.join(SEARCH_VIEWS)}.",
-            code="INVALID_OPTION",
+            f"To search by state, enter the topic that the messages were sent to instead of {topic}.",
+            code="CONFLICTING_OPTIONS",
         )
+    for name, choices in (("view", list(SEARCH_VIEWS)), ("state", [state.value for state in State])):
+        if name in given and given[name] not in choices:
+            raise BadInput(
+                f"The parameter {name} is {given[name]!r}. Expected one of {', '.join(choices)}.",
+                code="INVALID_OPTION",
+            )
 
 
 def parse_offset(name: str, text: str) -> int:

@@ -12,14 +12,14 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import nearest
-from commitlake.pipelines.monitoring.ui.history import MessageHistory, group_by_message
+from commitlake.pipelines.monitoring.ui.history import MessageHistory, Status, group_by_message
 from commitlake.pipelines.monitoring.ui.matching import ScanLimit, matching_records, spellings
 from commitlake.pipelines.monitoring.ui.order import ResultOrder, SortKey
 from commitlake.pipelines.monitoring.ui.positions import ReadPositions
 from commitlake.pipelines.monitoring.ui.records import LogRecord
 from commitlake.pipelines.monitoring.ui.related import is_among, newest_records, read_histories
 from commitlake.pipelines.monitoring.ui.request import GROUP_VIEWS, UNREAD, SearchRequest
-from commitlake.pipelines.monitoring.ui.states import Status, message_status, status_in_group
+from commitlake.pipelines.monitoring.ui.states import message_status, status_in_group
 from commitlake.pipelines.reading.query.lookup import messages_at_offsets
 from commitlake.pipelines.reading.query.queues import expect_topic
 from commitlake.pipelines.storage.metadata.groups import read_groups
@@ -100,9 +100,7 @@ def find_messages(snapshot: Snapshot, request: SearchRequest) -> ResultPage:
     found = [(record, histories[record.physical_offset]) for record in page]
     if before is not None and not is_exact:
         found = _without_earlier_pages(rows, found, order, before)
-    return ResultPage(
-        _summaries(snapshot, request, positions, found), total, is_exact, skipped, next_before, limit
-    )
+    return ResultPage(_summaries(snapshot, request, found), total, is_exact, skipped, next_before, limit)
 
 
 def _newest_per_message(
@@ -110,7 +108,7 @@ def _newest_per_message(
 ) -> tuple[list[LogRecord], bool]:
     """Return the newest record of each message in `rows`, newest first, and whether all rows were considered."""
     # Sorting a whole topic is cheaper by its keys alone.
-    if not (request.key or request.id or request.text) and request.view in (None, UNREAD):
+    if not (request.key or request.id or request.text or request.state) and request.view in (None, UNREAD):
         rows = order.newest(rows, MAX_COUNTED_RECORDS + 1)
     records = newest_records(rows, positions, MAX_COUNTED_RECORDS + 1, order)
     newest = [max(message, key=order.key) for message in group_by_message(records[:MAX_COUNTED_RECORDS])]
@@ -142,7 +140,6 @@ def _without_earlier_pages(
 def _summaries(
     snapshot: Snapshot,
     request: SearchRequest,
-    positions: ReadPositions,
     found: Sequence[tuple[LogRecord, MessageHistory]],
 ) -> list[MessageSummary]:
     shown = [(history.record_to_show(record), history) for record, history in found]
@@ -150,9 +147,9 @@ def _summaries(
     summaries = []
     for record, history in shown:
         status = (
-            message_status(history, positions)
+            message_status(history, request.state)
             if request.group is None
-            else status_in_group(request.group, history, positions)
+            else status_in_group(request.group, history)
         )
         summaries.append(MessageSummary(record, status, previews.get(record.physical_offset)))
     return summaries

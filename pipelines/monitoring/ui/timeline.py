@@ -1,5 +1,6 @@
 """Describe a message's log records and consumer failures as a list of events. Runs no Spark job."""
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -8,9 +9,15 @@ from pyspark.sql import Row
 from commitlake.pipelines.formatting import moment
 from commitlake.pipelines.monitoring.ui.history import MessageHistory
 from commitlake.pipelines.monitoring.ui.records import DELAY_TOPICS, LogRecord
-from commitlake.pipelines.monitoring.ui.states import final_due_ms
+from commitlake.pipelines.storage.log.park import LEVEL_LIST
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
-from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC, HALF_TOPIC, OP_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.storage.rocketmq.names import (
+    DISCARD_TOPIC,
+    HALF_TOPIC,
+    OP_TOPIC,
+    SCHEDULE_TOPIC,
+    TIMER_TOPIC,
+)
 from commitlake.pipelines.storage.views.retries import OVERSIZED
 
 # Title and description by kind of record. The kinds from `deliver` on are the values of the log's `purpose` column.
@@ -90,8 +97,23 @@ def _record_event(record: LogRecord, kind: str, delay_levels_ms: Sequence[int]) 
     if record.upstream is not None:
         description += f" on {record.upstream.broker_name}; archived {moment(time_ms)}"
         time_ms = record.upstream.store_timestamp
-    due_ms = final_due_ms(record, delay_levels_ms) if record.topic in DELAY_TOPICS else None
+    due_ms = _final_due_ms(record, delay_levels_ms) if record.topic in DELAY_TOPICS else None
     return TimelineEvent(time_ms, title, description, record.physical_offset, due_ms, kind == "dead_letter")
+
+
+def _final_due_ms(record: LogRecord, delay_levels_ms: Sequence[int]) -> int | None:
+    """Return when a delayed record is due in its topic. Its `due_ms` is earlier if more delay levels follow."""
+    if record.due_ms is None or record.topic != SCHEDULE_TOPIC or not delay_levels_ms:
+        return record.due_ms
+    levels = [_integer(word) for word in record.properties.get(LEVEL_LIST, "").split(",") if word.strip()]
+    valid = [min(level, len(delay_levels_ms)) for level in levels if level is not None and level > 0]
+    return record.due_ms + (
+        sum(delay_levels_ms[level - 1] for level in valid) if len(valid) == len(levels) else 0
+    )
+
+
+def _integer(text: str) -> int | None:
+    return int(text) if re.fullmatch(r"\s*[+-]?[0-9]{1,18}\s*", text) else None
 
 
 def _infer_kind(record: LogRecord, previous: LogRecord | None) -> str:

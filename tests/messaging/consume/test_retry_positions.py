@@ -3,13 +3,11 @@
 import random
 
 import pytest
-from pyspark.sql import Row
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.messaging.consume.offsets.retry_positions import RetryPositions, retry_positions
+from commitlake.pipelines.messaging.consume.offsets.retry_positions import RetryPositions
 from commitlake.pipelines.messaging.consume.options import CallOptions
 from commitlake.pipelines.messaging.consume.retries.survey import RetryRouting
-from commitlake.pipelines.monitoring.ui.positions import ReadPositions
 from commitlake.pipelines.storage.metadata.groups import (
     SubscriptionGroupConfig,
     with_group_created,
@@ -52,15 +50,6 @@ def test_an_imported_offset_moves_every_topic():
     stored = {"topic": 6, "topic:a": 1, "topic:b": 4}
     assert RetryPositions.of_offsets({**stored, "": 2}) == RetryPositions(6, {"a": 2, "b": 4})
     assert RetryPositions.of_offsets({**stored, "": 8}) == RetryPositions(8)
-
-
-def test_the_browser_uses_the_position_of_the_retry_s_topic():
-    rows = [
-        Row(group="g", topic="%RETRY%g", queue_id=0, client_id=name, next_offset=offset)
-        for name, offset in RetryPositions(5, {"a": 1}).as_offsets().items()
-    ]
-    positions = ReadPositions(retries=retry_positions(rows))
-    assert [positions.next_offset("g", "%RETRY%g", 0, {"RETRY_TOPIC": topic}) for topic in "ab"] == [1, 5]
 
 
 @pytest.mark.parametrize(

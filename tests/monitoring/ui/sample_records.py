@@ -53,7 +53,3 @@ def local(*rows: dict) -> MessageHistory:
     ]
     derived = [row | {"source_offset": None} if row["origin_offset"] is None else row for row in derived]
     return MessageHistory(records(rows[0], *derived))
-
-
-def imported(*rows: dict) -> MessageHistory:
-    return MessageHistory(records(*(IMPORTED | row for row in rows)))

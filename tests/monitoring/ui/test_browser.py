@@ -117,7 +117,7 @@ def search(page: Page, **fields: str) -> list[tuple[str, str]]:
     page.locator("form summary").click()
     for name, value in fields.items():
         field = page.locator(f"form [name={name}]")
-        field.select_option(value) if name == "view" else field.fill(value)
+        field.select_option(value) if name in ("view", "state") else field.fill(value)
     follow(page, "form button")
     return list(zip(texts(page, "#results .topic"), texts(page, "#results .state"), strict=True))
 
@@ -205,6 +205,10 @@ def test_key_and_topic_find_a_pending_message_with_its_final_due_time(page):
         ({"view": "unread", "topic": "Typed", "group": "billing"}, []),
         ({"view": "unread", "topic": "%RETRY%shipping", "group": "shipping"}, [("Orders", "Redriven")]),
         ({"view": "retries", "group": "billing"}, []),
+        ({"state": "cancelled"}, [("Notes", "Cancelled")]),
+        ({"state": "rolled_back", "topic": "Pay"}, [("Pay", "Rolled back")]),
+        ({"state": "filtered_out", "topic": "Typed", "group": "audit"}, [("Typed", "Filtered out")]),
+        ({"state": "consumed", "key": "typed"}, [("Typed", "Consumed")]),
     ],
 )
 def test_each_message_has_one_row_and_a_state(page, fields, found):
@@ -336,6 +340,8 @@ def test_markup_in_messages_and_input_stays_text(page):
         ("/search?view=retries&group=shiping", 400, "GROUP_NOT_FOUND"),
         ("/search?view=unread&topic=Orders", 400, "MISSING_OPTION"),
         ("/search?topic=Orders&begin=20260303", 400, "INVALID_TIME"),
+        ("/search?state=done", 400, "INVALID_OPTION"),
+        ("/search?state=retrying&view=retries", 400, "CONFLICTING_OPTIONS"),
         ("/search/", 404, "BAD_INPUT"),
         ("/message", 400, "INVALID_OPTION"),
         ("/message?offset=1", 404, "MESSAGE_NOT_FOUND"),

@@ -8,8 +8,9 @@ from commitlake.pipelines.monitoring.ui.positions import ReadPositions
 from commitlake.pipelines.monitoring.ui.related import newest_records, read_histories
 from commitlake.pipelines.monitoring.ui.request import SearchRequest
 from commitlake.pipelines.monitoring.ui.results import find_messages
-from commitlake.pipelines.monitoring.ui.states import State, group_statuses, message_status
+from commitlake.pipelines.monitoring.ui.states import group_statuses, message_status
 from commitlake.pipelines.storage.views.read import ViewReader
+from commitlake.pipelines.storage.views.states import State
 from commitlake.schemas import COMMITLOG
 
 pytestmark = pytest.mark.slow
@@ -28,14 +29,15 @@ def test_states_agree_with_the_views(dispatched_broker):
         return {
             history.records[0].physical_offset
             for history in histories.values()
-            if any(
-                map(test, (message_status(history, positions), *group_statuses(history, positions).values()))
-            )
+            if any(map(test, (message_status(history), *group_statuses(history).values())))
         }
 
     assert having(lambda status: status.due_ms is not None) == in_view("scheduled_messages") != set()
     assert having(lambda status: status.state == State.OPEN_TRANSACTION) == in_view("half_messages")
     assert having(lambda status: status.state == State.DEAD_LETTERED) == in_view("dead_letters") != set()
+    # The browser links records in Python, and the view in SQL.
+    firsts = {history.copies[0].physical_offset for history in histories.values() if history.copies}
+    assert {row.physical_offset for row in views.frame("message_states").collect()} == firsts
 
 
 def test_records_of_a_broker_are_counted_as_messages(dispatched_broker):
