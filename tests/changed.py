@@ -68,6 +68,7 @@ OTHER_TESTS = {
     "benchmarks/": ("tests/test_benchmarks.py",),
     "dags/": ("tests/dags/",),
     "docs/change-feeds.md": ("tests/databases/test_guide.py",),
+    "docs/scheduled-work.md": ("tests/scenarios/test_billing.py",),
     "docs/": (
         "tests/test_document",
         "tests/test_lake_guides.py",
