@@ -86,6 +86,14 @@ def test_files_create_empty(spark, tmp_path):
     assert (tmp_path / "new" / "file").read_bytes() == b""
 
 
+def test_files_create_directory(spark, tmp_path):
+    """Uses FileSystem.mkdirs with a permission."""
+    directory = tmp_path / "new" / "directory"
+    for mode in (0o700, 0o755):  # an existing directory keeps its mode
+        files.create_directory(spark, str(directory), mode)
+        assert directory.stat().st_mode & 0o777 == 0o700
+
+
 def test_files_names_in(spark, tmp_path):
     (tmp_path / "file").touch()
     assert [files.names_in(spark, f"{tmp_path}{below}") for below in ("", "/missing")] == [["file"], []]
