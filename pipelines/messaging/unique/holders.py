@@ -18,13 +18,19 @@ from commitlake.pipelines.engine.runtime.query_size import isolated_reads
 from commitlake.pipelines.engine.spark_internals.catalyst import search
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import row_count
 from commitlake.pipelines.messaging.delay.deliver import WAITING_KINDS, delivery_columns, with_settled_flag
-from commitlake.pipelines.messaging.unique.keys import HOLDING_TOPICS, real_topic, stored_name
+from commitlake.pipelines.messaging.unique.keys import real_topic, stored_name
 from commitlake.pipelines.messaging.unique.rule import Holder, State
 from commitlake.pipelines.storage.log.claims import SETTLE, at_offsets, spans_of_offsets, unclaimed_of_many
 from commitlake.pipelines.storage.log.park import parked_messages
 from commitlake.pipelines.storage.metadata.unique_windows import Windows
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, PLAIN, TRANSACTION_BITS
-from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC, HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.storage.rocketmq.names import (
+    DISCARD_TOPIC,
+    HALF_TOPIC,
+    HOLDING_TOPICS,
+    SCHEDULE_TOPIC,
+    TIMER_TOPIC,
+)
 from commitlake.pipelines.storage.rocketmq.properties import stored_property
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets

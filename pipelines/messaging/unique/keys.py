@@ -4,19 +4,17 @@ from pyspark.sql import Column
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.dispatch.entries import key_hash
-from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC, HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.storage.rocketmq.names import HOLDING_TOPICS
 from commitlake.pipelines.storage.rocketmq.properties import stored_property
 from commitlake.pipelines.storage.rocketmq.record import java_hash
-
-# The system topics whose messages can hold a key of their real topic. The index lists them under the system topic.
-HOLDING_TOPICS = (SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC, DISCARD_TOPIC)
 
 
 def key_columns(topic: Column, key: Column, word: Column) -> dict[str, Column]:
     """Build the columns that `find_records` needs in order to look up a key, whose `indexed_word` is `word`.
 
     `name` is `TOPIC+KEY`, as in a cancellation, and `name_hash` its hash. `word_hash` is the hash of one of the key's
-    entries in the index, `index_hash` that entry's `key_hash`, and `index_hash_N` the same in each of HOLDING_TOPICS.
+    entries in the index, `index_hash` that entry's `key_hash`, and `index_hash_N` the same in each of HOLDING_TOPICS,
+    because the index lists a waiting message under its system topic.
     """
     name = F.concat(topic, F.lit("+"), key)
 

@@ -18,6 +18,7 @@ from commitlake.pipelines.reading.query.lookup import rows_with_key
 from commitlake.pipelines.storage.rocketmq.message_ids import is_message_id, message_id, offset_of_id
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
+    HOLDING_TOPICS,
     RETRY_PREFIX,
     TIMER_TOPIC,
 )
@@ -32,7 +33,7 @@ from commitlake.pipelines.storage.views.bodies import (
     may_be_compressed,
     only_compressed,
 )
-from commitlake.pipelines.storage.views.histories import CANCELS, HOLDING_TOPICS
+from commitlake.pipelines.storage.views.histories import CANCELS
 from commitlake.pipelines.storage.views.read import ViewReader
 from commitlake.pipelines.storage.views.retries import retry_origin_sql
 from commitlake.schemas import COMMITLOG

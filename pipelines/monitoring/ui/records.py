@@ -11,6 +11,7 @@ from commitlake.pipelines.storage.rocketmq.cancel_bounds import bound_of
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
     HALF_TOPIC,
+    HOLDING_TOPICS,
     OP_TOPIC,
     RETRY_PREFIX,
     SCHEDULE_TOPIC,
@@ -21,7 +22,7 @@ from commitlake.pipelines.storage.rocketmq.properties import NAME_END, PROPERTY_
 from commitlake.pipelines.storage.rocketmq.redaction import ERASED_MARK, EXPIRED_MARK, ROCKETMQ_BITS
 from commitlake.pipelines.storage.rocketmq.upstream import ARCHIVE_WORD
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
-from commitlake.pipelines.storage.views.histories import CANCELS, HOLDING_TOPICS
+from commitlake.pipelines.storage.views.histories import CANCELS
 
 DELAY_TOPICS = (SCHEDULE_TOPIC, TIMER_TOPIC)
 

@@ -6,8 +6,7 @@ from dataclasses import asdict, dataclass, fields
 from typing import Any, Self
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.storage.rocketmq.names import belongs_to_group
-from commitlake.pipelines.storage.views.histories import HOLDING_TOPICS
+from commitlake.pipelines.storage.rocketmq.names import HOLDING_TOPICS, belongs_to_group
 from commitlake.pipelines.storage.views.states import State
 from commitlake.pipelines.times import format_time, parse_time
 

@@ -7,8 +7,8 @@ not, so they are linked by their unique key, body checksum and topic.
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
-    DISCARD_TOPIC,
     HALF_TOPIC,
+    HOLDING_TOPICS,
     OP_TOPIC,
     RETRY_PREFIX,
     SCHEDULE_TOPIC,
@@ -25,8 +25,6 @@ from commitlake.pipelines.storage.views.retries import (
 )
 from commitlake.pipelines.storage.views.waiting import property_sql
 
-# The system topics whose records name their real topic in the property REAL_TOPIC.
-HOLDING_TOPICS = (SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC, DISCARD_TOPIC)
 CANCELS = "TIMER_DEL_UNIQKEY"
 
 # Delta treats IN as the range from its lowest to its highest value, which would include most topics.
