@@ -1,14 +1,16 @@
 """The status that a listener returns, and the contexts passed to listeners and hooks."""
 
 import math
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
+from email.utils import parsedate_to_datetime
 from enum import Enum
 from typing import Any
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.storage.rocketmq.limits import MAX_HOLD_MS
-from commitlake.pipelines.times import parse_duration_ms
+from commitlake.pipelines.times import parse_duration_ms, system_time_ms
 
 # RocketMQ's default ackIndex, which acknowledges every message of a call.
 ALL = 2**31 - 1
@@ -40,7 +42,7 @@ class RetryLater(Exception):
     `ack_index` first, to acknowledge the messages that it has completed.
 
     Args:
-        delay: A duration such as "30s", a timedelta, or seconds, also as text from a Retry-After header. A delay above
+        delay: A duration such as "30s", a timedelta, seconds, or the text of a Retry-After header. A delay above
             24 hours counts as 24 hours.
 
     Raises:
@@ -59,6 +61,9 @@ class RetryLater(Exception):
 
 def _as_ms(delay: object) -> float:
     if isinstance(delay, str):
+        if delay.endswith(" GMT"):  # Retry-After can be a date
+            with suppress(ValueError):
+                return parsedate_to_datetime(delay).timestamp() * 1_000 - system_time_ms()
         is_seconds = delay.strip().replace(".", "", 1).isdecimal()
         return (
             float(delay) * 1_000 if is_seconds else parse_duration_ms(delay, name="The delay of RetryLater")

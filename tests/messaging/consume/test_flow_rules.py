@@ -18,7 +18,7 @@ from commitlake.pipelines.engine.plugins.call_runner import CallSeries
 from commitlake.pipelines.engine.plugins.isolation import IsolatedCode, stop_idle_processes
 from commitlake.pipelines.engine.plugins.journal import NOT_CALLED
 from commitlake.pipelines.engine.plugins.rate_limit import RateLimit, admit, gap_seconds
-from commitlake.pipelines.messaging.consume import flow
+from commitlake.pipelines.messaging.consume import flow, status
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.outcomes import FAILED
 from commitlake.pipelines.messaging.consume.retries.delays import with_own_delays
@@ -113,7 +113,13 @@ def test_retry_later_takes_any_form_of_delay(delay, delay_ms):
     assert pickle.loads(pickle.dumps(RetryLater(delay))).delay_ms == delay_ms
 
 
-@pytest.mark.parametrize("delay", ["soon", "", None, math.nan])
+def test_retry_later_takes_the_date_of_a_retry_after_header(monkeypatch):
+    monkeypatch.setattr(status, "system_time_ms", lambda: 60_000)
+    assert RetryLater("Thu, 01 Jan 1970 00:03:00 GMT").delay_ms == 120_000
+    assert RetryLater("Thu, 01 Jan 1970 00:00:00 GMT").delay_ms == 1
+
+
+@pytest.mark.parametrize("delay", ["soon", "noon GMT", "", None, math.nan])
 def test_retry_later_refuses_other_values(delay):
     with pytest.raises(BadInput) as error:
         RetryLater(delay)
