@@ -109,7 +109,7 @@ def _candidates(snapshot: Snapshot, request: SearchRequest, positions: ReadPosit
 
 def _in_state(snapshot: Snapshot, request: SearchRequest) -> DataFrame:
     """Return the offset of the first record of each message that is in the requested state."""
-    states = read_states(snapshot, None if request.topic is None else [request.topic], {}).where(
+    states = read_states(snapshot, None if request.topic is None else [request.topic]).where(
         F.col("state") == F.lit(request.state)
     )
     if request.group is not None:

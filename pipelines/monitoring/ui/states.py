@@ -3,12 +3,16 @@
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from typing import Any
 
-from pyspark.sql import DataFrame
+from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
+from pyspark.sql.types import ArrayType, StringType, StructField, StructType
 
 from commitlake.pipelines.engine.runtime.query_size import QuerySize, session_for
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
+from commitlake.pipelines.engine.spark_internals.jvm import per_application
+from commitlake.pipelines.engine.spark_internals.prepared import PreparedQuery
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.subscriptions.stored import SQL92, Selection, read_subscriptions
 from commitlake.pipelines.monitoring.ui.history import MessageHistory, Status
@@ -54,23 +58,32 @@ _BY_ATTENTION: Mapping[str, str] = {
 _WITH_SQL92 = replace(MESSAGE_STATES, text=message_states_sql("rejected_by"))
 
 
-def read_states(
-    snapshot: Snapshot, topics: Collection[str] | None, tables: dict[str, DataFrame]
-) -> DataFrame:
-    """Evaluate `message_states`, and apply the SQL92 filters too. Class filters are user code, which a search never runs.
+def read_states(snapshot: Snapshot, topics: Collection[str] | None) -> DataFrame:
+    """Evaluate `message_states` with the SQL92 filters of some topics, or of all for None."""
+    log = _with_rejections(snapshot, snapshot.read(COMMITLOG), topics)
+    return ViewReader(snapshot, {COMMITLOG.name: log}).evaluate(_WITH_SQL92)
 
-    Args:
-        topics: The topics whose messages are of interest, or None for all.
-        tables: Rows to use instead of the store's tables, by name.
-    """
+
+def _with_rejections(snapshot: Snapshot, log: DataFrame, topics: Collection[str] | None) -> DataFrame:
+    """Apply the SQL92 filters to log rows. Class filters are user code, which a search never runs."""
     rejections = (
         F.when(~Selection(each).of_row(), F.lit(f"{each.group} {each.topic}"))
         for each in read_subscriptions(snapshot)
         if each.expression_type == SQL92 and (topics is None or each.topic in topics)
     )
-    log = tables[COMMITLOG.name] if COMMITLOG.name in tables else snapshot.read(COMMITLOG)
-    log = log.withColumn("rejected_by", F.array(*rejections).cast("array<string>"))
-    return ViewReader(snapshot, tables | {COMMITLOG.name: log}).evaluate(_WITH_SQL92)
+    return log.withColumn("rejected_by", F.array(*rejections).cast("array<string>"))
+
+
+@per_application
+def _prepared_states(spark: SparkSession) -> PreparedQuery:
+    """Analyze the view once, because that takes longer than evaluating it for a page."""
+    columns = {table.name: table.columns for table in tables_under(MESSAGE_STATES.name)}
+    columns[COMMITLOG.name] = StructType(
+        [*COMMITLOG.columns, StructField("rejected_by", ArrayType(StringType()))]
+    )
+    tables: dict[str, Any] = {name: frame_of(spark, [], schema) for name, schema in columns.items()}
+    states = spark.sql(_WITH_SQL92.text, **tables)
+    return PreparedQuery(states.select("physical_offset", "group", "state", "detail", "due_ms"), tables)
 
 
 def with_statuses(snapshot: Snapshot, histories: Sequence[MessageHistory]) -> list[MessageHistory]:
@@ -84,10 +97,12 @@ def with_statuses(snapshot: Snapshot, histories: Sequence[MessageHistory]) -> li
     small, tables = session_for(snapshot.store.spark, QuerySize.SMALL), {}
     for table in tables_under(MESSAGE_STATES.name):
         rows = own[table.name] if table.name in own else [row.asDict() for row in snapshot.rows(table)]
-        tables[table.name] = frame_of(small, rows, table.columns)
-    states = read_states(snapshot, {record.target for record in records.values()}, tables)
+        if rows:
+            tables[table.name] = frame_of(small, rows, table.columns)
+    topics = {record.target for record in records.values()}
+    tables[COMMITLOG.name] = _with_rejections(snapshot, tables[COMMITLOG.name], topics)
     found: dict[int, dict[str | None, Status]] = defaultdict(dict)
-    for row in states.select("physical_offset", "group", "state", "detail", "due_ms").collect():
+    for row in _prepared_states(small).collect(tables):
         found[row.physical_offset][row.group] = Status(row.state, row.detail or "", row.due_ms)
     return [
         replace(history, statuses=found[history.copies[0].physical_offset]) if history.copies else history

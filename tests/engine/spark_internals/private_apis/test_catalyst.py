@@ -16,6 +16,7 @@ from commitlake.pipelines.engine.spark_internals import (
     jvm,
     parser,
     plan_trees,
+    prepared,
     read_only,
     sessions,
 )
@@ -234,3 +235,23 @@ def test_parser_is_too_deep(spark):
     failure = ValueError()
     failure._origin = overflow  # type: ignore[attr-defined]
     assert parser.is_too_deep(failure)
+
+
+def test_prepared_query_reads_other_rows(spark):
+    """Uses LocalRelation.fromExternalRows, transformUpWithSubqueries and Dataset.ofRows."""
+
+    def orders(*rows):
+        return arrow.frame_of(spark, rows, "id long, items array<string>")
+
+    inputs = {"orders": orders(), "limits": arrow.frame_of(spark, [(1,)], "lowest long")}
+    text = """WITH kept AS (SELECT * FROM {orders} WHERE id >= (SELECT max(lowest) FROM {limits}))
+        SELECT id, size(filter(items, it -> it <> '')), (SELECT count(*) FROM {orders})
+        FROM kept JOIN (SELECT id FROM {orders}) USING (id) ORDER BY id"""
+    query = prepared.PreparedQuery(spark.sql(text, **inputs), inputs)
+    two = orders((0, []), (1, ["a", ""]))
+    assert query.collect({"orders": two}) == [(1, 1, 2)]
+    assert query.collect({"orders": two, "limits": arrow.frame_of(spark, [(0,)], "lowest long")}) == [
+        (0, 0, 2),
+        (1, 1, 2),
+    ]
+    assert query.collect({}) == []
