@@ -6,8 +6,12 @@ A hold is a row of `in_flight` whose `tries` is not positive. It stays until the
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from pyspark.sql import Row
+
 from commitlake.pipelines.storage.metadata.groups import read_groups
+from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.limits import MAX_HOLD_MS
+from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX
 from commitlake.pipelines.storage.store.leases import MAX_CLOCK_SKEW_MS
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import CONSUMER_OFFSETS, IN_FLIGHT
@@ -33,10 +37,16 @@ def hold_end_ms(due_times_ms: Iterable[int], now_ms: int) -> int | None:
     )
 
 
+def _read_holds(snapshot: Snapshot, **partition: str) -> list[Row]:
+    """Read the holds, except those on deleted topics. A group reads its retry topics even without a configuration."""
+    holds = [row for row in snapshot.rows(IN_FLIGHT, **partition) if is_hold(row.tries)]
+    topics = read_topics(snapshot) if holds else {}
+    return [row for row in holds if row.topic in topics or row.topic.startswith(RETRY_PREFIX)]
+
+
 def read_hold_end_ms(snapshot: Snapshot, group: str, now_ms: int) -> int | None:
     """Return until when a group is held, or None."""
-    rows = snapshot.rows(IN_FLIGHT, group=group)
-    return hold_end_ms((row.due_ms for row in rows if is_hold(row.tries)), now_ms)
+    return hold_end_ms((row.due_ms for row in _read_holds(snapshot, group=group)), now_ms)
 
 
 @dataclass(frozen=True)
@@ -53,7 +63,7 @@ class GroupState:
 
 def stopped_groups(snapshot: Snapshot, now_ms: int) -> dict[str, GroupState]:
     """Return the groups that are paused or held."""
-    holding, states = {row.group for row in snapshot.rows(IN_FLIGHT) if is_hold(row.tries)}, {}
+    holding, states = {row.group for row in _read_holds(snapshot)}, {}
     for group, config in sorted(read_groups(snapshot).items()):
         until_ms = read_hold_end_ms(snapshot, group, now_ms) if group in holding else None
         if until_ms is not None or not config.consume_enable:
@@ -66,7 +76,7 @@ def held_offsets(snapshot: Snapshot) -> dict[tuple[str, str, int], int]:
 
     Paused and deleted groups are left out, because they are not expected to advance.
     """
-    holds = [row for row in snapshot.rows(IN_FLIGHT) if is_hold(row.tries)]
+    holds = _read_holds(snapshot)
     if not holds:
         return {}
     enabled = {group for group, config in read_groups(snapshot).items() if config.consume_enable}

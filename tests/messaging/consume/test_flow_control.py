@@ -54,9 +54,9 @@ class Group(RunningInstances):
         monkeypatch.syspath_prepend(directory)
         store.create_topic("T", queues=2)
 
-    def put(self, *queues, now_ms=START_MS):
+    def put(self, *queues, now_ms=START_MS, topic="T"):
         """Put the messages of each queue. Each character is a body."""
-        rows = [("T", queue_id, body) for queue_id, bodies in enumerate(queues) for body in bodies]
+        rows = [(topic, queue_id, body) for queue_id, bodies in enumerate(queues) for body in bodies]
         frame = self.store.spark.createDataFrame(rows, "topic STRING, queue_id INT, body STRING")
         self.store.run_cycle(frame, maintain=False, now_ms=now_ms)
 
@@ -174,6 +174,17 @@ def test_hold_outlasts_a_kill_and_ends_with_a_reset(group):
     group.store.reset_offsets(group="g", topic="T", queue_id=0, to_offset=1)
     assert successor.has_work
     assert (successor.poll().held_until_ms, group.calls()) == (None, ["b/0"])
+
+
+def test_hold_on_a_deleted_topic_does_not_count(group):
+    group.put("a")
+    group.set(busy="a")
+    assert group.run(START_MS).held_until_ms == LATER_MS
+    group.store.delete_topic("T", force=True)
+    assert group.metrics(START_MS) == {}
+    group.put("b", topic="U")
+    result = group.store.consume(group="g", topic="U", listener=f"{group.module}:listen", now_ms=START_MS)
+    assert (result.consumed, result.held_until_ms) == (1, None)
 
 
 def test_own_backoff_and_a_held_retry_survive_an_export(group, tmp_path):

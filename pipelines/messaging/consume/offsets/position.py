@@ -16,7 +16,7 @@ from commitlake.pipelines.messaging.consume.offsets.start import start_offset
 from commitlake.pipelines.messaging.consume.options import MAX_SUSPEND_MS, StartOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
-from commitlake.pipelines.reading.query.holds import hold_end_ms, is_hold
+from commitlake.pipelines.reading.query.holds import is_hold, read_hold_end_ms
 from commitlake.pipelines.reading.query.queues import QueueState, can_read_ahead, read_queues
 from commitlake.pipelines.reading.query.replicas import expect_follows
 from commitlake.pipelines.storage.rocketmq.names import retry_topic
@@ -105,7 +105,7 @@ class ClientQueues:
         group = self.selection.subscription.group
         in_flight = read_in_flight(snapshot, group)
         holds = holds_in(in_flight)
-        is_held = hold_end_ms((due for waits in holds.values() for _, _, due in waits), now_ms) is not None
+        is_held = bool(holds) and read_hold_end_ms(snapshot, group, now_ms) is not None
         in_flight = in_flight if self.orderly else holds
         for queue in bounds:
             waits = in_flight.get(queue, ())
