@@ -3,7 +3,8 @@
 Topics, groups, subscriptions, filter classes, body schemas and import watermarks (`floors`) are replaced by the master's,
 including deletions. Consumer offsets are overwritten but never deleted, as in RocketMQ, so a group that reads from both
 stores is reset to its position on the master. The exceptions are the offsets of an unsubscribed topic, and the positions per
-topic in a retry queue. Delivery progress is part of the log. For settings, see master_settings.py.
+topic in a retry queue. `in_flight` is replaced too, so that holds and orderly attempts survive a failover. Delivery progress
+is part of the log. For settings, see master_settings.py.
 """
 
 from collections.abc import Mapping, Sequence
@@ -16,6 +17,7 @@ from commitlake.pipelines.messaging.consume.offsets.committed import keyed_write
 from commitlake.pipelines.messaging.consume.offsets.retry_positions import is_position_row
 from commitlake.pipelines.replication.replicate.master import Master
 from commitlake.pipelines.storage.store.epochs import read_epochs
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.small_tables import write_if_changed
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -25,6 +27,7 @@ from commitlake.schemas import (
     EPOCHS,
     FILTER_CLASSES,
     FLOORS,
+    IN_FLIGHT,
     SUBSCRIPTION_GROUPS,
     SUBSCRIPTIONS,
     TOPICS,
@@ -118,9 +121,26 @@ def plan_unsubscribed(snapshot: Snapshot, master: Master) -> Plan:
     return Plan(tuple(writes), follows_master=master.uri)
 
 
+def _replicated_in_flight(snapshot: Snapshot, master: Master) -> set[Row]:
+    """Return the master's rows of `in_flight` for the messages that the slave has."""
+    ends = read_unverified_log_offsets(snapshot)
+    rows = master.snapshot.rows(IN_FLIGHT)
+    return {row for row in rows if row.queue_offset < ends.next_of(row.topic, row.queue_id)}
+
+
+def _plan_in_flight(snapshot: Snapshot, master: Master, group: str) -> Plan:
+    rows = [tuple(row) for row in _replicated_in_flight(snapshot, master) if row.group == group]
+    write = keyed_write(snapshot, IN_FLIGHT, rows, group, None, is_first=False)
+    return Plan((write,), follows_master=master.uri)
+
+
 def offset_planners(snapshot: Snapshot, master: Master) -> list[Any]:
-    """Return one planner per group whose offsets differ from the master's."""
+    """Return one planner per group whose `in_flight` differs from the master's, and one per group whose offsets do."""
+    changed = _replicated_in_flight(snapshot, master).symmetric_difference(snapshot.rows(IN_FLIGHT))
     return [
+        partial(_plan_in_flight, master=master, group=group)
+        for group in sorted({row.group for row in changed})
+    ] + [
         partial(plan_offsets, master=master, group=group, masters=offsets)
         for group, offsets in groups_behind(snapshot, master).items()
     ]

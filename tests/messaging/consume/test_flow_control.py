@@ -187,6 +187,25 @@ def test_hold_on_a_deleted_topic_does_not_count(group):
     assert (result.consumed, result.held_until_ms) == (1, None)
 
 
+def test_hold_survives_a_failover(group):
+    slave = Store(group.store.spark, str(group.directory / "slave"))
+    group.put("ab")
+    group.set(busy="a")
+    group.run(START_MS - HOLD_MS)
+    slave.replicate(master=group.store.uri, now_ms=START_MS)
+    assert [(row.queue_offset, row.due_ms) for row in slave.in_flight.collect()] == [(0, START_MS)]
+    group.set(busy="b")
+    group.run(START_MS)
+    slave.promote(now_ms=START_MS)
+    slave.dispatch(now_ms=START_MS)
+    old, group.store = group.store, slave
+    group.set()
+    assert (group.run(START_MS).held_until_ms, group.calls()) == (LATER_MS, ["a/0", "a/0", "b/0"])
+    assert (group.run(LATER_MS).consumed, group.calls()) == (1, ["b/0"])
+    old.replicate(master=slave.uri, now_ms=LATER_MS)
+    assert old.in_flight.isEmpty()
+
+
 def test_own_backoff_and_a_held_retry_survive_an_export(group, tmp_path):
     group.put("a")
     group.set(fail="a")
