@@ -1,12 +1,13 @@
 """A plain model of a consumer group: queues are lists, parked messages are a list, and messages go one at a time."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 
 # The first levels of RocketMQ's own table, which retries wait by whatever messageDelayLevel says.
 LADDER_MS = [1_000, 5_000, 10_000, 30_000, 60_000, 120_000]
 RETRY = ("%RETRY%g", 0)
+HOLD_MS = 30_000
 
 Queue = tuple[str, int]
 
@@ -40,6 +41,7 @@ class GroupModel:
         generations: Per queue, a number that a reset or unsubscription renews. A message is sent back once per number.
         delayed: The retries that wait for their backoff.
         due: The retries that were delivered and are unread.
+        holds: The end of each queue's hold. It remains until the group has passed the message.
     """
 
     queues: dict[Queue, list[int]]
@@ -51,6 +53,7 @@ class GroupModel:
     delayed: list[Retry] = field(default_factory=list)
     due: list[Retry] = field(default_factory=list)
     dead: list[int] = field(default_factory=list)
+    holds: dict[Queue, int] = field(default_factory=dict)
     sequence: Iterator[int] = field(default_factory=lambda: count(1))
     stored_ms: int = 0  # the log's last store time: it never goes back
 
@@ -61,6 +64,10 @@ class GroupModel:
     def reset(self, queue: Queue, offset: int) -> None:
         self.offsets[queue] = offset
         self.generations[queue] = next(self.sequence)
+        self.holds.pop(queue, None)
+
+    def is_held(self, now: int) -> bool:
+        return any(now < end for end in self.holds.values())
 
     def waiting(self, topic: str) -> list[Retry]:
         return [retry for retry in (*self.delayed, *self.due) if retry.topic == topic]
@@ -78,6 +85,7 @@ class GroupModel:
     def unsubscribe(self, topic: str, now: int) -> int:
         self.topics.discard(topic)
         self.offsets = {queue: offset for queue, offset in self.offsets.items() if queue[0] != topic}
+        self.holds = {queue: end for queue, end in self.holds.items() if queue[0] != topic}
         self.generations |= {queue: next(self.sequence) for queue in self.queues if queue[0] == topic}
         return self.dead_letter_retries(topic, now)
 
@@ -96,6 +104,7 @@ class GroupModel:
             before_failures, before_offsets: What other runs do before this one records its failures and its offsets.
         """
         self.topics.add(topic)
+        queues = [] if self.is_held(now) else queues
         ends = {queue: len(self.queues[queue]) for queue in queues if queue[0] == topic}
         generations = {queue: self.generations.get(queue, 0) for queue in ends}
         new = [
@@ -122,9 +131,42 @@ class GroupModel:
                 self.due.remove(retry)
                 self._fail(topic, retry.number, retry.times, now)
         before_offsets()
+        self.holds = {queue: end for queue, end in self.holds.items() if queue not in ends}
         self.offsets |= {queue: end for queue, end in ends.items() if is_current(queue)}
         self.due = [retry for retry in self.due if retry not in retries]
         return delivered
+
+    def consume_until_held(self, topic: str, calls: Sequence[tuple[int, int]], now: int) -> None:
+        """Follow a run whose last call raised RetryLater. A call is a number and its earlier attempts.
+
+        The run chooses the order of the queues, but each call must have a retry or the next message of a queue.
+        """
+        assert not self.is_held(now)
+        self.topics.add(topic)
+        for position, (number, times) in enumerate(calls, 1):
+            heads = {(self._head(queue), 0): queue for queue in self.queues if queue[0] == topic}
+            retries = {(each.number, each.times): each for each in self.due if each.topic == topic}
+            queue = RETRY if (number, times) in retries else heads[number, times]
+            if position == len(calls):
+                self.holds[queue] = now + HOLD_MS
+                return
+            self.holds.pop(queue, None)
+            if queue == RETRY:
+                self.due.remove(retries[number, times])
+            else:
+                self.offsets[queue] += 1
+            if fails(number, times):
+                if queue != RETRY:
+                    self.sent_back.add((number, self.generations.get(queue, 0)))
+                self._fail(topic, number, times, now)
+
+    def _head(self, queue: Queue) -> int | None:
+        """Move a queue's offset past the messages that were already sent back, and return its next message."""
+        for number in self.queues[queue][self.offsets.setdefault(queue, 0) :]:
+            if (number, self.generations.get(queue, 0)) not in self.sent_back:
+                return number
+            self.offsets[queue] += 1
+        return None
 
     def _fail(self, topic: str, number: int, times: int, now: int) -> None:
         self.stored_ms = max(self.stored_ms, now)

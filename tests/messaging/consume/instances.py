@@ -74,8 +74,15 @@ class RunningInstances:
 
 
 def settle(*running):
-    """Let the instances poll until none has work."""
+    """Let the instances poll until none has work. A held instance keeps its backlog, so only its handovers count."""
+    waiting = set()
     for _ in range(20):
-        if not [instance.poll() for instance in running if instance.has_work]:
+        polls = {
+            each: each.poll()
+            for each in running
+            if (each.consumer.has_due_handover() if each in waiting else each.has_work)
+        }
+        if not polls:
             return
+        waiting |= {each for each, result in polls.items() if result.held_until_ms is not None}
     raise AssertionError("the instances do not become idle")

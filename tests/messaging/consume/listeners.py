@@ -1,19 +1,21 @@
 """Test listeners. Each records its calls in a file, because it runs in a worker process."""
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 SOURCE = """
-import json, time
+import json, os, time
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
+from commitlake import RetryLater
 from commitlake.pipelines.messaging.consume import ConsumeStatus
 
-NOTES = {notes!r}
+NOTES, OUTAGE = {notes!r}, {outage!r}
 
 def note(*messages):
     with open(NOTES, "a") as file:
@@ -49,6 +51,11 @@ def tells(message):
 
 def by_number(message):
     note(message)
+    if os.path.exists(OUTAGE):
+        with open(OUTAGE) as outage, open(NOTES) as notes:
+            calls, hold_ms = json.load(outage)
+            if len(notes.readlines()) > calls:
+                raise RetryLater(hold_ms / 1000)
     rest = int(message.body) % 3
     fails = rest == 0 or (rest == 1 and message.reconsume_times == 0)
     return ConsumeStatus.RECONSUME_LATER if fails else ConsumeStatus.CONSUME_SUCCESS
@@ -100,20 +107,29 @@ class Listeners:
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self._notes = directory / "handed.jsonl"
-        (directory / "listeners_of_a_test.py").write_text(SOURCE.format(notes=str(self._notes)))
+        self._outage = directory / "outage.json"
+        source = SOURCE.format(notes=str(self._notes), outage=str(self._outage))
+        (directory / "listeners_of_a_test.py").write_text(source)
         monkeypatch.syspath_prepend(str(directory))
         monkeypatch.delitem(__import__("sys").modules, "listeners_of_a_test", raising=False)
 
     def name(self, listener: str) -> str:
         return f"listeners_of_a_test:{listener}"
 
-    def handed(self) -> list[Any]:
-        """Return the messages received since the last call, unordered, as [topic, queue, offset, body, reconsume times]."""
+    @contextmanager
+    def outage(self, calls: int, hold_ms: int) -> Iterator[None]:
+        """Make `by_number` raise RetryLater after some calls, counted since the last `handed`."""
+        self._outage.write_text(json.dumps([calls, hold_ms]))
+        yield
+        self._outage.unlink()
+
+    def handed(self, in_order: bool = False) -> list[Any]:
+        """Return the messages received since the last call, as [topic, queue, offset, body, reconsume times]."""
         if not self._notes.exists():
             return []
         found = [json.loads(line) for line in self._notes.read_text().splitlines()]
         self._notes.unlink()
-        return sorted(found, key=str)
+        return found if in_order else sorted(found, key=str)
 
 
 Make = Callable[[], Listeners]

@@ -1,8 +1,6 @@
 """Holds, pauses, rate limits and a group's own backoff, in Spark tasks and in the group's own processes."""
 
-import random
 import uuid
-from dataclasses import dataclass, field
 
 import pytest
 from pyspark.sql import DataFrame
@@ -301,61 +299,3 @@ def test_paused_instances_ask_for_no_handover(group):
     group.put("b", "y")
     settle(*running)
     assert sorted(group.calls()) == ["a/0", "b/0", "x/0", "y/0"]
-
-
-@dataclass
-class HoldModel:
-    """A group whose calls alternate between its queues. `holds` has the end of each queue's unresolved hold."""
-
-    queues: list[str] = field(default_factory=lambda: ["", ""])
-    offsets: list[int] = field(default_factory=lambda: [0, 0])
-    holds: dict[int, int] = field(default_factory=dict)
-    is_paused: bool = False
-
-    def run(self, now_ms, busy):
-        calls = []
-        if self.is_paused or now_ms < max(self.holds.values(), default=0):
-            return calls
-        ranks = [self.holds.get(queue, 0) for queue in (0, 1)]
-        for rank in sorted(set(ranks)):
-            while ready := [q for q in (0, 1) if ranks[q] == rank and self.offsets[q] < len(self.queues[q])]:
-                for queue in ready:
-                    calls.append(body := self.queues[queue][self.offsets[queue]])
-                    if body in busy:
-                        self.holds[queue] = now_ms + HOLD_MS
-                        return calls
-                    self.offsets[queue] += 1
-                    self.holds.pop(queue, None)
-        return calls
-
-
-def test_holds_agree_with_the_model(group):
-    chance, model, now_ms, bodies = (
-        random.Random(3),
-        HoldModel(),
-        START_MS,
-        iter("abcdefghijklmnopqrstuvwxyz"),
-    )
-    group.store.create_group("g")
-    held_runs = 0
-    for step in range(24):
-        if step % 6 == 0:
-            new = ["".join(next(bodies) for _ in range(3)) for _ in model.queues]
-            group.put(*new, now_ms=now_ms)
-            model.queues = [old + more for old, more in zip(model.queues, new, strict=True)]
-        if step % 8 in (5, 6):
-            model.is_paused = step % 8 == 5
-            group.store.update_group("g", consume_enable=not model.is_paused)
-        if step % 7 == 3:
-            queue = chance.randrange(2)
-            model.offsets[queue] = chance.randrange(len(model.queues[queue]))
-            model.holds.pop(queue, None)
-            group.store.reset_offsets(group="g", topic="T", queue_id=queue, to_offset=model.offsets[queue])
-        now_ms += chance.choice((HOLD_MS // 2, HOLD_MS, HOLD_MS))
-        group.set(busy=(busy := [body for body in "".join(model.queues) if chance.random() < 0.3]))
-        result = group.run(now_ms, max_reconsume_times=0, orderly=chance.random() < 0.3)
-        held_runs += result.held_until_ms is not None
-        assert group.calls() == [f"{body}/0" for body in model.run(now_ms, busy)], step
-        stored = {row.queue_id: row.due_ms for row in table_rows(group.store, "in_flight")}
-        assert stored == model.holds, step
-    assert held_runs >= 5

@@ -1,8 +1,9 @@
-"""Random histories of a group with two topics, which it consumes, resets and unsubscribes from, against a plain model.
+"""Random histories of a group with two topics, which it consumes, holds, resets and unsubscribes from, against a model.
 
 Jobs read clocks that differ, some write a few rows an append, and while a client reads, others put, deliver and reset.
 """
 
+import math
 import random
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -19,7 +20,7 @@ from commitlake.pipelines.messaging.delay.deliver import plan_deliver
 from commitlake.pipelines.messaging.retry.send_back import plan_send_back
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
-from tests.model.group import LADDER_MS, RETRY, GroupModel, fails
+from tests.model.group import HOLD_MS, LADDER_MS, RETRY, GroupModel, Queue, fails
 from tests.stored import table_rows
 
 TOPICS = ("T", "U")
@@ -39,6 +40,7 @@ class History:
         self.model = GroupModel({queue: [] for queue in QUEUES}, most_times=2)
         self.now = START_MS
         self.number = 0
+        self.calls_before_outage = math.inf
         self.told = [f"seed {seed}"]
         self.upcoming: list[Callable[[], Iterable[Callable[[], object]]]] = []
         self.happen(self.put([(topic, 0) for topic in TOPICS for _ in range(3)]))  # which creates the topics
@@ -53,10 +55,14 @@ class History:
     def step(self) -> None:
         self.now += self.chance.choice([0, 1_000, 12_000, 40_000])
         if not self.upcoming:  # every ten steps have each operation
-            self.upcoming = [self.reset, self.dead_letter_retries, self.unsubscribe, self.put]
+            self.upcoming = [self.reset, self.dead_letter_retries, self.unsubscribe, self.outage]
             self.upcoming += [self.put, self.deliver, self.deliver, self.consume, self.consume, self.consume]
             self.chance.shuffle(self.upcoming)
         self.happen(self.upcoming.pop()())
+        stored = {(row.topic, row.queue_id): row for row in table_rows(self.store.store, "in_flight")}
+        assert {
+            queue: (stored[queue].tries, stored[queue].due_ms) for queue in QUEUES if queue in stored
+        } == {queue: (0, end) for queue, end in self.model.holds.items() if queue != RETRY}
 
     def retry_until_one_is_dead(self) -> None:
         self.happen(self.put([(topic, 0) for topic in TOPICS for _ in range(3)]))
@@ -72,7 +78,10 @@ class History:
 
     def clock(self) -> int:
         """Return a job's clock, which may lag behind the others or be slightly ahead."""
-        return self.now + self.chance.choice([0, 0, 0, 1_500, -400, -15_000])
+        clock = self.now + self.chance.choice([0, 0, 0, 1_500, -400, -15_000])
+        # The model does not know when the hold of a retry is deleted, so no clock returns to before its end.
+        end = self.model.holds.get(RETRY, 0)
+        return max(clock, end) if self.now + 1_500 >= end else clock
 
     # Each of these decides what happens, and says how it happens to the store and to the model.
 
@@ -133,6 +142,34 @@ class History:
             "unsubscribe", clock, ("--group", "g", "--topic", topic), "dead_lettered", in_the_model
         )
 
+    def outage(self) -> tuple[Callable[[], object], ...]:
+        """Put a backlog and consume it, while the listener raises RetryLater after a few calls."""
+        put = self.put([(TOPICS[0], self.chance.randrange(4)) for _ in range(4)])
+        calls = self.chance.randrange(4)
+        self.note(f"an outage after {calls} calls of the next run")
+        consume = self.consume(is_plain=True)
+
+        def until_held() -> None:
+            with patch.object(self, "calls_before_outage", calls), self.listeners.outage(calls, HOLD_MS):
+                self.happen(consume)
+
+        return *put, until_held
+
+    def settled_calls(
+        self, topics: list[str], queues: list[Queue], clock: int, *meanwhile: Callable[[], None]
+    ) -> list[tuple[str, int, int]]:
+        """Compare a run's calls with the model's. Return those that have succeeded or failed."""
+        found = [
+            (topic, int(body), times) for topic, _, _, body, times in self.listeners.handed(in_order=True)
+        ]
+        if len(found) > self.calls_before_outage:
+            assert len(found) == self.calls_before_outage + 1
+            self.model.consume_until_held(topics[0], [each[1:] for each in found], clock)
+            return found[:-1]
+        expected = [one for topic in topics for one in self.model.consume(topic, queues, clock, *meanwhile)]
+        assert sorted(found) == sorted(expected)
+        return found
+
     def compared(
         self, job: str, clock: int, arguments: Iterable[object], key: str, in_the_model: Callable[[], int]
     ) -> Happening:
@@ -180,9 +217,7 @@ class History:
             if OFFSETS not in seen:  # nothing to record: then it comes after
                 do(OFFSETS, 0)
             meanwhile = (lambda: do(FAILURES, 1), lambda: do(OFFSETS, 1))
-            handed = [one for topic in topics for one in self.model.consume(topic, mine, clock, *meanwhile)]
-            found = [(topic, int(body), times) for topic, _, _, body, times in self.listeners.handed()]
-            assert sorted(found) == sorted(handed)
+            handed = self.settled_calls(topics, mine, clock, *meanwhile)
             assert run.result["consumed"] + run.result["failed"] == len(handed)
             assert (FAILURES in seen) == any(fails(*one[1:]) for one in handed)
             assert run.result["filtered"] == 0

@@ -17,7 +17,7 @@ from commitlake.pipelines.workflows.repeating.schedule import Schedule
 from tests.messaging.consume.instances import RunningInstances, settle
 from tests.messaging.consume.listeners import Listeners
 from tests.messaging.consume.test_group_agrees_with_the_model import QUEUES, TOPICS, History
-from tests.model.group import RETRY
+from tests.model.group import HOLD_MS, RETRY
 
 
 class LastingHistory(History):
@@ -43,8 +43,7 @@ class LastingHistory(History):
                 self.store.job("dispatch", clock)
             for topic in TOPICS:
                 self.poll(topic, clock)
-                found = [(name, int(body), times) for name, _, _, body, times in self.listeners.handed()]
-                assert sorted(found) == sorted(self.model.consume(topic, [*QUEUES, RETRY], clock))
+                self.settled_calls([topic], [*QUEUES, RETRY], clock)
 
         return (poll_all,)
 
@@ -114,6 +113,7 @@ def run_history(history, steps):
     try:
         for _ in range(steps):
             history.step()
+        history.now += 2 * HOLD_MS
         history.happen(history.consume())
     except BaseException:
         print("\n".join(history.told))
