@@ -291,5 +291,4 @@ def _given_properties(source: MessageInput) -> dict[str, Column | None]:
 
 
 def _own_properties() -> Column:
-    own = F.map_filter("properties", lambda name, value: (name != "UNIQ_KEY") & (value != ""))
-    return F.when(F.col("properties").isNull(), "").otherwise(property_pairs(own))
+    return property_pairs(F.col("properties"), lambda name, value: (name != "UNIQ_KEY") & (value != ""))

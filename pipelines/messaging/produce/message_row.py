@@ -185,10 +185,10 @@ def _property_violation(row: Mapping[str, Any]) -> str | None:
         return f"property {', '.join(reserved)} is reserved; use its own argument, such as tags or keys"
     if "UNIQ_KEY" in properties:
         return "the property UNIQ_KEY is the unique key, which a send sets; put your own id in keys"
-    if not all(text.strip(" ") for pair in properties.items() for text in pair):
-        return BLANK_PROPERTY
     if any("\x01" in name or "\x02" in name + value for name, value in properties.items()):
         return SEPARATOR_IN_PROPERTY
+    if not all(text.strip(" ") for pair in properties.items() for text in pair):
+        return BLANK_PROPERTY
     names = ("tags", "keys", "unique_key")
     return next((SEPARATOR_IN_VALUE % name for name in names if "\x02" in row.get(name, "")), None)
 

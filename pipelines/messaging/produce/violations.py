@@ -279,26 +279,7 @@ def _property_violations(source: MessageInput) -> list[Column]:
     has = source.columns.__contains__
     violations = []
     if has("properties"):
-        names = F.map_keys("properties")
-        reserved = F.array_intersect(names, F.array(*[F.lit(name) for name in RESERVED_PROPERTIES]))
-        violations.append(
-            F.when(
-                F.size(reserved) > 0,
-                F.format_string(
-                    "property %s is reserved; use its own column, such as tags or keys, or use properties_raw",
-                    F.array_join(reserved, ", "),
-                ),
-            )
-        )
-        blank = F.exists(
-            F.map_entries("properties"),
-            lambda e: (F.trim(e["key"]) == "") | (F.coalesce(F.trim(e["value"]), F.lit("")) == ""),
-        )
-        violations.append(F.when(blank, F.lit(BLANK_PROPERTY)))
-        unsafe = F.exists(
-            F.map_entries("properties"), lambda e: e["key"].rlike("[\x01\x02]") | e["value"].contains("\x02")
-        )
-        violations.append(F.when(unsafe, F.lit(SEPARATOR_IN_PROPERTY)))
+        violations += _map_violations()
         if has("unique_key"):
             inside = F.col("properties")["UNIQ_KEY"]
             differs = F.coalesce(inside != F.col("unique_key"), F.lit(False))
@@ -330,6 +311,33 @@ def _property_violations(source: MessageInput) -> list[Column]:
     return violations
 
 
+def _map_violations() -> list[Column]:
+    """Check the map `properties` as joined text, because Spark interprets a lambda for each entry."""
+    names, delimited = F.map_keys("properties"), _delimited_properties()
+    reserved = F.array(*[F.lit(name) for name in RESERVED_PROPERTIES])
+    has_separator = F.array_join(names, "").rlike("[\x01\x02]") | F.array_join(
+        F.map_values("properties"), ""
+    ).contains("\x02")
+    return [
+        F.when(
+            F.arrays_overlap(names, reserved),
+            F.format_string(
+                "property %s is reserved; use its own column, such as tags or keys, or use properties_raw",
+                F.array_join(F.array_intersect(names, reserved), ", "),
+            ),
+        ),
+        F.when(has_separator, F.lit(SEPARATOR_IN_PROPERTY)),
+        F.when((F.size(names) > 0) & delimited.rlike("\x02 *+\x02"), F.lit(BLANK_PROPERTY)),
+    ]
+
+
+def _delimited_properties() -> Column:
+    """Join the names and values of `properties`, with 0x02 around each. A null value counts as empty."""
+    names, values = (F.array_join(each("properties"), "\x02", "") for each in (F.map_keys, F.map_values))
+    end = F.lit("\x02")
+    return F.concat(end, names, end, values, end)
+
+
 def _text_violations(source: MessageInput) -> list[Column]:
     """Check that strings stored as properties are valid UTF-8, which Parquet and Delta readers do not verify."""
     names = ("tags", "keys", "unique_key", "properties_raw", "cancel_unique_key", "producer_group")
@@ -339,9 +347,7 @@ def _text_violations(source: MessageInput) -> list[Column]:
         if name in source.columns
     ]
     if "properties" in source.columns:
-        is_wrong = F.exists(
-            F.map_entries("properties"), lambda e: ~F.is_valid_utf8(e["key"]) | ~F.is_valid_utf8(e["value"])
-        )
+        is_wrong = ~F.is_valid_utf8(_delimited_properties())
         violations.append(F.when(is_wrong, F.lit("properties has bytes that are not UTF-8")))
     return violations
 

@@ -1,5 +1,7 @@
 """RocketMQ's record format: properties, hosts and record size (docs/rocketmq/store.md 1.2–1.8)."""
 
+from collections.abc import Callable
+
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
@@ -39,13 +41,18 @@ def property_pair_bytes(name: str, value: Column) -> Column:
     return F.when(value != "", F.octet_length(value) + len(name) + 2).otherwise(0)
 
 
-def property_pairs(properties: Column) -> Column:
-    """Encode a map as a properties string, preserving its order. A null map gives ''."""
+def property_pairs(properties: Column, is_kept: Callable[[Column, Column], Column] | None = None) -> Column:
+    """Encode a map as a properties string, preserving its order. A null map gives ''.
 
-    def pair(entry: Column) -> Column:
-        return F.concat(entry["key"], F.lit(NAME_SEPARATOR), entry["value"], F.lit(PROPERTY_SEPARATOR))
+    Args:
+        is_kept: Selects the entries to encode, by name and value.
+    """
 
-    return F.coalesce(F.array_join(F.transform(F.map_entries(properties), pair), ""), F.lit(""))
+    def pair(name: Column, value: Column) -> Column:
+        text = F.concat(name, F.lit(NAME_SEPARATOR), value, F.lit(PROPERTY_SEPARATOR))
+        return text if is_kept is None else F.when(is_kept(name, value), text)
+
+    return F.coalesce(F.array_join(F.map_values(F.transform_values(properties, pair)), ""), F.lit(""))
 
 
 def is_ipv6(host: Column) -> Column:
