@@ -1,13 +1,13 @@
 # Development tasks. Everything runs from .venv, which `make setup` creates and keeps current.
 #
 # To update the lock files after changing pyproject.toml (add --upgrade-package NAME for a newer version):
-#     UV=".venv/bin/uv pip compile --python-version 3.11 --generate-hashes --no-annotate --no-header"
+#     UV=".venv/bin/uv pip compile --python-version 3.14 --generate-hashes --no-annotate --no-header"
 #     $UV pyproject.toml -o requirements/runtime.txt
 #     $UV --group dev -c requirements/runtime.txt -o requirements/dev.txt
 #     $UV --group setup -o requirements/setup.txt
 #     $UV --group audit -o requirements/audit.txt
 #     $UV --group site -o requirements/site.txt
-#     printf 'apache-airflow==3.3.2\napache-airflow-providers-apache-spark==6.3.4\nsetuptools\n' |
+#     printf 'apache-airflow==3.4.1\napache-airflow-providers-apache-spark==6.4.0\nsetuptools\n' |
 #         $UV - -o requirements/airflow.txt
 # After upgrading Spark or Delta, `make setup` stops at the jar checksums. To accept the new jars:
 #     (cd .setup/jars && sha256sum *.jar) > scripts/jars.sha256

@@ -46,27 +46,28 @@ find_java() {
     java=java
     if [ -n "${JAVA_HOME:-}" ]; then
         java=$JAVA_HOME/bin/java
-        [ -x "$java" ] || stop "commitlake needs Java 17 or newer; JAVA_HOME is $JAVA_HOME, where bin/java is missing; install a JDK and set JAVA_HOME"
+        [ -x "$java" ] || stop "commitlake needs Java 25 or newer; JAVA_HOME is $JAVA_HOME, where bin/java is missing; install a JDK and set JAVA_HOME"
     fi
-    command -v "$java" >/dev/null || stop "commitlake needs Java 17 or newer; found none; install a JDK (Debian: apt-get install openjdk-17-jdk-headless)"
-    # 1.8.0_412 is Java 8, 17.0.15 is 17.
+    command -v "$java" >/dev/null || stop "commitlake needs Java 25 or newer; found none; install a JDK (Debian 13: apt-get install openjdk-25-jdk-headless)"
+    # 1.8.0_412 is Java 8, 25.0.3 is 25.
     version=$("$java" -version 2>&1 | sed -nE 's/.*version "(1\.)?([0-9]+).*/\2/p' | head -1) || true
-    [ -n "$version" ] || stop "commitlake needs Java 17 or newer; $(command -v "$java") does not report its version; install a JDK and set JAVA_HOME"
-    [ "$version" -ge 17 ] || stop "commitlake needs Java 17 or newer; found $version at $(command -v "$java"); install a JDK and set JAVA_HOME"
+    [ -n "$version" ] || stop "commitlake needs Java 25 or newer; $(command -v "$java") does not report its version; install a JDK and set JAVA_HOME"
+    [ "$version" -ge 25 ] || stop "commitlake needs Java 25 or newer; found $version at $(command -v "$java"); install a JDK and set JAVA_HOME"
     "${java}c" -version >/dev/null 2>&1 ||
-        say "found Java but no JDK, so jobs are slower, S3 is read-only and some tests are skipped; install a JDK (Debian: apt-get install openjdk-17-jdk-headless)"
+        say "found Java but no JDK, so jobs are slower, S3 is read-only and some tests are skipped; install a JDK (Debian 13: apt-get install openjdk-25-jdk-headless)"
 }
 
 find_python() {
-    local candidate found=""
-    for candidate in ${PYTHON:-python3.11 /usr/bin/python3.11 python3.12 python3.13 python3 python}; do
+    local candidate found="" wanted
+    wanted=$(<.python-version)
+    for candidate in ${PYTHON:-python$wanted python3 python}; do
         command -v "$candidate" >/dev/null || continue
         # A version manager's shim can exist without a working interpreter.
         python_version=$("$candidate" -c 'import sys; print("%d.%d.%d" % sys.version_info[:3])' 2>/dev/null) || continue
         found="${found:+$found, }$python_version at $(command -v "$candidate")"
-        case $python_version in 3.1[123].*) python=$candidate && return ;; esac
+        case $python_version in "$wanted".*) python=$candidate && return ;; esac
     done
-    stop "commitlake needs Python 3.11 to 3.13; found ${found:-none}; install one, or run: make setup PYTHON=/path/to/python"
+    stop "commitlake needs Python $wanted; found ${found:-none}; install one, or run: make setup PYTHON=/path/to/python"
 }
 
 # is_done STEP DIGEST

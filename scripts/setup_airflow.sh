@@ -5,8 +5,8 @@
 # Like setup.sh, this script is idempotent and safe to interrupt.
 #
 # To regenerate requirements/airflow-oldest.txt (the DAGs never import pyspark, so it is left out):
-#     printf 'apache-airflow==3.0.0\napache-airflow-providers-apache-spark==5.2.1\nsetuptools\n' | uv pip compile - \
-#         --python-version 3.11 --exclude-newer 2025-04-30 --no-emit-package pyspark --no-emit-package py4j \
+#     printf 'apache-airflow==3.2.0\napache-airflow-providers-apache-spark==6.0.0\nsetuptools\n' | uv pip compile - \
+#         --python-version 3.14 --exclude-newer 2026-04-30 --no-emit-package pyspark-client --no-emit-package py4j \
 #         --generate-hashes --no-annotate --no-header -o requirements/airflow-oldest.txt
 set -euo pipefail
 source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"

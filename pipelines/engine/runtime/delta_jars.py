@@ -10,7 +10,7 @@ from commitlake.pipelines.engine.runtime.maven import Artifact, fetch_jars, with
 from commitlake.pipelines.errors import StoreError
 
 # Supported Spark releases, each with the oldest Delta release built for it.
-OLDEST_DELTA = {"4.0": "4.0.0", "4.1": "4.1.0", "4.2": "4.4.1"}
+OLDEST_DELTA = {"4.2": "4.4.1", "4.3": "4.5.0"}
 
 
 def delta_artifact(spark_version: str, delta_version: str) -> Artifact:
@@ -31,9 +31,7 @@ def delta_artifact(spark_version: str, delta_version: str) -> Artifact:
             f"Install delta-spark {OLDEST_DELTA[spark]} or later.",
             code="ENGINE_UNSUPPORTED",
         )
-    # Since 4.1, Delta publishes one artifact per Spark release.
-    name = "delta-spark_2.13" if Version(delta_version) < Version("4.1") else f"delta-spark_{spark}_2.13"
-    return Artifact("io.delta", name, delta_version)
+    return Artifact("io.delta", f"delta-spark_{spark}_2.13", delta_version)
 
 
 def installed_delta_artifact() -> Artifact:

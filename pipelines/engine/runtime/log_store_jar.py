@@ -81,11 +81,11 @@ def _compile(javac: str, sources: list[Path]) -> bytes:
     classpath = os.pathsep.join(map(str, fetch_jars(COMPILE_CLASSPATH)))
     content = io.BytesIO()
     with tempfile.TemporaryDirectory() as classes, zipfile.ZipFile(content, "w") as jar:
-        options = ["--release", "17", "-encoding", "UTF-8", "-proc:none", "-cp", classpath, "-d", classes]
+        options = ["--release", "25", "-encoding", "UTF-8", "-proc:none", "-cp", classpath, "-d", classes]
         compiler = subprocess.run([javac, *options, *sources], capture_output=True, text=True)
         if compiler.returncode:
             raise StoreError(
-                f"{javac} could not compile the log stores and the JSON decoder, which need JDK 17 or later: "
+                f"{javac} could not compile the log stores and the JSON decoder, which need JDK 25 or later: "
                 f"{with_period(compiler.stderr.strip())}",
                 code="LOG_STORE_BUILD_FAILED",
             )
