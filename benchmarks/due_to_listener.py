@@ -131,13 +131,13 @@ class Deployment:
         calls = (line.split() for line in (self._work / "calls").read_text().split("\n")[:-1])
         return [float(called) - int(due) for due, called in calls if due != "warm-up"]
 
-    def _open(self, words: Sequence[str]) -> "subprocess.Popen[bytes]":
+    def _open(self, words: Sequence[str]) -> subprocess.Popen[bytes]:
         return subprocess.Popen(
             words, cwd=self._work, env=self._variables, stdout=self._log, stderr=self._log
         )
 
 
-def _kill(process: "subprocess.Popen[bytes]") -> None:
+def _kill(process: subprocess.Popen[bytes]) -> None:
     parent = psutil.Process(process.pid)
     for each in (parent, *parent.children(recursive=True)):
         with suppress(psutil.NoSuchProcess):

@@ -132,7 +132,7 @@ class Shop:
         if self.start_python(*words).wait():
             raise SystemExit(self.last_output())
 
-    def start_python(self, *words: str) -> "subprocess.Popen[bytes]":
+    def start_python(self, *words: str) -> subprocess.Popen[bytes]:
         return self._open([self._python, *words])
 
     def start_instance(self) -> None:
@@ -201,7 +201,7 @@ class Shop:
         used["S3 requests"] = 0 if self._s3 is None else len(self._s3.requests)
         return Counter(used)
 
-    def _open(self, words: Sequence[str]) -> "subprocess.Popen[bytes]":
+    def _open(self, words: Sequence[str]) -> subprocess.Popen[bytes]:
         with (self._work / "log").open("a") as log:
             return subprocess.Popen(words, cwd=self._work, env=self.variables, stdout=log, stderr=log)
 

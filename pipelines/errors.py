@@ -17,7 +17,7 @@ class Command:
     arguments: tuple[str, ...]
 
     @classmethod
-    def of(cls, name: str, store_uri: str, *options: str) -> "Command":
+    def of(cls, name: str, store_uri: str, *options: str) -> Command:
         return cls((name, "--store", store_uri, *options))
 
     def __str__(self) -> str:

@@ -49,7 +49,7 @@ def moment(epoch_ms: int | None) -> str:
         return "–"
     try:
         return datetime.fromtimestamp(epoch_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S")
-    except (ValueError, OverflowError, OSError):  # a timer can be due after the year 9999
+    except ValueError, OverflowError, OSError:  # a timer can be due after the year 9999
         return f"{epoch_ms:,} ms"
 
 

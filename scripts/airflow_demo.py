@@ -133,7 +133,7 @@ def signed_in(url: str, services: list[subprocess.Popen[bytes]], log: Path) -> h
             sys.exit(f"error: Airflow did not start; see {log}")
         try:
             health = api.get("/api/v2/monitor/health").json()
-        except (httpx.HTTPError, ValueError):
+        except httpx.HTTPError, ValueError:
             return False
         return all(health[service]["status"] == "healthy" for service in ("scheduler", "dag_processor"))
 

@@ -254,7 +254,7 @@ def golden_broker(made_once: MadeOnce) -> Callable[[str], Path]:
 
 
 @pytest.fixture(scope="session")
-def golden(spark: SparkSession, made_once: MadeOnce) -> "Callable[[str], StoreTables]":
+def golden(spark: SparkSession, made_once: MadeOnce) -> Callable[[str], StoreTables]:
     """Return a read-only, dispatched store with a real broker's messages."""
     from tests.reading.query.golden import golden_store
 
@@ -286,7 +286,7 @@ def on_driver_and_executors(request: pytest.FixtureRequest) -> Iterator[None]:
 @pytest.fixture(scope="session")
 def imported_broker(
     spark: SparkSession, golden_broker: Callable[[str], Path], made_once: MadeOnce
-) -> "Callable[[str], tuple[Path, JobRun]]":
+) -> Callable[[str], tuple[Path, JobRun]]:
     """Return the read-only import of store a or b, made with its broker.conf and the production engine settings."""
     from tests.brokers.broker_files.conftest import GOLDEN_CONF
 
@@ -310,8 +310,8 @@ def imported_broker(
 
 @pytest.fixture(scope="session")
 def dispatched_broker(
-    spark: SparkSession, imported_broker: "Callable[[str], tuple[Path, JobRun]]", made_once: MadeOnce
-) -> "Callable[[str], StoreTables]":
+    spark: SparkSession, imported_broker: Callable[[str], tuple[Path, JobRun]], made_once: MadeOnce
+) -> Callable[[str], StoreTables]:
     """Return store a or b, imported and dispatched with the production engine settings. Read-only."""
 
     def make(name: str, directory: Path) -> None:
@@ -340,7 +340,7 @@ class JobRun:
         path.write_text(json.dumps(asdict(self)))
 
     @classmethod
-    def load(cls, path: Path) -> "JobRun":
+    def load(cls, path: Path) -> JobRun:
         return cls(**json.loads(path.read_text()))
 
 

@@ -124,7 +124,7 @@ class StoreHarness:
         rows = self.store.spark.createDataFrame(list(floors.items()), FLOORS.columns)
         commit(self.store, lambda at: Plan((at.append(FLOORS, rows),)))
 
-    def copied(self, name: str) -> "StoreHarness":
+    def copied(self, name: str) -> StoreHarness:
         """Return a harness over a copy of the store."""
         directory = self.directory / name
         shutil.copytree(self.store.uri, directory / "store")

@@ -3,15 +3,13 @@
 import inspect
 from collections.abc import Callable, Sequence
 from functools import wraps
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import typer
 
 from commitlake.jobs.launch.put_options import parse_assignments
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.options import InputOptions
-
-Result = TypeVar("Result")
 
 INPUT_PATHS = typer.Option(
     "--input", metavar="PATH", help="A file, directory, glob or Delta table, or - for stdin. Repeatable."
@@ -91,17 +89,19 @@ _MESSAGE_PARAMETERS = (
 )
 
 
-def message_input_options(function: Callable[..., Result]) -> Callable[..., Result]:
+def message_input_options[Result](function: Callable[..., Result]) -> Callable[..., Result]:
     """Replace a job's `input_options` parameter with the flags for message files. Apply it below `@job`."""
     return _with_flags(function, (*_FILE_PARAMETERS, *_MESSAGE_PARAMETERS))
 
 
-def request_input_options(function: Callable[..., Result]) -> Callable[..., Result]:
+def request_input_options[Result](function: Callable[..., Result]) -> Callable[..., Result]:
     """Like `message_input_options`, for files that list transactions to end or messages to retry."""
     return _with_flags(function, _FILE_PARAMETERS)
 
 
-def _with_flags(function: Callable[..., Result], flags: Sequence[inspect.Parameter]) -> Callable[..., Result]:
+def _with_flags[Result](
+    function: Callable[..., Result], flags: Sequence[inspect.Parameter]
+) -> Callable[..., Result]:
     @wraps(function)
     def command(*arguments: Any, **options: Any) -> Result:
         values = {flag.name: options.pop(flag.name, flag.default) for flag in flags}

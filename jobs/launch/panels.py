@@ -3,14 +3,13 @@
 import inspect
 from collections.abc import Callable, Mapping
 from copy import copy
-from typing import Annotated, Any, TypeVar, get_args
+from typing import Annotated, Any, get_args
 
-Command = TypeVar("Command", bound=Callable[..., Any])
 # The heading of the options that are listed first.
 FIRST = None
 
 
-def in_panels(panels: Mapping[str | None, str]) -> Callable[[Command], Command]:
+def in_panels[Command: Callable[..., Any]](panels: Mapping[str | None, str]) -> Callable[[Command], Command]:
     """List a job's options in this order. Apply it right below `@job`. Other options follow, under their own headings.
 
     Args:

@@ -4,7 +4,7 @@ import logging
 import signal
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -23,7 +23,7 @@ from commitlake.pipelines.monitoring.execution.locations import enable_file_syst
 from commitlake.pipelines.monitoring.execution.run import BaseRun
 from commitlake.pipelines.monitoring.execution.settings import engine_settings
 from commitlake.pipelines.storage.store.commit import CommitResult
-from commitlake.pipelines.storage.store.plan import Plan, ResultT
+from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 # These evaluate the user's own expressions or display times, so the profile's SQL dialect and time zone apply.
@@ -100,7 +100,9 @@ class Run(BaseRun):
         """Return whether Ctrl-C caused the failure."""
         return self.interruptions > 0 or isinstance(failure, KeyboardInterrupt)
 
-    def commit(self, planner: Callable[[Snapshot], Plan[ResultT]]) -> CommitResult[ResultT]:
+    def commit[ResultT: Mapping[str, Any]](
+        self, planner: Callable[[Snapshot], Plan[ResultT]]
+    ) -> CommitResult[ResultT]:
         """Commit the writes that `planner` computes. Checks for an earlier Ctrl-C first, since py4j can swallow one."""
         if self.interruptions:
             raise KeyboardInterrupt

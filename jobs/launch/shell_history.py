@@ -27,6 +27,6 @@ def open_history() -> History:
         kept, removed = _ERASE_LINE.subn(b"", file.read_bytes())
         if removed:
             file.write_bytes(kept)
-    except (OSError, RuntimeError):
+    except OSError, RuntimeError:
         return InMemoryHistory()
     return _HistoryWithoutErasures(str(file))

@@ -65,7 +65,7 @@ class Workload:
     keeps_running: bool = False
 
     @classmethod
-    def of(cls, job: str, store_uri: str, options: Mapping[str, Any]) -> "Workload":
+    def of(cls, job: str, store_uri: str, options: Mapping[str, Any]) -> Workload:
         """Estimate the workload of a command from its options."""
         # Each step of these jobs chooses its own settings, so the session must keep those for large data.
         if job in ("consume", "run_cycle") and options.get("every"):
@@ -130,7 +130,7 @@ def _last_commit_time(log: Path) -> float:
         with last.open(encoding="utf-8") as actions:
             found = next(action for line in actions if (action := json.loads(line).get("commitInfo")))
         return float(found["timestamp"]) / 1_000
-    except (OSError, ValueError, KeyError, TypeError, AttributeError, StopIteration):
+    except OSError, ValueError, KeyError, TypeError, AttributeError, StopIteration:
         return 0.0
 
 
@@ -156,7 +156,7 @@ def _bytes_in(path: Path, newer_than: float = 0.0) -> Iterator[int]:
             statuses = (entry.stat() for entry in found if entry.is_file())
             yield from (status.st_size for status in statuses if status.st_mtime > newer_than)
         folders = [Path(entry.path) for entry in found if entry.is_dir() and not entry.name.startswith("_")]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return
     for folder in folders:
         yield from _bytes_in(folder, newer_than)

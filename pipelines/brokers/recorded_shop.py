@@ -121,7 +121,7 @@ class RecordedBroker(RemotingServer):
             queue_id, offset, most = (
                 int(request.fields[name]) for name in ("queueId", "queueOffset", "maxMsgNums")
             )
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             return encode_reply(client.SYSTEM_ERROR, request.opaque, remark="the pull is malformed")
         queue = self._queues.get((request.fields["topic"], queue_id), [])
         if 0 <= offset < len(queue):

@@ -3,12 +3,9 @@
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from commitlake.pipelines.errors import StoreError, as_store_error
 from commitlake.pipelines.storage.store.context import JobContext
-
-T = TypeVar("T")
 
 # The pause after a failure doubles with each further failure, up to the maximum.
 FIRST_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 2.0, 60.0
@@ -24,7 +21,7 @@ class Pause:
     ends_at: float
 
     @classmethod
-    def after_failure(cls, last: "Pause | None", started_at: float) -> "Pause":
+    def after_failure(cls, last: Pause | None, started_at: float) -> Pause:
         now = time.monotonic()
         seconds = FIRST_PAUSE_SECONDS
         if last is not None:
@@ -84,7 +81,7 @@ class Backoff:
     def is_paused(self, name: str) -> bool:
         return self.failures.is_paused(name)
 
-    def attempt(self, name: str, step: Callable[[], T]) -> T | None:
+    def attempt[T](self, name: str, step: Callable[[], T]) -> T | None:
         """Return the step's result, or None if it fails or is paused."""
         if self.is_paused(name):
             return None
@@ -92,7 +89,7 @@ class Backoff:
         self.record(name, outcome)
         return None if isinstance(outcome, Failure) else outcome
 
-    def guard(self, name: str, step: Callable[[], T]) -> Callable[[], T | Failure]:
+    def guard[T](self, name: str, step: Callable[[], T]) -> Callable[[], T | Failure]:
         """Return a function for any thread that runs the step, and returns its failure instead of raising it."""
         context, last = self._context, self.failures.pauses.get(name)
 
@@ -110,7 +107,7 @@ class Backoff:
 
         return guarded
 
-    def record(self, name: str, outcome: T | Failure) -> None:
+    def record[T](self, name: str, outcome: T | Failure) -> None:
         """Pause a step that has failed, or forget the earlier failures of one that has succeeded."""
         pauses, errors = self.failures.pauses, self.errors
         if isinstance(outcome, Failure):
@@ -128,5 +125,5 @@ class Backoff:
             self._report(errors)
 
 
-def _only(values: Mapping[str, T], names: Collection[str]) -> dict[str, T]:
+def _only[T](values: Mapping[str, T], names: Collection[str]) -> dict[str, T]:
     return {name: value for name, value in values.items() if name in names}

@@ -2,15 +2,13 @@
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Concatenate, ParamSpec
+from typing import Concatenate
 
 from commitlake.pipelines.errors import BadInput, StoreError, with_period
 from commitlake.pipelines.lake import operation
 from commitlake.pipelines.lake.operation import MaterializeResult
 from commitlake.pipelines.maintenance.erase.materialized import delete_from_targets
 from commitlake.pipelines.storage.store.context import JobContext
-
-P = ParamSpec("P")
 
 
 def expect_erasures_applied(context: JobContext) -> bool:
@@ -30,7 +28,7 @@ def expect_erasures_applied(context: JobContext) -> bool:
     return bool(losses)
 
 
-def _then_erase(
+def _then_erase[**P](
     refresh: Callable[Concatenate[JobContext, P], MaterializeResult],
 ) -> Callable[Concatenate[JobContext, P], MaterializeResult]:
     @wraps(refresh)

@@ -10,14 +10,12 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import FIRST_COMPLETED, FIRST_EXCEPTION, Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.storage.store.threads import SCHEDULER_POOL, spark_thread_pool, table_threads
 from commitlake.pipelines.workflows.backoff import Backoff, Failure
-
-T = TypeVar("T")
 
 # Once all its steps have started, a round waits for them this long, or half as long as it has run if that is more.
 PATIENCE_SECONDS = 3.0
@@ -25,7 +23,7 @@ _POLL_SECONDS = 0.1
 
 
 @dataclass(frozen=True)
-class _Started(Generic[T]):
+class _Started[T]:
     future: Future[T | Failure]
     apply: Callable[[T], None] | None
     is_last: bool
@@ -76,7 +74,7 @@ class Steps:
         """Whether every step that was started has ended without an interruption."""
         return all(each.done() and each.exception() is None for each in self._futures())
 
-    def start(
+    def start[T](
         self,
         name: str,
         step: Callable[[], T],
@@ -99,7 +97,7 @@ class Steps:
         """Call `notify`, on any thread, as soon as a started step can be collected."""
         self._started[name].future.add_done_callback(lambda _: notify())
 
-    def run(self, steps: Mapping[str, Callable[[], T]]) -> dict[str, T]:
+    def run[T](self, steps: Mapping[str, Callable[[], T]]) -> dict[str, T]:
         """Run steps to their end, and return their results. Those that fail or are paused are left out."""
         futures = {name: self._submit(name, step) for name, step in steps.items() if self.can_start(name)}
         results: dict[str, T] = {}
@@ -140,7 +138,7 @@ class Steps:
     def _futures(self) -> list[Future[Any]]:
         return [each.future for each in self._started.values()]
 
-    def _submit(self, name: str, step: Callable[[], T]) -> Future[T | Failure]:
+    def _submit[T](self, name: str, step: Callable[[], T]) -> Future[T | Failure]:
         spark, guarded, has_own_pool = self._spark, self.backoff.guard(name, step), self.overlaps_rounds
 
         def attempt() -> T | Failure:

@@ -190,8 +190,8 @@ def difference(rows, source):
     if rows and (names := {name for name in rows[0] if not name.startswith("message_")}) != columns.keys():
         return f"columns {sorted(names)} instead of {sorted(columns)}"
     kinds = list(columns.values())
-    found = Counter(tuple(map(_comparable, map(row.get, columns), kinds)) for row in rows)
-    wanted = Counter(tuple(map(_comparable, row, kinds)) for row in source["rows"])
+    found = Counter(tuple(map(_comparable, map(row.get, columns), kinds, strict=True)) for row in rows)
+    wanted = Counter(tuple(map(_comparable, row, kinds, strict=True)) for row in source["rows"])
     sides = {"only in the lake": found - wanted, "only in the database": wanted - found}
     return "; ".join(
         f"{extra.total()} {side}, such as {_examples(columns, extra)}"
@@ -207,5 +207,5 @@ def _examples(columns, rows):
 def _comparable(value, kind):
     try:
         return comparable(value, kind)
-    except (ArithmeticError, AssertionError, TypeError, ValueError):
+    except ArithmeticError, AssertionError, TypeError, ValueError:
         return f"{value!r}, which is no {kind}"

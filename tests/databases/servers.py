@@ -54,7 +54,7 @@ class Database:
         def connected():
             try:
                 self.connect()
-            except (OSError, pymysql.Error, pg8000.native.Error):
+            except OSError, pymysql.Error, pg8000.native.Error:
                 return False
             return True
 

@@ -108,7 +108,7 @@ def test_values_of_every_type_are_read_exactly(shop, spark):
     with pymysql.connect(host="127.0.0.1", port=shop.run.database.port, autocommit=True, **account) as client:
         cursor = client.cursor()
         for key, row in enumerate(rows):
-            parameters = [key, *map(values.as_parameter, kinds, row)]
+            parameters = [key, *map(values.as_parameter, kinds, row, strict=True)]
             cursor.execute(f"INSERT INTO shop.t VALUES ({', '.join(['%s'] * len(parameters))})", parameters)
         cursor.execute(f"SELECT c{kinds.index('DOUBLE')} FROM shop.t ORDER BY id")
         assert [each for (each,) in cursor] == [row[kinds.index("DOUBLE")] for row in rows]

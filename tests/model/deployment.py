@@ -46,7 +46,7 @@ class Change:
         return f"zq{self.number}x{self.key}qz"
 
     @property
-    def images(self) -> tuple["Change", ...]:
+    def images(self) -> tuple[Change, ...]:
         """The rows that its message shows."""
         return (self,)
 

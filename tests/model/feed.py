@@ -26,11 +26,11 @@ class RowChange(Change):
     """
 
     table: str = ACCOUNTS
-    former: "RowChange | None" = None
+    former: RowChange | None = None
     position: tuple[int, int] = field(default=(0, 0), compare=False)
 
     @property
-    def row(self) -> "RowChange":
+    def row(self) -> RowChange:
         return replace(self, former=None)
 
     @property

@@ -36,7 +36,7 @@ class Record:
     is_v2: bool = False
     body_crc: int | None = None
 
-    def at(self, physical_offset: int) -> "Record":
+    def at(self, physical_offset: int) -> Record:
         return replace(self, physical_offset=physical_offset)
 
     @property

@@ -32,7 +32,7 @@ class S3Reply:
     headers: dict[str, str] = field(default_factory=dict)
 
     @classmethod
-    def error(cls, status: int, code: str) -> "S3Reply":
+    def error(cls, status: int, code: str) -> S3Reply:
         return cls(status, f"<Error><Code>{code}</Code><Message>injected</Message></Error>".encode())
 
 

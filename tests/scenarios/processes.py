@@ -48,7 +48,7 @@ commit.save = stopping
 """
 
 
-def start(*arguments: object, before: str = "") -> "subprocess.Popen[str]":
+def start(*arguments: object, before: str = "") -> subprocess.Popen[str]:
     """`commitlake …` in a process group of its own; `before` is Python that runs first."""
     code = f"{before}\nfrom commitlake.jobs.launch.cli import main\nmain()"
     return subprocess.Popen(
@@ -61,7 +61,7 @@ def start(*arguments: object, before: str = "") -> "subprocess.Popen[str]":
     )
 
 
-def wait_for(process: "subprocess.Popen[str]", happens: Path, count: int, seconds: float = 180) -> None:
+def wait_for(process: subprocess.Popen[str], happens: Path, count: int, seconds: float = 180) -> None:
     """Wait until `count` files match, the process exits or the time is up."""
     deadline = time.monotonic() + seconds
     while _matching(happens) < count:
@@ -103,7 +103,7 @@ def kill_at(
     assert new_files == (moment is not Moment.BEFORE or nth > 1), f"killed at another moment than {moment}"
 
 
-def kill_when(process: "subprocess.Popen[str]", happens: Path, count: int, with_jvm: bool) -> None:
+def kill_when(process: subprocess.Popen[str], happens: Path, count: int, with_jvm: bool) -> None:
     """Kill -9 once `count` files match; a process that ends before fails the test.
 
     with_jvm  the whole group; else Python alone, whose JVM may go on and commit
@@ -111,13 +111,13 @@ def kill_when(process: "subprocess.Popen[str]", happens: Path, count: int, with_
     kill_once(process, lambda: _matching(happens) >= count, with_jvm)
 
 
-def kill_once(process: "subprocess.Popen[str]", condition: Callable[[], bool], with_jvm: bool) -> None:
+def kill_once(process: subprocess.Popen[str], condition: Callable[[], bool], with_jvm: bool) -> None:
     """Send SIGKILL as soon as the condition holds. Fails the test if the process exits first."""
     _wait_until(process, condition)
     _kill(process, with_jvm)
 
 
-def end(process: "subprocess.Popen[str]") -> tuple[int, str]:
+def end(process: subprocess.Popen[str]) -> tuple[int, str]:
     """Wait for a process, and return its exit status and output."""
     out, err = process.communicate(timeout=300)
     return process.returncode, out + err
@@ -128,7 +128,7 @@ def _matching(pattern: Path) -> int:
     return len(list(Path(pattern.anchor).glob(str(pattern.relative_to(pattern.anchor)))))
 
 
-def _wait_until(process: "subprocess.Popen[str]", happens: Callable[[], bool], seconds: float = 180) -> None:
+def _wait_until(process: subprocess.Popen[str], happens: Callable[[], bool], seconds: float = 180) -> None:
     """Wait for a condition. Kills the process and fails the test if it exits first or takes too long."""
     deadline = time.monotonic() + seconds
     while not happens():
@@ -139,7 +139,7 @@ def _wait_until(process: "subprocess.Popen[str]", happens: Callable[[], bool], s
         time.sleep(0.005)
 
 
-def _kill(process: "subprocess.Popen[str]", with_jvm: bool) -> None:
+def _kill(process: subprocess.Popen[str], with_jvm: bool) -> None:
     if with_jvm:
         os.killpg(process.pid, signal.SIGKILL)
     else:
@@ -160,7 +160,7 @@ def _wait_for_orphans() -> None:
             _orphans.pop()
 
 
-def _has_stopped(process: "subprocess.Popen[str]") -> bool:
+def _has_stopped(process: subprocess.Popen[str]) -> bool:
     return psutil.Process(process.pid).status() == psutil.STATUS_STOPPED
 
 

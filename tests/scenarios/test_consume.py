@@ -52,7 +52,7 @@ class Group:
         """Where a process of its own finds the listener."""
         return f"import sys; sys.path.insert(0, {str(self.directory)!r})"
 
-    def start(self, *more: str) -> "subprocess.Popen[str]":
+    def start(self, *more: str) -> subprocess.Popen[str]:
         arguments = (*self.arguments, *more)
         return start(
             "consume", "--store", self.store.store.uri, "--now", START_MS, *arguments, before=self.path
@@ -67,7 +67,7 @@ class Group:
     def run(self) -> dict[str, int]:
         return self.store.job("consume", START_MS, *self.arguments).result
 
-    def wait_until_it_reads(self, process: "subprocess.Popen[str]") -> None:
+    def wait_until_it_reads(self, process: subprocess.Popen[str]) -> None:
         wait_for(process, self.directory / "handed-*", 1, seconds=120)
         assert process.poll() is None, end(process)
         assert self.places()

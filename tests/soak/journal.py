@@ -17,7 +17,7 @@ class Journal:
     directory: Path
 
     @classmethod
-    def create(cls, directory: Path, options: SoakOptions) -> "Journal":
+    def create(cls, directory: Path, options: SoakOptions) -> Journal:
         """Start a journal. Raises FileExistsError if the directory already has one."""
         directory.mkdir(parents=True, exist_ok=True)
         with (directory / "options.jsonl").open("x") as file:

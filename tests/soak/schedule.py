@@ -33,7 +33,7 @@ class Step:
     group: str | None = None
     crash: str | None = None
 
-    def retried(self, times: int) -> "Step":
+    def retried(self, times: int) -> Step:
         """Return the step as a scheduler would retry it: a little later, but before the next stage."""
         delay_ms = min(times * RETRY_DELAY_MS, STAGE_MS - MINUTE_MS)
         return replace(self, now_ms=self.now_ms + delay_ms, crash=None) if times else self

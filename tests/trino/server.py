@@ -80,7 +80,7 @@ def trino(directory, metastore_port, s3):
             return "SERVER STARTED" in log.read_text() and query(
                 port, "SELECT count(*) FROM system.runtime.nodes"
             )
-        except (AssertionError, OSError):
+        except AssertionError, OSError:
             return False
 
     try:

@@ -57,7 +57,9 @@ def plan_topics(snapshot: Snapshot, queues: Sequence[RemoteQueue]) -> Plan:
         raise error
     limit = settings["maxTopicQueueNums"]
     missing = [
-        TopicConfig(topic, *[min(counts[topic], limit)] * 2) for topic in counts.keys() - existing.keys()
+        TopicConfig(topic, min(count, limit), min(count, limit))
+        for topic, count in counts.items()
+        if topic not in existing
     ]
     return plan_make_topics(snapshot, missing) if missing else Plan()
 

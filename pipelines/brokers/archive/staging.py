@@ -119,7 +119,7 @@ class PulledRange:
         origin = (*self._identity(-1), self.queue.queue_id, self.messages["queue_offset"][-1])
         return " ".join(map(str, (ARCHIVE_WORD, *origin, self.queue.broker_name)))
 
-    def first(self, count: int) -> "PulledRange":
+    def first(self, count: int) -> PulledRange:
         """Return the outcome as if the pull had stopped after `count` messages."""
         if count == len(self.messages):
             return self

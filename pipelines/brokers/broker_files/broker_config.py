@@ -20,7 +20,7 @@ import json
 import struct
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from pyspark.sql.types import BooleanType, DataType, IntegerType, LongType, MapType
 
@@ -47,8 +47,6 @@ from commitlake.schemas import SUBSCRIPTION_GROUPS, TOPICS, Table
 
 CONFIG = "config"
 
-Parsed = TypeVar("Parsed")
-Named = TypeVar("Named")
 
 # The subscription types that are safe to import, because they contain no code.
 EXPRESSION_TYPES = ("TAG", "SQL92")
@@ -72,7 +70,7 @@ class BrokerConfig:
     subscriptions: list[tuple[str, str, str, str, int]]
     floors: Mapping[str, int]
 
-    def with_valid_names(self, settings: Settings) -> tuple["BrokerConfig", list[str]]:
+    def with_valid_names[Named](self, settings: Settings) -> tuple[BrokerConfig, list[str]]:
         """Return the config without invalid topic and group names, and a validation error for each such name.
 
         Also drops the subscriptions that `unsupported_subscriptions` reports. Light queues and system topics, which may be
@@ -149,7 +147,7 @@ class BrokerConfig:
         ]
 
     @classmethod
-    def read(cls, directory: BrokerDirectory) -> "BrokerConfig":
+    def read(cls, directory: BrokerDirectory) -> BrokerConfig:
         """Read the config files. Like a broker, fall back to the .bak file if one is missing, empty or corrupt."""
         offsets = dict(_load(directory, "consumerOffset.json", _consumer_offsets) or {})
         # With enableLmq this file has all groups, and consumerOffset.json may be stale.
@@ -192,7 +190,7 @@ def floor_queue(follower: str) -> tuple[str, int] | None:
     )
 
 
-def _load(directory: BrokerDirectory, name: str, parse: Callable[[Any], Parsed]) -> Parsed | None:
+def _load[Parsed](directory: BrokerDirectory, name: str, parse: Callable[[Any], Parsed]) -> Parsed | None:
     """Parse a config file or its backup. Returns None if neither exists, and raises BadInput if neither parses."""
     failures = []
     for path in (f"{CONFIG}/{name}", f"{CONFIG}/{name}.bak"):
@@ -212,7 +210,7 @@ def _load(directory: BrokerDirectory, name: str, parse: Callable[[Any], Parsed])
     return None
 
 
-def _type_checked(config: Named, table: Table) -> Named:
+def _type_checked[Named](config: Named, table: Table) -> Named:
     """Return the config unchanged, or raise ValueError if a value does not fit its column's type."""
     for column in table.columns:
         value = getattr(config, column.name)

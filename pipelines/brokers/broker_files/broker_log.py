@@ -94,7 +94,7 @@ class BrokerLog:
         deleted: Mapping[str, int] | None = None,
         may_be_live: bool = False,
         mirrored_to: int | None = None,
-    ) -> "BrokerLog":
+    ) -> BrokerLog:
         """Open the log and find its end by verifying its last segments.
 
         Args:

@@ -46,7 +46,7 @@ class RocketmqStore(DataSource):
     def schema(self) -> StructType:
         return from_arrow_schema(SCHEMA)
 
-    def reader(self, schema: StructType) -> "RocketmqStoreReader":
+    def reader(self, schema: StructType) -> RocketmqStoreReader:
         return RocketmqStoreReader(self.options)
 
 
@@ -57,7 +57,7 @@ class PhysicalRange:
     from_offset: int = 0
     to_offset: int = LAST_OFFSET
 
-    def narrowed(self, condition: "datasource.Filter") -> "PhysicalRange":
+    def narrowed(self, condition: datasource.Filter) -> PhysicalRange:
         """Intersect the range with a predicate on `physical_offset`. Other predicates leave it unchanged."""
         if getattr(condition, "attribute", None) != ("physical_offset",):
             return self
@@ -116,7 +116,7 @@ class RocketmqStoreReader(DataSourceReader):
 class PruningReader(RocketmqStoreReader):
     """Skips the segments that the predicates on `physical_offset` exclude."""
 
-    def pushFilters(self, filters: list["datasource.Filter"]) -> Iterable["datasource.Filter"]:
+    def pushFilters(self, filters: list[datasource.Filter]) -> Iterable[datasource.Filter]:
         for condition in filters:
             self._range = self._range.narrowed(condition)
         return filters  # only whole segments are pruned, so Spark must still apply every filter

@@ -39,7 +39,7 @@ class BrokerDirectory:
     s3: S3Options | None = None
 
     @classmethod
-    def of(cls, spark: SparkSession, uri: str) -> "BrokerDirectory":
+    def of(cls, spark: SparkSession, uri: str) -> BrokerDirectory:
         """Return the directory at a URI, accessed with the session's `fs.s3a.*` settings."""
         return cls(uri, s3_options(spark, uri))
 

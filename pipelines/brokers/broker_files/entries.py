@@ -117,7 +117,7 @@ def read_committed_index(directory: BrokerDirectory, group: str) -> int:
     values = [line.partition("=")[2] for line in lines if line.partition("=")[0].strip() == COMMITTED_INDEX]
     try:
         return int(values[-1])
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         found = "the file is missing" if content is None else f"found {lines[:3]}"
         raise BadInput(
             f"{path} has no valid {COMMITTED_INDEX} ({found}). DLedger writes this file every three seconds and on "

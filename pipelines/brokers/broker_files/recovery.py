@@ -31,7 +31,7 @@ class RecoveryRules:
     index_is_safe: bool
 
     @classmethod
-    def of(cls, conf: Mapping[str, str]) -> "RecoveryRules":
+    def of(cls, conf: Mapping[str, str]) -> RecoveryRules:
         def is_on(name: str, default: bool) -> bool:
             return conf.get(name, str(default)).strip().lower() == "true"
 
@@ -59,7 +59,7 @@ class FlushCheckpoint:
     confirm_offset: int = 0
 
     @classmethod
-    def read(cls, directory: BrokerDirectory) -> "FlushCheckpoint":
+    def read(cls, directory: BrokerDirectory) -> FlushCheckpoint:
         content = directory.read(CHECKPOINT) or b""
         return cls(*struct.unpack_from(">qqq8xq", content.ljust(40, b"\0")))
 

@@ -88,7 +88,7 @@ class SegmentSurvey:
     last_store_timestamp: int = 0
 
     @classmethod
-    def of_json(cls, text: str) -> "SegmentSurvey":
+    def of_json(cls, text: str) -> SegmentSurvey:
         found = json.loads(text)
         found["skipped"] = [CorruptRange(**one) for one in found["skipped"]]
         found["queues"] = [QueueExtent(*one) for one in found["queues"]]

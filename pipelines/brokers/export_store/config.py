@@ -75,7 +75,7 @@ def offsets_digest(files: Mapping[str, bytes | None]) -> str:
             path: parse_fastjson(content.decode()) for path in OFFSET_FILES if (content := files.get(path))
         }
         tables = [(path, one.get("offsetTable"), one.get("lmqOffsetTable")) for path, one in found.items()]
-    except (ValueError, AttributeError):
+    except ValueError, AttributeError:
         return "not readable"
     return hashlib.sha256(json.dumps(tables, sort_keys=True).encode()).hexdigest()
 

@@ -39,7 +39,7 @@ class ExportDirectory:
     umask: int = field(default_factory=process_umask)
 
     @classmethod
-    def of(cls, spark: SparkSession, uri: str) -> "ExportDirectory":
+    def of(cls, spark: SparkSession, uri: str) -> ExportDirectory:
         """Return the directory at a URI, accessed with the session's `fs.s3a.*` settings."""
         return cls(uri, s3_options(spark, uri))
 

@@ -86,7 +86,7 @@ class ExportManifest:
     deleted_topics: dict[str, int] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, content: bytes, directory_uri: str) -> "ExportManifest":
+    def of(cls, content: bytes, directory_uri: str) -> ExportManifest:
         """Parse a manifest. Raises BadInput if it is malformed or was written by a newer version."""
         found = parsed_note(content, directory_uri, _ALWAYS_NOTED)
         unknown = sorted(found.keys() - {*_ALWAYS_NOTED, *_NOTED_BY_NOW})

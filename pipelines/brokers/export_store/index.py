@@ -123,7 +123,7 @@ class SortedItems:
             start += count
         return np.concatenate([np.zeros(0, SORTED_ITEM), *parts])
 
-    def message(self, number: int) -> "IndexedMessage":
+    def message(self, number: int) -> IndexedMessage:
         """Return the store time and physical offset of the message that an index entry points at."""
         item = self.read(number, number + 1)[0]
         return IndexedMessage(int(item["store_timestamp"]), int(item["physical_offset"]))

@@ -101,9 +101,7 @@ class TimerFiles:
         self.to.write("timerwheel", [wheel.tobytes()])
         yield pa.RecordBatch.from_pydict({"units": [log.units], "first_slot": [first_slot]})
 
-    def _append(
-        self, log: "_TimerLog", wheel: npt.NDArray, batch: pa.RecordBatch, chain: "_Chain"
-    ) -> "_Chain":
+    def _append(self, log: _TimerLog, wheel: npt.NDArray, batch: pa.RecordBatch, chain: _Chain) -> _Chain:
         slot, magic, physical_offset, size_bytes, topic_hash, _ = (
             column.to_numpy() for column in batch.columns
         )

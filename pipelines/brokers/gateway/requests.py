@@ -54,7 +54,7 @@ class EndRequest:
     is_answer: bool
 
     @classmethod
-    def of(cls, request: Frame) -> "EndRequest":
+    def of(cls, request: Frame) -> EndRequest:
         fields = request.fields
         state = integer(required(fields, "commitOrRollback"), "commitOrRollback")
         if state not in (PLAIN, PREPARED, COMMITTED, ROLLED_BACK):
@@ -86,10 +86,10 @@ class Heartbeat:
     has_consumers: bool
 
     @classmethod
-    def of(cls, body: bytes) -> "Heartbeat":
+    def of(cls, body: bytes) -> Heartbeat:
         try:
             parsed = _members(json.loads(body.decode(errors="replace"), strict=False))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise malformed("its body is not JSON") from None
         producers = parsed.get("producerdataset") or []
         if not isinstance(producers, list):

@@ -85,7 +85,7 @@ class Server:
     def _accept(self) -> None:
         try:
             opened, address = self._listener.accept()
-        except (BlockingIOError, ConnectionError):
+        except BlockingIOError, ConnectionError:
             return
         except OSError as failure:
             self._warn("accept", f"Cannot accept a connection: {failure}.")
@@ -131,7 +131,7 @@ class Server:
                 connection,
                 f"TLS failed ({failure.reason}); this gateway accepts only TLS, without a PROXY header",
             )
-        except (OSError, EOFError):
+        except OSError, EOFError:
             self._finish(connection)
         else:
             self._register(connection)

@@ -77,9 +77,7 @@ class OpenTransaction:
     is_leaving: bool = False
 
     @classmethod
-    def of(
-        cls, number: int, topic: str, properties: Mapping[str, str], received_ms: int
-    ) -> "OpenTransaction":
+    def of(cls, number: int, topic: str, properties: Mapping[str, str], received_ms: int) -> OpenTransaction:
         seconds = properties.get(IMMUNITY, "")
         immunity_ms = int(seconds) * 1000 if re.fullmatch("[0-9]{1,10}", seconds) else None
         key = properties["UNIQ_KEY"][:SHOWN_KEY_CHARS]

@@ -30,7 +30,7 @@ class RelayPosition:
     generation: int
     ahead: Mapping[int, int]
 
-    def after(self, end: int, stops: Mapping[int, int | None]) -> "RelayPosition":
+    def after(self, end: int, stops: Mapping[int, int | None]) -> RelayPosition:
         """Advance by a fetch up to `end`. `stops` has each fetched lane's first unsent offset, if it has one.
 
         >>> stopped = RelayPosition(0, 0, {}).after(9, {0: None, 1: 3, 2: 5})
@@ -51,7 +51,7 @@ class AheadRecords:
     validity: str
 
     @classmethod
-    def of(cls, snapshot: Snapshot, group: str, *lane_options: object) -> "AheadRecords":
+    def of(cls, snapshot: Snapshot, group: str, *lane_options: object) -> AheadRecords:
         truncations = sorted((row.append_seq, row.physical_offset) for row in snapshot.rows(CUTS))
         return cls(group, digest(lane_options, truncations, max(read_epochs(snapshot)).epoch))
 

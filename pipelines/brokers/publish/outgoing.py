@@ -62,7 +62,7 @@ class PublisherMarks:
     of_cluster: str
 
     @classmethod
-    def of(cls, snapshot: Snapshot, access: Access, *names: str | None) -> "PublisherMarks":
+    def of(cls, snapshot: Snapshot, access: Access, *names: str | None) -> PublisherMarks:
         log_id = shared_log_id(snapshot)
         return cls(log_id, digest(log_id, *names), digest(cluster_name(access), *names))
 

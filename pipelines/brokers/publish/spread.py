@@ -43,7 +43,7 @@ class Layout:
     spread: Spread
     lanes: Mapping[UpstreamQueue, int] = field(default_factory=dict)
 
-    def including(self, queues: Iterable[UpstreamQueue]) -> "Layout":
+    def including(self, queues: Iterable[UpstreamQueue]) -> Layout:
         """Give new upstream queues their topic's next lanes, alternating between brokers as a target's queues do."""
         if self.spread == Spread.queue:
             return self

@@ -31,7 +31,7 @@ class Keys:
     security_token: str = ""
 
     @classmethod
-    def from_environment(cls, environment: Mapping[str, str] = os.environ) -> "Keys | None":
+    def from_environment(cls, environment: Mapping[str, str] = os.environ) -> Keys | None:
         """Read the keys, or return None if none is set. Mounted secrets often end in a newline, which is dropped."""
         values = [environment.get(name, "").strip() for name in (ACCESS_KEY, SECRET_KEY, SECURITY_TOKEN)]
         if not any(values):

@@ -73,7 +73,7 @@ def parse_pull(reply: Frame) -> PullReply:
     fields = reply.fields
     try:
         offsets = int(fields["nextBeginOffset"]), int(fields["minOffset"]), int(fields["maxOffset"])
-    except (KeyError, ValueError, TypeError, OverflowError):
+    except KeyError, ValueError, TypeError, OverflowError:
         raise invalid_reply("a pull reply lacks its offsets") from None
     return PullReply(reply.code, reply.body, *offsets, reply.remark == "OFFSET_RESET")
 

@@ -41,7 +41,7 @@ class RocketmqSource(DataSource):
         return from_arrow_schema(SCHEMA)
 
     @codes_in_messages()
-    def reader(self, schema: StructType) -> "RocketmqBatchReader":
+    def reader(self, schema: StructType) -> RocketmqBatchReader:
         return RocketmqBatchReader(SourceOptions.parse(self.options, is_stream=False))
 
     @codes_in_messages()

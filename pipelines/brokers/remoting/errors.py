@@ -3,11 +3,9 @@
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from commitlake.pipelines.errors import Command, StoreError, capitalized
-
-T = TypeVar("T")
 
 # How long a run waits for a broker that stopped answering, for example during a restart.
 PATIENCE_SECONDS = 30.0
@@ -87,7 +85,7 @@ def invalid_reply(found: str) -> RemotingError:
     )
 
 
-def patiently(request: Callable[[], T]) -> T:
+def patiently[T](request: Callable[[], T]) -> T:
     """Call `request`, repeating it after transient failures for PATIENCE_SECONDS."""
     # Not at the top, because a `Producer` works without the package's dependencies.
     from tenacity import Retrying, retry_if_exception, wait_exponential

@@ -87,7 +87,7 @@ def decode_frame(prefix: bytes, header: bytes, body: bytes) -> Frame:
     """Parse a frame that was split by `frame_lengths`."""
     try:
         return (_json_frame if prefix[4] == _JSON else _binary_frame)(header, body)
-    except (ValueError, RecursionError, struct.error):
+    except ValueError, RecursionError, struct.error:
         raise invalid_reply("the reply has a malformed header") from None
 
 

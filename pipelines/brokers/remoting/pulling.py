@@ -6,7 +6,7 @@ A pull returns at most 32 messages by default, so a range is read over several c
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 
@@ -26,8 +26,6 @@ MIN_WINDOW_MESSAGES = 32
 MAX_PULL_MESSAGES = 1_024
 # Replies in a row that may bring no progress.
 MAX_STALLS = 5
-
-Shareholder = TypeVar("Shareholder", RemoteQueue, str)
 
 
 class PullRange(NamedTuple):
@@ -76,7 +74,9 @@ class _Slice:
     stalls: int = 0
 
 
-def fair_shares(backlogs: Mapping[Shareholder, int], messages: int) -> dict[Shareholder, int]:
+def fair_shares[Shareholder: (RemoteQueue, str)](
+    backlogs: Mapping[Shareholder, int], messages: int
+) -> dict[Shareholder, int]:
     """Divide `messages` equally among queues or topics. A short one's unused share goes to the longer ones."""
     waiting = sorted((backlog, queue) for queue, backlog in backlogs.items() if backlog > 0)
     shares = {}

@@ -53,7 +53,7 @@ class SourceOptions:
     max_offsets: int | None = None
 
     @classmethod
-    def parse(cls, options: Mapping[str, str], is_stream: bool) -> "SourceOptions":
+    def parse(cls, options: Mapping[str, str], is_stream: bool) -> SourceOptions:
         """Raise BadInput for an unknown or invalid option. Names are case-insensitive."""
         names = {name.lower(): name for name in NAMES}
         for name in {name.lower() for name in options} - names.keys():
@@ -166,7 +166,7 @@ def _boundary(given: Mapping[str, str], side: str, default: str, now_ms: int) ->
         parsed = unnested(json.loads(offsets))
         if all(type(offset) is int and offset >= 0 for offset in parsed.values()):
             return parsed
-    except (ValueError, AttributeError):
+    except ValueError, AttributeError:
         pass
     raise _invalid(
         f'{side}Offsets is {offsets!r}; expected first, last, or JSON such as {{"Orders": {{"broker-a": {{"0": 7}}}}}}.'

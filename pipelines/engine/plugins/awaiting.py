@@ -43,9 +43,7 @@ class ThreadLoop:
         self._helper: ThreadPoolExecutor | None = None
 
     @classmethod
-    def current(
-        cls, create: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop
-    ) -> "ThreadLoop":
+    def current(cls, create: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop) -> ThreadLoop:
         if not hasattr(_THREAD, "own") or _THREAD.own.loop.is_closed():
             _THREAD.own = cls(create())
         return _THREAD.own
@@ -62,7 +60,7 @@ class ThreadLoop:
 
     async def settle(
         self, result: Awaitable[Any], deadline: float | None, is_stale: bool = False
-    ) -> "Future[Any]":
+    ) -> Future[Any]:
         """Await a function's result, cancelling it at a `time.monotonic` deadline, and return its value or exception.
 
         The exception is returned because a SystemExit that left a task would stop the loop under all other tasks.
@@ -127,7 +125,7 @@ class ThreadLoop:
         if self.has_background_work and (tasks := asyncio.all_tasks(self.loop)):
             self.loop.run_until_complete(asyncio.wait(tasks, timeout=seconds))
 
-    def _run_in_helper(self, task: "asyncio.Task[Future[Any]]") -> "Future[Any]":
+    def _run_in_helper(self, task: asyncio.Task[Future[Any]]) -> Future[Any]:
         """A thread can run only one loop at a time, and a notebook's thread is already running one."""
         self._helper = self._helper or ThreadPoolExecutor(1, "commitlake-async")
         try:

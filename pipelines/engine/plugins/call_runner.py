@@ -50,7 +50,7 @@ class CallFailure:
     is_certain: bool = True
 
     @classmethod
-    def timeout(cls, seconds: float, is_certain: bool = True) -> "CallFailure":
+    def timeout(cls, seconds: float, is_certain: bool = True) -> CallFailure:
         return cls(f"took longer than {seconds:g} s", is_timeout=True, is_certain=is_certain)
 
 

@@ -32,7 +32,7 @@ class Channel:
         self._sending = threading.Lock()
 
     @classmethod
-    def pair(cls) -> tuple["Channel", "Channel"]:
+    def pair(cls) -> tuple[Channel, Channel]:
         first, second = socket.socketpair()
         return cls(first), cls(second)
 

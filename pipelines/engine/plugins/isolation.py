@@ -60,7 +60,7 @@ class IsolatedCode:
     imports: frozenset[tuple[str, int]]
 
     @classmethod
-    def of(cls, label: str, code: Any, limit_seconds: float = DEFAULT_LIMIT_SECONDS) -> "IsolatedCode":
+    def of(cls, label: str, code: Any, limit_seconds: float = DEFAULT_LIMIT_SECONDS) -> IsolatedCode:
         """Serialize code on the driver. Do that right before defining the UDF, so that Spark sends its broadcast variables.
 
         Args:
@@ -132,7 +132,7 @@ def _catching(bind: Bind, code: Any, runner: CallRunner) -> Call:
 
 
 @contextmanager
-def _process_for(code: IsolatedCode) -> Iterator["_TaskProcess"]:
+def _process_for(code: IsolatedCode) -> Iterator[_TaskProcess]:
     """Borrow a process that has loaded the code."""
     process = _IDLE.pop(code.imports, None)
     try:

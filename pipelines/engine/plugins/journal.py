@@ -42,7 +42,7 @@ class SharedFile:
         self.memory = memoryview(mmap.mmap(descriptor, size))
 
     @classmethod
-    def of(cls, content: bytes) -> "SharedFile":
+    def of(cls, content: bytes) -> SharedFile:
         if hasattr(os, "memfd_create"):
             descriptor = os.memfd_create("commitlake")
         else:
@@ -78,12 +78,12 @@ class Journal:
         self._read_to = len(file.memory)
 
     @classmethod
-    def create(cls, calls: int, stop_at: float = math.inf) -> "Journal":
+    def create(cls, calls: int, stop_at: float = math.inf) -> Journal:
         states = np.full(calls, NOT_CALLED, np.int32).tobytes()
         return cls(SharedFile.of(struct.pack("d", stop_at) + states + bytes(len(states))))
 
     @classmethod
-    def open(cls, descriptor: int, calls: int) -> "Journal":
+    def open(cls, descriptor: int, calls: int) -> Journal:
         return cls(SharedFile(descriptor, 8 + 8 * calls))
 
     def stop(self) -> None:

@@ -92,7 +92,7 @@ def _imports(code: bytes | str, package: str) -> Iterator[str]:
     """Yield every name that the import statements of a module may load, including those inside functions."""
     try:
         tree = ast.parse(code)
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return  # reported if the module is ever imported
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):

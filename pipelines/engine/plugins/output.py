@@ -43,7 +43,7 @@ class _LossyFile(io.FileIO):
     def write(self, data: Any) -> int:
         try:
             return super().write(data)
-        except (TimeoutError, InterruptedError):  # from the user's signal handler
+        except TimeoutError, InterruptedError:  # from the user's signal handler
             raise
         except OSError:
             discard_closed_output()

@@ -24,7 +24,7 @@ class Interpreter:
     environment: Mapping[str, str]
 
     @classmethod
-    def of(cls, spark: SparkSession) -> "Interpreter":
+    def of(cls, spark: SparkSession) -> Interpreter:
         # Not `os.environ`, which the modules that the driver has imported may have changed.
         environment = worker_environment(spark)
         path = [*added_search_path(), *environment.get("PYTHONPATH", "").split(os.pathsep)]
@@ -32,7 +32,7 @@ class Interpreter:
         python = spark.conf.get("spark.pyspark.python", None) or spark.sparkContext.pythonExec
         return cls(python, environment | {"PYTHONUNBUFFERED": "YES"})
 
-    def start(self, child_end: Channel, own_end: Channel) -> "subprocess.Popen[bytes]":
+    def start(self, child_end: Channel, own_end: Channel) -> subprocess.Popen[bytes]:
         """Start a process that runs `child.serve`. It prints to stderr, because stdout is reserved for results."""
         command = [
             self.python,

@@ -100,14 +100,14 @@ class ShippedCode(CodeProxy):
         )
 
     @cached_property
-    def _shipment(self) -> "_Shipment":
+    def _shipment(self) -> _Shipment:
         """The import of a name. Its sources are collected on first use, because an idle poll ships nothing."""
         with importable(self._directories):
             sources = collect_sources({self._module_name})
         search_path = [*self._directories, *added_search_path()]
         return _Shipment(self._rebuild, None, sources, search_path, added_variables(self._module_name))
 
-    def _as_copy(self) -> "_Shipment":
+    def _as_copy(self) -> _Shipment:
         copied = _Shipment(partial(_identity, self.__wrapped__), self._module_name)
         for shipment in (copied, _Shipment(self._rebuild, None)):
             try:

@@ -6,6 +6,7 @@ parameter keeps its default, as in `ship(message, dry_run=False)`. A signature t
 
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
@@ -106,7 +107,7 @@ def with_slot(function: Function, slot: Slot) -> Function:
 
 def expect_arguments(option: str, function: Function, count: int, *keywords: str) -> None:
     """Raise BadInput if every call with these arguments would fail before the function runs."""
-    signature = _own_signature(_unshipped(function))
+    signature = signature_of(_unshipped(function), follow_wrapped=False)
     try:
         if signature is not None:
             signature.bind(*[None] * count, **dict.fromkeys(keywords))
@@ -167,7 +168,7 @@ def _parameters(function: Function, position: int) -> tuple[list[Parameter], set
         elif not hasattr(function, "__wrapped__") and inspect.isfunction(type(function).__call__):
             leading, function = leading + 1, type(function).__call__
         else:
-            signature = _own_signature(function)
+            signature = signature_of(function, follow_wrapped=False)
             parameters = [] if signature is None else list(signature.parameters.values())
             is_hidden = signature is None or _hides_parameters(parameters, leading + position)
             if not (is_hidden and hasattr(function, "__wrapped__")):
@@ -184,12 +185,26 @@ def _unshipped(function: Function) -> Function:
     return function.__wrapped__ if isinstance(function, CodeProxy) else function
 
 
-def _own_signature(function: Function) -> inspect.Signature | None:
-    """Return the signature of the outermost function. Some built-in functions have none."""
-    for evaluates_annotations in (True, False):
-        with suppress(Exception):
-            return inspect.signature(function, follow_wrapped=False, eval_str=evaluates_annotations)
+def signature_of(function: Function, *, follow_wrapped: bool = True) -> inspect.Signature | None:
+    """Return the signature of a user's function. Some built-in functions have none.
+
+    If an annotation cannot be evaluated, such as a name imported under `TYPE_CHECKING`, all annotations are text.
+    """
+    with suppress(Exception):
+        return inspect.signature(function, follow_wrapped=follow_wrapped, eval_str=True)
+    with suppress(TypeError, ValueError):
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.STRING)
     return None
+
+
+def accepts_arguments(function: Function, count: int) -> bool:
+    """Return False if the signature shows that a call with so many positional arguments would fail."""
+    try:
+        if signature := signature_of(function):
+            signature.bind(*[None] * count)
+    except TypeError:
+        return False
+    return True
 
 
 def _annotated_types(parameter: Parameter) -> set[str]:

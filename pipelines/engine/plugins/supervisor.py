@@ -218,7 +218,7 @@ class ChildProcess:
     def _receive(self) -> None:
         try:
             reply, series_id, value = self._pipe.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self.kill()
             return
         if reply is Reply.FAILED:

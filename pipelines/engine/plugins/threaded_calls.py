@@ -48,7 +48,7 @@ class CallThreads:
         self._threads: list[threading.Thread] = []
         self._unfinished: set[Future[None]] = set()
 
-    def submit(self, work: Callable[[], None]) -> "Future[None]":
+    def submit(self, work: Callable[[], None]) -> Future[None]:
         """Run a function in the next free thread. A thread is started only if all others are busy."""
         future: Future[None] = Future()
         self._unfinished.add(future)
@@ -160,7 +160,7 @@ class _ThreadedRunner(CallRunner):
         # The deadline and number of each running invocation. Whichever thread removes an entry decides its result.
         self._running: dict[tuple[float, int], bool] = {}
 
-    def start(self, code: Any, threads: CallThreads) -> list["Future[None]"]:
+    def start(self, code: Any, threads: CallThreads) -> list[Future[None]]:
         call = self._series.bind(code, self)
         count = 0 if self._is_closed else min(self._series.threads, len(self._ready))
         self._futures = [threads.submit(partial(self._serve, call)) for _ in range(count)]

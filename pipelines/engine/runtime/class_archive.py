@@ -64,7 +64,7 @@ class ClassArchive:
         """Whether the archive is complete. The JVM rejects an incompatible archive, but can crash on a truncated one."""
         try:
             return self.size_file.read_text() == str(self.file.stat().st_size)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
 
     def use(self) -> str:
@@ -90,7 +90,7 @@ def class_archive(settings: Mapping[str, str]) -> ClassArchive | None:
             Path(entry).absolute() for entry in settings.get(CLASS_PATH, "").split(os.pathsep) if entry
         ]
         directory = user_cache().absolute() / "classes" / _fingerprint(Path(java).resolve(), entries)
-    except (OSError, RuntimeError, StoreError):
+    except OSError, RuntimeError, StoreError:
         return None
     if os.pathsep in str(directory):  # the JVM would read it as a list of two archives
         return None

@@ -48,7 +48,7 @@ def _installed_checksums(directory: Path) -> dict[str, str]:
     """
     try:
         return dict(json.loads((directory / MANIFEST).read_text())["files"])
-    except (FileNotFoundError, ValueError, KeyError, TypeError):
+    except FileNotFoundError, ValueError, KeyError, TypeError:
         return {}
 
 

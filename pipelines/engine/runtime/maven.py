@@ -174,7 +174,7 @@ def retry_wait_seconds(retry_after: str | None, attempt: int, now: datetime) -> 
     text = (retry_after or "").strip()
     try:
         seconds = int(text) if text.isdecimal() else (parsedate_to_datetime(text) - now).total_seconds()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         seconds = 2 ** (attempt - 1)
     return min(max(seconds, 0), MAX_WAIT_SECONDS)
 

@@ -47,7 +47,7 @@ class QuerySize(Enum):
     LARGE = auto()
 
     @classmethod
-    def small_if(cls, is_small: bool) -> "QuerySize":
+    def small_if(cls, is_small: bool) -> QuerySize:
         return cls.SMALL if is_small else cls.LARGE
 
 

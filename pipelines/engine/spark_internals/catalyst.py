@@ -145,7 +145,7 @@ def after_last(text: Column, begins: str, ends: str) -> Column:
     return jvm.column(jvm.call(jvm.utf8_string, "fromString", jvm.spark_string, non_empty))
 
 
-def _jvm() -> "_ExpressionBuilder":
+def _jvm() -> _ExpressionBuilder:
     context = SparkContext._active_spark_context
     assert context is not None, "creating a column requires a running Spark session"
     return _cached_builder(context._jvm)

@@ -96,7 +96,7 @@ class LogFiles:
         for name, size in checkpoint.sizes.items():
             try:
                 sidecars = self._sidecars_of(name, size)
-            except (ValueError, OSError):
+            except ValueError, OSError:
                 yield name, "is truncated"
                 continue
             for sidecar, expected in sidecars.items():
@@ -182,7 +182,7 @@ class LogFiles:
     def _json(self, name: str) -> dict[str, Any]:
         try:
             found = json.loads(self._read(name))
-        except (FileNotFoundError, NotADirectoryError, ValueError):
+        except FileNotFoundError, NotADirectoryError, ValueError:
             return {}
         return found if isinstance(found, dict) else {}
 

@@ -42,7 +42,7 @@ class DeltaCommit:
     actions: Sequence[Mapping[str, Any]]
 
     @classmethod
-    def parse(cls, version: int, text: str) -> "DeltaCommit":
+    def parse(cls, version: int, text: str) -> DeltaCommit:
         return cls(version, [json.loads(line) for line in text.split("\n") if line])
 
     @property

@@ -58,7 +58,7 @@ class AddAction:
         """Whether the file can be read as plain Parquet under the table's directory."""
         return not EXTERNAL_OR_GLOB.search(self.name) and not self.fields.get("deletionVector")
 
-    def updated(self, **fields: Any) -> "AddAction":
+    def updated(self, **fields: Any) -> AddAction:
         return AddAction({**self.fields, **fields})
 
 
@@ -69,7 +69,7 @@ class TableState:
     files: Mapping[str, AddAction]
     transactions: Mapping[str, int]
 
-    def after(self, commits: Iterable[Sequence[Mapping[str, Any]]]) -> "TableState":
+    def after(self, commits: Iterable[Sequence[Mapping[str, Any]]]) -> TableState:
         """Apply the actions of later commits, oldest first."""
         files, transactions = dict(self.files), dict(self.transactions)
         for actions in commits:

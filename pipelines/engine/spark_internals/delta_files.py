@@ -72,7 +72,7 @@ class DataFile:
     stats: Mapping[str, Any]
 
     @classmethod
-    def of(cls, listed: AddAction, found: int | None) -> "DataFile":
+    def of(cls, listed: AddAction, found: int | None) -> DataFile:
         """Combine a Delta log entry with the file's actual size."""
         return cls(listed.name, listed.size, found, listed.partition, listed.stats)
 

@@ -353,7 +353,7 @@ class DeltaSnapshot:
             return None
         try:
             state = self._replayed()
-        except (pa.ArrowException, OSError, ValueError, KeyError):
+        except pa.ArrowException, OSError, ValueError, KeyError:
             return None  # Delta reports a damaged log in the usual way
         totals = (
             None if state is None else (len(state.files), sum(file.size for file in state.files.values()))

@@ -79,7 +79,7 @@ def region_from_environment() -> str | None:
     config = configparser.RawConfigParser(strict=False, inline_comment_prefixes=("#", ";"))
     try:
         config.read(Path(os.environ.get("AWS_CONFIG_FILE") or "~/.aws/config").expanduser(), encoding="utf-8")
-    except (configparser.Error, UnicodeDecodeError, RuntimeError):
+    except configparser.Error, UnicodeDecodeError, RuntimeError:
         return None  # the SDK reports a malformed file if it needs it
     profile = os.environ.get("AWS_PROFILE") or "default"
     sections = [f"profile {profile}", *(["default"] if profile == "default" else [])]

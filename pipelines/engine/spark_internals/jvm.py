@@ -5,7 +5,7 @@ Relies on PySpark's private `_jvm`, `_jsparkSession`, `_gateway`, `_ensure_initi
 
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from functools import lru_cache, wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from py4j.java_gateway import JavaClass, JavaMember, JavaPackage, JVMView, is_instance_of
 from py4j.protocol import Py4JError as Py4JError  # Exported for `except` clauses in other packages.
@@ -14,9 +14,6 @@ from pyspark import SparkConf, SparkContext
 from pyspark.errors.exceptions.captured import CapturedException, convert_exception
 from pyspark.sql import SparkSession
 from pyspark.sql.utils import is_remote
-
-Arguments = ParamSpec("Arguments")
-Built = TypeVar("Built")
 
 # Results that `per_application` keeps of each function.
 CACHED_RESULTS = 64
@@ -39,7 +36,7 @@ def launch_jvm(settings: Mapping[str, str]) -> tuple[dict[str, str], int]:
     )
 
 
-def per_application(build: Callable[Arguments, Built]) -> Callable[Arguments, Built]:
+def per_application[**Arguments, Built](build: Callable[Arguments, Built]) -> Callable[Arguments, Built]:
     """Cache a function's results by its hashable arguments for as long as the Spark application runs.
 
     Use it for fixed column expressions. They are immutable and belong to no session, and each of their parts takes
@@ -48,7 +45,7 @@ def per_application(build: Callable[Arguments, Built]) -> Callable[Arguments, Bu
     return per_application_by(lambda *args, **kwargs: (args, *kwargs.items()))(build)
 
 
-def per_application_by(
+def per_application_by[**Arguments, Built](
     key: Callable[..., Hashable],
 ) -> Callable[[Callable[Arguments, Built]], Callable[Arguments, Built]]:
     """Like `per_application`, but cache by `key(*arguments)`, which must cover everything that the result depends on."""

@@ -39,7 +39,7 @@ class Node:
     """
 
     value: Any
-    parent: "Node | None" = None
+    parent: Node | None = None
     index: int = 0
     is_expanded: bool = False
     class_name: str = field(init=False)
@@ -65,7 +65,7 @@ class Node:
     def is_tree_node(self) -> bool:
         return self.shape in ("plan", "tree")
 
-    def ancestors(self) -> Iterator["Node"]:
+    def ancestors(self) -> Iterator[Node]:
         """Yield the nodes from its parent up to the root."""
         node = self.parent
         while node is not None:

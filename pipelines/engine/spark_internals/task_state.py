@@ -33,7 +33,7 @@ class TaskState:
     accumulators: Mapping[int, bytes]
 
     @classmethod
-    def current(cls) -> "TaskState":
+    def current(cls) -> TaskState:
         return cls(
             TaskContext.get(),
             list(sys.path),
@@ -45,13 +45,13 @@ class TaskState:
             },
         )
 
-    def can_follow(self, forked_with: "TaskState") -> bool:
+    def can_follow(self, forked_with: TaskState) -> bool:
         """Return whether a process that was forked during another task can take on this state."""
         return all(path or key in forked_with.broadcasts for key, path in self.broadcasts.items())
 
     def load(self, code: bytes) -> Any:
         """Take on this state in a child process, and unpickle the task's code."""
-        TaskContext._setTaskContext(self.context)  # type: ignore[arg-type]
+        TaskContext._setTaskContext(self.context)
         if added := [entry for entry in self.search_path if entry not in sys.path]:
             sys.path[1:1] = added  # the user's module may have made its own changes
             importlib.invalidate_caches()

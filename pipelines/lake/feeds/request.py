@@ -62,7 +62,7 @@ class FeedRequest:
         rebuild: bool,
         take_over: bool,
         source: str | Sequence[str] | None = None,
-    ) -> "FeedRequest":
+    ) -> FeedRequest:
         if changes not in (None, *FORMATS):
             raise BadInput(
                 f"--changes is {changes!r}; expected {' or '.join(FORMATS)}.", code="INVALID_OPTION"
@@ -141,6 +141,6 @@ class FeedRequest:
 def _is_zone(zone: str) -> bool:
     try:
         times.time_zone(zone)
-    except (ValueError, LookupError, OSError):
+    except ValueError, LookupError, OSError:
         return False
     return True

@@ -76,7 +76,7 @@ class Definition:
         return json.dumps(stored | {name: value for name, value in later.items() if value})
 
     @classmethod
-    def from_json(cls, text: str, uri: str = "the table") -> "Definition":
+    def from_json(cls, text: str, uri: str = "the table") -> Definition:
         """Read a definition. Raises StoreError if it has an option of a newer release."""
         stored = json.loads(text)
         partition_by = stored.pop("partition_by")
@@ -107,7 +107,7 @@ class Definition:
         order_by: str | Sequence[str] | None = None,
         deletion_vectors: bool | None = None,
         omit_bodies: bool | None = None,
-    ) -> "Definition":
+    ) -> Definition:
         """Apply the options that are not None. Empty text clears an option.
 
         Raises:
@@ -146,7 +146,7 @@ class Definition:
             omit_bodies
         )
 
-    def _with_omit_bodies(self, given: bool | None) -> "Definition":
+    def _with_omit_bodies(self, given: bool | None) -> Definition:
         if given and not self.may_omit_bodies:
             raise BadInput(
                 "--omit-bodies needs one row with all fields per message, so it does not combine with --select or "
@@ -159,7 +159,7 @@ class Definition:
             self, omit_bodies=self.may_omit_bodies and (self.omit_bodies if given is None else given)
         )
 
-    def changed_options(self, other: "Definition") -> list[str]:
+    def changed_options(self, other: Definition) -> list[str]:
         """Return the command-line options whose effect on the rows differs between two definitions."""
         one, two = (
             replace(each, partition_by=each.partition_columns, deletion_vectors=False, omit_bodies=None)

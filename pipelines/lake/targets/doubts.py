@@ -47,24 +47,24 @@ class DoubtMarks:
     body_error_ms: int = NONE
 
     @classmethod
-    def of(cls, target: Target) -> "DoubtMarks":
+    def of(cls, target: Target) -> DoubtMarks:
         # The stored numbers are one higher, so that NONE can replace an offset.
         stored = (target.version.transaction_version(_PREFIX + each.name) for each in fields(cls))
         return cls(*(max(NONE, each - 1) for each in stored))
 
-    def versions_after(self, earlier: "DoubtMarks") -> dict[str, int]:
+    def versions_after(self, earlier: DoubtMarks) -> dict[str, int]:
         """Return the transaction versions that change the earlier marks to these."""
         changed = asdict(self).items() - asdict(earlier).items()
         return {_PREFIX + name: value + 1 for name, value in changed}
 
-    def rederived_from(self, offset: int) -> "DoubtMarks":
+    def rederived_from(self, offset: int) -> DoubtMarks:
         """Forget the findings in the messages that a refresh reads again."""
         skipped_at, reordered_at = (
             each if each < offset else NONE for each in (self.skipped_at, self.reordered_at)
         )
         return replace(self, skipped_at=skipped_at, reordered_at=reordered_at)
 
-    def with_findings(self, skipped_at: int | None, reordered_at: int | None) -> "DoubtMarks":
+    def with_findings(self, skipped_at: int | None, reordered_at: int | None) -> DoubtMarks:
         """Add a refresh's findings. The first of each kind stays, because a rebuild must be able to read it again."""
         return replace(
             self,
@@ -72,7 +72,7 @@ class DoubtMarks:
             reordered_at=_first(self.reordered_at, reordered_at),
         )
 
-    def accepting(self, offset: int) -> "DoubtMarks":
+    def accepting(self, offset: int) -> DoubtMarks:
         return replace(self, skipped_at=NONE, reordered_at=NONE, accepted_to=offset)
 
 
@@ -94,14 +94,14 @@ class TopicLosses:
     gap_ms: int = NONE
 
     @classmethod
-    def read(cls, snapshot: Snapshot, topic: str) -> "TopicLosses":
+    def read(cls, snapshot: Snapshot, topic: str) -> TopicLosses:
         if snapshot.is_empty(ARCHIVE_POSITIONS):
             return cls()
         (messages, lost_ms), gap_ms = read_losses(snapshot, topic), read_last_gap_ms(snapshot, topic)
         return cls(messages or NONE, NONE if lost_ms is None else lost_ms, NONE if gap_ms is None else gap_ms)
 
     @classmethod
-    def accepted_by(cls, target: Target, topic: str) -> "TopicLosses":
+    def accepted_by(cls, target: Target, topic: str) -> TopicLosses:
         return cls(
             *(target.version.transaction_version(f"{_PREFIX}{each.name}.{topic}") for each in fields(cls))
         )
@@ -110,7 +110,7 @@ class TopicLosses:
         """Return the transaction versions with which a target accepts these losses."""
         return {f"{_PREFIX}{name}.{topic}": value for name, value in asdict(self).items() if value != NONE}
 
-    def since(self, accepted: "TopicLosses") -> "TopicLosses":
+    def since(self, accepted: TopicLosses) -> TopicLosses:
         """Leave out the losses that have been accepted."""
         is_known = (self.messages, self.lost_ms) == (accepted.messages, accepted.lost_ms)
         new = replace(self, messages=NONE, lost_ms=NONE) if is_known else self

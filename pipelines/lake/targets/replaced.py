@@ -61,7 +61,7 @@ class Replaced:
     last_bytes: int = 0
 
     @classmethod
-    def of(cls, version: DeltaSnapshot) -> "Replaced":
+    def of(cls, version: DeltaSnapshot) -> Replaced:
         if not version.exists:
             return cls()
         names = (_BYTES, _FILES, _LAST_MS, _DELETED_BYTES, _DELETED_FILES, _FIRST_VERSION, _NEXT_VERSION)
@@ -117,7 +117,7 @@ class Replacement:
     sizes: dict[str, int] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, commit: DeltaCommit, sizes: dict[str, int]) -> "Replacement | None":
+    def of(cls, commit: DeltaCommit, sizes: dict[str, int]) -> Replacement | None:
         """Return None unless the commit has added to the totals."""
         time_ms, size_bytes, files = map(commit.transaction_version, (_LAST_MS, _BYTES, _FILES))
         if time_ms is None or size_bytes is None or files is None:

@@ -73,7 +73,7 @@ class MaterializeResult(OperationResult):
         listed = {} if self.tables is None else {"tables": [each.as_dict() for each in self.tables]}
         return super().as_dict() | listed
 
-    def followed_by(self, later: "MaterializeResult") -> "MaterializeResult":
+    def followed_by(self, later: MaterializeResult) -> MaterializeResult:
         """Return the combined result of this run and a later one over the same targets."""
         tables = {
             each.uri: each for each in self.tables or () if not each.problem or each.written or each.deleted

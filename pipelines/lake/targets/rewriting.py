@@ -110,13 +110,13 @@ class OutdatedRows:
     marked: Mapping[AddAction, Sequence[int]] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, table: Target, files: Sequence[AddAction], located: DataFrame) -> "OutdatedRows":
+    def of(cls, table: Target, files: Sequence[AddAction], located: DataFrame) -> OutdatedRows:
         """Find the rows of `located`, which has the columns of `with_locations`, among some of a table's files."""
         found = row_positions(files, located) if marks_rows(table) else None
         return cls(files_named(files, located)) if found is None else cls.at(found)
 
     @classmethod
-    def at(cls, found: Mapping[AddAction, Sequence[int]]) -> "OutdatedRows":
+    def at(cls, found: Mapping[AddAction, Sequence[int]]) -> OutdatedRows:
         """Decide for each file whether to mark the rows at these positions, or to rewrite it."""
         marked = {file: rows for file, rows in found.items() if is_worth_marking(file, len(rows))}
         return cls([file for file in found if file not in marked], marked)

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, fields, replace
 from functools import cached_property
-from typing import TypeVar
 
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
@@ -63,8 +62,6 @@ from commitlake.pipelines.storage.store.tables import CHECKPOINTS, PLAIN_DELTA
 from commitlake.pipelines.storage.store.transaction_versions import expect_no_retention
 from commitlake.pipelines.times import system_time_ms
 from commitlake.pipelines.uris import literal_path
-
-T = TypeVar("T")
 
 DEFINITION_PROPERTY, OWNER_PROPERTY = "commitlake.definition", "commitlake.store"
 _ERASURE_PREFIX, _UNSEARCHED = f"{APP_PREFIX}erasures.", f"{APP_PREFIX}unsearched_ms"
@@ -431,7 +428,7 @@ def _expect_no_lost_files(uri: str, lost: Sequence[str]) -> None:
         )
 
 
-def change_target(spark: SparkSession, uri: str, apply: Callable[[TargetChange], T]) -> T:
+def change_target[T](spark: SparkSession, uri: str, apply: Callable[[TargetChange], T]) -> T:
     """Call `apply` with a change based on the target's latest version, and again after each conflict."""
     enable_s3(spark, uri)
     session = target_session(spark)

@@ -54,7 +54,7 @@ class Erasure:
         purge_ms: int,
         log_end_offset: int,
         state: str = RECORDED,
-    ) -> "Erasure":
+    ) -> Erasure:
         return cls(erasure_id, state, reason, now_ms, system_time_ms(), purge_ms, log_end_offset)
 
     def is_due(self, now_ms: int) -> bool:

@@ -125,7 +125,7 @@ class LeftoverSearch:
     @classmethod
     def parse(
         cls, stores: Sequence[Snapshot], predicate: Predicate, expired_where: Mapping[str, str]
-    ) -> "LeftoverSearch":
+    ) -> LeftoverSearch:
         """Raises BadInput if a key of `expired_where` names neither the traces nor a materialized table."""
         known = [TRACES, *(row.uri for each in stores for row in own_registrations(each))]
         tables = [table for each in stores if expired_where for table in _feed_tables(each)]

@@ -60,7 +60,7 @@ class Predicate:
     reads_remainders: bool = False
 
     @classmethod
-    def parse(cls, snapshot: Snapshot, where: str, topic: str | None) -> "Predicate":
+    def parse(cls, snapshot: Snapshot, where: str, topic: str | None) -> Predicate:
         """Raises BadInput if `where` is invalid, has side effects or reads other tables, or if the topic has no schema."""
         spark = snapshot.store.spark
         expect_predicate(spark, "--where", where)

@@ -68,7 +68,7 @@ class UnusedFiles:
     removed_ms: Mapping[StoredFile, int]
 
     @classmethod
-    def among(cls, spark: SparkSession, path: str, listed: Sequence[StoredFile]) -> "UnusedFiles":
+    def among(cls, spark: SparkSession, path: str, listed: Sequence[StoredFile]) -> UnusedFiles:
         """Classify files that were listed earlier, so that one committed in between counts as used."""
         state = TableLog(spark, path).update()
         # Base names are unique and need no escaping, so a used file can never be mistaken for another.

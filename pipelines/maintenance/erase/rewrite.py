@@ -44,7 +44,7 @@ class Rewritten:
     files: int = 0
     size_bytes: int = 0
 
-    def __add__(self, other: "Rewritten") -> "Rewritten":
+    def __add__(self, other: Rewritten) -> Rewritten:
         return Rewritten(self.files + other.files, self.size_bytes + other.size_bytes)
 
 

@@ -33,7 +33,7 @@ class RowSet:
     listed: Sequence[Row] | None = None
 
     @classmethod
-    def of(cls, rows: DataFrame) -> "RowSet":
+    def of(cls, rows: DataFrame) -> RowSet:
         """Evaluate `rows`, which have a column `physical_offset`."""
         rows = rows.localCheckpoint()
         in_one_task = rows.coalesce(1)

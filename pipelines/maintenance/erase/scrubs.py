@@ -56,7 +56,7 @@ class Scrub:
         """Keep the rows that still hold the content."""
         return self.with_hits(rows.where(self.near)).where(IS_HIT)
 
-    def or_where(self, condition: Column) -> "Scrub":
+    def or_where(self, condition: Column) -> Scrub:
         """Extend the scrub to all rows that satisfy a condition."""
 
         def with_hits(rows: DataFrame) -> DataFrame:

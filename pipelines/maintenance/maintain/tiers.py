@@ -8,6 +8,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby
+from typing import Any
 
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
 from commitlake.pipelines.engine.spark_internals.delta_transaction import DataFiles
@@ -90,6 +91,10 @@ def _bounded(files: Iterable[TierFile]) -> Iterator[Sequence[TierFile]]:
     yield group
 
 
+def _offset(file: AddAction, side: str) -> Any:
+    return file.stats.get(side, {}).get("physical_offset")
+
+
 def log_partitions(files: Iterable[AddAction]) -> list[list[TierFile]]:
     """Order the log's files by segment and offset. A segment is left out if one of its files has no statistics."""
     by_segment: dict[int, list[AddAction]] = {}
@@ -98,7 +103,7 @@ def log_partitions(files: Iterable[AddAction]) -> list[list[TierFile]]:
     partitions = []
     for _, listed in sorted(by_segment.items()):
         spans = [
-            (*(file.stats.get(side, {}).get("physical_offset") for side in ("minValues", "maxValues")), file)
+            (_offset(file, "minValues"), _offset(file, "maxValues"), file)
             for file in listed
             if file.stats.get("numRecords") != 0
         ]

@@ -4,15 +4,15 @@ The rows are saved in `cut_rows`, then deleted in a commit with the next Delta t
 `delta.appendOnly` is turned off only for such commits and for retention. An interrupted truncation can be repeated.
 """
 
-from collections.abc import Callable
-from typing import TypeVar
+from collections.abc import Callable, Mapping
+from typing import Any
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.store.commit import CommitResult, commit
 from commitlake.pipelines.storage.store.lock import under_lock
-from commitlake.pipelines.storage.store.plan import Plan, PlannedContents, ResultT
+from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
 from commitlake.pipelines.storage.store.planned import AppendMismatch, damage_of
 from commitlake.pipelines.storage.store.row_filter import equal_to, one_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -21,8 +21,6 @@ from commitlake.pipelines.storage.store.table_commit import set_properties
 from commitlake.schemas import COMMITLOG, CUT_ROWS, CUTS
 
 APPEND_ONLY = "delta.appendOnly"
-
-T = TypeVar("T")
 
 
 def truncate_damaged_append(store: StoreTables) -> AppendMismatch | None:
@@ -35,14 +33,14 @@ def truncate_damaged_append(store: StoreTables) -> AppendMismatch | None:
     return damage
 
 
-def commit_log_deletion(
+def commit_log_deletion[ResultT: Mapping[str, Any]](
     store: StoreTables, planner: Callable[[Snapshot], Plan[ResultT]]
 ) -> CommitResult[ResultT]:
     """Commit a plan that removes rows from the otherwise append-only log."""
     return with_deletes_allowed(store, lambda: commit(store, planner))
 
 
-def with_deletes_allowed(store: StoreTables, delete: Callable[[], T]) -> T:
+def with_deletes_allowed[T](store: StoreTables, delete: Callable[[], T]) -> T:
     """Run `delete`, which deletes commit log rows, with the store locked and `delta.appendOnly` temporarily off."""
 
     def opened() -> T:

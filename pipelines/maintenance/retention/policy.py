@@ -44,7 +44,7 @@ class Retention:
     unread_hours: int | None
 
     @classmethod
-    def of(cls, settings: Settings) -> "Retention | None":
+    def of(cls, settings: Settings) -> Retention | None:
         """Return the retention that a store's settings ask for. Unlike a broker, a store has none by default.
 
         >>> Retention.of(Settings.of({"fileReservedTime": "72", "unreadReservedTime": "24"}))

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from os import PathLike
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from commitlake.pipelines.errors import BadInput, with_period
 from commitlake.pipelines.messaging.consume.allocation import STRATEGIES
@@ -18,7 +18,6 @@ from commitlake.pipelines.times import parse_duration_ms
 if TYPE_CHECKING:  # a listener's process imports this module, but not PySpark
     from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 
-Choice = TypeVar("Choice", bound=StrEnum)
 Rooms = Sequence[str] | Mapping[str, str]
 QueueConfig = Mapping[str, Sequence[str]]
 
@@ -129,11 +128,11 @@ class StartOptions:
     @classmethod
     def for_group(
         cls,
-        group: "SubscriptionGroupConfig",
+        group: SubscriptionGroupConfig,
         from_: str | None = None,
         timestamp_ms: int | None = None,
         read_from: str = ReadFrom.both,
-    ) -> "StartOptions":
+    ) -> StartOptions:
         """Validate the options, and take the default start from the group's configuration."""
         default = From.first if group.consume_from_min_enable else From.last
         start = default if from_ is None else parse_choice("--from", from_, From)
@@ -195,7 +194,7 @@ class CallOptions:
     @classmethod
     def for_group(
         cls,
-        group: "SubscriptionGroupConfig",
+        group: SubscriptionGroupConfig,
         *,
         is_broadcasting: bool = False,
         batch_size: int = 1,
@@ -206,7 +205,7 @@ class CallOptions:
         suspend_ms: int = SUSPEND_MS,
         max_rate: float | None = None,
         retry_delays: str | Sequence[str] | None = None,
-    ) -> "CallOptions":
+    ) -> CallOptions:
         """Validate the options, and take those that are None from the group's configuration."""
         expect_number("--batch-size", batch_size, 1)
         expect_number("--consume-threads", threads, 1, MAX_THREADS)
@@ -298,7 +297,7 @@ def expect_number(option: str, value: float | None, minimum: float, maximum: int
         raise BadInput(f"{option} is {value!r}; expected {kind} {bounds}.", code="INVALID_OPTION")
 
 
-def parse_choice(option: str, value: str, choices: type[Choice]) -> Choice:
+def parse_choice[Choice: StrEnum](option: str, value: str, choices: type[Choice]) -> Choice:
     """Convert a string to an enum member. Raises BadInput if there is none."""
     try:
         return choices(value)

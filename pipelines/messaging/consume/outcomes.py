@@ -62,7 +62,7 @@ class BatchOutcome:
     isolated: int = 0
 
     @classmethod
-    def combine(cls, outcomes: Sequence["BatchOutcome"]) -> "BatchOutcome":
+    def combine(cls, outcomes: Sequence[BatchOutcome]) -> BatchOutcome:
         """Merge delivery results that cover different messages, such as those of a batch's Spark tasks."""
         return cls(
             pa.concat_tables([POSITIONS.empty_table(), *(each.delivered for each in outcomes)]),
@@ -95,7 +95,7 @@ class BatchOutcome:
         """The failed messages that must be sent back."""
         return self.failed.filter(~pc.field("is_suspended")) if self.failed.num_rows else self.failed
 
-    def before_send_backs(self) -> "BatchOutcome":
+    def before_send_backs(self) -> BatchOutcome:
         """Return what may be committed if the send-back fails: each queue up to its first such message."""
         unsent = self.unsuspended
         others = self.failed.filter(~pc.field("queue").isin(unsent.column("queue").combine_chunks()))

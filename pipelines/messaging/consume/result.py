@@ -49,7 +49,7 @@ class ConsumeResult(OperationResult):
     @classmethod
     def of(
         cls, group: str, counts: ConsumeCounts, queues_left: int = 0, awaiting_dispatch: int = 0
-    ) -> "ConsumeResult":
+    ) -> ConsumeResult:
         return cls(
             group=group,
             consumed=counts.delivered - counts.failed,

@@ -23,11 +23,11 @@ class CallDurations:
     total_seconds: float = 0.0
 
     @classmethod
-    def of(cls, seconds: np.ndarray) -> "CallDurations":
+    def of(cls, seconds: np.ndarray) -> CallDurations:
         counts = np.bincount(np.searchsorted(DURATION_BOUNDS, seconds), minlength=len(DURATION_BOUNDS) + 1)
         return cls(tuple(counts.tolist()), float(seconds.sum()))
 
-    def __add__(self, other: "CallDurations") -> "CallDurations":
+    def __add__(self, other: CallDurations) -> CallDurations:
         counts = tuple(map(sum, zip(self.counts, other.counts, strict=True)))
         return CallDurations(counts, self.total_seconds + other.total_seconds)
 
@@ -40,7 +40,7 @@ class CallStatistics:
     failures: int = 0
     durations: CallDurations = CallDurations()
 
-    def __add__(self, other: "CallStatistics") -> "CallStatistics":
+    def __add__(self, other: CallStatistics) -> CallStatistics:
         return CallStatistics(
             self.successes + other.successes, self.failures + other.failures, self.durations + other.durations
         )

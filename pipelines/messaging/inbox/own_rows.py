@@ -39,7 +39,7 @@ def own_rows(content: bytes) -> list[OwnRow] | None:
         return None
     try:
         return [_row(line.decode()) for line in content.split(b"\n")[:-1]]
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return None
 
 
@@ -51,7 +51,7 @@ def as_table(rows: Sequence[OwnRow]) -> pa.Table | None:
         types["body"] = pa.binary()
     try:
         return pa.Table.from_struct_array(pa.array(rows, pa.struct(types)))
-    except (ValueError, TypeError, OverflowError):
+    except ValueError, TypeError, OverflowError:
         return None
 
 

@@ -37,10 +37,10 @@ class InboxOwner:
     uri: str
     term: str
 
-    def is_same_master(self, other: "InboxOwner") -> bool:
+    def is_same_master(self, other: InboxOwner) -> bool:
         return (self.log_id, self.table_id, self.epoch) == (other.log_id, other.table_id, other.epoch)
 
-    def supersedes(self, other: "InboxOwner") -> bool:
+    def supersedes(self, other: InboxOwner) -> bool:
         """Return whether `other` must leave the inbox alone. Of two masters with the same epoch, the first keeps it."""
         return self.log_id == other.log_id and self.epoch >= other.epoch and not self.is_same_master(other)
 
@@ -50,7 +50,7 @@ def read_owner(inbox: Path) -> InboxOwner | None:
     try:
         stored = json.loads((inbox / OWNER_FILE).read_bytes())
         return InboxOwner(**{each.name: stored[each.name] for each in fields(InboxOwner)})
-    except (FileNotFoundError, ValueError, KeyError, TypeError):
+    except FileNotFoundError, ValueError, KeyError, TypeError:
         return None
 
 

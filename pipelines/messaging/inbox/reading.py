@@ -39,7 +39,7 @@ class FileLines:
     plain_fields: frozenset[str] | None = None
     rows: list[OwnRow] | None = None
 
-    def without_rows(self) -> "FileLines":
+    def without_rows(self) -> FileLines:
         """Return the lines for a put that parses them itself."""
         # Each of these lines is valid and has its born time, so the file's name and time are not needed.
         return self if self.rows is None else _lines(self.content, InboxFile("", len(self.content), 0))

@@ -51,7 +51,7 @@ class StoreRules:
         return json.dumps({**vars(self), "settings": settings, "format": FORMAT}, sort_keys=True).encode()
 
     @classmethod
-    def decode(cls, content: bytes) -> "StoreRules":
+    def decode(cls, content: bytes) -> StoreRules:
         """Parse published rules. Raises ValueError, LookupError, TypeError or BadInput if they are damaged or newer."""
         stored = json.loads(content)
         if stored["format"] != FORMAT:

@@ -20,7 +20,7 @@ def detect_encoding(head: bytes, declared: str | None) -> str:
     return codecs.lookup(declared).name if declared and detected == "utf-8" else detected
 
 
-def peek(chunks: Iterable[AnyStr], empty: AnyStr) -> tuple[AnyStr, Iterator[AnyStr]]:
+def peek[AnyStr: (bytes, str)](chunks: Iterable[AnyStr], empty: AnyStr) -> tuple[AnyStr, Iterator[AnyStr]]:
     """Sample the start of a stream without consuming it. Returns the sample and an iterator over the whole stream."""
     rest, head = iter(chunks), empty
     while len(head) < SAMPLE_SIZE and (chunk := next(rest, None)) is not None:

@@ -91,11 +91,11 @@ class InputListing:
     rows: pa.Table | None = None
 
     @classmethod
-    def of_rows(cls, name: str, rows: pa.Table) -> "InputListing":
+    def of_rows(cls, name: str, rows: pa.Table) -> InputListing:
         """List rows that the driver holds, as if they were one file."""
         return cls(name, (InputFile(name, "", "", rows.nbytes, 0),), rows=rows)
 
-    def with_files(self, files: Iterable[InputFile]) -> "InputListing":
+    def with_files(self, files: Iterable[InputFile]) -> InputListing:
         """Restrict the listing to `files`, in the given order. Delta files must belong to `version`."""
         chosen = tuple(files)
         return replace(self, files=chosen, is_subset=self.is_subset or len(chosen) != len(self.files))

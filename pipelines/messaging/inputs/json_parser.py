@@ -26,7 +26,7 @@ def is_document(head: str) -> bool:
         return True
     try:
         end = _DECODER.raw_decode(text)[1]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return "\n" in text[:end] or ("\n" not in text and text[end:].lstrip().startswith("{"))
 

@@ -94,7 +94,7 @@ class JsonReader:
             ],
         )
 
-    def _value(self, fields: "_FieldParser", target: str, name: str, problems: list[Column]) -> Column:
+    def _value(self, fields: _FieldParser, target: str, name: str, problems: list[Column]) -> Column:
         """Build the column `target` from the JSON field `name`, and add its validation errors to `problems`."""
         if self._is_text(target):
             return fields.field(name, StringType(), is_protected=False)

@@ -76,14 +76,14 @@ class InputOptions:
         if self.encoding is not None:
             try:
                 io.TextIOWrapper(io.BytesIO(), self.encoding)
-            except (LookupError, ValueError):
+            except LookupError, ValueError:
                 raise _invalid(
                     "--encoding", self.encoding, "an encoding such as utf-8, gbk or cp1252"
                 ) from None
         if self.time_zone is not None:
             try:
                 ZoneInfo(self.time_zone)
-            except (ZoneInfoNotFoundError, ValueError, OSError):
+            except ZoneInfoNotFoundError, ValueError, OSError:
                 raise _invalid("--time-zone", self.time_zone, "a zone such as UTC or Asia/Shanghai") from None
 
     @property

@@ -65,7 +65,7 @@ class CountedInput:
     def has_only_good_rows(self) -> bool:
         return self.good_rows == self.rows
 
-    def counted_again(self, given: AcceptedInput) -> "CountedInput":
+    def counted_again(self, given: AcceptedInput) -> CountedInput:
         """Count the same splits under other rules."""
         return CountedInput(given, tuple(_counted(given, self.rules)), self.rules)
 

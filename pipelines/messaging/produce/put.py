@@ -76,7 +76,7 @@ class BatchProgress:
     def is_compared(self) -> bool:
         return self.parts.keys() <= set(self.same)
 
-    def after_append(self, placement: Placement, has_written_bounds: bool) -> "BatchProgress":
+    def after_append(self, placement: Placement, has_written_bounds: bool) -> BatchProgress:
         """Return the progress after this put's own append, without reading the log.
 
         Args:
@@ -184,7 +184,7 @@ class Put:
         }
         return Plan(writes, result)
 
-    def after_append(self, placement: Placement) -> "Put":
+    def after_append(self, placement: Placement) -> Put:
         """Return the put after one of its own appends, whose keys do not make its verdicts stale."""
         if self.key_check is None:
             return self

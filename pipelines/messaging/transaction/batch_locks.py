@@ -132,7 +132,7 @@ class BatchLocks:
         # The batches whose messages were once without this put's lease, so that a check of them may have begun.
         self._taken_over: set[str] = set()
 
-    def __enter__(self) -> "BatchLocks":
+    def __enter__(self) -> BatchLocks:
         self.renewal.start()
         return self
 

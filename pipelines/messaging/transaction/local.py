@@ -1,9 +1,8 @@
 """Run the producer's own ("local") transaction for each transactional message of a put, then commit or roll it back."""
 
-import inspect
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from operator import itemgetter
@@ -17,6 +16,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.plugins.loading import load_function
 from commitlake.pipelines.engine.plugins.names import UserFunction
+from commitlake.pipelines.engine.plugins.signatures import accepts_arguments
 from commitlake.pipelines.engine.spark_internals.catalyst import search
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.formatting import plural
@@ -47,9 +47,9 @@ def load_local_transaction(target: UserFunction | None, argument: Any) -> Checke
             raise BadInput("--transaction-arg needs --local-transaction.", code="INVALID_OPTION")
         return None
     execute = load_function("--local-transaction", target)
-    if argument is None and _accepts(execute, 1):
+    if argument is None and accepts_arguments(execute, 1):
         return execute
-    if not _accepts(execute, 2):
+    if not accepts_arguments(execute, 2):
         expected = (
             "(message) or (message, arg)" if argument is None else "(message, arg) to use --transaction-arg"
         )
@@ -57,16 +57,6 @@ def load_local_transaction(target: UserFunction | None, argument: Any) -> Checke
     # Ship the argument like code, because it may be an instance of a class in the user's project.
     shipped = load_function("--transaction-arg", partial(itemgetter(0), [argument]))
     return lambda message: execute(message, shipped())
-
-
-def _accepts(function: Callable[..., Any], arguments: int) -> bool:
-    try:
-        inspect.signature(function).bind(*[None] * arguments)
-    except TypeError:
-        return False
-    except ValueError:  # some built-in functions have no signature
-        pass
-    return True
 
 
 @dataclass(frozen=True)

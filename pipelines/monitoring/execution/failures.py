@@ -141,6 +141,6 @@ def _find_damage(run: BaseRun) -> str | None:
         return None
     try:
         damaged = damaged_tables(StoreTables(run.spark, run.store_uri))
-    except (Exception, KeyboardInterrupt):
+    except Exception, KeyboardInterrupt:
         return None  # the original failure is more informative
     return describe_damage(damaged, run.store_uri) if damaged else None

@@ -2,9 +2,10 @@
 
 import uuid
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field
+from typing import Any
 
 from pyspark.sql import SparkSession
 
@@ -13,7 +14,7 @@ from commitlake.pipelines.monitoring.execution.settings import shrink_batches
 from commitlake.pipelines.storage.rocketmq.times import FIRST_MS, LAST_MS
 from commitlake.pipelines.storage.store.cache import StoreCache
 from commitlake.pipelines.storage.store.commit import CommitResult, commit
-from commitlake.pipelines.storage.store.plan import Plan, ResultT
+from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.times import parse_time, system_time_ms
@@ -71,7 +72,9 @@ class BaseRun(ABC):
             )
         self.fixed_now_ms = now_ms
 
-    def commit(self, planner: Callable[[Snapshot], Plan[ResultT]]) -> CommitResult[ResultT]:
+    def commit[ResultT: Mapping[str, Any]](
+        self, planner: Callable[[Snapshot], Plan[ResultT]]
+    ) -> CommitResult[ResultT]:
         committed = commit(self.store, planner)
         self.wrote = self.wrote or committed.wrote
         return committed

@@ -1,13 +1,14 @@
 """The context of a step that runs concurrently with the other steps of its job."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
+from typing import Any
 
 from commitlake.pipelines.engine.runtime.query_size import assume_small_reads, operation_session
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.storage.store.commit import CommitResult, commit
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.plan import Plan, ResultT
+from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 
@@ -55,7 +56,9 @@ class StepContext:
     def now_ms(self) -> int:
         return self._job.now_ms
 
-    def commit(self, planner: Callable[[Snapshot], Plan[ResultT]]) -> CommitResult[ResultT]:
+    def commit[ResultT: Mapping[str, Any]](
+        self, planner: Callable[[Snapshot], Plan[ResultT]]
+    ) -> CommitResult[ResultT]:
         if self._job.is_interruption(Exception()):  # a Ctrl-C that py4j has swallowed
             raise KeyboardInterrupt
         committed = commit(self.store, planner)

@@ -47,7 +47,7 @@ class ReportRows:
         """Whether the row limit may have truncated the result."""
         return len(self.rows) >= ROWS_SHOWN
 
-    def split_by(self, name: str) -> tuple["ReportRows", "ReportRows"]:
+    def split_by(self, name: str) -> tuple[ReportRows, ReportRows]:
         """Separate the two aggregations of a GROUPING SETS query by whether the column `name` is null.
 
         Returns the rows that have a value, then up to ROWS_SHOWN of the others.

@@ -135,7 +135,7 @@ def _as_text(body: bytes) -> str | None:
 def _is_json_container(text: str) -> bool:
     try:
         return isinstance(json.loads(text, parse_int=str, parse_float=str), dict | list)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
 
 

@@ -163,7 +163,7 @@ class LogRecord:
         """Whether this is a cancellation or a transaction marker, which refers to a message instead of holding one."""
         return self.is_cancellation or self.topic == OP_TOPIC
 
-    def controls(self, record: "LogRecord") -> bool:
+    def controls(self, record: LogRecord) -> bool:
         """Return whether this record cancels the timed message `record`, or ends the imported half message `record`."""
         if self.topic == OP_TOPIC:
             return record.topic == HALF_TOPIC and record.is_imported and record.queue_offset in self.ends

@@ -61,7 +61,7 @@ class UploadedClass:
     crc: int
 
     @classmethod
-    def of(cls, topic: str, group: str, class_name: str, source: str) -> "UploadedClass":
+    def of(cls, topic: str, group: str, class_name: str, source: str) -> UploadedClass:
         """Build the row for a new upload. Raises BadInput if the source does not define a valid filter."""
         uploaded = cls(topic, group, class_name, source, source_crc(source))
         uploaded.load()

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
-from typing import TypeVar
 
 import numpy as np
 from pyspark.sql import Column, DataFrame
@@ -21,8 +20,6 @@ from commitlake.schemas import COMMITLOG, CONSUME_QUEUE
 
 # The sample has this many of the newest messages of each of a topic's longest queues, and their most recent tags.
 RECENT_MESSAGES, MAX_QUEUES, MAX_TAGS = 10_000, 64, 1_000
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -118,7 +115,7 @@ class StoredTags:
             snapshot.read(COMMITLOG, later).select(*position, java_hash(_tag()).cast("long"))
         )
 
-    def _cached(self, query: Callable[[], T], *key: str) -> T:
+    def _cached[T](self, query: Callable[[], T], *key: str) -> T:
         messages = sum(self._ends.values())
         version = (
             self._snapshot.table_id(COMMITLOG),

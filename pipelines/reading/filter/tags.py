@@ -37,7 +37,7 @@ class TagFilter:
     matches_all: bool = False
 
     @classmethod
-    def parse(cls, expression: str | None) -> "TagFilter":
+    def parse(cls, expression: str | None) -> TagFilter:
         """Parse a tag expression. An empty one or exactly `*` matches everything; otherwise `*` is a literal tag.
 
         Raises FilterSyntaxError if the expression consists only of separators.

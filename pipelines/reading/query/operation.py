@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from enum import StrEnum
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
@@ -26,8 +26,6 @@ from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, PYTHON_ONLY,
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.answer import LookupResult, limit_plus_one
 from commitlake.pipelines.storage.views.read import BROKER_NAME, STANDALONE, union_by_broker
-
-Choice = TypeVar("Choice", bound=StrEnum)
 
 
 @dataclass(frozen=True)
@@ -213,7 +211,7 @@ def _report_undispatched(context: JobContext, store: StoreTables, request: Query
     return count
 
 
-def _choice(choices: type[Choice], name: str, value: str) -> Choice:
+def _choice[Choice: StrEnum](choices: type[Choice], name: str, value: str) -> Choice:
     try:
         return choices(str(value).replace("_", "-"))
     except ValueError:

@@ -111,7 +111,7 @@ def _replacing(out: Path) -> Iterator[BinaryIO]:
                 shutil.copymode(target, temporary)
             yield file
         temporary.replace(target)
-    except (ConnectionError, TimeoutError):
+    except ConnectionError, TimeoutError:
         raise  # from the connection to Spark, not from the file
     except OSError as failure:
         raise BadInput(f"Cannot write {out}: {failure.strerror}.", code="OUTPUT_NOT_WRITABLE") from failure

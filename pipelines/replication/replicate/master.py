@@ -34,7 +34,7 @@ class Master:
     epochs: Epochs
 
     @classmethod
-    def read(cls, store: StoreTables) -> "Master":
+    def read(cls, store: StoreTables) -> Master:
         """Pin the current state of a master.
 
         Raises:
@@ -51,7 +51,7 @@ class Master:
         return cls.pinned(store, snapshot)
 
     @classmethod
-    def pinned(cls, store: StoreTables, snapshot: Snapshot) -> "Master":
+    def pinned(cls, store: StoreTables, snapshot: Snapshot) -> Master:
         """Like `read`, but also accept a master that a promotion has just demoted."""
         # Pinned before the log, so that no consumer offset points beyond the copied records.
         snapshot.version(CONSUMER_OFFSETS)
@@ -71,7 +71,7 @@ class Master:
         """The log end offset, in bytes."""
         return self.log_offsets.next_offset
 
-    def reaching(self, offset: int) -> "Master":
+    def reaching(self, offset: int) -> Master:
         """Return a snapshot of the master that is recent enough to compare with a slave whose log ends at `offset`.
 
         The master is read again if a concurrent replication run has copied more than this snapshot contains.

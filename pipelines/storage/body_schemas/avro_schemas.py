@@ -26,7 +26,7 @@ class _Type:
     meaning: str = ""
     size_bytes: int = 0
     names: tuple[str, ...] = ()
-    children: tuple["_Type", ...] = ()
+    children: tuple[_Type, ...] = ()
 
 
 _NULL = _Type("null")
@@ -91,7 +91,7 @@ def _reads_all_of(new: _Type, old: _Type) -> bool:
     return (
         names == old.names
         and len(new.children) >= len(old.children)
-        and all(map(_reads_all_of, new.children, old.children))
+        and all(map(_reads_all_of, new.children, old.children, strict=False))
     )
 
 

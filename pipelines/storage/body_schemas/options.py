@@ -72,7 +72,7 @@ class BodyOptions:
         defaults = asdict(BodyOptions())
         return {name: value for name, value in asdict(self).items() if value != defaults[name]}
 
-    def updated(self, given: Mapping[str, Any], format: str) -> "BodyOptions":
+    def updated(self, given: Mapping[str, Any], format: str) -> BodyOptions:
         """Return a copy with the user's options applied and normalized.
 
         Raises:
@@ -119,7 +119,7 @@ def _normalized(name: str, value: Any) -> Any:
         case "charset":
             try:
                 return _CHARSETS[codecs.lookup(value).name]
-            except (LookupError, TypeError, ValueError):
+            except LookupError, TypeError, ValueError:
                 raise _invalid(
                     name, value, f"one of {', '.join(dict.fromkeys(_CHARSETS.values()))}"
                 ) from None
@@ -145,7 +145,7 @@ def _normalized(name: str, value: Any) -> Any:
 def _zone(value: Any) -> str:
     try:
         time_zone(value)
-    except (ValueError, LookupError, OSError, AttributeError):
+    except ValueError, LookupError, OSError, AttributeError:
         raise _invalid(
             "time_zone", value, "a region such as Asia/Shanghai, or an offset such as +08:00"
         ) from None

@@ -49,10 +49,10 @@ class Shape:
     traits: Counter[str] = field(default_factory=Counter)
     integer_digits: int = 0
     scale: int = 0
-    fields: dict[str, "Shape"] = field(default_factory=dict)
-    overflow: "Shape | None" = None
-    items: "Shape | None" = None
-    quoted: "Shape | None" = None
+    fields: dict[str, Shape] = field(default_factory=dict)
+    overflow: Shape | None = None
+    items: Shape | None = None
+    quoted: Shape | None = None
 
     def add(self, value: Any, depth: int = 0) -> None:
         """Record a parsed value, whose fractions are Decimals."""
@@ -86,7 +86,7 @@ class Shape:
                 self.quoted = self.quoted or Shape()
                 self.quoted.add(Decimal(value) if "." in value else int(value))
 
-    def merge(self, other: "Shape") -> None:
+    def merge(self, other: Shape) -> None:
         """Record the values of another shape."""
         self.kinds.update(other.kinds)
         self.traits.update(other.traits)
@@ -106,7 +106,7 @@ class Shape:
             self.quoted = self.quoted or Shape()
             self.quoted.merge(other.quoted)
 
-    def unquoted(self) -> "Shape":
+    def unquoted(self) -> Shape:
         """Return the shape with its strings as numbers, if they all consist of one."""
         if self.quoted is None or self.quoted.kinds.total() < self.kinds["string"]:
             return self
@@ -116,7 +116,7 @@ class Shape:
         del numbers.kinds["string"]
         return numbers
 
-    def _shapes_of(self, keys: Mapping[str, Any]) -> list["Shape"]:
+    def _shapes_of(self, keys: Mapping[str, Any]) -> list[Shape]:
         """Return the shape of each key. A new key follows its predecessor, because serializers omit null fields."""
         new = [key for key in keys if key not in self.fields]
         if added := set(new[: MAX_KEYS - len(self.fields)]):
@@ -163,7 +163,7 @@ class Sample:
     root: Shape = field(default_factory=Shape)
     needs: Counter[tuple[str, Any]] = field(default_factory=Counter)
 
-    def merge(self, other: "Sample") -> None:
+    def merge(self, other: Sample) -> None:
         """Record the bodies of another sample."""
         self.root.merge(other.root)
         self.needs.update(other.needs)
@@ -185,7 +185,7 @@ def summarize(
             document = _parse(text, needs)
             if KEY in text and isinstance(document, dict):
                 resolve_references(document)
-        except (ValueError, ArithmeticError, RecursionError):
+        except ValueError, ArithmeticError, RecursionError:
             continue
         if isinstance(document, dict):
             if part := document if reduce is None else reduce(document):

@@ -82,19 +82,19 @@ class SchemaVersion:
             json.dumps(self.options.to_stored()),
         )
 
-    def with_options(self, options: BodyOptions) -> "SchemaVersion":
+    def with_options(self, options: BodyOptions) -> SchemaVersion:
         """Return a copy that has these options."""
         return self._with_metadata(_OPTIONS_KEY, options.to_stored())
 
-    def as_inferred(self, from_offset: int) -> "SchemaVersion":
+    def as_inferred(self, from_offset: int) -> SchemaVersion:
         """Return a copy that has this `inferred_from`."""
         return self._with_metadata(_INFERRED_KEY, from_offset)
 
-    def with_established(self, paths: Collection[FieldPath]) -> "SchemaVersion":
+    def with_established(self, paths: Collection[FieldPath]) -> SchemaVersion:
         """Return a copy that has these `established` columns."""
         return self._with_metadata(_ESTABLISHED_KEY, json.dumps(sorted(paths, key=repr))) if paths else self
 
-    def _with_metadata(self, key: str, value: object) -> "SchemaVersion":
+    def _with_metadata(self, key: str, value: object) -> SchemaVersion:
         document = json.loads(self.spark_schema)
         document["fields"][0]["metadata"][key] = value
         return replace(self, spark_schema=json.dumps(document, separators=(",", ":"), sort_keys=True))

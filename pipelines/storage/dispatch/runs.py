@@ -42,7 +42,7 @@ class SortedRun:
     rows: int
     files: int = 1
 
-    def joined(self, other: "SortedRun") -> "SortedRun":
+    def joined(self, other: SortedRun) -> SortedRun:
         return SortedRun(
             min(self.first_append, other.first_append),
             max(self.last_append, other.last_append),

@@ -5,6 +5,7 @@ Puts, re-appends and imports all use this module.
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from typing import Any
 
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
@@ -21,7 +22,7 @@ from commitlake.pipelines.storage.store.log_offsets import (
     bounds_write,
     remember_log_offsets,
 )
-from commitlake.pipelines.storage.store.plan import Plan, PlannedContents, ResultT, Write
+from commitlake.pipelines.storage.store.plan import Plan, PlannedContents, Write
 from commitlake.pipelines.storage.store.replicas import acks_within_log
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.turns import append_turn
@@ -31,7 +32,9 @@ from commitlake.schemas import COMMITLOG
 ROWS_BETWEEN_BOUNDS = 100_000
 
 
-def commit_append(context: JobContext, planner: Callable[[Snapshot], Plan[ResultT]]) -> CommitResult[ResultT]:
+def commit_append[ResultT: Mapping[str, Any]](
+    context: JobContext, planner: Callable[[Snapshot], Plan[ResultT]]
+) -> CommitResult[ResultT]:
     """Commit a plan that may append to the log, after this process's earlier appends, with which it would conflict."""
     with append_turn(context.store):
         return context.commit(planner)

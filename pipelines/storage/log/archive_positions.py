@@ -123,7 +123,7 @@ class Outages:
     changes: Mapping[str, int]
 
     @classmethod
-    def read(cls, snapshot: Snapshot, topics: Iterable[str]) -> "Outages":
+    def read(cls, snapshot: Snapshot, topics: Iterable[str]) -> Outages:
         if snapshot.is_empty(ARCHIVE_POSITIONS):
             return cls(dict.fromkeys(topics, 0))
         version = snapshot.application_version

@@ -67,7 +67,7 @@ class InboxSurvey:
     seen_ms: dict[str, int]
 
     @classmethod
-    def take(cls, store: OpenStore, now_ms: int) -> "InboxSurvey":
+    def take(cls, store: OpenStore, now_ms: int) -> InboxSurvey:
         """Read the marks, and look into the inboxes that this machine can see."""
         stored = read_marks(store, DRAINED)
         paths, marks = defaultdict[str, list[str]](list), defaultdict[tuple[str, ...], list[TimeMark]](list)

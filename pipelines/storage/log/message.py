@@ -65,7 +65,7 @@ class _Column:
     def __init__(self, name: str) -> None:
         self._name = name
 
-    def __get__(self, message: "StoredMessage", _: type) -> Any:
+    def __get__(self, message: StoredMessage, _: type) -> Any:
         values = message.__dict__
         value = values[self._name] = values["columns"][self._name][values["row"]]
         return value
@@ -82,7 +82,7 @@ class StoredMessage(Message):
     max_unpacked_bytes: int
 
     @classmethod
-    def of(cls, columns: Mapping[str, Sequence[Any]], row: int) -> "StoredMessage":
+    def of(cls, columns: Mapping[str, Sequence[Any]], row: int) -> StoredMessage:
         """Wrap one row of the columns that `message_columns` selects.
 
         Reading `body` raises BodyTooLarge if it decompresses to more than the row's `max_unpacked_bytes`.
@@ -95,7 +95,7 @@ class StoredMessage(Message):
     @classmethod
     def of_rows(
         cls, columns: Mapping[str, Sequence[Any]], rows: Iterable[int], consume_start_ms: int | None = None
-    ) -> list["StoredMessage"]:
+    ) -> list[StoredMessage]:
         """Wrap several rows like `of`. A time has the effect of `start_consuming`, at less cost per message."""
         messages, new = [], object.__new__
         for row in rows:
@@ -109,19 +109,19 @@ class StoredMessage(Message):
         """Pickle as a plain Message, to avoid serializing the whole batch."""
         return Message, tuple(getattr(self, each.name) for each in fields(Message))
 
-    def _with(self, **changes: Any) -> "StoredMessage":
+    def _with(self, **changes: Any) -> StoredMessage:
         changed = type(self).__new__(type(self))
         changed.__dict__.update(self.__dict__, **changes)
         return changed
 
-    def placed(self, topic: str, queue_id: int) -> "StoredMessage":
+    def placed(self, topic: str, queue_id: int) -> StoredMessage:
         """Return a copy of this message with the given topic and queue id.
 
         This lets user code see the original topic of a message that is stored in a system topic.
         """
         return self._with(topic=topic, queue_id=queue_id)
 
-    def tried(self, times: int) -> "StoredMessage":
+    def tried(self, times: int) -> StoredMessage:
         """Return a copy of this message whose retry count, `reconsume_times`, is higher by `times`."""
         return self._with(reconsume_times=min(self.reconsume_times + times, INT_MAX))
 
@@ -166,7 +166,7 @@ for _name in _BACKING_COLUMNS:
 class Columns(dict[str, list[Any]]):
     """The columns of an Arrow batch, each converted to a list on first access."""
 
-    def __init__(self, batch: "pa.RecordBatch") -> None:
+    def __init__(self, batch: pa.RecordBatch) -> None:
         self._batch = batch
 
     def __missing__(self, name: str) -> list[Any]:

@@ -51,7 +51,7 @@ class SplitStarts:
     bytes: CounterRange
     turns: Mapping[str, CounterRange] = field(default_factory=dict)
     queues: Mapping[Queue, CounterRange] = field(default_factory=dict)
-    units: "SendUnitOffsets | None" = None
+    units: SendUnitOffsets | None = None
 
 
 class SendUnitOffsets(NamedTuple):

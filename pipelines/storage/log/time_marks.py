@@ -201,5 +201,5 @@ def _parse(content: bytes) -> TimeMarks | None:
     try:
         groups = [(each["keys"], [TimeMark(*mark) for mark in each["marks"]]) for each in json.loads(content)]
         return {tuple(key): own for keys, own in groups for key in keys}
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None

@@ -63,7 +63,7 @@ class SubscriptionGroupConfig:
     attributes: Mapping[str, str] = field(default_factory=dict)
 
     @classmethod
-    def of_row(cls, row: Mapping[str, Any]) -> "SubscriptionGroupConfig":
+    def of_row(cls, row: Mapping[str, Any]) -> SubscriptionGroupConfig:
         """Build a configuration from a table row, using defaults for NULL columns."""
         known = {one.name for one in fields(cls)}
         return cls(**{name: value for name, value in row.items() if name in known and value is not None})
@@ -73,7 +73,7 @@ class SubscriptionGroupConfig:
         """Whether `retry_max_times` is known to have been set, in which case it also limits orderly consumption."""
         return self.retry_max_times != DEFAULT_RETRY_MAX_TIMES or RETRY_LIMIT_IS_SET in self.attributes
 
-    def with_options(self, options: Mapping[str, Any]) -> "SubscriptionGroupConfig":
+    def with_options(self, options: Mapping[str, Any]) -> SubscriptionGroupConfig:
         """Set the columns that a user has given, and record it if they include the default retry limit."""
         config = replace(self, **options)
         if options.get("retry_max_times") != DEFAULT_RETRY_MAX_TIMES:
@@ -228,6 +228,6 @@ def _check_group(config: SubscriptionGroupConfig) -> None:
 def _is_retry_policy(text: str) -> bool:
     try:
         policy = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return isinstance(policy, dict) and policy.get("type") in ("CUSTOMIZED", "EXPONENTIAL")

@@ -42,7 +42,7 @@ class TopicBacklog:
 
     groups: Mapping[int, frozenset[str]] = field(default_factory=dict)
 
-    def within(self, first: int, end: int | None = None) -> "TopicBacklog":
+    def within(self, first: int, end: int | None = None) -> TopicBacklog:
         """Return the backlog of the queues from `first` up to, but excluding, `end`."""
         return TopicBacklog(
             {

@@ -74,7 +74,7 @@ class TopicConfig:
     attributes: Mapping[str, str] = field(default_factory=dict)
 
     @classmethod
-    def of_row(cls, row: Mapping[str, Any]) -> "TopicConfig":
+    def of_row(cls, row: Mapping[str, Any]) -> TopicConfig:
         """Build a configuration from a table row, using defaults for NULL columns."""
         known = {one.name for one in fields(cls)}
         return cls(**{name: value for name, value in row.items() if name in known and value is not None})
@@ -115,13 +115,13 @@ class TopicConfig:
         text = self.attributes.get(UNIQUE_FOR, "")
         return int(text) if text.isdecimal() else 0
 
-    def with_unique_for(self, window_ms: int) -> "TopicConfig":
+    def with_unique_for(self, window_ms: int) -> TopicConfig:
         return self._with_attribute(UNIQUE_FOR, str(window_ms or ""))
 
-    def with_queue_changes(self, offsets: Iterable[int]) -> "TopicConfig":
+    def with_queue_changes(self, offsets: Iterable[int]) -> TopicConfig:
         return self._with_attribute(QUEUE_CHANGES, " ".join(map(str, sorted(set(offsets)))))
 
-    def _with_attribute(self, name: str, text: str) -> "TopicConfig":
+    def _with_attribute(self, name: str, text: str) -> TopicConfig:
         others = {other: value for other, value in self.attributes.items() if other != name}
         return replace(self, attributes=others | ({name: text} if text else {}))
 

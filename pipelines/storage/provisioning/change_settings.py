@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypedDict, TypeVar
+from typing import TypedDict
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.storage.metadata.topics import read_topics
@@ -21,8 +21,6 @@ from commitlake.pipelines.storage.store.result import PYTHON_ONLY, OperationResu
 from commitlake.pipelines.storage.store.role import SLAVE, settings_now
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, STORE_SETTINGS
-
-Text = TypeVar("Text", str, str | None)
 
 # Physical offsets and the queue entries of scheduled messages depend on these.
 FIXED_BY_MESSAGES = ("mappedFileSizeCommitLog", "messageDelayLevel", "timerPrecisionMs")
@@ -164,7 +162,7 @@ def plan_change(snapshot: Snapshot, changes: Mapping[str, str | None]) -> Plan[S
     return Plan(writes, {"changes": differences, "warnings": warnings})
 
 
-def with_current_names(given: Mapping[str, Text]) -> dict[str, Text]:
+def with_current_names[Text: (str, str | None)](given: Mapping[str, Text]) -> dict[str, Text]:
     """Replace legacy RocketMQ setting names. If both spellings are present, the current one takes precedence."""
     old = {OLD_SPELLINGS[name]: text for name, text in given.items() if name in OLD_SPELLINGS}
     return {**old, **{name: text for name, text in given.items() if name not in OLD_SPELLINGS}}

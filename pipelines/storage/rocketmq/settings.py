@@ -292,7 +292,7 @@ class Settings:
     _values: Mapping[str, Any] = field(default_factory=dict, repr=False, compare=False)
 
     @classmethod
-    def of(cls, given: Mapping[str, str]) -> "Settings":
+    def of(cls, given: Mapping[str, str]) -> Settings:
         """Parse and validate settings. Raises one BadInput that lists every invalid name and value."""
         values, violations = _parse(given)
         if violations:
@@ -355,7 +355,7 @@ class Settings:
     def _unsupported_names(self) -> list[str]:
         return sorted(name for name in self.given if OLD_SPELLINGS.get(name, name) not in SETTINGS)
 
-    def differences(self, requested: "Settings") -> list[str]:
+    def differences(self, requested: Settings) -> list[str]:
         """Describe each setting that differs in `requested`. A setting given its default value equals one left unset."""
         acting = [(name, self[name], requested[name]) for name in sorted(SETTINGS)]
         kept = sorted(set(self._unsupported_names) | set(requested._unsupported_names))

@@ -2,11 +2,10 @@
 
 import threading
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from commitlake.pipelines.storage.store.recent_versions import RecentVersions
 
-T = TypeVar("T")
 Versions = tuple[Any, ...]
 
 
@@ -22,7 +21,7 @@ class StoreCache:
         self._entries: dict[tuple[str, ...], tuple[Versions, Any]] = {}
         self._computing: dict[tuple[tuple[str, ...], Versions], threading.RLock] = {}
 
-    def get_or_compute(self, key: tuple[str, ...], versions: Versions, compute: Callable[[], T]) -> T:
+    def get_or_compute[T](self, key: tuple[str, ...], versions: Versions, compute: Callable[[], T]) -> T:
         """Return the value cached for these versions, computing it on a miss. Concurrent misses compute it once."""
         cached_versions, value = self._entries.get(key, ((), None))
         if cached_versions == versions:

@@ -3,11 +3,11 @@
 import logging
 import shlex
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Generic
+from typing import Any
 
 from commitlake.pipelines.engine.spark_internals.delta_commits import CommitInfo, commit_file
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
@@ -17,7 +17,7 @@ from commitlake.pipelines.storage.store.floors import LOG_END_WATERMARK, read_fl
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.old_files import REDACTION_APP_ID
-from commitlake.pipelines.storage.store.plan import Plan, ResultT, Write
+from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.planned import expect_as_planned, expect_no_rows_lost_by, with_plan
 from commitlake.pipelines.storage.store.recent_versions import forget_versions
 from commitlake.pipelines.storage.store.retries import ATTEMPTS
@@ -52,7 +52,7 @@ _RECORDS_OF_RUNS = (JOB_RUNS, VALIDATIONS)
 
 
 @dataclass
-class CommitResult(Generic[ResultT]):
+class CommitResult[ResultT: Mapping[str, Any]]:
     """The outcome of `commit`: the plan that succeeded, the rows written per table, and the number of conflicts."""
 
     plan: Plan[ResultT] = field(default_factory=Plan)
@@ -68,7 +68,7 @@ class CommitResult(Generic[ResultT]):
         return bool(self.counts)
 
 
-def commit(
+def commit[ResultT: Mapping[str, Any]](
     store: StoreTables, planner: Callable[[Snapshot], Plan[ResultT]], attempts: int = ATTEMPTS
 ) -> CommitResult[ResultT]:
     """Call `planner` on a snapshot and commit the writes it returns. After a conflict, repeat with a new snapshot.

@@ -1,15 +1,15 @@
 """Split a large operation into a sequence of commits and sum their counts."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, cast
 
 from commitlake.pipelines.storage.store.commit import CommitResult
-from commitlake.pipelines.storage.store.plan import Plan, ResultT
+from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 
-def commit_in_parts(
+def commit_in_parts[ResultT: Mapping[str, Any]](
     commit: Callable[[Callable[[Snapshot], Plan[ResultT]]], CommitResult[ResultT]],
     plan_part: Callable[[Snapshot, Any], Plan[ResultT]],
     added_up: Sequence[str],
@@ -42,7 +42,7 @@ def commit_in_parts(
             return cast(ResultT, {**result, **totals})
 
 
-def _plan_after(
+def _plan_after[ResultT: Mapping[str, Any]](
     plan_part: Callable[[Snapshot, Any], Plan[ResultT]], rest: Any, snapshot: Snapshot
 ) -> Plan[ResultT]:
     return plan_part(snapshot, rest)

@@ -48,7 +48,7 @@ class GroupInstance:
     request: str = ""
 
     @classmethod
-    def of(cls, lock_name: tuple[str, int]) -> "GroupInstance | None":
+    def of(cls, lock_name: tuple[str, int]) -> GroupInstance | None:
         """Parse the name of an entry. Return None for the name of a queue."""
         if lock_name[1] != _ENTRY_QUEUE_ID:
             return None

@@ -1,14 +1,14 @@
 """The context in which an operation runs. The CLI and the Python API each implement it."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from datetime import datetime
-from typing import Protocol
+from typing import Any, Protocol
 
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.storage.store.commit import CommitResult
-from commitlake.pipelines.storage.store.plan import Plan, ResultT
+from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.times import format_time, parse_time
@@ -45,7 +45,9 @@ class JobContext(Protocol):
     def now_ms(self) -> int:
         """The current time in epoch milliseconds. Read it for each plan, because other jobs append meanwhile."""
 
-    def commit(self, planner: Callable[[Snapshot], Plan[ResultT]]) -> CommitResult[ResultT]:
+    def commit[ResultT: Mapping[str, Any]](
+        self, planner: Callable[[Snapshot], Plan[ResultT]]
+    ) -> CommitResult[ResultT]:
         """Call `planner` on a new snapshot and commit the writes it returns. Repeat if another writer conflicts."""
 
     def info(self, text: str) -> None:

@@ -89,7 +89,7 @@ def is_always_null(spark: SparkSession, path: str, files: Sequence[AddAction], c
         uri = f"{path}/{file.name}"
         try:
             footer = pq.read_metadata(local_path(uri) or pa.BufferReader(read_bytes(spark, uri, file.size)))
-        except (pa.ArrowException, OSError):
+        except pa.ArrowException, OSError:
             return False
         paths = [footer.schema.column(index).path for index in range(footer.num_columns)]
         for group in map(footer.row_group, range(footer.num_row_groups)):
@@ -122,7 +122,7 @@ def collect_files(
     unread = [file for file in files if file.name not in known]
     try:
         known |= zip((file.name for file in unread), map_files(spark, rows_of, unread), strict=True)
-    except (pa.ArrowException, OSError):
+    except pa.ArrowException, OSError:
         return None
     kept.update({file.name: known[file.name] for file in unread})
     return [row for file in files for row in known[file.name]]

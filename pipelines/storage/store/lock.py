@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 from pyspark.sql import SparkSession
 from pyspark.util import InheritableThread
@@ -31,7 +30,6 @@ LOCK_FILE = ".commit.lock"
 # Longer than the commit of a small append. Waits beyond this are logged.
 SILENT_SECONDS = 3
 
-T = TypeVar("T")
 Directory = tuple[int, int]  # device and inode, which identify a directory under any path
 
 _in_this_process: defaultdict[Directory, threading.RLock] = defaultdict(threading.RLock)
@@ -72,7 +70,7 @@ def _identity(path: str) -> Directory:
     return status.st_dev, status.st_ino
 
 
-def under_lock(spark: SparkSession, uri: str, write: Callable[[], T]) -> T:
+def under_lock[T](spark: SparkSession, uri: str, write: Callable[[], T]) -> T:
     """Call `write` while holding the store's lock, and return its result. Remote stores are not locked.
 
     Ctrl-C interrupts Python's main thread but not a commit running in the JVM, so the main thread delegates locking and
@@ -109,7 +107,7 @@ def under_lock(spark: SparkSession, uri: str, write: Callable[[], T]) -> T:
     return outcome.result()
 
 
-def _wait_for_end(outcome: "Future[T]") -> None:
+def _wait_for_end[T](outcome: Future[T]) -> None:
     if wait([outcome], timeout=SILENT_SECONDS).not_done:
         log.warning("waiting for a commit in progress; press Ctrl-C again to exit without waiting")
         wait([outcome])

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 import pyarrow as pa
 from pyspark.sql import DataFrame
@@ -11,7 +11,6 @@ from commitlake.pipelines.storage.store.row_filter import RowFilter
 from commitlake.schemas import Table
 
 # A planner that reports values declares them as a TypedDict.
-ResultT = TypeVar("ResultT", bound=Mapping[str, Any])
 
 
 @dataclass(frozen=True)
@@ -84,7 +83,7 @@ class Write:
 
 
 @dataclass(frozen=True)
-class Plan(Generic[ResultT]):
+class Plan[ResultT: Mapping[str, Any]]:
     """An ordered list of writes, and the result to report.
 
     Attributes:

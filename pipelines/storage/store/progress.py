@@ -173,7 +173,7 @@ def progress_write(
     log = _log_of(snapshot)
     numbers = {write.table.name: write.transaction_version for write in writes}
     kept, proven = {row.follower: row for row in progress_rows(snapshot)}, _valid_checkpoints(snapshot)
-    rows = []
+    rows: list[tuple[object, ...]] = []
     for follower in sorted({*kept, *followed}):
         if follower in followed:
             table = next((table for table in DERIVED if table.name == follower), None)

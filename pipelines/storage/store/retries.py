@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Callable
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from tenacity import (
     RetryCallState,
@@ -16,7 +16,6 @@ from commitlake.pipelines.errors import CommitConflictError
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 # A long put can conflict several times with jobs that commit every few seconds. Forty attempts with pauses of up to five
 # seconds last minutes; contention beyond that needs an operator.
@@ -24,7 +23,7 @@ ATTEMPTS = 40
 LONGEST_PAUSE_SECONDS = 5
 
 
-def retry_conflicts(
+def retry_conflicts[T](
     attempt: Callable[[], T], attempts: int = ATTEMPTS, conflict: type[Exception] = CommitConflictError
 ) -> T:
     """Call `attempt` until it does not raise `conflict`, and return its result.

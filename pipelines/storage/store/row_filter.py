@@ -30,7 +30,7 @@ class RowFilter:
 
     ranges: Mapping[str, Sequence[ValueRange]] = field(default_factory=dict)
 
-    def __and__(self, other: "RowFilter") -> "RowFilter":
+    def __and__(self, other: RowFilter) -> RowFilter:
         assert not self.ranges.keys() & other.ranges.keys(), "each column has one list of ranges"
         return RowFilter({**self.ranges, **other.ranges})
 
@@ -66,7 +66,7 @@ class RowFilter:
         return True
 
     @cached_property
-    def _sorted(self) -> Mapping[str, "_SortedRanges"]:
+    def _sorted(self) -> Mapping[str, _SortedRanges]:
         return {column: _SortedRanges(ranges) for column, ranges in self.ranges.items()}
 
 

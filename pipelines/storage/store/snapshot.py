@@ -4,7 +4,7 @@ import shlex
 from collections.abc import Callable, Mapping, Sequence
 from functools import reduce
 from operator import and_, or_
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol
 
 import pyarrow as pa
 from pyspark.sql import DataFrame, Row, SparkSession
@@ -39,10 +39,9 @@ from commitlake.pipelines.storage.store.tiny_files import TinyFileReader
 from commitlake.pipelines.storage.store.transaction_versions import expect_not_expired
 from commitlake.schemas import DERIVED, PROGRESS, STORE_SETTINGS, TABLES_BY_NAME, Table
 
-T = TypeVar("T")
 # A DataFrame, or rows that the driver holds: an Arrow table with the table's schema, tuples in column order, or mappings
 # in which a missing key is null.
-Rows: TypeAlias = DataFrame | pa.Table | Sequence[Any]
+type Rows = DataFrame | pa.Table | Sequence[Any]
 
 # The key of a write that covers many consumer groups. It conflicts with the writes of every group.
 ALL_GROUPS = "*"
@@ -258,7 +257,7 @@ class Snapshot:
         """Return a numeric column's maximum from file statistics: -1 if the table is empty, None if unknown."""
         return self._pin(table).greatest(column)
 
-    def cached(self, name: str, tables: Sequence[Table], compute: Callable[[], T]) -> T:
+    def cached[T](self, name: str, tables: Sequence[Table], compute: Callable[[], T]) -> T:
         """Cache `compute()` across the store's snapshots, keyed by the pinned versions of `tables`.
 
         The result must depend on nothing else. Tables that are not pinned yet are pinned in the order given.

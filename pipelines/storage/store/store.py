@@ -68,7 +68,7 @@ class StoreTables:
             self._expect_no_erased_content()
 
     @classmethod
-    def open(cls, spark: SparkSession, uri: str) -> "StoreTables":
+    def open(cls, spark: SparkSession, uri: str) -> StoreTables:
         """Open a store, checking that it exists.
 
         Raises:

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from pyspark.sql import SparkSession
 
@@ -17,9 +16,6 @@ CANCEL_INTERVAL_SECONDS = 0.1
 FILE_THREADS = 8
 MIN_TABLE_THREADS, MAX_TABLE_THREADS = 4, 16
 SCHEDULER_POOL = "spark.scheduler.pool"
-
-T = TypeVar("T")
-U = TypeVar("U")
 
 
 @dataclass
@@ -39,7 +35,7 @@ def table_threads(spark: SparkSession) -> int:
     return max(MIN_TABLE_THREADS, min(2 * spark.sparkContext.defaultParallelism, MAX_TABLE_THREADS))
 
 
-def map_files(spark: SparkSession, transfer: Callable[[T], U], files: Sequence[T]) -> list[U]:
+def map_files[T, U](spark: SparkSession, transfer: Callable[[T], U], files: Sequence[T]) -> list[U]:
     """Read or write small files from the driver, concurrently if there are many, because each waits for a round trip."""
     if len(files) <= FILE_THREADS:
         return list(map(transfer, files))

@@ -54,7 +54,7 @@ class Ticket:
     scopes: tuple[str, ...]
 
     @classmethod
-    def parse(cls, name: str) -> "Ticket | None":
+    def parse(cls, name: str) -> Ticket | None:
         """Return the ticket with this file name, or None for another file."""
         if (match := _NAME.fullmatch(name)) is None:
             return None

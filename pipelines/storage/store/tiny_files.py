@@ -44,7 +44,7 @@ class TinyFileReader:
             if "body" in columns.names and sum(map(_record_bytes, files)) > MAX_RECORD_BYTES:
                 return None
             rows = [row for file in files for row in file.read().to_pylist(maps_as_pydicts="strict")]
-        except (pa.ArrowException, OSError, UnicodeDecodeError):
+        except pa.ArrowException, OSError, UnicodeDecodeError:
             return None  # Spark reads invalid UTF-8, and reports damaged files in the usual way
         return frame_of(self._spark, rows, columns).coalesce(len(files))
 

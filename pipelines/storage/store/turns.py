@@ -13,7 +13,6 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from commitlake.pipelines.errors import CommitConflictError
 from commitlake.pipelines.storage.store.lock import holds_lock, under_lock
@@ -21,8 +20,6 @@ from commitlake.pipelines.storage.store.recent_versions import forget_versions
 from commitlake.pipelines.storage.store.retries import ATTEMPTS, retry_conflicts
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.tickets import Ticket, TicketQueue, lease_after
-
-T = TypeVar("T")
 
 # After this wait, an append competes with the process's earlier ones as if they were another process's.
 APPEND_WAIT_SECONDS = 60
@@ -82,7 +79,7 @@ class Turn:
         if self._ticket is None and any(each.overlaps(scopes) for each in self._queue.tickets()):
             raise CommitConflictError(f"Another writer has the next turn in {self._store.uri}.")
 
-    def run(self, attempt: Callable[["Turn"], T]) -> T:
+    def run[T](self, attempt: Callable[[Turn], T]) -> T:
         """Make one attempt. After a conflict, the next one waits for its turn."""
         if self._ticket is not None:
             self._queue.wait_for_turn(self._ticket)
@@ -111,7 +108,7 @@ class Turn:
             self._ticket = None
 
 
-def retry_in_turn(store: StoreTables, attempt: Callable[[Turn], T], attempts: int = ATTEMPTS) -> T:
+def retry_in_turn[T](store: StoreTables, attempt: Callable[[Turn], T], attempts: int = ATTEMPTS) -> T:
     """Like `retry_conflicts`, but repeat the attempt in a turn of its own. It calls `Turn.claim` before it writes."""
     turn = Turn(store)
     try:

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from commitlake.schemas import Table
 
 _lock = threading.Lock()
-_watchers: list["WrittenTables"] = []
+_watchers: list[WrittenTables] = []
 
 
 class WrittenTables:

@@ -188,7 +188,7 @@ def decompressor(max_bytes: int) -> Callable[[bytes, int], bytes | None]:
                 content += chunk
                 if len(content) > max_bytes:
                     return None
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         return bytes(content)
 

@@ -71,7 +71,7 @@ class ConsumersFile:
     consumers: tuple[ConsumerArguments, ...]
 
     @classmethod
-    def read(cls, path: str) -> "ConsumersFile":
+    def read(cls, path: str) -> ConsumersFile:
         """Parse a local file. Raises BadInput, which names the group and the key, if it is invalid."""
         file = Path(path)
         try:

@@ -20,7 +20,7 @@ def cycle_hash(cycle: Cycle, every: float | None, maintain: bool) -> str:
             create_inbox(path := inbox_path(cycle.inbox))
             # Not its path: containers can mount one directory at different paths, or different ones at the same.
             inbox = boot_id(), (status := os.stat(path)).st_dev, status.st_ino
-        except (OSError, StoreError):  # the first cycle reports it
+        except OSError, StoreError:  # the first cycle reports it
             return ""
     work = (
         float(every),

@@ -58,7 +58,7 @@ class MysqlSource:
     password: str = field(repr=False)
 
     @classmethod
-    def parse(cls, url: str, option: str) -> "MysqlSource":
+    def parse(cls, url: str, option: str) -> MysqlSource:
         """Check a URL, and take the account from the environment. The errors never quote the URL.
 
         Args:

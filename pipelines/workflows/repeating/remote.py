@@ -11,12 +11,13 @@ from commitlake.pipelines.brokers.remoting.access import Endpoint
 from commitlake.pipelines.brokers.remoting.errors import PartialFailureError, RemotingError
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.workflows.repeating.runner import R, RepeatingJob, Round
+from commitlake.pipelines.storage.store.result import OperationResult
+from commitlake.pipelines.workflows.repeating.runner import RepeatingJob, Round
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
 from commitlake.pipelines.workflows.sync.operation import SyncJob, SyncResult
 
 
-class RemoteRounds(RepeatingJob[R]):
+class RemoteRounds[R: OperationResult](RepeatingJob[R]):
     """Calls `step` in each round."""
 
     def __init__(self, step: Callable[[], R]) -> None:

@@ -5,7 +5,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from commitlake.pipelines.errors import StoreError, as_store_error, is_missing_file
 from commitlake.pipelines.monitoring.execution.history import record_run
@@ -18,14 +17,12 @@ from commitlake.pipelines.times import system_time_ms
 from commitlake.pipelines.workflows.housekeeping import Housekeeping
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
 
-R = TypeVar("R", bound=OperationResult)
-
 # How often a lasting failure is recorded again. The alert CommitlakeJobFailing looks back one hour.
 RECORD_FAILURE_EVERY_MS = 600_000
 
 
 @dataclass(frozen=True)
-class Round(Generic[R]):
+class Round[R: OperationResult]:
     """The outcome of a round.
 
     Attributes:
@@ -39,7 +36,7 @@ class Round(Generic[R]):
     is_reported: bool = False
 
 
-class RepeatingJob(ABC, Generic[R]):
+class RepeatingJob[R: OperationResult](ABC):
     """The work of a job's rounds.
 
     Attributes:
@@ -68,7 +65,7 @@ class RepeatingJob(ABC, Generic[R]):
         return JobReadings()
 
 
-def run_rounds(
+def run_rounds[R: OperationResult](
     run: BaseRun,
     job: RepeatingJob[R],
     schedule: Schedule,
@@ -116,7 +113,7 @@ def run_rounds(
     return tally.total, tally.last
 
 
-class _Tally(Generic[R]):
+class _Tally[R: OperationResult]:
     """The outcome of the rounds so far."""
 
     def __init__(

@@ -6,7 +6,6 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import TypeVar
 
 from pyspark.sql import Observation, SparkSession
 from pyspark.sql import functions as F
@@ -33,7 +32,6 @@ from commitlake.pipelines.workflows.mysql.source import MysqlSource
 from commitlake.pipelines.workflows.snapshots.messages import as_messages, size_errors
 from commitlake.pipelines.workflows.snapshots.staging import STAGED, Staging, staging
 
-T = TypeVar("T")
 # Staged messages, and the number of rows that they have of each table.
 _Part = tuple[InputListing, list[int]]
 
@@ -187,7 +185,7 @@ class Loader:
             )
 
 
-def read_completely(
+def read_completely[T](
     read: Callable[[], tuple[T, int]], before: int, count: Callable[[], int]
 ) -> tuple[T, int]:
     """Return the result of `read` and its number of rows, unless something such as a proxy limits that number.

@@ -52,7 +52,7 @@ class Compared:
     rename_offset: Offset = NEVER
 
     @classmethod
-    def by(cls, comparer: Comparer, name: TableName) -> "Compared":
+    def by(cls, comparer: Comparer, name: TableName) -> Compared:
         began_ms = system_time_ms()
         state = FeedState.of(Target(comparer.context.spark, state_uri(comparer.uri)))
         return cls(comparer.compare(name), began_ms, state.tables.get(name, TableEntry()).rename_offset)

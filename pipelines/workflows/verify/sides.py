@@ -41,7 +41,7 @@ class Suspects:
     keys: Sequence[Key] | None
 
     @classmethod
-    def of(cls, rows: DataFrame) -> "Suspects":
+    def of(cls, rows: DataFrame) -> Suspects:
         keys = [row[0] for row in rows.select("key").limit(MAX_LOOKUPS + 1).collect()]
         return cls(rows, keys if len(keys) <= MAX_LOOKUPS else None)
 

@@ -100,7 +100,7 @@ class _Connector:
     is_own: str
 
     @classmethod
-    def of(cls, feed: Target, name: TableName, existing: Collection[TableName]) -> "_Connector":
+    def of(cls, feed: Target, name: TableName, existing: Collection[TableName]) -> _Connector:
         """Canal's messages do not name their instance. Another database, or another shard of it, may have another one.
 
         Args:

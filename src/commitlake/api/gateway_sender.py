@@ -102,7 +102,7 @@ class GatewaySender:
             )
         return body
 
-    def _queue(self, link: "_Link", rows: Sequence[Row]) -> RemoteQueue:
+    def _queue(self, link: _Link, rows: Sequence[Row]) -> RemoteQueue:
         topic = rows[0]["topic"]
         queues = link.queues_of(topic)
         chosen = next((row for row in rows if _queue_choice(row)), None)
@@ -115,7 +115,7 @@ class GatewaySender:
         return RemoteQueue(topic, protocol.BROKER_NAME, queue_id)
 
     @contextmanager
-    def _link(self) -> Iterator["_Link"]:
+    def _link(self) -> Iterator[_Link]:
         idle = self._pool.idle()
         try:
             link = idle.pop()
@@ -150,7 +150,7 @@ class _Pool:
         self.turns: dict[str, Iterator[int]] = {}
         self._idle: dict[int, list[_Link]] = {}
 
-    def idle(self) -> list["_Link"]:
+    def idle(self) -> list[_Link]:
         return self._idle.setdefault(os.getpid(), [])
 
     def __reduce__(self) -> tuple[Any, ...]:

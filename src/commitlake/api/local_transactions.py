@@ -9,6 +9,7 @@ from typing import Any
 
 from commitlake.pipelines.engine.plugins.awaiting import awaited, is_in_event_loop
 from commitlake.pipelines.engine.plugins.greenlets import has_gevent_patches
+from commitlake.pipelines.engine.plugins.signatures import accepts_arguments
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.messaging.inbox.half_files import HalfFile
 from commitlake.pipelines.messaging.transaction.state import TransactionState
@@ -29,13 +30,8 @@ def expect_function(function: Any, *, is_blocking: bool) -> None:
         problem = f"is of type {type(function).__name__}"
     elif is_blocking and inspect.iscoroutinefunction(function) and is_in_event_loop():
         raise _blocked_loop_error("Nothing was sent.")
-    else:
-        try:
-            inspect.signature(function).bind(None)
-        except TypeError:
-            problem = "cannot be called with one argument"
-        except ValueError:  # some built-in functions have no signature
-            pass
+    elif not accepts_arguments(function, 1):
+        problem = "cannot be called with one argument"
     if problem:
         raise BadInput(
             f"`local_transaction` {problem}; expected a function execute(message). Nothing was sent.",
@@ -58,7 +54,7 @@ async def run_async(inbox: Path, row: Mapping[str, Any], function: LocalTransact
     """Like `run`, in the caller's task. A cancellation never leaves the file locked, or an answer unrecorded."""
     loop = asyncio.get_running_loop()
 
-    def withdraw(written: "asyncio.Future[HalfFile]") -> None:
+    def withdraw(written: asyncio.Future[HalfFile]) -> None:
         if not written.cancelled() and written.exception() is None:
             _end(written.result(), TransactionState.ROLLBACK, row)
 

@@ -4,16 +4,15 @@ import inspect
 import os
 from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, Concatenate, Protocol, overload
 
-from commitlake.api.run import LibraryRun, Result
+from commitlake.api.run import LibraryRun
 from commitlake.pipelines.monitoring.execution.locations import enable_file_systems
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.result import OperationResult
 
 # The attribute of a method that calls any function as the method calls its operation.
 _CALL = "_call"
-Arguments = ParamSpec("Arguments")
-Returned = TypeVar("Returned", covariant=True)
 
 
 class OperationTarget(Protocol):
@@ -23,7 +22,7 @@ class OperationTarget(Protocol):
         """Create the run for one call, and add the arguments that the target itself determines."""
 
 
-class BoundOperation(Protocol[Arguments, Returned]):
+class BoundOperation[**Arguments, Returned](Protocol):
     """An operation's signature without the context. `now_ms` needs an overload, as a ParamSpec cannot be extended."""
 
     @overload
@@ -33,7 +32,7 @@ class BoundOperation(Protocol[Arguments, Returned]):
     def __call__(self, *args: Any, now_ms: int | None, **kwargs: Any) -> Returned: ...
 
 
-class OperationMethod(Generic[Arguments, Result]):
+class OperationMethod[**Arguments, Result: OperationResult]:
     """Descriptor that calls `operation` with a new context. `job` is its name in `job_runs`, by default its own."""
 
     def __init__(

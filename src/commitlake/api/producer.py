@@ -78,7 +78,7 @@ class Producer:
     """
 
     def __init__(
-        self, inbox: "str | os.PathLike[str] | Endpoint", *, max_message_bytes: int | None = None
+        self, inbox: str | os.PathLike[str] | Endpoint, *, max_message_bytes: int | None = None
     ) -> None:
         given = {} if max_message_bytes is None else {"maxMessageSize": str(max_message_bytes)}
         self._max_message_bytes = Settings.of(given).max_message_bytes
@@ -304,7 +304,7 @@ class _InboxSender:
         self._has_sent = True
 
 
-def _sender_for(inbox: Any, max_message_bytes: int) -> "_InboxSender | GatewaySender":
+def _sender_for(inbox: Any, max_message_bytes: int) -> _InboxSender | GatewaySender:
     if isinstance(inbox, str) and _ADDRESSES.fullmatch(inbox):
         raise BadInput(
             f"The inbox is {inbox!r}, which looks like an address. For a gateway, pass '{_GATEWAY_SCHEME}{inbox.strip()}'; "

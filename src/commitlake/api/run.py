@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any
 
 from pyspark.sql import DataFrame, SparkSession
 
@@ -26,7 +26,6 @@ from commitlake.pipelines.times import system_time_ms
 
 log = logging.getLogger("commitlake")
 
-Result = TypeVar("Result", bound=OperationResult)
 
 # Jobs that often have little to do. All their data comes from snapshots and listed inputs, which report large reads.
 FREQUENT_JOBS = frozenset(
@@ -70,7 +69,7 @@ class LibraryRun(BaseRun):
     def warn(self, text: str) -> None:
         log.warning(with_argument_names(text, self.parameters))
 
-    def execute(self, operation: Callable[[JobContext], Result]) -> Result:
+    def execute[Result: OperationResult](self, operation: Callable[[JobContext], Result]) -> Result:
         """Run the operation and record it in `job_runs` as the CLI does. Every failure raises a `StoreError`."""
         _expect_supported(self.caller, self.job)
         started_ms, started = system_time_ms(), time.monotonic()

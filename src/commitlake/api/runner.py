@@ -1,7 +1,7 @@
 """`commitlake.Runner`: keep an operation running, as the option `--every` does."""
 
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from commitlake.api.method import call_instead
 from commitlake.api.run import LibraryRun
@@ -22,8 +22,6 @@ from commitlake.pipelines.workflows.repeating.remote import SyncRounds, archive_
 from commitlake.pipelines.workflows.repeating.replicating import ReplicationRounds
 from commitlake.pipelines.workflows.repeating.runner import RepeatingJob, run_rounds
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
-
-Result = TypeVar("Result", bound=OperationResult)
 
 
 def _queue_service(
@@ -79,7 +77,9 @@ class Runner:
         expect_number("`metrics_port`", metrics_port, 0, 65535)
         self._schedule, self._metrics = Schedule(every, for_seconds), (metrics_port, metrics_host)
 
-    def run(self, method: Callable[..., Result], /, *args: Any, **kwargs: Any) -> Result:
+    def run[Result: OperationResult](
+        self, method: Callable[..., Result], /, *args: Any, **kwargs: Any
+    ) -> Result:
         """Repeat a method of a `Store` with these arguments, and return the combined result of its rounds.
 
         The call blocks until the runner stops. If it is made on the main thread, SIGTERM stops the runner.

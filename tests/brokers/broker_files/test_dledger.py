@@ -51,12 +51,12 @@ class Member:
     def position(self, number: int) -> int:
         return self.records[number].physical_offset - ENTRY_HEADER_BYTES
 
-    def damage(self, offset: int, content: bytes) -> "Member":
+    def damage(self, offset: int, content: bytes) -> Member:
         start = offset - offset % SEGMENT_BYTES
         self.files[start][offset - start : offset - start + len(content)] = content
         return self
 
-    def write(self, committed: int | None = None) -> "Member":
+    def write(self, committed: int | None = None) -> Member:
         data = self.root / "dledger-n0" / "data"
         data.mkdir(parents=True, exist_ok=True)
         for start, content in self.files.items():

@@ -40,18 +40,18 @@ class Broker:
             start: bytearray(content) for start, content in encode_segments(records, SEGMENT_BYTES).items()
         }
 
-    def damage(self, offset: int, content: bytes = b"\xff") -> "Broker":
+    def damage(self, offset: int, content: bytes = b"\xff") -> Broker:
         start = offset - offset % SEGMENT_BYTES
         self.segments[start][offset - start : offset - start + len(content)] = content
         return self
 
-    def with_queue(self, count: int | None = None) -> "Broker":
+    def with_queue(self, count: int | None = None) -> Broker:
         """The one queue, with entries of the first `count` records."""
         entries = [(record.physical_offset, record.size_bytes, 0) for record in self.records[:count]]
         write_queue(self.root, "orders", 0, entries)
         return self
 
-    def aborted(self, checkpoint_ms: int) -> "Broker":
+    def aborted(self, checkpoint_ms: int) -> Broker:
         self.root.mkdir(exist_ok=True)
         (self.root / "abort").write_text("4711")
         (self.root / "checkpoint").write_bytes(struct.pack(">qqq", *[checkpoint_ms] * 3).ljust(4_096, b"\0"))

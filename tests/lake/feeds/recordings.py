@@ -104,9 +104,10 @@ def assert_equals_source(path, table):
     assert [name for name in stored.column_names if not name.startswith("message_")] == names, path
     kinds = [column["source_type"] for column in table["columns"]]
     found = Counter(
-        tuple(map(comparable, (row[name] for name in names), kinds)) for row in stored.to_pylist()
+        tuple(map(comparable, (row[name] for name in names), kinds, strict=True))
+        for row in stored.to_pylist()
     )
-    wanted = Counter(tuple(map(comparable, row, kinds)) for row in table["rows"])
+    wanted = Counter(tuple(map(comparable, row, kinds, strict=True)) for row in table["rows"])
     assert (found - wanted, wanted - found) == ({}, {}), (path, found - wanted, wanted - found)
 
 

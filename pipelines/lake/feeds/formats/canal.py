@@ -103,7 +103,7 @@ def shape(shape_id: int, source: str, text: str | None, key: str | None) -> Shap
     try:
         fields = tuple(_field(name, kind) for name, kind in json.loads(text or "{}").items())
         names = tuple(map(str, json.loads(key or "[]")))
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         return None
     return Shape(shape_id, "canal", fields, names) if fields else None
 

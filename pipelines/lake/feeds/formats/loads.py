@@ -68,7 +68,7 @@ def load_event(marker: str, offset: Offset) -> RowEvent | None:
         )
         name = (str(body["database"]), str(body["table"]))
         shape = canal.shape(_SHAPE_ID, "canal", json.dumps(body["mysqlType"]), json.dumps(body["pkNames"]))
-    except (ValueError, TypeError, KeyError, AttributeError):
+    except ValueError, TypeError, KeyError, AttributeError:
         return None
     if shape is None or not shape.key or not 0 <= load.barrier <= offset:
         return None

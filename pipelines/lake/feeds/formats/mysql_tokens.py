@@ -26,7 +26,7 @@ class Token:
 
     kind: Literal["word", "name", "text", "sign", "group"]
     value: str = ""
-    inside: tuple["Token", ...] = ()
+    inside: tuple[Token, ...] = ()
 
     @property
     def keyword(self) -> str:
@@ -94,11 +94,11 @@ class TokenReader:
             raise MysqlSyntaxError("a name is missing")
         return token.value
 
-    def group(self) -> "TokenReader | None":
+    def group(self) -> TokenReader | None:
         """Read a pair of parentheses, if one comes next."""
         return TokenReader(self.take().inside) if self.rest and self.rest[0].kind == "group" else None
 
-    def split(self, separator: str = ",") -> Iterator["TokenReader"]:
+    def split(self, separator: str = ",") -> Iterator[TokenReader]:
         """Divide the remaining tokens at a sign, leaving out empty parts."""
         part: list[Token] = []
         for token in (*self.rest, Token("sign", separator)):

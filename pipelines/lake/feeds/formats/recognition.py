@@ -20,7 +20,7 @@ def recognize(body: bytes | str) -> Literal["canal", "debezium"] | None:
     """
     try:
         message = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     match message:
         case {"database": str(), "type": str(), "isDdl": True, "sql": str()}:
@@ -42,7 +42,7 @@ def unsupported_format(body: bytes) -> str | None:
     """If a body is a database's change in a format that feeds cannot read, name the format and what helps."""
     try:
         message = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         # A packet of the type MESSAGES, after an optional magic number and version.
         is_canal = re.match(rb"(\x08\x11)?(\x10\x01)?\x18\x07(\x20.)?\x2a", body, re.DOTALL)
         return (

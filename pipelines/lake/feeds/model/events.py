@@ -78,11 +78,11 @@ class Span:
     last_stamp: Stamp = NO_STAMP
 
     @classmethod
-    def of_offsets(cls, first: Offset, last: Offset) -> "Span":
+    def of_offsets(cls, first: Offset, last: Offset) -> Span:
         """Return a range of the log that stands for one moment, at the position of its first offset."""
         return cls(first, last, SourcePosition(first), SourcePosition(first))
 
-    def at(self, first: int, last: int) -> "Span":
+    def at(self, first: int, last: int) -> Span:
         """Return the same messages with other source positions."""
         return replace(self, first_position=SourcePosition(first), last_position=SourcePosition(last))
 

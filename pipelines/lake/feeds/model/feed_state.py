@@ -43,7 +43,7 @@ class Problem:
         return {"kind": self.kind, "offset": self.offset, "subject": self.subject}
 
     @classmethod
-    def from_stored(cls, stored: Mapping[str, Any]) -> "Problem":
+    def from_stored(cls, stored: Mapping[str, Any]) -> Problem:
         return cls(stored["kind"], stored["offset"], stored["subject"])
 
 
@@ -65,7 +65,7 @@ class Loaded:
         return [self.offset, self.ended_ms, self.repeats]
 
     @classmethod
-    def from_stored(cls, stored: Sequence[Any] | None) -> "Loaded | None":
+    def from_stored(cls, stored: Sequence[Any] | None) -> Loaded | None:
         return None if stored is None else cls(*stored)
 
 
@@ -134,7 +134,7 @@ class TableEntry:
         }
 
     @classmethod
-    def from_stored(cls, stored: Mapping[str, Any]) -> "TableEntry":
+    def from_stored(cls, stored: Mapping[str, Any]) -> TableEntry:
         return cls(
             topics=stored["topics"],
             is_written=stored["is_written"],
@@ -218,12 +218,12 @@ class FeedState:
     proved_renames: dict[TableName, Offset] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, feed: Target) -> "FeedState":
+    def of(cls, feed: Target) -> FeedState:
         text = feed.version.table_property(FEED_PROPERTY)
         return cls() if text is None else cls.from_json(text, feed.uri)
 
     @classmethod
-    def from_json(cls, text: str, uri: str) -> "FeedState":
+    def from_json(cls, text: str, uri: str) -> FeedState:
         stored = stored_json.load(text, uri)
         return cls(
             tables={tuple(name): TableEntry.from_stored(entry) for name, entry in stored["tables"]},
@@ -389,11 +389,11 @@ class Round:
     end: Position
 
     @classmethod
-    def after(cls, feed: Target, end: Position) -> "Round":
+    def after(cls, feed: Target, end: Position) -> Round:
         return cls(feed.version.transaction_version(SEQUENCE) + 1, end)
 
     @classmethod
-    def unfinished(cls, feed: Target) -> "Round | None":
+    def unfinished(cls, feed: Target) -> Round | None:
         stored = feed.version.transaction_version
         if stored(ROUND) <= stored(_FINISHED_ROUND):
             return None

@@ -41,16 +41,16 @@ class Filling:
         has_ends = self.markers & _FIRST and self.markers & _LAST
         return bool(self.markers & _MIDDLE and self.markers & (_FIRST | _MARKS_FIRST) and not has_ends)
 
-    def emptied(self) -> "Filling":
+    def emptied(self) -> Filling:
         """Return the state after a truncation, or at the start of a snapshot that replaces the table."""
         return Filling(markers=_MARKS_FIRST if self.markers & (_FIRST | _MARKS_FIRST) else 0)
 
-    def with_messages(self, span: Span) -> "Filling":
+    def with_messages(self, span: Span) -> Filling:
         return replace(
             self, offset=max(self.offset, span.last_offset), stamp=max(self.stamp, span.last_stamp)
         )
 
-    def with_rows(self, event: RowEvent) -> "Filling":
+    def with_rows(self, event: RowEvent) -> Filling:
         """Add rows that were read from the table. An incremental snapshot supplies those that an earlier one lacks."""
         later = self.with_messages(event.span)
         if event.is_snapshot:

@@ -19,7 +19,7 @@ class Moment:
     is_late: bool = False
 
     @classmethod
-    def of(cls, event: TableEvent) -> "Moment":
+    def of(cls, event: TableEvent) -> Moment:
         """Return the moment of an event's first message."""
         return cls(
             event.span.first_position,
@@ -62,7 +62,7 @@ class TablePlan:
     is_disordered: bool = False
     checked_to: Offset = LOG_START
     rival: str | None = None
-    former: "TablePlan | None" = None
+    former: TablePlan | None = None
 
     def restart(self) -> None:
         """Forget a table that never had rows, and have it derived again."""

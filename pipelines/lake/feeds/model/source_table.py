@@ -60,11 +60,11 @@ class Watermark:
     digest: int = NEVER
 
     @classmethod
-    def of_first(cls, span: Span) -> "Watermark":
+    def of_first(cls, span: Span) -> Watermark:
         """Return the least values of some messages."""
         return cls(span.first_position, span.first_ms, span.first_stamp)
 
-    def advanced(self, span: Span) -> "Watermark":
+    def advanced(self, span: Span) -> Watermark:
         position, stamp = max(self.position, span.last_position), max(self.stamp, span.last_stamp)
         return Watermark(position, max(self.time_ms, span.last_ms), stamp, self.digest)
 

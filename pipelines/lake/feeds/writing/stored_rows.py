@@ -124,7 +124,7 @@ class _Search:
     matches: Column
 
     @classmethod
-    def of(cls, changes: DataFrame, plan: TablePlan) -> "_Search":
+    def of(cls, changes: DataFrame, plan: TablePlan) -> _Search:
         replacing = changes.where("NOT is_skipped" if plan.state.key else "is_deletion")
         keys, matches = keys_of(replacing, plan)
         if not plan.state.key:

@@ -93,7 +93,7 @@ class Extent(NamedTuple):
     size_bytes: int
 
     @classmethod
-    def of(cls, parts: Sequence[Row]) -> "Extent":
+    def of(cls, parts: Sequence[Row]) -> Extent:
         """Combine rows of `_summarized`."""
         by_segment: dict[int, Span] = {}
         for row in parts:
@@ -146,7 +146,7 @@ class FetchBatch:
     size_bytes: int = 0
     spans: Sequence[Span] = ()
 
-    def without(self, delivered: Mapping[Queue, np.ndarray]) -> "FetchBatch":
+    def without(self, delivered: Mapping[Queue, np.ndarray]) -> FetchBatch:
         """Exclude the given queue offsets, which this run has already delivered."""
         tables = []
         for index, each in enumerate(self.ranges):
@@ -164,7 +164,7 @@ class FetchBatch:
             already=pa.concat_tables([self.already.cast(POSITIONS), excluded]),
         )
 
-    def in_tasks(self, count: int) -> "FetchBatch":
+    def in_tasks(self, count: int) -> FetchBatch:
         """Scan the log in `count` parts. Spark would give a whole row group to one task, however many cores are free."""
         if count <= 1 or not self.spans:
             return self

@@ -54,7 +54,7 @@ class Pace:
             return FIRST_ENTRIES
         return round(min(max(self.entries_per_second * seconds, minimum), MAX_ENTRIES))
 
-    def after(self, entries: int, seconds: float, call_seconds: float | None) -> "Pace":
+    def after(self, entries: int, seconds: float, call_seconds: float | None) -> Pace:
         """Return the pace for the next batch, given that the last one covered `entries` queue entries in `seconds`.
 
         Args:

@@ -64,12 +64,12 @@ class _Query:
     filters: tuple[Subscription, ...] = ()
 
     @classmethod
-    def of(cls, selections: Collection[Selection]) -> "_Query":
+    def of(cls, selections: Collection[Selection]) -> _Query:
         topics = {topic for each in selections for topic in (each.subscription.topic, *each.retry_topics)}
         filters = dict.fromkeys(_filter_of(each) for each in selections if not each.is_all)
         return cls(frozenset(topics), tuple(filters))
 
-    def covers(self, other: "_Query") -> bool:
+    def covers(self, other: _Query) -> bool:
         return other.topics <= self.topics and set(other.filters) <= set(self.filters)
 
     def match_column(self, selection: Selection) -> str:

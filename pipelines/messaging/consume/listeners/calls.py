@@ -1,6 +1,5 @@
 """Call a listener once, with its hooks, and interpret the result (docs/rocketmq/consume-filter-ha.md 2.6)."""
 
-import inspect
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -9,7 +8,7 @@ from typing import Any
 
 from commitlake.pipelines.engine.plugins.call_runner import CallFailure, CallRunner, CallTimeout
 from commitlake.pipelines.engine.plugins.names import describe_exception, text_of
-from commitlake.pipelines.engine.plugins.signatures import Slot, context_argument, with_slot
+from commitlake.pipelines.engine.plugins.signatures import Slot, context_argument, signature_of, with_slot
 from commitlake.pipelines.engine.plugins.tracebacks import Tracebacks
 from commitlake.pipelines.messaging.consume.options import CallOptions
 from commitlake.pipelines.messaging.consume.status import (
@@ -72,7 +71,7 @@ class ListenerOutcome:
     ended_ms: int = field(default_factory=system_time_ms)
 
     @classmethod
-    def of(cls, failure: CallFailure) -> "ListenerOutcome":
+    def of(cls, failure: CallFailure) -> ListenerOutcome:
         """Return the outcome of a call that timed out or crashed."""
         if failure.is_timeout:
             return cls(-1, LEVEL_AFTER_TIMEOUT, "TIME_OUT", failure.error)
@@ -204,10 +203,8 @@ def _context_error(context: ConsumeContext) -> str | None:
 
 def takes_a_dataframe(function: Callable[..., Any]) -> bool:
     """Return whether a listener's first parameter is annotated as a DataFrame."""
-    try:
-        parameters = list(inspect.signature(function).parameters.values())
-    except (TypeError, ValueError):
-        return False
+    signature = signature_of(function)
+    parameters = list(signature.parameters.values()) if signature else []
     annotations = ["DataFrame", "pyspark.sql.DataFrame"]
     if "pyspark.sql" in sys.modules:
         annotations.append(sys.modules["pyspark.sql"].DataFrame)

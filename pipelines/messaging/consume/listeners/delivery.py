@@ -54,7 +54,7 @@ class LoadedListener:
     hook: Any
 
     @classmethod
-    def of(cls, listener: UserFunction, hook: Any) -> "LoadedListener":
+    def of(cls, listener: UserFunction, hook: Any) -> LoadedListener:
         """Load the listener and hook. Raises BadInput if that fails."""
         function = load_driver_function("--listener", listener)
         if takes_a_dataframe(function):

@@ -98,7 +98,7 @@ class CallPlan:
     @classmethod
     def of(
         cls, source: MessageSource, options: CallOptions, batch: pa.RecordBatch, rows: np.ndarray, size: int
-    ) -> "CallPlan":
+    ) -> CallPlan:
         queues = batch.column("queue").to_numpy()[rows]
         in_queue = np.arange(len(rows)) - np.searchsorted(queues, queues)
         starts = np.flatnonzero(in_queue % size == 0)

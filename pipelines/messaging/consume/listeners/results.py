@@ -40,7 +40,7 @@ class FinishedCalls:
     ended: int
 
     @classmethod
-    def of(cls, plan: CallPlan, results: CallResults, is_chosen: np.ndarray) -> "FinishedCalls":
+    def of(cls, plan: CallPlan, results: CallResults, is_chosen: np.ndarray) -> FinishedCalls:
         """Interpret the results of the calls that a mask selects."""
         is_suspect, seconds = np.zeros(len(plan.starts), bool), results.seconds.copy()
         ended, reported = [], dict[int, ListenerOutcome]()

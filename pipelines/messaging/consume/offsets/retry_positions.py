@@ -31,7 +31,7 @@ class RetryPositions:
     behind: Mapping[str, int] = field(default_factory=dict)
 
     @classmethod
-    def of_offsets(cls, offsets: Mapping[str, int]) -> "RetryPositions":
+    def of_offsets(cls, offsets: Mapping[str, int]) -> RetryPositions:
         """Build the positions from a queue's offsets by client id. An import may have raised the ordinary one."""
         lowest = offsets.get("", 0)
         behind = {
@@ -55,15 +55,15 @@ class RetryPositions:
         """Return the offset at which the retries of a topic resume."""
         return self.behind.get(topic, self.surveyed_to)
 
-    def moved(self, topic: str, offset: int) -> "RetryPositions":
+    def moved(self, topic: str, offset: int) -> RetryPositions:
         """Set one topic's position, at most to `surveyed_to`."""
         return RetryPositions(0, {**self.behind, topic: offset}).ending_at(self.surveyed_to)
 
-    def surveyed(self, first_offsets: Mapping[str, int], end: int) -> "RetryPositions":
+    def surveyed(self, first_offsets: Mapping[str, int], end: int) -> RetryPositions:
         """Add the retries from `surveyed_to` to `end`, given the offset of each topic's first one."""
         return RetryPositions(end, {**first_offsets, **self.behind})
 
-    def ending_at(self, end: int) -> "RetryPositions":
+    def ending_at(self, end: int) -> RetryPositions:
         """Set `surveyed_to`, and forget the positions that have reached it."""
         return RetryPositions(end, {topic: offset for topic, offset in self.behind.items() if offset < end})
 

@@ -27,7 +27,7 @@ class KnownTruncations:
     rows: frozenset[Row]
 
     @classmethod
-    def before(cls, snapshot: Snapshot) -> "KnownTruncations":
+    def before(cls, snapshot: Snapshot) -> KnownTruncations:
         """Remember the truncations so far. Call this before reading the commit log from the snapshot."""
         recorded = _recorded(snapshot)
         # A truncation is recorded before it is applied, so exclude one that is still pending.

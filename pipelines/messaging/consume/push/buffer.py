@@ -31,7 +31,7 @@ class BufferLimits:
     size_bytes: int
 
     @classmethod
-    def of(cls, messages_per_second: float, queues: int, one_round: int = 1) -> "BufferLimits":
+    def of(cls, messages_per_second: float, queues: int, one_round: int = 1) -> BufferLimits:
         """Size the buffers of some queues for a listener's pace, and for `one_round` messages that it takes at once."""
         messages = max(MIN_MESSAGES, 2 * one_round, int(messages_per_second * BUFFERED_SECONDS / queues))
         return cls(messages, min(MAX_QUEUE_BYTES, MAX_BYTES // queues))

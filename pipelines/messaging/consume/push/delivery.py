@@ -94,7 +94,7 @@ class PushDelivery(Delivery):
         options: CallOptions,
         tally: Tally,
         schedule: JobSchedule,
-    ) -> "PushDelivery | None":
+    ) -> PushDelivery | None:
         """Start a group's first process. Return None if its listener needs Spark tasks or the driver instead.
 
         Raises:

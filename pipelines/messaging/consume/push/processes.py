@@ -178,7 +178,7 @@ class GroupProcesses:
             self.feeders.append(_Feeder(self, self._lock, number))
             self.feeders[-1].thread.start()
 
-    def ended(self, feeder: "_Feeder", failure: Exception | None) -> None:
+    def ended(self, feeder: _Feeder, failure: Exception | None) -> None:
         with self._lock:
             if feeder.number:
                 self.feeders.remove(feeder)

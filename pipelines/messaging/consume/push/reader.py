@@ -91,7 +91,7 @@ class BufferedReader(ClientReader):
         offsets: OffsetTracker,
         class_filter: ClassFilter | None,
         pool: MessagePool,
-        earlier: Sequence["BufferedReader"],
+        earlier: Sequence[BufferedReader],
     ) -> None:
         super().__init__(run, offsets, class_filter)
         self._pool = pool

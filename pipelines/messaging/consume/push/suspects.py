@@ -43,7 +43,7 @@ class CallRecord:
     generation: int = 0
 
     @classmethod
-    def parse(cls, text: str) -> "CallRecord | None":
+    def parse(cls, text: str) -> CallRecord | None:
         """Return None for a file whose write was interrupted, or that has another format."""
         try:
             stored = json.loads(text)
@@ -55,7 +55,7 @@ class CallRecord:
                 if stored["format"] == _FORMAT
                 else None
             )
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             return None
 
     def as_json(self) -> str:
@@ -63,7 +63,7 @@ class CallRecord:
         stored = {"format": _FORMAT, "boot_id": self.boot_id, "ranges": ranges}
         return json.dumps(stored | {"alone": self.alone, "generation": self.generation})
 
-    def without_settled(self, offsets: Mapping[Queue, int]) -> "CallRecord":
+    def without_settled(self, offsets: Mapping[Queue, int]) -> CallRecord:
         """Remove the ranges that the offsets of their queues have passed."""
         return replace(
             self, ranges=frozenset(each for each in self.ranges if offsets.get(each.name, 0) < each.end)

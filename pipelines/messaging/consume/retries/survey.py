@@ -52,7 +52,7 @@ class RetryRouting:
     existing: Collection[str]
 
     @classmethod
-    def of(cls, snapshot: Snapshot, group: str) -> "RetryRouting":
+    def of(cls, snapshot: Snapshot, group: str) -> RetryRouting:
         read = {topic for topic, _ in read_offsets(snapshot, group)}
         read |= {each.topic for each in read_subscriptions(snapshot) if each.group == group}
         used = {topic for topic, _ in read_log_offsets(snapshot).next_queue_offsets}

@@ -35,7 +35,7 @@ class FilterNote:
     setter: Setter = Setter.unknown
     is_confirmed: bool = False
 
-    def followed_by(self, later: "FilterNote") -> "FilterNote":
+    def followed_by(self, later: FilterNote) -> FilterNote:
         """Return the note of a filter that is given again. One from `subscribe` does not become a consumer's."""
         is_kept = self.setter == Setter.subscribe or later.setter == Setter.unknown
         return FilterNote(self.setter if is_kept else later.setter, self.is_confirmed or later.is_confirmed)

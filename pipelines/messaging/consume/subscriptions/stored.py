@@ -35,7 +35,7 @@ class Subscription:
     expression: str = "*"
     sub_version: int = 0
 
-    def has_filter_of(self, other: "Subscription") -> bool:
+    def has_filter_of(self, other: Subscription) -> bool:
         return (self.expression_type, self.expression) == (other.expression_type, other.expression)
 
     @property
@@ -52,7 +52,7 @@ class Subscription:
     def selects_all(self) -> bool:
         return self.tags is not None and self.tags.matches_all
 
-    def covers(self, other: "Subscription") -> bool:
+    def covers(self, other: Subscription) -> bool:
         """Return whether the filter is known to select every message that another one does.
 
         >>> paid, both = (Subscription("g", "T", TAG, each) for each in ("paid", "paid || refunded"))

@@ -27,7 +27,7 @@ class Mark:
     offset: Offset
 
     @classmethod
-    def of(cls, event: TableEvent) -> "Mark":
+    def of(cls, event: TableEvent) -> Mark:
         """Return the mark of an event's first message."""
         return cls(event.lane, event.span.first_stamp, event.span.first_offset)
 

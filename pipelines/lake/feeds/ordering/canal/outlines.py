@@ -32,14 +32,14 @@ class Outline:
     columns: Mapping[str, _Kind] | None = None
 
     @classmethod
-    def of_table(cls, state: SourceTable) -> "Outline":
+    def of_table(cls, state: SourceTable) -> Outline:
         if state.is_dropped:
             return ABSENT
         columns = {each.name.lower(): _kind(each.type) for each in state.columns if not each.is_retired}
         return cls(True, columns) if columns else cls()
 
     @classmethod
-    def of_rows(cls, shape: Shape) -> "Outline":
+    def of_rows(cls, shape: Shape) -> Outline:
         return cls(True, {each.name.lower(): _kind(each.type) for each in shape.fields})
 
     def admits(self, shape: Shape | None) -> bool:

@@ -6,7 +6,6 @@ messages, queues overtake each other, and a transaction's time is when its state
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 from commitlake.pipelines.lake.feeds.model import problems
 from commitlake.pipelines.lake.feeds.model.events import RowEvent, StatementEvent, TableEvent
@@ -23,7 +22,6 @@ ERA = 10**36
 _FILE = 10**24
 # How long a statement and a change may have waited for each other's locks.
 _LOCK_MS = 60_000
-E = TypeVar("E", bound=TableEvent)
 
 
 @dataclass
@@ -135,7 +133,7 @@ def _follows(restart: Restart, event: TableEvent, offset: Offset, time_ms: Sourc
     return time_ms > restart.until_ms or (event.lane == restart.lane and time_ms >= restart.since_ms)
 
 
-def in_era(event: E, restarts: Sequence[Restart]) -> E:
+def in_era[E: TableEvent](event: E, restarts: Sequence[Restart]) -> E:
     """Add the eras to an event's positions, as `era_sql` does to each message's."""
 
     def era(offset: Offset, time_ms: SourceMs, stamp: Stamp) -> int:
