@@ -37,7 +37,7 @@ WAIT_SECONDS = 120
 @contextmanager
 def two_drivers(spark: SparkSession, uri: str, log_store: str) -> Iterator[list[str]]:
     """Yield two URIs of one store. Delta locks and caches by URI, so their writers are as independent as two drivers."""
-    schemes, conf = ("s3", "s3n"), spark._jvm.org.apache.spark.SparkEnv.get().conf()
+    schemes, conf = ("s3", "s3n"), spark._jsc.sc().conf()
     spark.conf.set(AUTO_CONFIGURE, "false")
     for scheme in schemes:
         HadoopRuntime(spark).configure({f"fs.{scheme}.impl": S3A_FILE_SYSTEM})

@@ -20,13 +20,13 @@ from commitlake.pipelines.errors import StoreError, with_period
 BUNDLED_JAR = "lib/commitlake-logstore.jar"
 # The oldest supported APIs, so that one jar runs on every supported engine.
 COMPILE_CLASSPATH = (
-    Artifact("io.delta", "delta-storage", "4.0.0"),
-    Artifact("org.apache.spark", "spark-sql-api_2.13", "4.0.0"),
-    Artifact("com.fasterxml.jackson.core", "jackson-core", "2.18.2"),
-    Artifact("org.apache.hadoop", "hadoop-client-api", "3.4.1"),
-    Artifact("org.apache.hadoop", "hadoop-aws", "3.4.1"),
+    Artifact("io.delta", "delta-storage", "4.4.1"),
+    Artifact("org.apache.spark", "spark-sql-api_2.13", "4.2.0"),
+    Artifact("com.fasterxml.jackson.core", "jackson-core", "2.21.2"),
+    Artifact("org.apache.hadoop", "hadoop-client-api", "3.5.0"),
+    Artifact("org.apache.hadoop", "hadoop-aws", "3.5.0"),
     *(
-        Artifact("software.amazon.awssdk", name, "2.29.52")
+        Artifact("software.amazon.awssdk", name, "2.35.10")
         for name in ("aws-core", "s3", "sdk-core", "utils")
     ),
 )

@@ -59,7 +59,7 @@ def select_conditional_log_store(spark: SparkSession, scheme: str) -> None:
     """
     java = jvm(spark)
     # Delta reads these settings from the application's SparkConf, with or without the `spark.` prefix.
-    conf = java.org.apache.spark.SparkEnv.get().conf()
+    conf = java_session(spark).sparkContext().conf()
     keys = [
         f"{prefix}delta.logStore.{name}" for name in (f"{scheme}.impl", "class") for prefix in ("spark.", "")
     ]
@@ -76,7 +76,7 @@ def select_incremental_log_stores(spark: SparkSession) -> None:
     Open tables keep their LogStore too. Reopening them would give two threads separate locks for one local table.
     """
     java = jvm(spark)
-    conf = java.org.apache.spark.SparkEnv.get().conf()
+    conf = java_session(spark).sparkContext().conf()
     # Delta rejects a setting for one scheme together with one for all.
     if conf.contains("spark.delta.logStore.class") or conf.contains("delta.logStore.class"):
         return

@@ -308,7 +308,9 @@ class DeltaSnapshot:
                 earlier.unlink()
         log, no_catalog = self.java.deltaLog(), jvm(self._table.spark).scala.Option.empty()
         if cleans_up:
-            log.checkpoint(self.java, no_catalog)
+            # Delta 4.5 has a third parameter, for tables with another kind of checkpoint.
+            more = (no_catalog,) if "checkpoint$default$3" in dir(log) else ()
+            log.checkpoint(self.java, no_catalog, *more)
         else:
             log.writeCheckpointFiles(self.java, no_catalog)
 

@@ -140,7 +140,7 @@ def test_older_commits_cost_nothing(spark, log):
 @contextmanager
 def application_settings(spark, settings):
     """Replace the application's LogStore settings."""
-    conf = spark._jvm.org.apache.spark.SparkEnv.get().conf()
+    conf = spark._jsc.sc().conf()
 
     def replace(new):
         old = {each._1(): each._2() for each in conf.getAll() if "delta.logStore." in each._1()}

@@ -39,7 +39,7 @@ def test_default_log_stores_are_checked_by_file(spark, tmp_path: Path, path: str
 
 def test_log_store_of_the_scheme_takes_precedence(spark) -> None:
     jvm = spark._jvm
-    settings = jvm.org.apache.spark.SparkEnv.get().conf()
+    settings = spark._jsc.sc().conf()
     settings.set("spark.delta.logStore.lake.impl", "io.delta.storage.AzureLogStore")
     try:
         delegating = jvm.org.apache.spark.sql.delta.storage.DelegatingLogStore(

@@ -1,9 +1,6 @@
 package io.commitlake.storage;
 
 import java.io.IOException;
-import java.lang.reflect.InvocationTargetException;
-import java.lang.reflect.Method;
-import java.util.Arrays;
 import org.apache.hadoop.fs.FileSystem;
 import org.apache.hadoop.fs.FilterFileSystem;
 import org.apache.hadoop.fs.Path;
@@ -27,7 +24,7 @@ final class S3Listing {
    * Returns the files in the directory of {@code first} whose keys are not less than its key, in
    * key order. A few earlier files and those of subdirectories may be included.
    *
-   * @throws UnsupportedOperationException if the file system is not a compatible S3A
+   * @throws UnsupportedOperationException if the file system is not S3A
    */
   static RemoteIterator<?> from(FileSystem fs, Path first) throws IOException {
     if (fs instanceof FilterFileSystem wrapper) {
@@ -45,33 +42,12 @@ final class S3Listing {
             .maxKeys(
                 s3a.getConf().getInt(Constants.MAX_PAGING_KEYS, Constants.DEFAULT_MAX_PAGING_KEYS))
             .build();
-    return list(s3a, first.getParent(), S3ListRequest.v2(request));
-  }
-
-  private static RemoteIterator<?> list(S3AFileSystem s3a, Path directory, S3ListRequest request)
-      throws IOException {
-    // Hadoop 3.5 changed this public method's return type, so a direct call links against only one
-    // of the supported releases.
-    Method list =
-        Arrays.stream(Listing.class.getMethods())
-            .filter(method -> method.getName().equals("createFileStatusListingIterator"))
-            .findFirst()
-            .orElseThrow(UnsupportedOperationException::new);
-    try {
-      return (RemoteIterator<?>)
-          list.invoke(
-              s3a.getListing(),
-              directory,
-              request,
-              S3AUtils.ACCEPT_ALL,
-              new Listing.AcceptAllButSelfAndS3nDirs(directory),
-              s3a.getActiveAuditSpan());
-    } catch (InvocationTargetException failure) {
-      throw failure.getCause() instanceof IOException cause
-          ? cause
-          : new IOException(failure.getCause());
-    } catch (IllegalAccessException | IllegalArgumentException incompatible) {
-      throw new UnsupportedOperationException(incompatible);
-    }
+    return s3a.getListing()
+        .createFileStatusListingIterator(
+            first.getParent(),
+            S3ListRequest.v2(request),
+            S3AUtils.ACCEPT_ALL,
+            new Listing.AcceptAllButSelfAndS3nDirs(first.getParent()),
+            s3a.getActiveAuditSpan());
   }
 }
