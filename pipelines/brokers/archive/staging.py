@@ -33,7 +33,6 @@ from commitlake.pipelines.brokers.remoting.pulled_records import message_ids, se
 from commitlake.pipelines.brokers.remoting.pulling import PullRange, last_identity, pull_range
 from commitlake.pipelines.brokers.remoting.routes import RemoteQueue
 from commitlake.pipelines.engine.runtime.query_size import QuerySize, sized
-from commitlake.pipelines.engine.spark_internals.partitioning import repartition_by_id
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.rocketmq.flags import BORN_HOST_IPV6, STORE_HOST_IPV6, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.message_ids import OFFSET_DIGITS
@@ -184,7 +183,7 @@ class StagedRanges:
             rows = chunks.coalesce(1).mapInArrow(lambda batches: _merged(slice_chunks(batches)), schema)
         else:
             slices = chunks.mapInArrow(slice_chunks, from_arrow_schema(_SLICES))
-            shuffled = repartition_by_id(slices, tasks, (F.col("part") / parts_per_task).cast("int"))
+            shuffled = slices.repartitionById(tasks, (F.col("part") / parts_per_task).cast("int"))
             rows = shuffled.sortWithinPartitions("part").mapInArrow(_merged, schema)
         return sized(rows, QuerySize.LARGE, _NO_DICTIONARIES)
 

@@ -13,11 +13,18 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 import pyarrow as pa
-from pyspark.sql import (
-    SparkSession,
-    datasource,  # Spark 4.0 has no filter classes, so they are not imported by name
+from pyspark.sql import SparkSession
+from pyspark.sql.datasource import (
+    DataSource,
+    DataSourceReader,
+    EqualTo,
+    Filter,
+    GreaterThan,
+    GreaterThanOrEqual,
+    InputPartition,
+    LessThan,
+    LessThanOrEqual,
 )
-from pyspark.sql.datasource import DataSource, DataSourceReader, InputPartition
 from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.types import StructType
 
@@ -57,22 +64,22 @@ class PhysicalRange:
     from_offset: int = 0
     to_offset: int = LAST_OFFSET
 
-    def narrowed(self, condition: datasource.Filter) -> PhysicalRange:
+    def narrowed(self, condition: Filter) -> PhysicalRange:
         """Intersect the range with a predicate on `physical_offset`. Other predicates leave it unchanged."""
         if getattr(condition, "attribute", None) != ("physical_offset",):
             return self
         match condition:
-            case datasource.EqualTo(value=value):
+            case EqualTo(value=value):
                 return replace(
                     self, from_offset=max(self.from_offset, value), to_offset=min(self.to_offset, value + 1)
                 )
-            case datasource.GreaterThan(value=value):
+            case GreaterThan(value=value):
                 return replace(self, from_offset=max(self.from_offset, value + 1))
-            case datasource.GreaterThanOrEqual(value=value):
+            case GreaterThanOrEqual(value=value):
                 return replace(self, from_offset=max(self.from_offset, value))
-            case datasource.LessThan(value=value):
+            case LessThan(value=value):
                 return replace(self, to_offset=min(self.to_offset, value))
-            case datasource.LessThanOrEqual(value=value):
+            case LessThanOrEqual(value=value):
                 return replace(self, to_offset=min(self.to_offset, value + 1))
         return self
 
@@ -116,7 +123,7 @@ class RocketmqStoreReader(DataSourceReader):
 class PruningReader(RocketmqStoreReader):
     """Skips the segments that the predicates on `physical_offset` exclude."""
 
-    def pushFilters(self, filters: list[datasource.Filter]) -> Iterable[datasource.Filter]:
+    def pushFilters(self, filters: list[Filter]) -> Iterable[Filter]:
         for condition in filters:
             self._range = self._range.narrowed(condition)
         return filters  # only whole segments are pruned, so Spark must still apply every filter
@@ -130,6 +137,6 @@ class PruningRocketmqStore(RocketmqStore):
 
 
 def register_data_source(spark: SparkSession) -> None:
-    """Register `rocketmq_store`, with segment pruning if `spark.sql.python.filterPushdown.enabled` is true (Spark 4.1)."""
+    """Register `rocketmq_store`, with segment pruning if `spark.sql.python.filterPushdown.enabled` is true."""
     has_pushdown = str(spark.conf.get(FILTER_PUSHDOWN, "false")).lower() == "true"
     spark.dataSource.register(PruningRocketmqStore if has_pushdown else RocketmqStore)

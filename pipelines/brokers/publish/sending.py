@@ -26,7 +26,6 @@ from commitlake.pipelines.brokers.remoting.errors import RemotingError, patientl
 from commitlake.pipelines.brokers.remoting.frames import MAX_FRAME_BYTES
 from commitlake.pipelines.brokers.remoting.routes import RemoteQueue, Route
 from commitlake.pipelines.engine.spark_internals.arrow import row_limited_batches
-from commitlake.pipelines.engine.spark_internals.partitioning import repartition_by_id
 from commitlake.pipelines.errors import capitalized
 from commitlake.pipelines.storage.rocketmq.decompression import unpacked
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED, COMPRESSION_BITS, INNER_BATCH
@@ -110,9 +109,7 @@ def send_rows(rows: DataFrame, rules: SendRules, largest_bytes: int) -> dict[Que
     """
     tasks = 1 if rules.rate else rows.sparkSession.sparkContext.defaultParallelism
     task = F.pmod(F.hash("topic"), F.lit(tasks)) + F.pmod("lane", F.lit(tasks))
-    ordered = repartition_by_id(rows, tasks, task).sortWithinPartitions(
-        "topic", "sequence", "physical_offset"
-    )
+    ordered = rows.repartitionById(tasks, task).sortWithinPartitions("topic", "sequence", "physical_offset")
     with row_limited_batches(rows.sparkSession, largest_bytes + _ADDED_BYTES):
         results = ordered.mapInArrow(partial(_send_task, rules=rules), "progress binary").collect()
     # Trusted: pickled by _send_task.

@@ -80,6 +80,6 @@ def _release(spark_version: str) -> str:
 
 
 def _numbers(text: str) -> tuple[int, ...]:
-    """Parse a version, ignoring a vendor's suffix as in 4.0.0-amzn-0. Empty if it has another form."""
+    """Parse a version, ignoring a vendor's suffix as in 4.4.1-amzn-0. Empty if it has another form."""
     found = re.match(r"(\d+)\.(\d+)\.(\d+)", text)
     return tuple(map(int, found.groups())) if found else ()

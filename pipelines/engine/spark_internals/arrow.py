@@ -5,14 +5,12 @@ from contextlib import contextmanager
 from typing import Any
 
 import pyarrow as pa
-from pyspark.sql import Column, DataFrame, Row, SparkSession
+from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.pandas.types import to_arrow_schema
 from pyspark.sql.types import StructType, _make_type_verifier
 
 from commitlake.pipelines.errors import BadInput
-
-_arrow_udf: Any = getattr(F, "arrow_udf", None)  # New in Spark 4.1.
 
 MAX_RECORDS_PER_BATCH = "spark.sql.execution.arrow.maxRecordsPerBatch"
 MAX_BYTES_PER_BATCH = "spark.sql.execution.arrow.maxBytesPerBatch"
@@ -49,25 +47,11 @@ def row_limited_batches(spark: SparkSession, largest_row: int) -> Iterator[None]
 
 def over_columns(function: Callable[..., pa.Array], return_type: str, *columns: Column) -> Column:
     """Apply an element-wise function of Arrow arrays to columns."""
-    if _arrow_udf is None:
-        # A pandas UDF would turn nullable longs into floats, so Spark 4.0 calls the function once per row.
-        def per_row(*values: Any) -> Any:
-            return function(*map(_singleton_array, values))[0].as_py()
-
-        return F.udf(per_row, return_type, useArrow=False)(*columns)
     # Spark infers the UDF type from the annotations.
     names = function.__code__.co_varnames[: len(columns)]
     function.__annotations__ = {**dict.fromkeys(names, pa.Array), "return": pa.Array}
-    return _arrow_udf(function, return_type)(*columns)
-
-
-def _singleton_array(value: Any) -> pa.Array:
-    if isinstance(value, Row):
-        return pa.StructArray.from_arrays([_singleton_array(field) for field in value], list(value.asDict()))
-    if isinstance(value, dict):
-        keys = pa.array(list(value), None if value else pa.string())
-        return pa.MapArray.from_arrays([0, len(value)], keys, pa.array(list(value.values())))
-    return pa.array([value])
+    arrow_udf: Any = F.arrow_udf  # its stubs have no overload for an inferred type
+    return arrow_udf(function, return_type)(*columns)
 
 
 def frame_of(spark: SparkSession, rows: Sequence[Any], columns: StructType | str) -> DataFrame:

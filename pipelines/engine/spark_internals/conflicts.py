@@ -5,7 +5,7 @@ from typing import Any
 from commitlake.pipelines.engine.spark_internals.jvm import is_java, java_causes
 
 # In Java the first is the base class of the others, but their Python counterparts are unrelated classes. They are
-# matched by name, because importing delta.exceptions patches PySpark, and delta-spark 4.0.0 lacks that module.
+# matched by name, because importing delta.exceptions patches PySpark.
 CONFLICTS = (
     "DeltaConcurrentModificationException",
     "ConcurrentAppendException",

@@ -1,6 +1,6 @@
 """Inspect and repair a Delta table's files directly, because Delta rejects a damaged log or reads only part of it.
 
-In Delta 4.0 to 4.4, a commit file `N.json` has one action per line, starts with commitInfo and ends with a newline. The
+A commit file `N.json` has one action per line, starts with commitInfo and ends with a newline. The
 checksum file `N.crc` holds the resulting table state, including the file list if it is short. A lost commit can therefore be
 reconstructed from two consecutive checksum files.
 """

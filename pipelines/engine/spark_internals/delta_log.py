@@ -209,9 +209,7 @@ class TableLog:
 
     def _load(self, version: int) -> DeltaSnapshot:
         none = self.java.scala.Option.empty()
-        # Releases after Delta 4.0 have a fourth parameter.
-        more = (False,) if "getSnapshotAt$default$4" in dir(self.delta_log) else ()
-        return DeltaSnapshot(self, self.delta_log.getSnapshotAt(version, none, none, *more))
+        return DeltaSnapshot(self, self.delta_log.getSnapshotAt(version, none, none, False))
 
     def first_commit_ms(self) -> int:
         """Return the commit time of the oldest readable version in epoch milliseconds."""

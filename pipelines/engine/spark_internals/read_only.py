@@ -160,13 +160,10 @@ def _built_in(spark: SparkSession, parts: list[str], is_table_function: bool = F
     registry = state.tableFunctionRegistry() if is_table_function else state.functionRegistry()
     identifier, some = java.org.apache.spark.sql.catalyst.FunctionIdentifier, java.scala.Some
     *qualifier, name = (part.lower() for part in parts)
-    if spark.version.startswith(("4.0.", "4.1.")):
-        candidates = [] if qualifier else [identifier(name)]
-    else:
-        # Since Spark 4.2, the two kinds have separate namespaces, and a setting decides which one wins.
-        is_built_in = qualifier in (["builtin"], ["system", "builtin"])
-        namespaces = ["builtin"] if is_built_in else [] if qualifier else ["session", "builtin"]
-        candidates = [identifier(name, some(each), some("system")) for each in namespaces]
+    # Built-in and temporary functions have separate namespaces, and a setting decides which one wins.
+    is_built_in = qualifier in (["builtin"], ["system", "builtin"])
+    namespaces = ["builtin"] if is_built_in else [] if qualifier else ["session", "builtin"]
+    candidates = [identifier(name, some(each), some("system")) for each in namespaces]
     info = next(
         (found.get() for found in map(registry.lookupFunction, candidates) if found.isDefined()), None
     )

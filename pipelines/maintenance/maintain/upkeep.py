@@ -29,7 +29,7 @@ COMPACTED_FILE_BYTES = 256 * 1024**2
 # Minimum number of commits since the last checkpoint to write a new one. Fewer are cheap to replay.
 MIN_COMMITS_PER_CHECKPOINT = 10
 
-# From Delta 4.1, VACUUM would otherwise ignore RETAIN and follow the table's property, which can be as short as two hours.
+# VACUUM would otherwise ignore RETAIN and follow the table's property, which can be as short as two hours.
 _IGNORES_RETAIN = "spark.databricks.delta.vacuum.retentionWindowIgnore.enabled"
 _LOGS_VACUUM = "spark.databricks.delta.vacuum.logging.enabled"
 

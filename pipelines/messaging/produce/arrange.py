@@ -12,7 +12,6 @@ from pyspark.sql import Column
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.catalyst import search
-from commitlake.pipelines.engine.spark_internals.partitioning import repartition_by_id
 from commitlake.pipelines.messaging.inputs.message_values import with_typed_columns
 from commitlake.pipelines.messaging.inputs.messages import staged_input
 from commitlake.pipelines.messaging.produce.accepted_input import AcceptedInput
@@ -59,7 +58,7 @@ def arrange(
     wanted = 1 if has_batches else _files_of(source.stored_bytes(spark))
     borders = file_boundaries(counted.splits, by_arrival, wanted)
     files = len(borders[0]) + 1
-    ordered = repartition_by_id(rows, files, _file_of(*borders)).sortWithinPartitions("order", "position")
+    ordered = rows.repartitionById(files, _file_of(*borders)).sortWithinPartitions("order", "position")
     helpers = ["file_hash", "block_start", "position", "order", "sharding_key"]
     ordered.drop(*helpers).write.mode("overwrite").option("maxRecordsPerFile", 0).parquet(directory)
     columns = source.columns | ({"queue_id"} if selects else set())

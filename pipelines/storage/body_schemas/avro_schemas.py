@@ -54,7 +54,7 @@ def _without_java_classes(node: dict[str, Any]) -> dict[str, Any]:
 def without_time_of_day(schema: str) -> str:
     """Drop the time-of-day annotations, so that such fields are plain numbers on every Spark version.
 
-    Spark 4.2 would map them to its TIME type, which is disabled by default.
+    Spark would map them to its TIME type, which is disabled by default.
     """
 
     def plain(node: dict[str, Any]) -> dict[str, Any]:

@@ -13,7 +13,6 @@ from pyspark.sql import types as t
 
 from commitlake.pipelines.engine.runtime.query_size import COMPILED, QuerySize, note_large_read, sized
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
-from commitlake.pipelines.engine.spark_internals.partitioning import repartition_by_id
 from commitlake.schemas import CLAIMS, CONSUME_QUEUE, MESSAGE_INDEX, PARKED, Table
 
 # Small enough to write in parallel, large enough that a billion rows need only 1,000 files of about 20 MB.
@@ -83,7 +82,7 @@ def in_queue_order(entries: DataFrame, rows: int, are_new: bool = False) -> Data
         "position", F.col("start") + F.col("queue_offset")
     )
     return (
-        repartition_by_id(numbered, files, F.floor(F.col("position") / -(-total // files)).cast("int"))
+        numbered.repartitionById(files, F.floor(F.col("position") / -(-total // files)).cast("int"))
         .sortWithinPartitions("position")
         .select(*entries.columns)
     )
@@ -105,7 +104,7 @@ def in_hash_order(entries: DataFrame, rows: int, are_new: bool = False) -> DataF
         return entries.coalesce(tasks).sortWithinPartitions("key_hash")
     files = file_count(rows)
     file = F.shiftright(F.col("key_hash").cast("long") * files, 31).cast("int")
-    return repartition_by_id(entries, files, file).sortWithinPartitions("key_hash")
+    return entries.repartitionById(files, file).sortWithinPartitions("key_hash")
 
 
 def in_order_of(rows: DataFrame, count: int, *columns: str, are_new: bool = False) -> DataFrame:

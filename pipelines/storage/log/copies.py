@@ -17,7 +17,6 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.runtime.query_size import has_one_partition
 from commitlake.pipelines.engine.spark_internals.jvm import per_application, per_application_by
-from commitlake.pipelines.engine.spark_internals.partitioning import repartition_by_id
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.log.append import append_writes, log_offsets_after, log_rows
 from commitlake.pipelines.storage.log.claims import at_offsets, spans_of_offsets
@@ -354,7 +353,7 @@ def partition_by_offset(
         return copies.coalesce(1).sortWithinPartitions("copy_offset")
     part = -(-(next_offset - first_offset) // files)
     file = F.floor((F.col("copy_offset") - first_offset) / part).cast("int")
-    return repartition_by_id(copies, files, file).sortWithinPartitions("copy_offset")
+    return copies.repartitionById(files, file).sortWithinPartitions("copy_offset")
 
 
 def log_rows_of(copies: DataFrame, after: LogOffsets, segment_bytes: int, append_id: str) -> DataFrame:

@@ -60,7 +60,7 @@ def unsafe_commit_reason(spark: SparkSession, uri: str) -> str | None:
     if name == CONDITIONAL_LOG_STORE:
         if not log_store.has_client_support():
             return (
-                "this Hadoop client cannot send conditional writes, which need hadoop-aws 3.4.2 (Spark 4.1) or later with "
+                "this Hadoop client cannot send conditional writes, which need hadoop-aws 3.4.2 or later with "
                 "fs.s3a.create.conditional.enabled on"
             )
         return None if log_store.is_atomic() else "the S3 server does not enforce If-None-Match"

@@ -9,7 +9,7 @@ from commitlake.pipelines.engine.spark_internals.delta_snapshot import STRICT_RE
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.storage.store.sql_text import delta_table
 
-# Since Delta 4.1, this setting makes `versionAsOf` fail for a superseded version that is older than the table's
+# This setting makes `versionAsOf` fail for a superseded version that is older than the table's
 # deletedFileRetentionDuration, even if all of its files exist.
 TIME_TRAVEL_LIMIT = "spark.databricks.delta.vacuum.enforceTimeTravelWithinDeletedFileRetentionDuration"
 _BEYOND_LIMIT = "DELTA_UNSUPPORTED_TIME_TRAVEL_BEYOND_DELETED_FILE_RETENTION_DURATION"

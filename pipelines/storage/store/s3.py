@@ -26,14 +26,14 @@ log = logging.getLogger(__name__)
 # True in sessions that commitlake starts. Any other application is only changed if it opts in.
 AUTO_CONFIGURE = "spark.commitlake.s3.autoConfigure"
 
-AWS_SDK_VERSION = "2.29.52"
+AWS_SDK_VERSION = "2.35.10"
 # The SDK modules that S3A needs, instead of the bundle of every AWS service. Spark ships their other dependencies.
 AWS_SDK_MODULES = (
     "annotations", "apache-client", "arns", "auth", "aws-core", "aws-json-protocol", "aws-query-protocol",
     "aws-xml-protocol", "checksums", "checksums-spi", "crt-core", "endpoints-spi", "http-auth", "http-auth-aws",
     "http-auth-aws-eventstream", "http-auth-spi", "http-client-spi", "identity-spi", "json-utils", "kms",
     "metrics-spi", "netty-nio-client", "profiles", "protocol-core", "regions", "retries", "retries-spi", "s3",
-    "s3-transfer-manager", "sdk-core", "sso", "ssooidc", "sts", "third-party-jackson-core", "utils",
+    "s3-transfer-manager", "sdk-core", "sso", "ssooidc", "sts", "third-party-jackson-core", "utils", "utils-lite",
 )  # fmt: skip
 
 PROVIDER_SETTING = "fs.s3a.aws.credentials.provider"
@@ -43,19 +43,14 @@ _configuring = threading.Lock()
 
 def s3_artifacts(hadoop_version: str) -> list[Artifact]:
     """List the jars of the S3A connector for a Hadoop release."""
-    artifacts = [
+    return [
         Artifact("org.apache.hadoop", "hadoop-aws", hadoop_version),
         Artifact("org.reactivestreams", "reactive-streams", "1.0.4"),
         Artifact("software.amazon.eventstream", "eventstream", "1.0.1"),
+        # S3A's default input stream needs it.
+        Artifact("software.amazon.s3.analyticsaccelerator", "analyticsaccelerator-s3", "1.3.1"),
+        *(Artifact("software.amazon.awssdk", module, AWS_SDK_VERSION) for module in AWS_SDK_MODULES),
     ]
-    modules, sdk_version = list(AWS_SDK_MODULES), AWS_SDK_VERSION
-    if not hadoop_version.startswith("3.4."):
-        # Hadoop 3.5 (Spark 4.2) needs SDK 2.35, and Amazon's library for its default input stream.
-        modules, sdk_version = [*modules, "utils-lite"], "2.35.10"
-        artifacts.append(
-            Artifact("software.amazon.s3.analyticsaccelerator", "analyticsaccelerator-s3", "1.3.1")
-        )
-    return [*artifacts, *(Artifact("software.amazon.awssdk", module, sdk_version) for module in modules)]
 
 
 def enable_s3(spark: SparkSession, uri: str) -> None:

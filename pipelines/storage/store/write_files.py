@@ -121,7 +121,7 @@ def _expect_types(write: Write, given: StructType, stored: StructType) -> None:
 def _with_row_group_limit(write: Write, rows: DataFrame) -> DataFrame:
     """Configure a large log append to get Parquet row groups of about ROW_GROUP_BYTES.
 
-    The limit is set as a row count, estimated from the average record size. Spark 4.0's Parquet library ignores it.
+    The limit is set as a row count, estimated from the average record size.
     """
     planned = write.planned
     if planned is None or not planned.rows or planned.first_offset is None or planned.next_offset is None:

@@ -18,11 +18,11 @@ from commitlake.pipelines.errors import BadInput, StoreError
     ("spark_version", "delta", "extensions", "catalog", "faults"),
     [
         ("4.2.0", "4.4.1", DELTA_EXTENSION, DELTA_CATALOG, []),
-        ("4.0.1-amzn-0", "4.0.0-amzn-0", f"own.Extension, {DELTA_EXTENSION}", "own.Catalog", []),
+        ("4.2.1-amzn-0", "4.4.1-amzn-0", f"own.Extension, {DELTA_EXTENSION}", "own.Catalog", []),
         ("4.2.0", "unknown", DELTA_EXTENSION, DELTA_CATALOG, []),
         ("4.3.0", "4.5.0", DELTA_EXTENSION, DELTA_CATALOG, []),
         ("4.2.0", None, DELTA_EXTENSION, DELTA_CATALOG, ["jars"]),
-        ("4.2.0", "4.0.0", DELTA_EXTENSION, DELTA_CATALOG, ["4.4.1"]),
+        ("4.3.0", "4.4.1", DELTA_EXTENSION, DELTA_CATALOG, ["4.5.0"]),
         ("4.2.0", "4.4.1", "own.Extension", "builtin", ["extension", "catalog"]),
         ("4.2.0", None, None, None, ["jars", "extension", "catalog"]),
     ],
@@ -35,10 +35,9 @@ def test_each_fault_is_named(spark_version, delta, extensions, catalog, faults):
 @pytest.mark.parametrize(
     ("spark_version", "installed", "package"),
     [
-        ("4.0.1", "4.0.0", "io.delta:delta-spark_2.13:4.0.0"),
-        ("4.1.1", "4.4.1", "io.delta:delta-spark_4.1_2.13:4.4.1"),
-        ("4.1.1", None, "io.delta:delta-spark_4.1_2.13:4.1.0"),
-        ("4.2.0", "4.0.0", "io.delta:delta-spark_4.2_2.13:4.4.1"),
+        ("4.2.0", "4.5.0", "io.delta:delta-spark_4.2_2.13:4.5.0"),
+        ("4.2.0", None, "io.delta:delta-spark_4.2_2.13:4.4.1"),
+        ("4.3.0", "4.4.1", "io.delta:delta-spark_4.3_2.13:4.5.0"),
     ],
 )
 def test_options_suit_the_running_spark(spark_version, installed, package):

@@ -179,12 +179,14 @@ def test_installed_jars_work_offline(
 
 
 def test_delta_artifact_matches_spark() -> None:
-    assert delta_artifact("4.0.1+vendor.0", "4.0.1").file_name == "delta-spark_2.13-4.0.1.jar"
-    assert delta_artifact("4.0.5", "4.4.0").file_name == "delta-spark_4.0_2.13-4.4.0.jar"
+    assert delta_artifact("4.3.1+vendor.0", "4.5.0").file_name == "delta-spark_4.3_2.13-4.5.0.jar"
+    assert delta_artifact("4.2.5", "4.5.0").file_name == "delta-spark_4.2_2.13-4.5.0.jar"
     assert delta_artifact("4.2.0", "4.4.1").file_name == "delta-spark_4.2_2.13-4.4.1.jar"
 
 
-@pytest.mark.parametrize("versions", [("3.5.6", "3.3.2"), ("4.1.1", "4.0.0"), ("4.2.0", "4.4.0")])
+@pytest.mark.parametrize(
+    "versions", [("3.5.6", "3.3.2"), ("4.1.1", "4.4.1"), ("4.2.0", "4.4.0"), ("4.3.0", "4.4.1")]
+)
 def test_unsupported_engine_is_rejected(versions: tuple[str, str]) -> None:
     with pytest.raises(StoreError) as raised:
         delta_artifact(*versions)

@@ -2,56 +2,49 @@
 
 import re
 
-import pyspark
 import pytest
 
 from commitlake import BadInput
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.storage.views.read_only_sql import QuerySession, expect_predicate, expect_query
 
-SPARK_VERSION = tuple(map(int, pyspark.__version__.split(".")[:2]))
 TABLE = "SELECT 1 AS id, 'a' AS name, array(1, 2) AS items, named_struct('x', 1) AS s, '{\"k\": 1}' AS text"
 
-# By the first Spark version that has them.
-FORMS = {
-    (4, 0): [
-        "SELECT json_tuple(text, 'k', 'l') AS (k, l) FROM t",
-        "SELECT posexplode(items) AS (at, item), id FROM t",
-        "SELECT id, item FROM t, LATERAL explode(items) AS e(item)",
-        "SELECT * FROM t LEFT JOIN LATERAL stack(1, id, name) AS s(a, b) ON true",
-        "SELECT * FROM range(1, 9, 2) r(n) CROSS JOIN explode(collection => array(1)) AS e",
-        "SELECT * FROM t LATERAL VIEW OUTER inline(array(s)) i AS x LATERAL VIEW explode(items) AS item",
-        "SELECT * FROM VALUES (current_date, 1), (DATE '2020-01-01', 1 + 1) AS v(day, n)",
-        "SELECT * FROM t AS u(a, b, c, d, e) NATURAL FULL JOIN (t LEFT ANTI JOIN t v USING (id))",
-        "SELECT * EXCEPT (s.x, text), t.s.* FROM (SELECT *, named_struct('x', 1, 'y', 2) AS s FROM (SELECT text FROM t)) t",
-        "SELECT id + 1 AS next, next * 2 FROM t ORDER BY ALL DESC NULLS LAST LIMIT ALL OFFSET 0",
-        "SELECT id, name, count(*) FROM t GROUP BY GROUPING SETS ((name), ROLLUP (id)) HAVING count(*) > 0",
-        "SELECT name, percentile_cont(0.5) WITHIN GROUP (ORDER BY id) FROM t GROUP BY ALL SORT BY 1",
-        "SELECT first(id) IGNORE NULLS OVER w FROM t WINDOW w AS (ORDER BY id RANGE BETWEEN 1 PRECEDING AND CURRENT ROW)",
-        "SELECT /*+ REPARTITION(2, id), REBALANCE, COALESCE(1) */ * FROM t CLUSTER BY id",
-        "SELECT * FROM t TABLESAMPLE (BUCKET 1 OUT OF 2) DISTRIBUTE BY id",
-        "SELECT * FROM t TABLESAMPLE (1 ROWS) WHERE (id, name) IN (SELECT 1, 'a') AND id IS DISTINCT FROM 2",
-        "SELECT * FROM (SELECT 1 AS a, 2 AS b) UNPIVOT INCLUDE NULLS ((v, w) FOR n IN ((a, b) AS ab))",
-        "WITH a(n) AS (WITH b AS (TABLE t) SELECT id FROM b) (TABLE a) MINUS (VALUES (2))",
-        "FROM t SELECT name COLLATE UTF8_LCASE ILIKE 'A%' ESCAPE '/', items[0], s['x'], id BETWEEN 1 AND 2",
-        "SELECT extract(YEAR FROM now()), timestampadd(DAY, 1, now()), trim(BOTH 'a' FROM 'ab'), position('a' IN 'b')",
-        "SELECT current_user, user, current_schema(), current_timestamp, r'\\d', x'00', 1BD, INTERVAL '1 2' DAY TO HOUR",
-        "SELECT aggregate(items, 0, (sum, each) -> sum + each), mask(name, lowerChar => '*') FROM t",
-        "SELECT IDENTIFIER('i' || 'd'), IDENTIFIER(lower('UPPER'))(name), IDENTIFIER('s.x') FROM IDENTIFIER(trim('t'))",
-        "WITH cte AS (TABLE t) SELECT id FROM IDENTIFIER('c' || 'te') AS u",
-        "FROM t |> EXTEND 1 AS one |> SET id = id + 1 |> DROP s |> AS u |> SELECT u.name, id |> UNION ALL VALUES ('b', 3)",
-        "FROM t |> JOIN t AS u USING (id) |> TABLESAMPLE (100 PERCENT) |> AGGREGATE count(*) GROUP BY 1 |> OFFSET 0",
-        "SELECT from_xml('<a><b>1</b></a>', 'b INT', map('mode', 'FAILFAST')), to_xml(s) FROM t",
-        "DESCRIBE FUNCTION EXTENDED upper",
-        "SHOW SYSTEM FUNCTIONS LIKE 'upp*'",
-    ],
-    (4, 1): ["WITH RECURSIVE r(n) MAX RECURSION LEVEL 5 AS (VALUES (1) UNION ALL SELECT n + 1 FROM r WHERE n < 3) TABLE r"],
-    (4, 2): [
-        "SELECT system.builtin.upper(name), builtin.abs(id) FROM t QUALIFY row_number() OVER (ORDER BY id) = 1",
-        "SELECT t.id FROM t JOIN t AS u EXACT NEAREST 1 BY DISTANCE abs(t.id - u.id)",
-        "SHOW COLLATIONS LIKE 'UTF8*'",
-    ],
-}  # fmt: skip
+FORMS = [
+    "SELECT json_tuple(text, 'k', 'l') AS (k, l) FROM t",
+    "SELECT posexplode(items) AS (at, item), id FROM t",
+    "SELECT id, item FROM t, LATERAL explode(items) AS e(item)",
+    "SELECT * FROM t LEFT JOIN LATERAL stack(1, id, name) AS s(a, b) ON true",
+    "SELECT * FROM range(1, 9, 2) r(n) CROSS JOIN explode(collection => array(1)) AS e",
+    "SELECT * FROM t LATERAL VIEW OUTER inline(array(s)) i AS x LATERAL VIEW explode(items) AS item",
+    "SELECT * FROM VALUES (current_date, 1), (DATE '2020-01-01', 1 + 1) AS v(day, n)",
+    "SELECT * FROM t AS u(a, b, c, d, e) NATURAL FULL JOIN (t LEFT ANTI JOIN t v USING (id))",
+    "SELECT * EXCEPT (s.x, text), t.s.* FROM (SELECT *, named_struct('x', 1, 'y', 2) AS s FROM (SELECT text FROM t)) t",
+    "SELECT id + 1 AS next, next * 2 FROM t ORDER BY ALL DESC NULLS LAST LIMIT ALL OFFSET 0",
+    "SELECT id, name, count(*) FROM t GROUP BY GROUPING SETS ((name), ROLLUP (id)) HAVING count(*) > 0",
+    "SELECT name, percentile_cont(0.5) WITHIN GROUP (ORDER BY id) FROM t GROUP BY ALL SORT BY 1",
+    "SELECT first(id) IGNORE NULLS OVER w FROM t WINDOW w AS (ORDER BY id RANGE BETWEEN 1 PRECEDING AND CURRENT ROW)",
+    "SELECT /*+ REPARTITION(2, id), REBALANCE, COALESCE(1) */ * FROM t CLUSTER BY id",
+    "SELECT * FROM t TABLESAMPLE (BUCKET 1 OUT OF 2) DISTRIBUTE BY id",
+    "SELECT * FROM t TABLESAMPLE (1 ROWS) WHERE (id, name) IN (SELECT 1, 'a') AND id IS DISTINCT FROM 2",
+    "SELECT * FROM (SELECT 1 AS a, 2 AS b) UNPIVOT INCLUDE NULLS ((v, w) FOR n IN ((a, b) AS ab))",
+    "WITH a(n) AS (WITH b AS (TABLE t) SELECT id FROM b) (TABLE a) MINUS (VALUES (2))",
+    "FROM t SELECT name COLLATE UTF8_LCASE ILIKE 'A%' ESCAPE '/', items[0], s['x'], id BETWEEN 1 AND 2",
+    "SELECT extract(YEAR FROM now()), timestampadd(DAY, 1, now()), trim(BOTH 'a' FROM 'ab'), position('a' IN 'b')",
+    "SELECT current_user, user, current_schema(), current_timestamp, r'\\d', x'00', 1BD, INTERVAL '1 2' DAY TO HOUR",
+    "SELECT aggregate(items, 0, (sum, each) -> sum + each), mask(name, lowerChar => '*') FROM t",
+    "SELECT IDENTIFIER('i' || 'd'), IDENTIFIER(lower('UPPER'))(name), IDENTIFIER('s.x') FROM IDENTIFIER(trim('t'))",
+    "WITH cte AS (TABLE t) SELECT id FROM IDENTIFIER('c' || 'te') AS u",
+    "FROM t |> EXTEND 1 AS one |> SET id = id + 1 |> DROP s |> AS u |> SELECT u.name, id |> UNION ALL VALUES ('b', 3)",
+    "FROM t |> JOIN t AS u USING (id) |> TABLESAMPLE (100 PERCENT) |> AGGREGATE count(*) GROUP BY 1 |> OFFSET 0",
+    "SELECT from_xml('<a><b>1</b></a>', 'b INT', map('mode', 'FAILFAST')), to_xml(s) FROM t",
+    "DESCRIBE FUNCTION EXTENDED upper",
+    "SHOW SYSTEM FUNCTIONS LIKE 'upp*'",
+    "WITH RECURSIVE r(n) MAX RECURSION LEVEL 5 AS (VALUES (1) UNION ALL SELECT n + 1 FROM r WHERE n < 3) TABLE r",
+    "SELECT system.builtin.upper(name), builtin.abs(id) FROM t QUALIFY row_number() OVER (ORDER BY id) = 1",
+    "SELECT t.id FROM t JOIN t AS u EXACT NEAREST 1 BY DISTANCE abs(t.id - u.id)",
+    "SHOW COLLATIONS LIKE 'UTF8*'",
+]  # fmt: skip
 # The built-in functions that call Java, or read files or the logs of other jobs.
 REFUSED_FUNCTIONS = (
     "from_protobuf",
@@ -113,9 +106,8 @@ def error_code(check, *arguments):
 def test_query_syntax_means_what_it_means_in_spark(spark, session):
     plain = cloned(spark)
     plain.sql(TABLE).createTempView("t")
-    statements = [each for since, forms in FORMS.items() if since <= SPARK_VERSION for each in forms]
-    assert [(code, each) for each in statements if (code := error_code(session.rows, each))] == []
-    assert [each for each in statements if session.rows(each).schema != plain.sql(each).schema] == []
+    assert [(code, each) for each in FORMS if (code := error_code(session.rows, each))] == []
+    assert [each for each in FORMS if session.rows(each).schema != plain.sql(each).schema] == []
 
 
 @pytest.mark.slow

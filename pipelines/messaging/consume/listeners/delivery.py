@@ -17,7 +17,6 @@ from commitlake.pipelines.engine.plugins.rate_limit import RateLimit
 from commitlake.pipelines.engine.plugins.signatures import Slot, find_slot
 from commitlake.pipelines.engine.runtime.query_size import has_one_partition, note_large_read
 from commitlake.pipelines.engine.spark_internals.arrow import row_limited_batches
-from commitlake.pipelines.engine.spark_internals.partitioning import repartition_by_id
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch
 from commitlake.pipelines.messaging.consume.fetching.pacing import OVERRUN_SECONDS
@@ -131,7 +130,7 @@ class ListenerDelivery:
             call_number = F.floor(batch.distance() / self.options.batch_size)
             tasks = self._task_count(batch)
             is_small = tasks == 1 and has_one_partition(context.spark)  # then one stage scans and delivers
-            rows = rows.coalesce(1) if is_small else repartition_by_id(rows, tasks, F.col("queue"))
+            rows = rows.coalesce(1) if is_small else rows.repartitionById(tasks, F.col("queue"))
             rows = rows.sortWithinPartitions(call_number, "queue", "queue_offset")
         elif self._max_tasks is not None:
             rows = rows.coalesce(self._max_tasks)

@@ -218,9 +218,10 @@ def test_parser_rejects_temporary_function_with_built_in_name(spark):
 
 
 def test_parser_accepts_sketches_and_qualify(spark):
-    queries = ["SELECT hll_sketch_estimate(hll_sketch_agg(x)) FROM t"]
-    if not spark.version.startswith(("4.0.", "4.1.")):
-        queries.append("SELECT x FROM t QUALIFY row_number() OVER (ORDER BY x) = 1")
+    queries = [
+        "SELECT hll_sketch_estimate(hll_sketch_agg(x)) FROM t",
+        "SELECT x FROM t QUALIFY row_number() OVER (ORDER BY x) = 1",
+    ]
     assert all(parser.reads_of_query(spark, query).relations == {"t"} for query in queries)
 
 
