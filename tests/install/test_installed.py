@@ -18,8 +18,6 @@ pytestmark = pytest.mark.install
 
 SAMPLE_MESSAGES, SAMPLE_PENDING = 958, 7
 DEMO_MESSAGES, DEMO_PENDING = 703, 2
-# It extends a class that Spark 4.2 added. The data source falls back to its base class without it.
-NEEDS_SPARK_4_2 = "commitlake.pipelines.brokers.remoting.source_limit"
 COMMANDS = """
 put_messages --input orders.jsonl --selector pipelines.orders:select --compress-over 4
 settings set filterSupportUpload=true
@@ -72,8 +70,6 @@ class EveryEngine:
         modules = [
             ".".join(("commitlake", *path.relative_to(PROJECT).with_suffix("").parts)) for path in sources
         ]
-        if installation.engine.spark < "4.2":
-            modules.remove(NEEDS_SPARK_4_2)
         assert installation.run("python", "-c", f"import {', '.join(modules)}; print({{}})") == [{}]
 
     def test_dags_install(self, installation: Installation, tmp_path: Path) -> None:

@@ -27,7 +27,6 @@ from commitlake.pipelines.brokers.remoting.source_options import (
 )
 from commitlake.pipelines.brokers.remoting.source_rows import SCHEMA, QueuePartition, read_partition
 from commitlake.pipelines.brokers.remoting.source_stream import RocketmqStreamReader
-from commitlake.pipelines.errors import BadInput
 
 
 class RocketmqSource(DataSource):
@@ -46,17 +45,7 @@ class RocketmqSource(DataSource):
 
     @codes_in_messages()
     def streamReader(self, schema: StructType) -> RocketmqStreamReader:
-        options = SourceOptions.parse(self.options, is_stream=True)
-        try:
-            from commitlake.pipelines.brokers.remoting.source_limit import LimitedStreamReader
-        except ImportError:
-            if options.max_offsets is None:
-                return RocketmqStreamReader(options)
-            raise BadInput(
-                "The option maxOffsetsPerTrigger needs Spark 4.2 or later. Upgrade Spark, or remove the option.",
-                code="INVALID_OPTION",
-            ) from None
-        return LimitedStreamReader(options)
+        return RocketmqStreamReader(SourceOptions.parse(self.options, is_stream=True))
 
 
 class RocketmqBatchReader(DataSourceReader):

@@ -8,6 +8,12 @@ from typing import Any
 
 import pyarrow as pa
 from pyspark.sql.datasource import DataSourceStreamReader, InputPartition
+from pyspark.sql.streaming.datasource import (
+    ReadAllAvailable,
+    ReadLimit,
+    ReadMaxRows,
+    SupportsTriggerAvailableNow,
+)
 
 from commitlake.pipelines.brokers.remoting.client import Client
 from commitlake.pipelines.brokers.remoting.errors import (
@@ -17,6 +23,7 @@ from commitlake.pipelines.brokers.remoting.errors import (
 from commitlake.pipelines.brokers.remoting.pulling import (
     MessageIdentity,
     PullRange,
+    fair_shares,
     identity_at,
 )
 from commitlake.pipelines.brokers.remoting.routes import RemoteQueue
@@ -31,12 +38,15 @@ from commitlake.pipelines.brokers.remoting.source_options import (
 from commitlake.pipelines.brokers.remoting.source_rows import QueuePartition, read_partition
 
 
-class RocketmqStreamReader(DataSourceStreamReader):
+class RocketmqStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
     """Each micro-batch reads every queue up to its current end. Queues that appear later are read from their start.
 
+    `maxOffsetsPerTrigger` is divided equally among the queues that have a backlog.
+
     An offset has the next offset of each queue in `queues`, and in `last` a checksum of the message before it, which
-    reveals a recreated queue. If a query restarts while a broker is down or behind, that broker's offsets are kept in
-    `absent` until it returns. `slaves` lists the brokers that have no master.
+    reveals a recreated queue. `slaves` lists the brokers that have no master. The offsets of a broker that is down or
+    behind are repeated in `queues`. Checkpoints written on Spark 4.0 or 4.1 can have them in `absent` instead, or lack
+    them in the last micro-batch.
     """
 
     def __init__(self, options: SourceOptions) -> None:
@@ -45,6 +55,8 @@ class RocketmqStreamReader(DataSourceStreamReader):
         self._ends: Offsets = {}
         self._absent: Offsets = {}
         self._last: dict[RemoteQueue, int] = {}
+        # With `trigger(availableNow=True)`, each queue's end when the query started.
+        self._targets: Offsets | None = None
 
     @codes_in_messages()
     def initialOffset(self) -> dict[str, Any]:
@@ -55,10 +67,41 @@ class RocketmqStreamReader(DataSourceStreamReader):
         oldest = {queue for queue, offset in starts.items() if offset == bounds[queue].start}
         return {"queues": nested({queue: starts[queue] for queue in starts.keys() - oldest}), "initial": True}
 
+    def getDefaultReadLimit(self) -> ReadLimit:
+        limit = self._options.max_offsets
+        return ReadAllAvailable() if limit is None else ReadMaxRows(limit)
+
     @codes_in_messages()
-    def latestOffset(self) -> dict[str, Any]:  # type: ignore[override]  # the form that Spark 4.0 to 4.2 accept
+    def prepareForTriggerAvailableNow(self) -> None:
         with Client(self._options.access, self._options.group) as client:
-            return self._offset_at(client, self._bounds(client))
+            self._targets = {queue: each.end for queue, each in self._bounds(client).items()}
+
+    @codes_in_messages()
+    def latestOffset(self, start: dict[str, Any], limit: ReadLimit) -> dict[str, Any]:
+        read = _next_offsets(start)
+        with Client(self._options.access, self._options.group) as client:
+            bounds = self._bounds(client)
+            starts = {queue: max(read.get(queue, 0), each.start) for queue, each in bounds.items()}
+            ends = (
+                {queue: each.end for queue, each in bounds.items()}
+                if self._targets is None
+                else self._targets
+            )
+            shares = {queue: max(ends.get(queue, 0) - offset, 0) for queue, offset in starts.items()}
+            if isinstance(limit, ReadMaxRows):
+                shares = fair_shares(shares, limit.max_rows)
+            limited = {
+                queue: each._replace(end=min(each.end, starts[queue] + shares.get(queue, 0)))
+                for queue, each in bounds.items()
+                # The end of a lagging slave must not move its queue back.
+                if each.is_master or each.end >= read.get(queue, 0)
+            }
+            checksums = _checksums_of(start)
+            for queue in read.keys() - limited.keys() - self._ends.keys():
+                self._ends[queue] = read[queue]
+                if (checksum := checksums.get((queue, read[queue]))) is not None:
+                    self._last[queue] = checksum
+            return self._offset_at(client, limited)
 
     def _bounds(self, client: Client) -> dict[RemoteQueue, PullRange]:
         """Return the offsets of the queues that can be read now."""
@@ -93,8 +136,8 @@ class RocketmqStreamReader(DataSourceStreamReader):
     @codes_in_messages()
     def partitions(self, start: dict[str, Any], end: dict[str, Any]) -> Sequence[InputPartition]:
         ends = unnested(end["queues"])
-        starts = next_offsets(start)
-        read, current = (checksums_of(each) for each in (start, end))
+        starts = _next_offsets(start)
+        read, current = (_checksums_of(each) for each in (start, end))
         recorded = unnested(end["absent"])
         starts |= recorded
         self._absent = {
@@ -130,7 +173,7 @@ class RocketmqStreamReader(DataSourceStreamReader):
         return read_partition(self._options, partition)
 
 
-def next_offsets(stream_offset: dict[str, Any]) -> Offsets:
+def _next_offsets(stream_offset: dict[str, Any]) -> Offsets:
     """Return the next offset of each queue that a stream's offset knows, including those of absent brokers."""
     offsets = unnested(stream_offset["queues"])
     for queue, kept in unnested(stream_offset.get("absent", {})).items():
@@ -170,7 +213,7 @@ def _checksum_with_id(identity: MessageIdentity) -> int:
     return zlib.crc32(f"{identity.message_id} {identity.store_timestamp}".encode())
 
 
-def checksums_of(stream_offset: dict[str, Any]) -> dict[tuple[RemoteQueue, int], int]:
+def _checksums_of(stream_offset: dict[str, Any]) -> dict[tuple[RemoteQueue, int], int]:
     """Return the checksums in a stream's offset, by queue and queue offset."""
     offsets = unnested(stream_offset["queues"])
     return {(queue, offsets[queue]): each for queue, each in unnested(stream_offset.get("last", {})).items()}

@@ -1,8 +1,6 @@
 """Drive the `rocketmq` data source's readers as Spark does, without a session."""
 
-import inspect
 import json
-import sys
 
 from commitlake import RocketmqSource
 
@@ -27,23 +25,9 @@ class Stream:
     def __init__(self, options, offset=None):
         self.reader, self.offset = RocketmqSource(options).streamReader(None), offset
 
-    @property
-    def knows_start(self):
-        return bool(inspect.signature(self.reader.latestOffset).parameters)
-
     def next_batch(self):
-        if self.knows_start:
-            self.offset = self.offset or self.reader.initialOffset()
-            end = self.reader.latestOffset(self.offset, self.reader.getDefaultReadLimit())
-        else:
-            end = self.reader.latestOffset()
-        end = json.loads(json.dumps(end))
-        found = bodies(self.reader, self.reader.partitions(self.offset or self.reader.initialOffset(), end))
+        self.offset = self.offset or self.reader.initialOffset()
+        end = json.loads(json.dumps(self.reader.latestOffset(self.offset, self.reader.getDefaultReadLimit())))
+        found = bodies(self.reader, self.reader.partitions(self.offset, end))
         self.offset = end
         return found
-
-
-def as_before_spark_4_2(monkeypatch):
-    """Hide the API by which Spark tells a source where a micro-batch starts."""
-    monkeypatch.delitem(sys.modules, "commitlake.pipelines.brokers.remoting.source_limit", raising=False)
-    monkeypatch.setitem(sys.modules, "pyspark.sql.streaming.datasource", None)

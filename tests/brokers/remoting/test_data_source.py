@@ -1,22 +1,19 @@
 """The `rocketmq` data source against a fake cluster. Most tests drive its readers as Spark does, without a session."""
 
 import zlib
-from contextlib import nullcontext
 
 import pytest
 
 from commitlake import RocketmqSource
 from commitlake.pipelines.errors import BadInput, StoreError
 from tests.brokers.remoting.fake_cluster import STORED_MS
-from tests.brokers.remoting.source_calls import Stream, as_before_spark_4_2, read
+from tests.brokers.remoting.source_calls import Stream, read
 
 pytestmark = pytest.mark.filterwarnings("ignore:reading .* from broker-")
 
 
-@pytest.fixture(params=["installed Spark", "Spark 4.0"])
-def options(cluster, request, monkeypatch):
-    if request.param == "Spark 4.0":
-        as_before_spark_4_2(monkeypatch)
+@pytest.fixture
+def options(cluster):
     cluster.create("T")
     for number in range(4):
         cluster.a.add("T", 0, f"a{number}", stored_ms=STORED_MS + number)
@@ -108,8 +105,7 @@ def test_stream_keeps_position_of_absent_broker_across_restarts(options, cluster
     cluster.advertised["broker-b"] = None
     for _ in range(2):
         stream = Stream(options, stream.offset)
-        with nullcontext() if stream.knows_start else pytest.warns(UserWarning, match="broker-b is down"):
-            assert stream.next_batch() == []
+        assert stream.next_batch() == []
         assert stream.next_batch() == []
     del cluster.advertised["broker-b"]
     cluster.b.add("T", 0, "b1")
@@ -124,8 +120,7 @@ def test_stream_waits_for_a_lagging_slave(options, cluster):
     cluster.a.slave_read_enable = True
     del cluster.a.queues["T", 0][1:]
     stream = Stream(options, stream.offset)
-    with nullcontext() if stream.knows_start else pytest.warns(UserWarning, match="lagging slave"):
-        assert stream.next_batch() == []
+    assert stream.next_batch() == []
     assert stream.next_batch() == []
     cluster.slaves.clear()
     cluster.a.queues["T", 0] = on_master
@@ -176,7 +171,7 @@ def test_stream_goes_on_without_a_default_slave(options, cluster):
     with pytest.warns(UserWarning, match="slaveReadEnable"):
         assert stream.next_batch() == ["b1"]
     stream = Stream(options, stream.offset)
-    with pytest.warns(UserWarning, match="slaveReadEnable|broker-a is down"):
+    with pytest.warns(UserWarning, match="slaveReadEnable"):
         assert stream.next_batch() == stream.next_batch() == []
     cluster.slaves.clear()
     assert Stream(options, stream.offset).next_batch() == ["a4"]
@@ -236,6 +231,17 @@ def test_stream_resumes_checkpoint_of_0_3_0(options, cluster, added):
     }
     cluster.a.add("T", 0, *added)
     assert Stream(options, offset).next_batch() == added
+
+
+def test_stream_resumes_checkpoint_with_absent_broker(options, cluster):
+    offset = {
+        "queues": {"T": {"broker-a": {"0": 4}}},
+        "last": {},
+        "absent": {"T": {"broker-b": {"0": 1}}},
+        "slaves": [],
+    }
+    cluster.b.add("T", 0, "b1")
+    assert Stream(options, offset).next_batch() == ["b1"]
 
 
 def test_compaction_is_no_data_loss(options, cluster):

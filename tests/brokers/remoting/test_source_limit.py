@@ -3,10 +3,8 @@
 import pytest
 
 from commitlake import RocketmqSource
-from commitlake.pipelines.errors import BadInput, StoreError
-from tests.brokers.remoting.source_calls import Stream, as_before_spark_4_2
-
-pytest.importorskip("pyspark.sql.streaming.datasource", reason="needs Spark 4.2")
+from commitlake.pipelines.errors import StoreError
+from tests.brokers.remoting.source_calls import Stream
 
 
 @pytest.fixture
@@ -67,13 +65,6 @@ def test_available_now_ends_at_the_first_backlog(options, cluster):
     cluster.a.add("T", 1, "new")
     assert [len(stream.next_batch()) for _ in range(4)] == [2, 2, 1, 0]
     assert Stream(options, stream.offset).next_batch() == ["late", "new"]
-
-
-def test_limit_is_refused_before_spark_4_2(options, monkeypatch):
-    as_before_spark_4_2(monkeypatch)
-    with pytest.raises(BadInput) as raised:
-        Stream(options)
-    assert raised.value.code == "INVALID_OPTION"
 
 
 @pytest.mark.slow
