@@ -29,9 +29,8 @@ class Engine:
     resolution: str
 
 
-OLDEST = Engine(python="3.11", java="17", spark="4.0.0", delta="4.0.0", resolution="lowest-direct")
-MIDDLE = Engine(python="3.11", java="17", spark="4.1.1", delta="4.1.0", resolution="highest")
-NEWEST = Engine(python="3.13", java="21", spark="4.2.0", delta="4.4.1", resolution="highest")
+OLDEST = Engine(python="3.14", java="25", spark="4.2.0", delta="4.4.1", resolution="lowest-direct")
+NEWEST = Engine(python="3.14", java="25", spark="4.3.0", delta="4.5.0", resolution="highest")
 
 
 @dataclass(frozen=True)
@@ -84,19 +83,10 @@ def oldest(tmp_path_factory: pytest.TempPathFactory) -> Installation:
 @pytest.fixture(scope="session")
 def newest(tmp_path_factory: pytest.TempPathFactory) -> Installation:
     """The newest engine, installed from a wheel that was built from the sdist."""
-    return _install_wheel(NEWEST, tmp_path_factory.mktemp("newest"))
-
-
-@pytest.fixture(scope="session")
-def middle(tmp_path_factory: pytest.TempPathFactory) -> Installation:
-    """Spark 4.1 with the oldest Delta that supports it."""
-    return _install_wheel(MIDDLE, tmp_path_factory.mktemp("middle"))
-
-
-def _install_wheel(engine: Engine, root: Path) -> Installation:
+    root = tmp_path_factory.mktemp("newest")
     _run(UV, "build", "--python", sys.executable, "--out-dir", root / "dist", cwd=copy_source(root))
     (wheel,) = (root / "dist").glob("*.whl")
-    return _install(engine, root, str(wheel))
+    return _install(NEWEST, root, str(wheel))
 
 
 def copy_source(root: Path) -> Path:

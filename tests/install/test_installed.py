@@ -79,10 +79,6 @@ class EveryEngine:
             installation.package
         )
 
-
-class BothEnds(EveryEngine):
-    """Further tests for the oldest and the newest engine, of which each CI run installs one."""
-
     def test_django_project_sends_and_consumes(self, installation: Installation, tmp_path: Path) -> None:
         installation.install("django>=5.2,<6", "python-dotenv>=1,<2", "gunicorn>=23,<24")
         environment = users_environment() | {
@@ -91,7 +87,7 @@ class BothEnds(EveryEngine):
         follow_the_recipe(installation.root / "venv" / "bin", tmp_path, environment)
 
 
-class TestOldest(BothEnds):
+class TestOldest(EveryEngine):
     @pytest.fixture
     def installation(self, oldest: Installation) -> Installation:
         return oldest
@@ -106,7 +102,7 @@ class TestOldest(BothEnds):
         assert demo["run_cycle"]["put_messages"]["appended"] == 3
         assert demo["consume"]["consumed"] == 1
         assert "OrderTopic" in (oldest.project / demo["demo"]["report"]).read_text()
-        assert (oldest.root / "cache/commitlake/jars/delta-spark_2.13-4.0.0.jar").exists()
+        assert (oldest.root / "cache/commitlake/jars/delta-spark_4.2_2.13-4.4.1.jar").exists()
 
         write_commands(oldest, "demo/store", COMMANDS)
         check_results(
@@ -119,11 +115,11 @@ class TestOldest(BothEnds):
     ) -> None:
         assert not (oldest.package / "lib").exists()
         (result,) = oldest.run("commitlake", "install_jars", "--s3", "--to", tmp_path)
-        assert "hadoop-aws-3.4.1.jar" in result["jars"]
+        assert "hadoop-aws-3.5.0.jar" in result["jars"]
         assert any(name.startswith("commitlake-logstore") for name in result["jars"])
 
 
-class TestNewest(BothEnds):
+class TestNewest(EveryEngine):
     @pytest.fixture
     def installation(self, newest: Installation) -> Installation:
         return newest
