@@ -24,8 +24,8 @@ from typing import Any
 
 from airflow.providers.apache.spark.operators.spark_submit import SparkSubmitOperator
 from airflow.sdk import Asset, AssetAlias, Connection, Param
+from airflow.sdk.exceptions import AirflowException, AirflowFailException, AirflowSkipException
 
-from commitlake_compat import DOUBLING_BACKOFF, AirflowException, AirflowFailException, AirflowSkipException
 from commitlake_location import Installation, locate
 
 # Exit statuses that a retry cannot fix, with advice for the operator.
@@ -84,7 +84,7 @@ EVERY_DAG: dict[str, Any] = {
         "pool": "commitlake",
         "retries": 2,
         "retry_delay": timedelta(seconds=30),
-        "retry_exponential_backoff": DOUBLING_BACKOFF,
+        "retry_exponential_backoff": 2,
         "max_retry_delay": timedelta(minutes=10),
         # Runs are sequential, so a hung task would block all later ones. This leaves time for a large import or rebuild.
         "execution_timeout": timedelta(hours=12),

@@ -12,9 +12,8 @@ set to `--rebuild`.
 
 from typing import Any
 
-from airflow.sdk import DAG, task
+from airflow.sdk import DAG, AssetOrTimeSchedule, CronTriggerTimetable, task
 
-from commitlake_compat import AssetOrTimeSchedule, CronTriggerTimetable
 from commitlake_jobs import DEFAULT_STORE, EVERY_DAG, LOG, QUEUES_GREW, SHARED_PARAMS, Job, stores_of
 
 with DAG(

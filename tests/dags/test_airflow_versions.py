@@ -26,7 +26,7 @@ def test_installed_dags_load(environment: str, tmp_path: Path) -> None:
     )
     assert run.returncode == 0, run.stdout + run.stderr
     found = json.loads(run.stdout.splitlines()[-1])
-    assert (found["version"] == "3.0.0") == (environment == "oldest")
+    assert (found["version"] == "3.2.0") == (environment == "oldest")
     assert found["dags"] == [
         "archive", "consume", "cycle", "deliver", "dispatch", "ingest", "maintain", "materialize", "mirror",
         "my_group", "nightly_report", "publish", "quality", "replicate", "sync", "tick", "transactions",

@@ -75,7 +75,7 @@ def test_dag_jobs_and_options_exist(job: str, options: list[str]) -> None:
 
 def test_every_dag_file_runs_a_job() -> None:
     without = [file.name for file in FILES if not list(jobs_of(file))]
-    assert without == ["commitlake_compat.py", "commitlake_jobs.py", "commitlake_location.py"]
+    assert without == ["commitlake_jobs.py", "commitlake_location.py"]
 
 
 def test_commitlake_home_takes_precedence(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
