@@ -83,8 +83,7 @@ def resolve_paths(profile: Mapping[str, str]) -> dict[str, str]:
     }
     local_values = {
         ".venv/bin/python": sys.executable,
-        "python3.11": f"python3.{sys.version_info.minor}",
-        "packages:.venv/lib/python3.11/site-packages": f"packages:{sysconfig.get_path('purelib')}",
+        "packages:.venv/lib/python3.14/site-packages": f"packages:{sysconfig.get_path('purelib')}",
     }
     settings = {name: local_values.get(value, value) for name, value in settings.items()}
     if jars := settings.get("spark.jars"):

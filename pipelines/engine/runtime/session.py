@@ -83,7 +83,7 @@ def start_session(app_name: str, settings: Mapping[str, str]) -> SparkSession:
             builder = builder.config(map={**settings_for_listeners(launch_settings)})
             spark = builder.appName(settings.get("spark.app.name", app_name)).getOrCreate()
     except PySparkRuntimeError as failure:
-        advice = nameless_user_advice() or "It needs Java 17 or 21; check JAVA_HOME and `java -version`."
+        advice = nameless_user_advice() or "It needs Java 25 or newer; check JAVA_HOME and `java -version`."
         raise StoreError(f"Spark did not start: {failure} {advice}", code="SPARK_START_FAILED") from failure
     except Exception as failure:
         if "BindException" in str(failure) or "Address already in use" in str(failure):

@@ -21,8 +21,8 @@ from commitlake.pipelines.engine.runtime.maven import jar_cache
 from commitlake.pipelines.engine.runtime.resources import IS_CHECKOUT
 from commitlake.pipelines.monitoring.doctor.check import Check, CheckFunction, bad, ok, warn
 
-SUPPORTED_JAVA = (17, 21)
-SUPPORTED_PYTHON = ("3.11", "3.12", "3.13")
+OLDEST_JAVA = 25
+SUPPORTED_PYTHON = "3.14"
 SET_UP = "run `make setup`" if IS_CHECKOUT else "reinstall commitlake with pip"
 
 # Free bytes. Shuffles and sorts spill almost nothing for a small store, but several gigabytes for a large put.
@@ -64,17 +64,16 @@ def _jar_checks(settings: Mapping[str, str]) -> list[tuple[str, CheckFunction]]:
 def python() -> Check:
     """Check the version of this interpreter."""
     found = f"{sys.version.partition(' ')[0]} at {sys.executable}"
-    if ".".join(map(str, sys.version_info[:2])) in SUPPORTED_PYTHON:
+    if ".".join(map(str, sys.version_info[:2])) == SUPPORTED_PYTHON:
         return ok("python", found)
-    supported = f"{SUPPORTED_PYTHON[0]} to {SUPPORTED_PYTHON[-1]}"
-    return bad("python", f"{found}; expected {supported}", f"install Python {supported}, then {SET_UP}")
+    remedy = f"install Python {SUPPORTED_PYTHON}, then {SET_UP}"
+    return bad("python", f"{found}; expected {SUPPORTED_PYTHON}", remedy)
 
 
 def java() -> Check:
     """Check the Java that Spark would start: the one in JAVA_HOME, or else the one on the PATH."""
     home = os.environ.get("JAVA_HOME")
-    supported = " or ".join(map(str, SUPPORTED_JAVA))
-    remedy = f"install Java {min(SUPPORTED_JAVA)} or newer (Debian: apt install openjdk-17-jdk-headless) and set JAVA_HOME"
+    remedy = f"install Java {OLDEST_JAVA} or newer (Debian 13: apt install openjdk-25-jdk-headless) and set JAVA_HOME"
     command = shutil.which(str(Path(home, "bin", "java")) if home else "java")
     if command is None:
         problem = (
@@ -88,18 +87,18 @@ def java() -> Check:
     )
     if found is None:
         return bad("java", f"{command} does not report its version", remedy)
-    if found < min(SUPPORTED_JAVA):
-        return bad("java", f"{found} at {command}; expected {supported}", remedy)
+    if found < OLDEST_JAVA:
+        return bad("java", f"{found} at {command}; expected {OLDEST_JAVA} or newer", remedy)
     return ok(
-        "java", f"{found} at {command}" + ("" if found in SUPPORTED_JAVA else f"; tested only on {supported}")
+        "java", f"{found} at {command}" + ("" if found == OLDEST_JAVA else f"; tested only on {OLDEST_JAVA}")
     )
 
 
 def java_version(output: str) -> int | None:
     """Parse the major version from the output of `java -version`.
 
-    >>> java_version('openjdk version "17.0.15" 2025-04-15'), java_version('java version "1.8.0_412"'), java_version("")
-    (17, 8, None)
+    >>> java_version('openjdk version "25.0.1" 2025-10-21'), java_version('java version "1.8.0_412"'), java_version("")
+    (25, 8, None)
     """
     found = re.search(r'version "(?:1\.)?(\d+)', output)
     return int(found[1]) if found else None

@@ -79,7 +79,7 @@ class Cluster:
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     install("package")
     folder = tmp_path_factory.mktemp("cluster")
-    # The workers' machines: a Python 3.11 without packages, and nothing of this project.
+    # The workers' machines: a Python without packages, and nothing of this project.
     bare = {
         name: value
         for name, value in os.environ.items()

@@ -39,7 +39,7 @@ def test_missing_java_is_reported_with_a_remedy(monkeypatch, tmp_path):
     assert run.exit_status == 1
     assert (run.result["status"], run.result["store"], run.result["bad"]) == ("failed", None, 2)
     assert "bad  java" in run.stderr
-    assert "install Java 17 or newer" in run.stderr
+    assert "install Java 25 or newer" in run.stderr
     assert "Java is unavailable" in run.stderr
     assert "ok   python" in run.stderr  # what needs no Java was looked at all the same
 
@@ -49,8 +49,9 @@ def test_missing_java_is_reported_with_a_remedy(monkeypatch, tmp_path):
     ("script", "verdict"),
     [
         ("echo 'openjdk version \"1.8.0_412\"' >&2", Verdict.bad),
-        ("echo 'openjdk version \"17.0.15\" 2025-04-15' >&2", Verdict.ok),
+        ("echo 'openjdk version \"21.0.7\" 2025-04-15' >&2", Verdict.bad),
         ("echo 'openjdk version \"25\" 2025-09-16' >&2", Verdict.ok),
+        ("echo 'openjdk version \"26.0.1\" 2026-04-21' >&2", Verdict.ok),
         ("echo 'no idea' >&2", Verdict.bad),
     ],
 )
