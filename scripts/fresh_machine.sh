@@ -2,9 +2,9 @@
 # scripts/fresh_machine.sh [COMMAND...]: run `make demo` and `make test`, or other shell commands, as a new user would.
 #
 # They run in a new clone of HEAD, without root and with an empty home directory. The PATH has only Debian's base system,
-# make, git, Debian's own Python and a JRE. The trial's directory is kept if a command fails, or with KEEP=1.
+# make, git, the supported Python and a JRE. The trial's directory is kept if a command fails, or with KEEP=1.
 #
-# Needs Debian with python3-venv, and a JDK from which to make the JRE.
+# Needs Debian, a Python that other users can run, and a JDK from which to make the JRE.
 set -euo pipefail
 source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
 
@@ -13,13 +13,16 @@ say() { echo "fresh machine: $*" >&2; }
 main_trial() {
     local command
     [ $# -gt 0 ] || set -- "make demo" "make test"
-    dpkg -s python3-venv >/dev/null 2>&1 || stop "the trial needs Debian's Python: apt-get install python3-venv"
+    find_python
     trial=$(mktemp -d /tmp/commitlake-trial.XXXXXX)
     mkdir "$trial"/{bin,home,tmp}
     link_base_system
+    link_python
     make_jre
     git clone --quiet --no-local -c advice.detachedHead=false . "$trial/commitlake"
     [ "$EUID" != 0 ] || chown -R --no-dereference nobody:nogroup "$trial"
+    as_new_user "python3 -c ''" ||
+        stop "the trial's user cannot run $(readlink "$trial/bin/python3"); set PYTHON to an interpreter outside your home directory"
     for command in "$@"; do
         say "$command"
         as_new_user "$command" || stop "\`$command\` failed; the clone is in $trial/commitlake"
@@ -30,18 +33,23 @@ main_trial() {
 
 link_base_system() {
     local packages
-    # python3-venv depends on openssl.
+    # A Python installation comes with openssl.
     packages=$(dpkg-query --show --showformat '${db:Status-Status} ${Priority} ${Package}\n' |
-        awk '$1 == "installed" && ($2 ~ /^(required|important)$/ || $3 ~ /^(make|git|openssl|python3(\.[0-9]+)?-minimal)$/) {print $3}')
+        awk '$1 == "installed" && ($2 ~ /^(required|important)$/ || $3 ~ /^(make|git|openssl)$/) {print $3}')
     # awk and which are alternatives, which no package lists.
     { dpkg --listfiles $packages && printf '/usr/bin/%s\n' awk which; } | grep -E '^(/usr)?/bin/[^/]+$' |
         while read -r program; do ln -sf "$program" "$trial/bin"; done
 }
 
+# Link the interpreter itself, because a version manager's shim or a virtual environment would not work for another user.
+link_python() {
+    ln -sf "$("$python" -c 'import os, sys; print(os.path.realpath(sys.executable))')" "$trial/bin/python3"
+}
+
 # Debian's own JRE still has the compiler's module, so it can run a source file. Other vendors' cannot, and nor can this one.
 make_jre() {
     local tools=${JAVA_HOME:+$JAVA_HOME/bin/} modules
-    command -v "${tools}jlink" >/dev/null || stop "the trial needs jlink: apt-get install openjdk-17-jdk-headless"
+    command -v "${tools}jlink" >/dev/null || stop "the trial needs jlink; install a JDK and set JAVA_HOME"
     modules=$("${tools}java" --list-modules | cut -d@ -f1 |
         grep -vE '^jdk\.(attach|compiler|editpad|hotspot\.agent|internal\.(ed|le|opt)|jartool|javadoc|jcmd|jconsole|jdeps|jdi|jlink|jpackage|jshell|jstatd)$')
     "${tools}jlink" --add-modules "${modules//$'\n'/,}" --output "$trial/jre"

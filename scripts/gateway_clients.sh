@@ -9,10 +9,10 @@ find_go() {
     command -v go && return
     if [ ! -x "$setup/go/bin/go" ]; then
         client=$(command -v micromamba || command -v mamba || command -v conda) || {
-            echo "error: the tests of RocketMQ's Go client need Go 1.21 or later, or micromamba to install it" >&2
+            echo "error: the tests of RocketMQ's Go client need Go 1.27 or later, or micromamba to install it" >&2
             exit 1
         }
-        "$client" create --yes --quiet --prefix "$setup/go" --override-channels --channel conda-forge 'go-nocgo>=1.21' >&2
+        "$client" create --yes --quiet --prefix "$setup/go" --override-channels --channel conda-forge 'go-nocgo>=1.27' >&2
     fi
     echo "$setup/go/bin/go"
 }

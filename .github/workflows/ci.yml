@@ -18,7 +18,7 @@ jobs:
       MAMBA_ROOT_PREFIX: /tmp/micromamba
     # The test set-up installs Debian packages as root.
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-trixie
       options: --init
     strategy:
       fail-fast: false
@@ -38,7 +38,7 @@ jobs:
           - test-shard SHARD=9/10
           - test-shard SHARD=10/10
     steps:
-      - run: apt-get update && apt-get install -y --no-install-recommends openjdk-17-jdk-headless maven
+      - run: apt-get update && apt-get install -y --no-install-recommends openjdk-25-jdk-headless maven
       - uses: actions/checkout@v4
       - uses: mamba-org/setup-micromamba@v2
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
