@@ -9,6 +9,7 @@ between the commitlake on the PYTHONPATH, where bench.py puts the installed whee
 
 import argparse
 import os
+import shutil
 import statistics
 import subprocess
 import sys
@@ -17,8 +18,6 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from unittest import mock
-
-from commitlake.pipelines.engine.runtime.archives import extract_archive
 
 PROJECT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(PROJECT))
@@ -49,7 +48,7 @@ def main() -> None:
 
 
 def measure(work: Path, rounds: int, only: set[str], is_optimizing: bool, with_checkout: bool) -> None:
-    extract_archive(PROJECT / "tests" / "data" / "store-a.tar.gz", work / "broker")
+    shutil.unpack_archive(PROJECT / "tests" / "data" / "store-a.tar.gz", work / "broker")
     store, messages = str(work / "store"), PROJECT / "tests" / "data" / "messages.jsonl"
     run(["import_store", "--store", store, "--from", str(work / "broker" / "store")])
     run(["run_cycle", "--store", store, "--input", str(messages), "--batch-id", "first", "--until-quiet"])

@@ -11,6 +11,7 @@ rounds do; 150 rounds cover each table's Delta checkpoint and compaction.
 import argparse
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -23,7 +24,6 @@ from unittest.mock import patch
 
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.session import session
-from commitlake.pipelines.engine.runtime.archives import extract_archive
 from commitlake.pipelines.engine.runtime.profiles import LOCAL_PROFILE
 from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
 from commitlake.pipelines.workflows.sync.operation import SyncJob
@@ -62,7 +62,7 @@ def measure_cycles(s3: FaultProxy, directory: Path) -> None:
     profile, ten = s3.write_profile(directory / "minio.conf", LOCAL_PROFILE), directory / "ten.jsonl"
     messages = [{"topic": "OrderTopic", "keys": f"key-{number}", "body": "b"} for number in range(10)]
     ten.write_text("".join(f"{json.dumps(message)}\n" for message in messages))
-    extract_archive(DATA / "store-a.tar.gz", directory)
+    shutil.unpack_archive(DATA / "store-a.tar.gz", directory)
 
     run = partial(count_requests, s3, profile, f"s3a://{s3.new_bucket()}/store")
     run("import_store", "--from", s3.upload(directory / "store", f"{s3.new_bucket()}/broker"))

@@ -12,7 +12,6 @@ import signal
 import socket
 import subprocess
 import sys
-import tarfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -57,9 +56,7 @@ def main() -> None:
 
 def extract_sample_broker() -> None:
     shutil.rmtree(PROJECT / DEMO, ignore_errors=True)
-    with tarfile.open(PROJECT / SAMPLE / "broker.tar.gz") as broker:
-        broker.extraction_filter = getattr(tarfile, "data_filter", None)  # New in Python 3.11.4.
-        broker.extractall(PROJECT / DEMO / "broker")
+    shutil.unpack_archive(PROJECT / SAMPLE / "broker.tar.gz", PROJECT / DEMO / "broker")
 
 
 def tour(api: httpx.Client) -> bool:

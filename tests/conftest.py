@@ -18,7 +18,6 @@ import pytest
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.brokers.broker_files import survey
-from commitlake.pipelines.engine.runtime.archives import extract_archive
 from commitlake.pipelines.engine.runtime.log_listing import enable_incremental_listing
 from commitlake.pipelines.engine.runtime.profiles import LOCAL_PROFILE, read_settings
 from commitlake.pipelines.messaging.inputs import messages as inputs
@@ -248,7 +247,7 @@ def golden_broker(made_once: MadeOnce) -> Callable[[str], Path]:
     """storePathRootDir of store a or b, unpacked once; read only."""
 
     def unpack(name: str, directory: Path) -> None:
-        extract_archive(PROJECT / "tests" / "data" / f"store-{name}.tar.gz", directory)
+        shutil.unpack_archive(PROJECT / "tests" / "data" / f"store-{name}.tar.gz", directory)
 
     return lambda name: made_once(f"broker-{name}", lambda directory: unpack(name, directory)) / "store"
 

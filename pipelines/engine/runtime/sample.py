@@ -3,7 +3,6 @@
 import shutil
 from pathlib import Path
 
-from commitlake.pipelines.engine.runtime.archives import extract_archive
 from commitlake.pipelines.engine.runtime.resources import SAMPLE
 from commitlake.pipelines.errors import BadInput
 
@@ -39,6 +38,6 @@ def prepare_demo_directory(directory: Path) -> None:
     for name in _DIRECTORIES:
         if (directory / name).exists():
             shutil.rmtree(directory / name)
-    extract_archive(SAMPLE / "broker.tar.gz", directory / "broker")
+    shutil.unpack_archive(SAMPLE / "broker.tar.gz", directory / "broker")
     for name in _FILES:
         shutil.copyfile(SAMPLE / name, directory / name)

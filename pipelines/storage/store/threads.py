@@ -74,7 +74,7 @@ def spark_thread_pool(spark: SparkSession, threads: int = 1) -> Iterator[ThreadP
                     spark.sparkContext.cancelJobGroup(name)
 
     def wait() -> None:
-        # Wait on an event: Python 3.11 marks a thread as finished if Ctrl-C interrupts its join().
+        # Shut down in a thread, so that `cancel` still ends if another Ctrl-C interrupts this wait.
         threading.Thread(target=end, daemon=True).start()
         have_ended.wait()
 

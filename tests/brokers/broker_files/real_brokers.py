@@ -9,7 +9,6 @@ from typing import Any
 
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.engine.runtime.archives import extract_archive
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import JobRun, MadeOnce, run_job
 from tests.paths import DATA
@@ -30,7 +29,7 @@ class RealBroker:
         """The directory that contains the broker's `store/` and `broker.conf`."""
 
         def extract(directory: Path) -> None:
-            extract_archive(BROKERS / f"{self.name}.tar.gz", directory)
+            shutil.unpack_archive(BROKERS / f"{self.name}.tar.gz", directory)
 
         return self.made_once(f"real-files-{self.name}", extract)
 

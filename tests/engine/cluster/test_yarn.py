@@ -15,7 +15,6 @@ from typing import Any
 import pyspark
 import pytest
 
-from commitlake.pipelines.engine.runtime.archives import extract_archive
 from commitlake.pipelines.engine.runtime.bundle import PACKAGES
 from commitlake.pipelines.engine.runtime.maven import Artifact, fetch_jars
 from commitlake.pipelines.engine.runtime.profiles import parse_profile
@@ -122,7 +121,7 @@ def yarn(tmp_path_factory: pytest.TempPathFactory) -> Iterator[YarnCluster]:
 def preinstalled(yarn: YarnCluster) -> list[str]:
     """The profile and options for nodes that already have the dependencies, which saves unpacking them per job."""
     packages = yarn.directory / "preinstalled"
-    extract_archive(yarn.directory / "dist" / PACKAGES, packages)
+    shutil.unpack_archive(yarn.directory / "dist" / PACKAGES, packages)
     profile = (yarn.directory / "dist" / "yarn.conf").read_text()
     (yarn.directory / "own.conf").write_text(profile.replace("\nspark.archives", "\n# spark.archives"))
     return [

@@ -15,7 +15,6 @@ from deltalake import DeltaTable
 from pyspark.sql import SparkSession
 
 from commitlake.api.run import LibraryRun
-from commitlake.pipelines.engine.runtime.archives import extract_archive
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.maintenance.maintain import compact_log
@@ -209,7 +208,7 @@ def test_rewrite_that_loses_rows_is_rejected(store: StoreTables, monkeypatch: py
 @pytest.mark.slow
 @pytest.mark.parametrize("release", ["6894987", "6c987a8"])
 def test_released_store_is_compacted(spark: SparkSession, tmp_path: Path, release: str) -> None:
-    extract_archive(PROJECT / "tests" / "data" / "released" / f"store-{release}.tar.gz", tmp_path)
+    shutil.unpack_archive(PROJECT / "tests" / "data" / "released" / f"store-{release}.tar.gz", tmp_path)
     store = StoreTables(spark, str(tmp_path / "store"))
     before = sorted(store.commitlog.collect())
     assert compact(store) > 0

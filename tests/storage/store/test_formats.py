@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import shutil
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -11,7 +12,6 @@ from pyspark.sql import SparkSession
 
 from commitlake import Runner, Store
 from commitlake.pipelines.brokers.gateway import broker
-from commitlake.pipelines.engine.runtime.archives import extract_archive
 from commitlake.pipelines.engine.spark_internals.delta_commits import commit_file
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.push import death_watch
@@ -115,7 +115,7 @@ def unpack_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
 
     def unpack(release: str) -> dict:
         case = json.loads((RELEASED / f"store-{release}.json").read_text())
-        extract_archive(RELEASED / f"store-{release}.tar.gz", tmp_path)
+        shutil.unpack_archive(RELEASED / f"store-{release}.tar.gz", tmp_path)
         for name, text in case["files"].items():
             (tmp_path / name).write_text(text)
         return case
