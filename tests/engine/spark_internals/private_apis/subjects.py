@@ -19,7 +19,6 @@ TESTED_SEPARATELY = {
     "delta_log_stores",
     "delta_schemas",
     "hadoop_s3",
-    "partitioning",
     "python_workers.enable_quick_ack",
     "task_state",
 }
