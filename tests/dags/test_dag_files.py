@@ -41,6 +41,8 @@ def keys_of(node):
             ast.unparse(each.targets[0]): each.value for each in shared if isinstance(each, ast.Assign)
         }
         return keys_of(constants[node.id])
+    if isinstance(node, ast.BinOp):
+        return keys_of(node.left) + keys_of(node.right)
     pairs = zip(node.keys, node.values, strict=True)
     return [name for key, value in pairs for name in (keys_of(value) if key is None else [key.value])]
 
