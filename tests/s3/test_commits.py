@@ -30,7 +30,7 @@ from tests.s3.server import FaultProxy, S3Reply, S3Request
 
 pytestmark = pytest.mark.slow
 
-DEFAULT_LOG_STORE = "io.delta.storage.S3SingleDriverLogStore"
+SINGLE_DRIVER = "io.delta.storage.S3SingleDriverLogStore"
 WAIT_SECONDS = 120
 
 
@@ -51,9 +51,9 @@ def two_drivers(spark: SparkSession, uri: str, log_store: str) -> Iterator[list[
 
 
 @pytest.mark.parametrize(
-    ("log_store", "stored"), [(CONDITIONAL_LOG_STORE, ["fast", "delayed"]), (DEFAULT_LOG_STORE, ["delayed"])]
+    ("log_store", "stored"), [(CONDITIONAL_LOG_STORE, ["fast", "delayed"]), (SINGLE_DRIVER, ["delayed"])]
 )
-def test_delayed_commit_loses_messages_only_with_default_log_store(
+def test_delayed_commit_loses_messages_only_with_single_driver_log_store(
     on_s3: StoreHarness, s3: FaultProxy, monkeypatch: pytest.MonkeyPatch, log_store: str, stored: list[str]
 ) -> None:
     spark, held, released = on_s3.store.spark, threading.Event(), threading.Event()
@@ -72,7 +72,7 @@ def test_delayed_commit_loses_messages_only_with_default_log_store(
         ).appended
 
     monkeypatch.setattr(s3, "intercept", hold_first_commit)
-    if log_store == DEFAULT_LOG_STORE:
+    if log_store == SINGLE_DRIVER:
         monkeypatch.setenv(SINGLE_WRITER_VARIABLE, "true")
     with two_drivers(spark, on_s3.store.uri, log_store) as (first, second), ThreadPoolExecutor(1) as pool:
         delayed = pool.submit(put, first, "delayed")
@@ -180,9 +180,10 @@ def test_unsafe_storage_needs_single_writer_declaration(
     assert on_s3.job(*change).result["changed"] == 1
 
 
-def test_default_log_store_is_rejected_in_every_format(on_s3: StoreHarness) -> None:
+@pytest.mark.parametrize("log_store", [SINGLE_DRIVER, "io.delta.storage.S3LogStore"])
+def test_default_log_store_is_rejected_in_every_format(on_s3: StoreHarness, log_store: str) -> None:
     store = on_s3.store
-    with two_drivers(store.spark, store.uri, DEFAULT_LOG_STORE) as (uri, _):
+    with two_drivers(store.spark, store.uri, log_store) as (uri, _):
         change = ("settings", "set", "fileReservedTime=1", "--store", uri)
         assert on_s3.commitlake(*change).result["error_code"] == "UNSAFE_COMMITS"
         assert (

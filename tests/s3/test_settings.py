@@ -18,6 +18,8 @@ from commitlake.pipelines.storage.store.s3 import AUTO_CONFIGURE, PROVIDER_SETTI
         ("Azure", "abfss", True),
         ("GCS", "gs", True),
         ("S3DynamoDB", "s3a", True),
+        ("S3", "s3a", False),
+        ("GooseFS", "gfs", False),
         ("S3SingleDriver", "s3a", False),
         ("HDFS", "s3a", False),
         ("S3SingleDriver", "s3", False),

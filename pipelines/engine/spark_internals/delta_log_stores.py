@@ -18,7 +18,7 @@ _DEFAULT_LOG_STORE = "io.delta.storage.HDFSLogStore"
 BUILT_IN_LOG_STORES = frozenset(
     f"{package}.{name}LogStore"
     for package in ("io.delta.storage", "org.apache.spark.sql.delta.storage")
-    for name in ("Azure", "GCS", "HDFS", "Local", "S3SingleDriver")
+    for name in ("Azure", "GCS", "GooseFS", "HDFS", "Local", "S3", "S3SingleDriver")
 )
 # LogStores that commit by creating a file. Others, such as S3DynamoDBLogStore, record the commit elsewhere first, and the
 # file may appear later.
@@ -55,7 +55,8 @@ class SessionLogStore:
 def select_conditional_log_store(spark: SparkSession, scheme: str) -> None:
     """Make Delta commit with conditional writes (CONDITIONAL_LOG_STORE) for a URI scheme, such as s3a.
 
-    A LogStore that the user configured is kept, unless it is Delta's S3SingleDriverLogStore.
+    A LogStore that the user configured is kept, unless it is one of Delta's own for S3. Those do not test whether the
+    server enforces conditional writes.
     """
     java = jvm(spark)
     # Delta reads these settings from the application's SparkConf, with or without the `spark.` prefix.
@@ -64,7 +65,9 @@ def select_conditional_log_store(spark: SparkSession, scheme: str) -> None:
         f"{prefix}delta.logStore.{name}" for name in (f"{scheme}.impl", "class") for prefix in ("spark.", "")
     ]
     configured = [key for key in keys if conf.contains(key)]
-    if all(conf.get(key).endswith(".S3SingleDriverLogStore") for key in configured):
+    if all(
+        conf.get(key).endswith((".delta.storage.S3LogStore", ".S3SingleDriverLogStore")) for key in configured
+    ):
         for key in configured or keys[:1]:
             conf.set(key, CONDITIONAL_LOG_STORE)
         java.org.apache.spark.sql.delta.DeltaLog.clearCache()  # open tables keep their LogStore

@@ -66,7 +66,9 @@ def unsafe_commit_reason(spark: SparkSession, uri: str) -> str | None:
         return None if log_store.is_atomic() else "the S3 server does not enforce If-None-Match"
     if is_safe_log_store(name, scheme):
         return None
-    reason = f"this session uses {name}, which has no atomic put-if-absent for the {scheme} scheme"
+    reason = (
+        f"this session uses {name}, whose put-if-absent is not known to be atomic for the {scheme} scheme"
+    )
     if scheme in S3_SCHEMES:
         reason += (
             f". For an s3a: URI, {AUTO_CONFIGURE}=true selects commitlake's safe LogStore, which comes with the wheel and "

@@ -23,7 +23,6 @@ from tests.prerequisites import needs_jdk
         pytest.param(
             "hdfs://host/s/cuts/_delta_log", "commitlake.storage.IncrementalHDFSLogStore", marks=needs_jdk
         ),
-        ("s3n://bucket/s/cuts/_delta_log", "delta.storage.S3SingleDriverLogStore"),
         ("abfss://c@account.dfs.core.windows.net/s", "delta.storage.AzureLogStore"),
         ("gs://bucket/s", "delta.storage.GCSLogStore"),
     ],
