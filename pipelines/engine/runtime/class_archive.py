@@ -94,7 +94,7 @@ def class_archive(settings: Mapping[str, str]) -> ClassArchive | None:
         return None
     if os.pathsep in str(directory):  # the JVM would read it as a list of two archives
         return None
-    # Spark lists slf4j-api by name and then again through jars/*. Java 21 drops a repeated entry when it writes an archive
+    # Spark lists slf4j-api by name and then again through jars/*. Java drops a repeated entry when it writes an archive
     # but not when it checks one, and so rejects its own. It ignores a repetition that follows all the jars that it uses.
     class_path = [*entries, SPARK_HOME / "jars" / "*"]
     return ClassArchive(directory, os.pathsep.join(map(str, class_path)))

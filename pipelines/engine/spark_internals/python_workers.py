@@ -56,7 +56,7 @@ def main() -> None:
         try:
             return run_task(sock, authenticated)
         except ConnectionError:
-            # The JVM hangs up on a worker that it no longer needs. Since Spark 4.1, the worker's last flush then raises,
+            # The JVM hangs up on a worker that it no longer needs. The worker's last flush then raises,
             # and the daemon would print that on the user's terminal before it exits in the same way.
             os._exit(1)
 

@@ -1,5 +1,8 @@
 """The message object passed to listeners, selectors, filters, checkers and hooks. It must not import PySpark."""
 
+# `inspect.signature` would otherwise fail on the types that are imported only for type checking.
+from __future__ import annotations
+
 import ipaddress
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields

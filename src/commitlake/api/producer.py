@@ -1,5 +1,8 @@
 """The `Producer` class, which sends messages without Spark. Nothing that it imports may load PySpark."""
 
+# `inspect.signature` would otherwise fail on the types that are imported only for type checking.
+from __future__ import annotations
+
 import inspect
 import logging
 import os

@@ -8,9 +8,14 @@ from typing import Any, Optional
 import pytest
 
 from commitlake.pipelines.engine.plugins.loading import load_function
-from commitlake.pipelines.engine.plugins.signatures import SHARDING_KEY, find_slot, with_slot
+from commitlake.pipelines.engine.plugins.signatures import (
+    SHARDING_KEY,
+    accepts_arguments,
+    find_slot,
+    with_slot,
+)
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.messaging.consume.listeners.calls import CONTEXT
+from commitlake.pipelines.messaging.consume.listeners.calls import CONTEXT, takes_a_dataframe
 from commitlake.pipelines.messaging.consume.status import ConsumeContext
 from commitlake.pipelines.messaging.transaction.state_source import state_source
 from commitlake.pipelines.reading.filter.class_filters import load_class_filter
@@ -133,6 +138,14 @@ def test_decorator_that_hides_the_parameters_is_refused(decorate):
 def test_decorator_with_its_own_parameters_decides():
     ship = function_with("message, database")
     assert receiver(wraps(ship)(lambda message: ship(message, "database"))) is None
+
+
+def test_annotation_that_is_imported_only_for_type_checking_is_read_as_text():
+    listener = function_with("message: Unknown, c: unknown.ConsumeContext = None")
+    assert find_slot("--listener", listener, CONTEXT) == 1
+    assert [accepts_arguments(listener, count) for count in (0, 1, 2, 3)] == [False, True, True, False]
+    assert not takes_a_dataframe(listener)
+    assert takes_a_dataframe(function_with("rows: DataFrame"))
 
 
 def test_builtin_gets_only_the_message():

@@ -162,7 +162,7 @@ def test_bookkeeping_runs_no_spark_job(store, monkeypatch, zone):
         append_rows(store, 1)
         write(store, lambda at: at.replace(CUTS, [(7, 7)]))
         assert [tuple(row) for row in store.snapshot().rows(CUTS)] == [(7, 7)]
-    assert DeltaTable(store.path(CUTS)).history(1)[0]["operationMetrics"]["numOutputRows"] in (1, "1")
+    assert next(DeltaTable(store.path(CUTS)).history(1))["operationMetrics"]["numOutputRows"] in (1, "1")
 
 
 @pytest.mark.parametrize(
