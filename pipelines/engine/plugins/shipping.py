@@ -14,13 +14,14 @@ import random
 import sys
 import threading
 import zlib
+from annotationlib import Format, ForwardRef, get_annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, partial
 from importlib import import_module
-from types import CodeType, ModuleType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -232,7 +233,48 @@ class _ModuleTrackingPickler(cloudpickle.CloudPickler):
             self.modules.update(_imports(obj))
         elif callable(obj) and isinstance(getattr(obj, "__module__", None), str):
             self.modules.add(obj.__module__)
-        return super().reducer_override(obj)
+        return self._reduce_with_annotations(obj)
+
+    def _reduce_with_annotations(self, obj: Any) -> Any:
+        """cloudpickle drops a class's deferred annotations, and fails on a function's if they cannot be evaluated."""
+        if type(obj) is ForwardRef:  # it may hold all globals of its module
+            return partial(ForwardRef, module=obj.__forward_module__), (obj.__forward_arg__,)
+        try:
+            reduced = super().reducer_override(obj)
+        except Exception:
+            if type(obj) is not FunctionType:
+                raise
+            return super().reducer_override(_with_text_annotations(obj))
+        if isinstance(obj, type) and reduced is not NotImplemented and len(reduced) > 2:
+            attributes, _ = reduced[2]
+            if "__annotations__" not in attributes and (annotations := _annotations_of(obj)):
+                attributes["__annotations__"] = annotations
+        return reduced
+
+
+def _annotations_of(owner: type) -> dict[str, Any]:
+    """Return annotations, as text if one cannot be evaluated, such as a name imported under `TYPE_CHECKING`."""
+    try:
+        return get_annotations(owner)
+    except Exception:
+        return get_annotations(owner, format=Format.STRING)
+
+
+def _with_text_annotations(function: FunctionType) -> FunctionType:
+    copy = FunctionType(
+        function.__code__,
+        function.__globals__,
+        function.__name__,
+        function.__defaults__,
+        function.__closure__,
+        function.__kwdefaults__,
+    )
+    copy.__module__ = function.__module__
+    copy.__qualname__ = function.__qualname__
+    copy.__doc__ = function.__doc__
+    copy.__annotations__ = get_annotations(function, format=Format.STRING)
+    vars(copy).update(vars(function))
+    return copy
 
 
 def _imports(code: CodeType) -> Iterator[str]:

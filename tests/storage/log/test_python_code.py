@@ -89,6 +89,43 @@ def test_standard_library_functions_load() -> None:
     assert load_function("--hook", "os.path:join")("a", "b") == "a/b"
 
 
+def test_names_for_type_checking_keep_the_values_of_the_driver(project: Project) -> None:
+    source = """
+import dataclasses, threading, typing
+if typing.TYPE_CHECKING:
+    from commitlake import Message
+FEE, LOCK = 0, threading.Lock()
+
+@dataclasses.dataclass
+class Order:
+    source: Message
+
+def price(number: Message, *, factor=1) -> int:
+    return Order(number).source * factor + FEE
+"""
+    project({"shop.py": source})
+    shop = importlib.import_module("shop")
+    shop.FEE = 100
+    assert on_worker([task(shop.price)]) == [102]
+
+
+def test_copied_classes_keep_their_annotations(project: Project) -> None:
+    source = """
+import typing
+
+class Order(typing.TypedDict):
+    id: int
+
+class Customer:
+    name: str
+
+def fields(_):
+    return [list(typing.get_type_hints(each)) for each in (Order, Customer)]
+"""
+    project({"shop.py": source})
+    assert on_worker([task(importlib.import_module("shop").fields)]) == [[["id"], ["name"]]]
+
+
 def test_project_modules_are_shipped(project: Project) -> None:
     project(
         {
