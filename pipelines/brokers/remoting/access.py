@@ -183,7 +183,11 @@ def host_and_port(address: str) -> tuple[str, int] | None:
 @cache
 def tls_context(certificates: str) -> ssl.SSLContext:
     """Return a context that verifies servers against PEM text, or against the system's authorities if it is empty."""
-    return ssl.create_default_context(cadata=certificates or None)
+    context = ssl.create_default_context(cadata=certificates or None)
+    # Strict mode rejects an authority without a keyUsage extension, which is what `openssl req -x509` creates and
+    # RocketMQ's own clients accept. The chain, the expiry and the name are still verified.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
 
 
 def _read_certificates(path: str | os.PathLike[str]) -> str:

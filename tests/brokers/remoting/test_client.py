@@ -4,6 +4,7 @@ import json
 import pickle
 import ssl
 import struct
+import subprocess
 import zlib
 
 import pytest
@@ -267,6 +268,24 @@ def test_tls_verifies_certificates(cluster, tmp_path):
         == "ROCKETMQ_TLS_FAILED"
     )
     assert failure_of(lambda: route(tls_ca=key)).code == "INVALID_OPTION"
+
+
+def test_tls_trusts_an_authority_without_key_usage(cluster, tmp_path):
+    cluster.create("T")
+    (tmp_path / "names").write_text("subjectAltName=DNS:rocketmq.test")
+    for command in (
+        "req -x509 -newkey rsa:2048 -nodes -subj /CN=authority -keyout ca.key -out ca.pem",
+        "req -newkey rsa:2048 -nodes -subj /CN=rocketmq.test -keyout server.key -out server.csr",
+        "x509 -req -in server.csr -CA ca.pem -CAkey ca.key -set_serial 1 -extfile names -out server.pem",
+    ):
+        subprocess.run(["openssl", *command.split()], cwd=tmp_path, check=True, capture_output=True)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "server.pem", tmp_path / "server.key")
+    accept = cluster.get_request
+    cluster.get_request = lambda: (context.wrap_socket(accept()[0], server_side=True), None)
+    endpoint = Endpoint(cluster.address, tls_ca=tmp_path / "ca.pem", tls_server_name="rocketmq.test")
+    with Client(resolve_access(endpoint)) as client:
+        assert client.route("T").topic == "T"
 
 
 def test_route_of_a_name_server_before_494(client, cluster):
