@@ -8,8 +8,9 @@ import asyncio
 import math
 import os
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
 from inspect import isawaitable
 from time import monotonic
 from typing import Any
@@ -144,6 +145,27 @@ class ThreadLoop:
 def awaited(result: Any, deadline: float | None = None) -> Any:
     """Return a function's result, after awaiting it if it is awaitable."""
     return ThreadLoop.current().run(result, deadline) if isawaitable(result) else result
+
+
+@contextmanager
+def default_loop() -> Iterator[None]:
+    """Within the block, `asyncio.get_event_loop` returns the thread's loop for user code, unless there is a default."""
+    if _default_loop() is not None:
+        yield
+        return
+    asyncio.set_event_loop(loop := ThreadLoop.current().loop)
+    try:
+        yield
+    finally:
+        if _default_loop() is loop:  # the block may have set its own
+            asyncio.set_event_loop(None)
+
+
+def _default_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_event_loop()
+    except RuntimeError:
+        return None
 
 
 def is_in_event_loop() -> bool:

@@ -13,6 +13,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
+from commitlake.pipelines.engine.plugins.awaiting import default_loop
 from commitlake.pipelines.engine.plugins.greenlets import has_gevent_patches
 from commitlake.pipelines.errors import BadInput
 
@@ -147,7 +148,8 @@ def added_variables(module_name: str) -> frozenset[str]:
 
 def _import_module(name: str) -> Any:
     before, is_new = set(os.environ), name not in sys.modules
-    module = importlib.import_module(name)
+    with default_loop():  # some clients look up the loop when they are created
+        module = importlib.import_module(name)
     if is_new:
         _added_variables[name] = frozenset(os.environ) - before
     return module

@@ -1,11 +1,13 @@
 """The event loop of user code between its calls, with real clients and with gevent."""
 
+import asyncio
 import os
 import re
 import socket
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -172,6 +174,18 @@ def test_aiohttp_notices_that_the_server_has_closed_an_idle_connection(tmp_path,
             process.call("block") if is_loop_blocked else log.add("close")
             log.wait_for("closed")
             assert process.call("post", threads=threads) == ["ok"]
+
+
+def test_driver_imports_a_module_that_looks_up_the_loop(tmp_path):
+    (tmp_path / "loop_app.py").write_text("import asyncio; loop = asyncio.get_event_loop()")
+
+    def check():
+        assert resolve("--listener", "loop_app:loop") is ThreadLoop.current().loop
+        with pytest.raises(RuntimeError):
+            asyncio.get_event_loop()
+
+    with importable([str(tmp_path)]), ThreadPoolExecutor(1) as thread:
+        thread.submit(check).result()
 
 
 def test_client_that_needs_a_running_loop_to_be_created_gets_advice(tmp_path):
