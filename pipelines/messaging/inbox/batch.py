@@ -68,6 +68,14 @@ class ClaimedBatch:
     def __init__(self, inbox: Path, directory: Path | None = None) -> None:
         self.inbox, self.directory = inbox, directory or inbox / BATCH
 
+    def exists(self) -> bool:
+        """Return whether the batch exists. Unlike `Path.exists`, it raises OSError if the file system cannot tell."""
+        try:
+            self.directory.stat()
+        except FileNotFoundError:
+            return False
+        return True
+
     def claim(self, files: Iterable[InboxFile]) -> list[InboxFile]:
         """Move files out of their writers' reach, so that a writer can use a name again. Return those that were moved."""
         self.directory.mkdir()

@@ -136,7 +136,7 @@ def _drain(context: JobContext, batch: ClaimedBatch, names: Sequence[str]) -> In
     batch.finish_deletion()
     publish_rules(snapshot, batch.inbox)
     result = release_replicated(context, snapshot, kept)
-    if kept.of_earlier_terms or batch.directory.exists() or any(map(is_message_file, names)):
+    if kept.of_earlier_terms or batch.exists() or any(map(is_message_file, names)):
         warn_of_kept(context, snapshot, kept)  # the next call fails if too few replicas are in sync
         expect_accepts_puts(snapshot)
         result = result.followed_by(_put_oldest(context, batch, kept, names, snapshot))
@@ -151,7 +151,7 @@ def _put_oldest(
     result = replay(context, kept, MAX_FILES, MAX_BYTES) if kept.of_earlier_terms else InboxResult()
     if kept.of_earlier_terms:
         return replace(result, has_more=True)
-    if batch.directory.exists():
+    if batch.exists():
         result = result.followed_by(_resume(context, batch, kept))
     chosen, has_more = first_batch(ready_files(batch.inbox, names, context.warn_once))
     if chosen:

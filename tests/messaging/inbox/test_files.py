@@ -1,5 +1,6 @@
 """Which files of an inbox are put, in which order, and how they are read. These tests need no Spark session."""
 
+import errno
 import json
 import os
 import time
@@ -155,6 +156,20 @@ def test_interrupted_deletion_leaves_no_batch_to_put_again(inbox, monkeypatch):
     assert left_in(inbox) == ["_done"]
     batch.finish_deletion()
     assert left_in(inbox) == []
+
+
+def test_unreadable_batch_is_not_taken_for_absent(inbox, monkeypatch):
+    def stale(*_, **__):
+        raise OSError(errno.ESTALE, "Stale file handle")
+
+    batch = ClaimedBatch(inbox)
+    assert not batch.exists()
+    batch.directory.mkdir()
+    assert batch.exists()
+    with monkeypatch.context() as during:
+        during.setattr(os, "stat", stale)
+        with pytest.raises(OSError, match="Stale"):
+            batch.exists()
 
 
 def test_quarantine_keeps_files_of_the_same_name(inbox):
