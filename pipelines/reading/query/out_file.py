@@ -25,6 +25,8 @@ def expect_out_file(out: str | Path) -> Path:
     path = Path(out)
     if ":/" in str(out) and local_path(str(out)) != str(out):
         problem = "--out is a URI; expected the path of a local file"
+    elif failure := _access_failure(path):
+        problem = f"--out is {out}, which cannot be accessed: {failure.strerror}"
     elif path.is_dir():
         problem = f"--out is {out}, a directory; expected a file in it"
     elif path.exists() and not path.is_file():
@@ -34,6 +36,17 @@ def expect_out_file(out: str | Path) -> Path:
     else:
         return path
     raise BadInput(f"{problem}.", code="OUTPUT_NOT_WRITABLE")
+
+
+def _access_failure(path: Path) -> OSError | None:
+    """Return the error that `Path.exists` would hide, unless it means that the path does not exist."""
+    try:
+        path.stat()
+    except FileNotFoundError, NotADirectoryError:
+        return None
+    except OSError as failure:
+        return failure
+    return None
 
 
 def file_format(out: Path, requested: str | None) -> str:

@@ -1,14 +1,17 @@
 """`sql`: CSV encoding, output files and catalog statements."""
 
 import csv
+import errno
 import io
 import json
+import os
 
 import pyarrow.parquet as pq
 import pytest
 
+from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.reading.query.encoding import CsvEncoder
-from commitlake.pipelines.reading.query.out_file import write_text
+from commitlake.pipelines.reading.query.out_file import expect_out_file, write_text
 from commitlake.pipelines.storage.views.read import RELATIONS
 from tests.conftest import run_job
 
@@ -109,3 +112,17 @@ def test_error_omits_the_plan(sql):
     run = sql("SELECT topci FROM topics")
     assert "`topic`" in run.stderr
     assert "Project" not in run.stderr
+
+
+def test_out_file_in_a_private_directory_is_refused_before_the_query(tmp_path, monkeypatch):
+    out, stat = tmp_path / "a.csv", os.stat
+
+    def denied(path, **options):
+        if os.fspath(path) == str(out):
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return stat(path, **options)
+
+    monkeypatch.setattr(os, "stat", denied)
+    with pytest.raises(BadInput) as raised:
+        expect_out_file(out)
+    assert raised.value.code == "OUTPUT_NOT_WRITABLE"
