@@ -67,7 +67,8 @@ def test_cycles_need_few_requests(
     record_property("requests", (busy, idle, len(s3.requests)))
     assert busy <= 400
     assert idle <= 100
-    assert 0 < len(s3.requests) <= 30, s3.requests
+    # Six of them compare the queues before and after the cycle, for `grown_topics`.
+    assert 0 < len(s3.requests) <= 36, s3.requests
 
 
 @pytest.mark.slow
