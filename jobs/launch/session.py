@@ -9,7 +9,7 @@ from pyspark.sql import SparkSession
 
 from commitlake.jobs.launch.archive_building import build_if_missing
 from commitlake.pipelines.brokers.broker_files.data_source import FILTER_PUSHDOWN, register_data_source
-from commitlake.pipelines.engine.runtime.class_archive import class_archive
+from commitlake.pipelines.engine.runtime.class_archive import QUIET_LOG, class_archive
 from commitlake.pipelines.engine.runtime.delta_session import expect_delta
 from commitlake.pipelines.engine.runtime.hadoop_tuning import tune_hadoop
 from commitlake.pipelines.engine.runtime.heap import small_heap_options
@@ -35,7 +35,7 @@ SHORT_RUN = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m"
 # disabled them, the JVM would say so on stdout, which is reserved for results.
 MANY_QUERIES = (
     "-XX:FreqInlineSize=50 -XX:InlineSmallCode=500 -XX:MaxInlineLevel=6 -XX:ReservedCodeCacheSize=512m "
-    "-XX:+UseTransparentHugePages -Xlog:disable -Xlog:all=error:stderr"
+    f"-XX:+UseTransparentHugePages {QUIET_LOG}"
 )
 
 

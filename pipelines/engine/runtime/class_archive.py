@@ -21,6 +21,9 @@ from commitlake.pipelines.errors import StoreError
 SWITCH = "COMMITLAKE_CLASS_ARCHIVE"
 CLASS_PATH = "spark.driver.extraClassPath"
 SPARK_HOME = Path(pyspark.__file__).parent
+# The JVM logs to stdout, which is reserved for results. It also reports errors about an archive that it then uses, because
+# Spark's module options differ from those of the JDK's base archive.
+QUIET_LOG = "-Xlog:disable -Xlog:all=error,cds*=off,aot*=off:stderr"
 
 
 def archive_mode() -> str:
@@ -73,8 +76,7 @@ class ClassArchive:
             return ""
         with suppress(OSError):  # the cache may be read-only
             os.utime(self.size_file)
-        # A JVM that rejects an archive logs that to stdout, which is reserved for results.
-        return f"-XX:SharedArchiveFile={shlex.quote(str(self.file))} -Xlog:disable -Xlog:all=error:stderr"
+        return f"-XX:SharedArchiveFile={shlex.quote(str(self.file))} {QUIET_LOG}"
 
 
 def class_archive(settings: Mapping[str, str]) -> ClassArchive | None:
