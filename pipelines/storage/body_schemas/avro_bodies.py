@@ -10,7 +10,7 @@ from itertools import pairwise
 
 from pyspark.sql import types as t
 
-from commitlake.pipelines.storage.body_schemas.avro_schemas import extends, reads_all_of, without_time_of_day
+from commitlake.pipelines.storage.body_schemas.avro_schemas import extends, reads_all_of, with_plain_times
 from commitlake.pipelines.storage.body_schemas.conversion import (
     Check,
     Scalar,
@@ -33,7 +33,7 @@ _AMBIGUOUS = (
 
 def from_avro_sql(schema: str, body: str) -> str:
     """Return SQL that decodes the binary expression `body` with `from_avro`. A malformed body yields NULL fields."""
-    return f"from_avro({body}, {text_literal(without_time_of_day(schema))}, {_OPTIONS})"
+    return f"from_avro({body}, {text_literal(with_plain_times(schema))}, {_OPTIONS})"
 
 
 def decode_avro_sql(history: SchemaHistory, body: str, stored_ms: str, registry_id: str) -> str:

@@ -51,14 +51,19 @@ def _without_java_classes(node: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in node.items() if name not in ("java-class", "java-key-class")}
 
 
-def without_time_of_day(schema: str) -> str:
-    """Drop the time-of-day annotations, so that such fields are plain numbers on every Spark version.
+def with_plain_times(schema: str) -> str:
+    """Drop the annotations for times of day and nanoseconds, so that such fields are plain numbers on every Spark version.
 
-    Spark would map them to its TIME type, which is disabled by default.
+    Spark would map them to types that are disabled by default, or that PySpark lacks.
     """
 
     def plain(node: dict[str, Any]) -> dict[str, Any]:
-        if node.get("logicalType") in ("time-millis", "time-micros"):
+        if node.get("logicalType") in (
+            "time-millis",
+            "time-micros",
+            "timestamp-nanos",
+            "local-timestamp-nanos",
+        ):
             del node["logicalType"]
         return node
 

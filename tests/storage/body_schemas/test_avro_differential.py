@@ -91,6 +91,7 @@ TYPES = [
     (logical("long", "local-timestamp-micros"), times(1, None)),
     # Spark has no type for these, so the column is the number that was written.
     (logical("long", "timestamp-nanos"), integers(64)),
+    (logical("long", "local-timestamp-nanos"), integers(64)),
     (logical("int", "time-millis"), lambda rng: rng.randrange(86_400_000)),
     (logical("long", "time-micros"), lambda rng: rng.randrange(86_400_000_000)),
     (["null", "string"], lambda rng: rng.choice([None, texts(rng)])),
