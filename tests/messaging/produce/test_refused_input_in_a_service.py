@@ -13,9 +13,9 @@ from tests.messaging.produce.test_repeated_files import overwrite
 @pytest.mark.slow
 def test_rewritten_input_does_not_prevent_a_restart(harness, tmp_path, monkeypatch):
     store, landing, successes = harness(), tmp_path / "landing", []
-    overwrite(landing, "a", delay_level=1)
+    overwrite(landing, "a", "b", delay_level=1)
     put(store, landing)
-    overwrite(landing, "a", "late", delay_level=1)
+    overwrite(landing, "a", "b", "late", delay_level=1)
 
     def two_ticks(_, run, tick, is_idle):
         tick()
@@ -28,4 +28,4 @@ def test_rewritten_input_does_not_prevent_a_restart(harness, tmp_path, monkeypat
     )
     store.job("run_cycle", START_MS + 10_000, "--every", 1, "--input", landing)
     assert successes[:2] == [False, True]
-    assert [bytes(row.body) for row in store.rows() if row.topic == "T"] == [b"a", b"late"]
+    assert [bytes(row.body) for row in store.rows() if row.topic == "T"] == [b"a", b"b", b"late"]
