@@ -48,20 +48,14 @@ def accepted(rows: DataFrame, source: MessageInput, rules: AcceptRules) -> DataF
     """
     messages = rows if source.is_staged else rows.transform(with_typed_columns, source)
     plain_body, stored, sizes = _stored_columns(source, rules)
-    # Spark runs a projection with lambdas outside whole-stage code, in small methods. Splitting it would copy the rows.
-    has_lambdas = "properties" in source.columns
-    messages = messages if has_lambdas else split_method(messages)
-    messages = messages.withColumn("plain_body", plain_body).withColumns(stored)
+    messages = split_method(messages).withColumn("plain_body", plain_body).withColumns(stored)
     if may_divert(source):
         messages = messages.transform(
             with_diversion, source, rules.settings, rules.now_ms, rules.has_begun, rules.delays_from_birth
         )
         messages = messages.withColumns(_after_diversion(source))
     messages, violations = messages.withColumns(sizes), _violations(source, rules)
-    if has_lambdas:
-        messages = messages.withColumn("reason", F.coalesce(*violations))
-    else:
-        messages = split_method(with_first_of(messages, "reason", violations))
+    messages = split_method(with_first_of(messages, "reason", violations))
     return _with_schema_violations(with_notices(messages, source), source.columns, rules)
 
 

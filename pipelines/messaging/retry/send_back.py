@@ -16,7 +16,8 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.spark_internals.jvm import per_application_by
+from commitlake.pipelines.engine.runtime.method_size import split_method
+from commitlake.pipelines.engine.spark_internals.jvm import per_application, per_application_by
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.messaging.retry.failures import failure_writes, read_origins
 from commitlake.pipelines.storage.log.claims import Span, spans_of, unclaimed
@@ -297,8 +298,20 @@ def sent_back_copies(rows: DataFrame, group: SubscriptionGroupConfig, settings: 
 
     A retry goes to the schedule topic, and moves to the group's retry topic once its backoff has elapsed.
     """
+    overrides = _sent_back_columns(group, settings, "failed_ms" in rows.columns, "delay_ms" in rows.columns)
     return copies_of(
-        rows, _sent_back_columns(group, settings, "failed_ms" in rows.columns, "delay_ms" in rows.columns)
+        split_method(split_method(rows).withColumn("first_id", _first_id(settings.store_host))), overrides
+    )
+
+
+@per_application
+def _first_id(store_host: str) -> Column:
+    """Return the id of the message that first failed."""
+    # For the store's own host, Spark encodes the address once instead of per message.
+    own_id = F.expr(message_id_sql(text_literal(store_host), "physical_offset"))
+    return F.coalesce(
+        property_value(F.col("properties"), "ORIGIN_MESSAGE_ID"),
+        F.when(F.col("store_host") == store_host, own_id).otherwise(message_id()),
     )
 
 
@@ -321,19 +334,13 @@ def _sent_back_columns(
         property_pair("REAL_QID", retry_queue.cast("string")),
     )
     properties, replaced = F.col("properties"), ("RETRY_TOPIC", "ORIGIN_MESSAGE_ID", "WAIT")
-    # For the store's own host, Spark encodes the address once instead of per message.
-    own_id = F.expr(message_id_sql(text_literal(settings.store_host), "physical_offset"))
-    first_id = F.coalesce(
-        property_value(properties, "ORIGIN_MESSAGE_ID"),
-        F.when(F.col("store_host") == settings.store_host, own_id).otherwise(message_id()),
-    )
     first_topic = F.coalesce(property_value(properties, "RETRY_TOPIC"), F.nullif(F.col("topic"), F.lit("")))
     rewritten = F.concat(
         F.when(is_dead, without(properties, *replaced, "DELAY")).otherwise(
             without(properties, *replaced, *LEVEL_REPLACES)
         ),
         optional_pair("RETRY_TOPIC", first_topic),
-        optional_pair("ORIGIN_MESSAGE_ID", first_id),
+        optional_pair("ORIGIN_MESSAGE_ID", F.col("first_id")),
         F.lit("WAIT\x01false\x02"),
         F.when(is_dead, "DELAY\x010\x02").otherwise(delayed),
     )
