@@ -57,7 +57,8 @@ def finished_runs(home):
     with closing(sqlite3.connect(home / "airflow.db", timeout=60)) as database:
         return database.execute(
             "SELECT run.dag_id, run.state, xcom.value FROM dag_run run "
-            "LEFT JOIN xcom ON xcom.dag_run_id = run.id AND xcom.key = 'return_value' "
+            "JOIN task_instance task ON task.dag_id = run.dag_id AND task.run_id = run.run_id "
+            "LEFT JOIN xcom_v2 xcom ON xcom.task_instance_id = task.id AND xcom.key = 'return_value' "
             "WHERE run.state IN ('success', 'failed') ORDER BY run.id"
         ).fetchall()
 
@@ -105,14 +106,13 @@ def test_delayed_message_fails_once_and_is_consumed(spark, tmp_path):
             runs = finished_runs(home)
             assert all(state == "success" for _, state, _ in runs), task_logs("*")
             is_maintained = any(dag_id == "maintain" for dag_id, _, _ in runs)
-            return is_maintained and any('"consumed": 1' in result for _, _, result in runs)
+            return is_maintained and any('"consumed": 1' in (result or "") for _, _, result in runs)
 
         for command in ("db migrate", "pools import dags/pools.json", "dags reserialize"):
             run("airflow", *command.split())
         run("bash", "-ec", block, cwd=project)
-        # The queue does not need this DAG, but its run shows that it gets none of the params of `cycle`.
+        # The queue does not need this DAG, but it must neither collide with `cycle` nor get its params.
         run("airflow", "dags", "unpause", "maintain")
-        run("airflow", "dags", "unpause", "maintain")  # optional, but it must not collide with `cycle`
         printed = run("airflow", "variables", "get", "commitlake", stdout=subprocess.PIPE)
         variable = json.loads(printed.splitlines()[-1]) | {"profile": "spark-conf/ticks.conf", "dags": BY_DAG}
         run("airflow", "variables", "set", "commitlake", json.dumps(variable))
