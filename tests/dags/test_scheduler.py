@@ -57,8 +57,8 @@ def finished_runs(home):
     with closing(sqlite3.connect(home / "airflow.db", timeout=60)) as database:
         return database.execute(
             "SELECT run.dag_id, run.state, xcom.value FROM dag_run run "
-            "JOIN task_instance task ON task.dag_id = run.dag_id AND task.run_id = run.run_id "
-            "LEFT JOIN xcom_v2 xcom ON xcom.task_instance_id = task.id AND xcom.key = 'return_value' "
+            "LEFT JOIN (task_instance task JOIN xcom_v2 xcom ON xcom.task_instance_id = task.id) "
+            "ON task.dag_id = run.dag_id AND task.run_id = run.run_id AND xcom.key = 'return_value' "
             "WHERE run.state IN ('success', 'failed') ORDER BY run.id"
         ).fetchall()
 
@@ -106,7 +106,7 @@ def test_delayed_message_fails_once_and_is_consumed(spark, tmp_path):
             runs = finished_runs(home)
             assert all(state == "success" for _, state, _ in runs), task_logs("*")
             is_maintained = any(dag_id == "maintain" for dag_id, _, _ in runs)
-            return is_maintained and any('"consumed": 1' in (result or "") for _, _, result in runs)
+            return is_maintained and any('"consumed": 1' in result for _, _, result in runs)
 
         for command in ("db migrate", "pools import dags/pools.json", "dags reserialize"):
             run("airflow", *command.split())
