@@ -68,7 +68,7 @@ def test_cycles_need_few_requests(
     assert busy <= 400
     assert idle <= 100
     # Six of them compare the queues before and after the cycle, for `grown_topics`.
-    assert 0 < len(s3.requests) <= 36, s3.requests
+    assert 0 < len(s3.requests) <= 34, s3.requests
 
 
 @pytest.mark.slow
