@@ -80,7 +80,7 @@ class EveryEngine:
         )
 
     def test_django_project_sends_and_consumes(self, installation: Installation, tmp_path: Path) -> None:
-        installation.install("django>=5.2,<6", "python-dotenv>=1,<2", "gunicorn>=23,<24")
+        installation.install("django>=6.1,<7", "python-dotenv>=1.2,<2", "gunicorn>=27,<28")
         environment = users_environment() | {
             name: str(value) for name, value in installation.variables.items()
         }
