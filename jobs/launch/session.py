@@ -30,7 +30,9 @@ from commitlake.pipelines.engine.spark_internals.process import forward_sigterm
 SMALL_PROFILE = PROFILES / "small.conf"
 # Use only the C1 compiler. That cuts the default code cache to a fifth, which fills within minutes, so restore its size.
 SHORT_RUN = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m"
-# Less inlining makes the C2 compiler several times cheaper, and a larger code cache keeps what it has compiled. Huge pages
+# The limits in local.conf, which suit bulk jobs.
+BULK_INLINING = "-XX:FreqInlineSize=100 -XX:InlineSmallCode=1000 -XX:MaxInlineLevel=6"
+# Even less inlining suits the planner, and a larger code cache keeps what the C2 compiler has compiled. Huge pages
 # save page faults, which are slow in virtual machines; Spark ignores that option outside Linux. If the kernel has
 # disabled them, the JVM would say so on stdout, which is reserved for results.
 MANY_QUERIES = (
@@ -101,6 +103,7 @@ def _startup_settings(is_small: bool, is_short: bool, has_many_queries: bool) ->
         settings |= parse_profile(SMALL_PROFILE)
     if is_short and starts_jvm():
         add_java_options(settings, SHORT_RUN)
-    elif has_many_queries and starts_jvm():  # first, so that the profile's own options win
-        settings[JAVA_OPTIONS] = f"{MANY_QUERIES} {settings.get(JAVA_OPTIONS, '')}".rstrip()
+    elif has_many_queries and starts_jvm():  # first, so that the user's own options win
+        own = settings.get(JAVA_OPTIONS, "").replace(BULK_INLINING, "")
+        settings[JAVA_OPTIONS] = f"{MANY_QUERIES} {own}".rstrip()
     return settings
