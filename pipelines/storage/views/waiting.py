@@ -16,9 +16,9 @@ _REAL_QUEUE = """
 
 def property_sql(name: str) -> str:
     """Return SQL that extracts one property from the raw `log.properties` string, or NULL if it is absent."""
-    pattern = f"concat('(?s)^(?:.*', chr(2), ')?{name}', chr(1), '([^', chr(2), ']+)')"
-    value = f"nullif(regexp_extract(log.properties, {pattern}, 1), '')"
-    # Without a match, the pattern backtracks through the whole text. A byte search rules that out much faster.
+    # A pattern that starts with a literal is several times faster than one that backtracks to the last entry.
+    pattern = f"concat(chr(2), '{name}', chr(1), '([^', chr(2), ']+)')"
+    value = f"try_element_at(regexp_extract_all(concat(chr(2), log.properties), {pattern}, 1), -1)"
     return f"IF(contains(log.properties, concat('{name}', chr(1))), {value}, NULL)"
 
 

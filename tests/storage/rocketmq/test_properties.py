@@ -7,6 +7,7 @@ from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.rocketmq.properties import properties_map, property_value, without
+from commitlake.pipelines.storage.views.waiting import property_sql
 
 pytestmark = pytest.mark.expressions
 
@@ -28,8 +29,12 @@ def decoded_by_spark(
         [(place, text) for place, text in enumerate(texts)], "place int, text string"
     )
     stored = F.col("text")
-    answers = rows.orderBy("place").select(properties_map(stored), property_value(stored, name))
-    return [(row[0], row[1]) for row in answers.collect()]
+    log = rows.orderBy("place").withColumn("properties", stored).alias("log")
+    answers = log.select(
+        properties_map(stored), property_value(stored, name), F.expr(property_sql(name))
+    ).collect()
+    assert [row[2] for row in answers] == [row[1] for row in answers], "the views decode it differently"
+    return [(row[0], row[1]) for row in answers]
 
 
 @pytest.mark.quick
