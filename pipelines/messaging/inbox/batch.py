@@ -35,6 +35,14 @@ _DELETING_THREADS = 8
 
 
 @dataclass(frozen=True)
+class RecordIdentity:
+    """Identifies a record on any replica. Logs that have diverged can have different records at one offset."""
+
+    offset: int
+    append_id: str
+
+
+@dataclass(frozen=True)
 class Manifest:
     """The files of a batch in their order, and the id under which they are appended.
 
@@ -42,7 +50,8 @@ class Manifest:
         verified_offset: An offset before which the log is known not to have the append.
         earlier_ids: The ids under which former masters have appended these files. Any replica may have one of them.
         replayed_in: The term in which a kept batch was given `batch_id`, to be put again.
-        has_append: False for a kept batch of which the log has nothing, because a unique topic had its messages.
+        last_original: For a kept batch that has only repeats, and so no append, the newest record with one of its keys. A
+            log that has this record has all the messages that the batch repeated.
     """
 
     batch_id: str
@@ -50,7 +59,7 @@ class Manifest:
     files: tuple[InboxFile, ...]
     earlier_ids: tuple[str, ...] = ()
     replayed_in: str | None = None
-    has_append: bool = True
+    last_original: RecordIdentity | None = None
 
     @property
     def ids(self) -> tuple[str, ...]:
@@ -103,13 +112,14 @@ class ClaimedBatch:
             return None
         files = tuple(InboxFile(**file) for file in stored["files"])
         earlier_ids = tuple(stored.get("earlier_ids", ()))
+        original = stored.get("last_original")
         return Manifest(
             stored["batch_id"],
             stored["verified_offset"],
             files,
             earlier_ids,
             stored.get("replayed_in"),
-            stored.get("has_append", True),
+            None if original is None else RecordIdentity(**original),
         )
 
     def present(self, manifest: Manifest) -> list[InboxFile]:

@@ -192,6 +192,6 @@ def _put(
     # An id stands for exactly these rows. They differ only if somebody has removed a file by hand.
     batch_id = resumes.batch_id if resumes and resumes.files == good else new_batch_id(log_end)
     batch.record(manifest := Manifest(batch_id, log_end, good))
-    put, end = append_batch(context, batch.inbox, batch_id, list(lines.values()))
-    put = replace(put, quarantined=len(files) - len(good))
-    return put.followed_by(delete_or_keep(context, kept, {batch: manifest}, end))
+    put = append_batch(context, batch.inbox, batch_id, list(lines.values()))
+    finished = delete_or_keep(context, kept, {batch: manifest}, put.end_offset, put.original_offset)
+    return replace(put.result, quarantined=len(files) - len(good)).followed_by(finished)

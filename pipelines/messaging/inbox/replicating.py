@@ -4,10 +4,19 @@ import time
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
+import numpy as np
+from pyspark.sql import functions as F
+
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.inbox.appending import remove_staged
-from commitlake.pipelines.messaging.inbox.batch import MANIFEST, ClaimedBatch, Manifest, new_batch_id
+from commitlake.pipelines.messaging.inbox.batch import (
+    MANIFEST,
+    ClaimedBatch,
+    Manifest,
+    RecordIdentity,
+    new_batch_id,
+)
 from commitlake.pipelines.messaging.inbox.directory import KEPT
 from commitlake.pipelines.messaging.inbox.kept import KeptBatches
 from commitlake.pipelines.messaging.inbox.reading import FileLines
@@ -20,6 +29,7 @@ from commitlake.pipelines.messaging.inbox.steps import (
 )
 from commitlake.pipelines.storage.log.append import commit_append
 from commitlake.pipelines.storage.log.append_ids import near_batches
+from commitlake.pipelines.storage.log.claims import at_offsets, spans_of_offsets
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
@@ -40,15 +50,26 @@ Batches = Mapping[ClaimedBatch, Manifest]
 
 
 def delete_or_keep(
-    context: JobContext, kept: KeptBatches, batches: Batches, end_offset: int | None
+    context: JobContext,
+    kept: KeptBatches,
+    batches: Batches,
+    end_offset: int | None,
+    original_offset: int | None = None,
 ) -> InboxResult:
-    """Finish batches whose messages end by `end_offset`, which is None if the store has refused them all."""
+    """Finish batches whose messages end by `end_offset`, which is None if the store has refused them all.
+
+    Args:
+        original_offset: If the batches were just found to have only repeats, the newest record with one of their keys.
+    """
     result = InboxResult()
     is_needed = end_offset is not None and not _is_replicated(context.store.snapshot(), end_offset)
+    original = None
+    if is_needed and original_offset is not None:
+        original = next(iter(_records_at(context.store.snapshot(), [original_offset])), None)
     for batch, manifest in batches.items():
         if end_offset is not None and is_needed:
-            if not context.store.snapshot().may_have(COMMITLOG, near_batches(*manifest.ids)):
-                batch.record(replace(manifest, has_append=False))
+            if original is not None:
+                batch.record(replace(manifest, last_original=original))
             kept.keep(batch, len(manifest.files), end_offset)
             result = result.followed_by(InboxResult(files=len(manifest.files)))
         else:
@@ -79,7 +100,7 @@ def is_rewound(snapshot: Snapshot, kept: KeptBatches) -> bool:
     if offsets.next_offset < names[-1].end_offset:
         return True
     manifests = (_manifest_of(kept.batch(name)) for name in reversed(names))
-    if (manifest := next((each for each in manifests if each.has_append), None)) is None:
+    if (manifest := next((each for each in manifests if each.last_original is None), None)) is None:
         return False
     may_have_expired = manifest.verified_offset < offsets.min_offset
     return not (may_have_expired or snapshot.may_have(COMMITLOG, near_batches(*manifest.ids)))
@@ -97,11 +118,10 @@ def replay(context: JobContext, kept: KeptBatches, max_files: int, max_bytes: in
             remove_staged(context.store, batch_id)
     snapshot = context.store.snapshot()
     log_end = read_log_offsets(snapshot).next_offset  # pins the log after its start offset
-    stored_ids = _stored_among(snapshot, [each for manifest in batches.values() for each in manifest.ids])
+    stored = _stored_batches(snapshot, batches)
     flush_commit(context.store.delta(COMMITLOG), snapshot.version(COMMITLOG))
     # Retention raises the start offset before it deletes rows, so read the offset after the log.
     log_start = read_log_offsets(context.store.snapshot()).min_offset
-    stored = _stored_batches(batches, stored_ids)
     result = replace(delete_or_keep(context, kept, stored, log_end), files=0)
     missing = {batch: manifest for batch, manifest in batches.items() if batch not in stored}
     for batch in [batch for batch, manifest in missing.items() if manifest.verified_offset < log_start]:
@@ -157,14 +177,31 @@ def _oldest_of_earlier_terms(kept: KeptBatches, max_files: int, max_bytes: int) 
     return batches
 
 
-def _stored_batches(batches: Batches, stored_ids: set[str]) -> Batches:
-    """Select the batches that the log has. If it has a later batch, it has the messages that an earlier one repeated."""
-    is_found = [not stored_ids.isdisjoint(each.ids) for each in batches.values()]
+def _stored_batches(snapshot: Snapshot, batches: Batches) -> Batches:
+    """Select the batches whose append the log has, and the batches of repeats whose originals it has.
+
+    Putting such repeats again would revive an original that has been cancelled since.
+    """
+    manifests = batches.values()
+    stored_ids = _stored_among(snapshot, [each for manifest in manifests for each in manifest.ids])
+    originals = _records_at(snapshot, [each.last_original.offset for each in manifests if each.last_original])
     return {
         batch: each
-        for place, (batch, each) in enumerate(batches.items())
-        if is_found[place] or (not each.has_append and any(is_found[place:]))
+        for batch, each in batches.items()
+        if not stored_ids.isdisjoint(each.ids) or each.last_original in originals
     }
+
+
+def _records_at(snapshot: Snapshot, offsets: list[int]) -> set[RecordIdentity]:
+    """Identify the log's records at those of the offsets that it has."""
+    if not offsets:
+        return set()
+    near = snapshot.read(COMMITLOG, at_offsets(spans_of_offsets(np.unique(offsets))))
+    # Collects at most one row per kept batch.
+    rows = (
+        near.where(F.col("physical_offset").isin(*offsets)).select("physical_offset", "append_id").collect()
+    )
+    return {RecordIdentity(row.physical_offset, row.append_id) for row in rows}
 
 
 def _plan_fence(snapshot: Snapshot) -> Plan:
@@ -199,7 +236,6 @@ def _put_again(context: JobContext, kept: KeptBatches, batches: Batches, log_end
     context.info(
         f"putting {plural(len(lines), 'kept file')} again, because this store's log lacks the messages"
     )
-    put, end_offset = append_batch(context, kept.inbox, batch_id, lines)
-    return replace(put, quarantined=quarantined).followed_by(
-        delete_or_keep(context, kept, recorded, end_offset)
-    )
+    put = append_batch(context, kept.inbox, batch_id, lines)
+    finished = delete_or_keep(context, kept, recorded, put.end_offset, put.original_offset)
+    return replace(put.result, quarantined=quarantined).followed_by(finished)

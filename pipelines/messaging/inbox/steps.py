@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from commitlake.pipelines.errors import BadInput
@@ -14,6 +15,20 @@ from commitlake.pipelines.messaging.inbox.reading import FileLines, read_lines
 from commitlake.pipelines.messaging.inbox.result import InboxResult
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
+
+
+@dataclass(frozen=True)
+class InboxAppend:
+    """The outcome of a batch's put.
+
+    Attributes:
+        end_offset: An offset by which its messages end, or None if the store has refused them all.
+        original_offset: If the batch has only repeats, the offset of the newest record with one of its keys.
+    """
+
+    result: InboxResult
+    end_offset: int | None
+    original_offset: int | None
 
 
 def read_batch(
@@ -29,10 +44,8 @@ def read_batch(
     return lines
 
 
-def append_batch(
-    context: JobContext, inbox: Path, batch_id: str, lines: Sequence[FileLines]
-) -> tuple[InboxResult, int | None]:
-    """Append lines under a recorded id. Also return an offset by which they end, or None if the log got none."""
+def append_batch(context: JobContext, inbox: Path, batch_id: str, lines: Sequence[FileLines]) -> InboxAppend:
+    """Append lines under a recorded id."""
     counts = append_lines(context, batch_id, lines)
     if counts.rejected:
         has_transactions = any(each.content.startswith(TRANSACTION_START) for each in lines)
@@ -55,7 +68,8 @@ def append_batch(
         created_topics=counts.created_topics,
         duplicates=counts.duplicates,
     )
-    return result, end
+    has_append = counts.appended or counts.already
+    return InboxAppend(result, end, None if has_append else counts.holder_offset)
 
 
 def delete_batch(context: JobContext, batch: ClaimedBatch, manifest: Manifest) -> InboxResult:

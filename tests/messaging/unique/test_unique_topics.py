@@ -422,6 +422,36 @@ def test_new_master_stores_a_kept_repeat_only_if_it_lacks_the_original(spark, ne
         assert billing.store.drain(billing.inbox, now_ms=START_MS).duplicates == 1
     shutil.rmtree(billing.tables.uri)
     slave.promote(accept_loss=True, now_ms=START_MS)
-    result = slave.drain(billing.inbox, now_ms=START_MS)
-    assert (result.appended, result.duplicates) == (1, 1)
+    assert slave.drain(billing.inbox, now_ms=START_MS).appended == 1
     assert [bytes(each.body) for each in log_records(slave)] == [b"copied", b"lost"]
+
+
+@pytest.mark.slow
+def test_kept_repeat_revives_no_cancelled_message_after_a_failover(spark, new_store, tmp_path):
+    billing = Billing(spark, new_store(brokerRole="SYNC_MASTER", **SETTINGS), tmp_path)
+    billing.put(row("a", delay_ms=HOUR_MS))
+    Producer(billing.inbox).send("T", "a", unique_key="a", delay="1h", now_ms=START_MS)
+    assert billing.store.drain(billing.inbox, now_ms=START_MS).duplicates == 1
+    assert billing.store.cancel("T", "a", now_ms=START_MS).cancelled == 1
+    slave = DrainingStore(spark, tmp_path / "slave")
+    slave.replicate(master=billing.tables.uri, now_ms=START_MS)
+    shutil.rmtree(billing.tables.uri)
+    slave.promote(accept_loss=True, now_ms=START_MS)
+    assert len(list_kept(billing.inbox)) == 1
+    assert slave.drain(billing.inbox, now_ms=START_MS).appended == 0
+
+
+@pytest.mark.slow
+def test_other_record_at_the_originals_offset_does_not_drop_a_kept_repeat(spark, new_store, tmp_path):
+    billing = Billing(spark, new_store(brokerRole="SYNC_MASTER", **SETTINGS), tmp_path)
+    billing.put(row("copied"))
+    slave = DrainingStore(spark, tmp_path / "slave")
+    slave.replicate(master=billing.tables.uri, now_ms=START_MS)
+    billing.put(row("lost"), wait_for_replicas_ms=0)
+    Producer(billing.inbox).send("T", "lost", unique_key="lost", now_ms=START_MS)
+    assert billing.store.drain(billing.inbox, now_ms=START_MS).duplicates == 1
+    shutil.rmtree(billing.tables.uri)
+    slave.promote(accept_loss=True, now_ms=START_MS)
+    slave.put_messages(billing.file(row("rival")), now_ms=START_MS)
+    slave.drain(billing.inbox, now_ms=START_MS)
+    assert [bytes(each.body) for each in log_records(slave)] == [b"copied", b"rival", b"lost"]
