@@ -208,15 +208,23 @@ def _counted(
 ) -> list[CountedSplit]:
     with reporting_read_errors(given.source):
         projected = given.messages(files).select(*given.counted_columns(with_reasons))
-        # Until their total size is known, each split returns its keys only if they fit its share of the limit.
-        for share in (MAX_KEY_BYTES // (given.max_splits() if given.unique.windows else 1), MAX_KEY_BYTES):
-            counted = counted_splits(
-                projected, replace(rules, max_carried_bytes=share), given.source.is_short
-            )
-            _expect_keys_fit(counted)
-            if all(split.carried_bytes <= share for split in counted):
-                break
+        if given.unique.windows and given.unique.limits_keys:
+            counted = _counted_with_limited_keys(projected, given, rules)
+        else:
+            counted = counted_splits(projected, rules, given.source.is_short)
     return sorted(counted, key=lambda split: (given.source.hashes[split.id[0]], split.id[1]))
+
+
+def _counted_with_limited_keys(
+    projected: DataFrame, given: AcceptedInput, rules: CountRules
+) -> list[CountedSplit]:
+    """Until their total size is known, each split returns its keys only if they fit its share of the limit."""
+    for share in (MAX_KEY_BYTES // given.max_splits(), MAX_KEY_BYTES):
+        counted = counted_splits(projected, replace(rules, max_carried_bytes=share), given.source.is_short)
+        _expect_keys_fit(counted)
+        if all(split.carried_bytes <= share for split in counted):
+            break
+    return counted
 
 
 def _expect_keys_fit(splits: Sequence[CountedSplit]) -> None:
@@ -224,8 +232,8 @@ def _expect_keys_fit(splits: Sequence[CountedSplit]) -> None:
     if key_bytes > MAX_KEY_BYTES:
         raise BadInput(
             f"The input has {rows:,} rows, but one put can compare the unique keys of only about "
-            f"{rows * MAX_KEY_BYTES // key_bytes:,} such rows ({MAX_KEY_BYTES // 1024**2} MiB). Put it in smaller parts: "
-            "fewer files at a time, a filtered DataFrame, or smaller micro-batches. A unique topic also recognizes "
-            "repeats between the parts.",
+            f"{rows * MAX_KEY_BYTES // key_bytes:,} such rows ({MAX_KEY_BYTES // 1024**2} MiB). Nothing was written. "
+            "Put it in smaller parts: fewer files at a time, or filtered DataFrames. A unique topic also recognizes "
+            "repeats between the parts. For a Delta table, then pass --starting-version to continue with later commits.",
             code="INPUT_LIMIT_EXCEEDED",
         )

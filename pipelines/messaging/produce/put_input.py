@@ -27,6 +27,7 @@ from commitlake.pipelines.messaging.produce.counted_input import (
     count_input,
     overrun_queues,
 )
+from commitlake.pipelines.messaging.produce.micro_batches import current_micro_batch
 from commitlake.pipelines.messaging.produce.notices import Notice, rows_with, warn_of_notices
 from commitlake.pipelines.messaging.produce.put import (
     BatchProgress,
@@ -189,7 +190,9 @@ def put_input(
         body_schemas=options.body_schemas,
         delays_from_birth=options.delays_from_birth,
     )
-    given = AcceptedInput(context.spark, source, rules, unique=_uniqueness(topics, options))
+    # The journal, an inbox or a stream's checkpoint would offer the same rows again after every refusal.
+    limits_keys = journaled is None and current_micro_batch(context.spark) is None
+    given = AcceptedInput(context.spark, source, rules, unique=_uniqueness(topics, options, limits_keys))
     with ExitStack() as cleanup:
         with spark_thread_pool(context.spark) as thread, context.progress("counting", None, "rows"):
             lookup = thread.submit(read_batch_progress, store.snapshot(), batch_id, journaled)
@@ -224,12 +227,12 @@ def put_input(
         return _put_with_cancellations(context, put, topics, progress, prepare)
 
 
-def _uniqueness(topics: PutTopics, options: PutOptions) -> Uniqueness:
+def _uniqueness(topics: PutTopics, options: PutOptions, limits_keys: bool) -> Uniqueness:
     """Select the unique topics that the input can have rows for."""
     windows = {} if options.keeps_repeats else unique_windows(topics.existing)
     only = None if options.input.topic_map else options.input.topic
     return Uniqueness(
-        {topic: ms for topic, ms in windows.items() if only in (None, topic)}, options.are_sends
+        {topic: ms for topic, ms in windows.items() if only in (None, topic)}, options.are_sends, limits_keys
     )
 
 

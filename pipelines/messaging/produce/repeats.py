@@ -1,7 +1,7 @@
 """Apply the rule of unique topics to a put's input, and notice when the verdicts are out of date.
 
-The counting pass brings the keys to the driver, and refuses an input with more than MAX_KEY_BYTES. The verdicts hold for
-one version of the log. Each append checks them against later versions, under its compare-and-swap.
+The counting pass brings the keys to the driver, and refuses a new input with more than MAX_KEY_BYTES. The verdicts hold
+for one version of the log. Each append checks them against later versions, under its compare-and-swap.
 
 No verdict is stored. A resumed put finds the rows that it has appended by their keys, and leaves out the others again.
 """
@@ -120,7 +120,8 @@ def with_current_windows(snapshot: Snapshot, counted: CountedInput) -> CountedIn
     given, current = counted.given, unique_windows(read_topics(snapshot))
     if _agree(current, given.unique.windows, counted.topics):
         return counted
-    return counted.counted_again(replace(given, unique=replace(given.unique, windows=current)))
+    unique = replace(given.unique, windows=current, limits_keys=False)  # the put has begun
+    return counted.counted_again(replace(given, unique=unique))
 
 
 def _agree(windows: Windows, others: Windows, topics: frozenset[str]) -> bool:

@@ -29,12 +29,14 @@ class Uniqueness:
 
     Attributes:
         are_sends: Whether the rows are an application's sends, which need no key of their own.
+        limits_keys: Whether too many keys are an error. False if the user could not put the input in smaller parts.
         refused: The verdict on each input row that is not accepted.
         splits: The input's splits, by which its rows are numbered.
     """
 
     windows: Windows = field(default_factory=dict)
     are_sends: bool = False
+    limits_keys: bool = True
     refused: Mapping[int, Verdict] = field(default_factory=dict)
     splits: tuple[CountedSplit, ...] = ()
 

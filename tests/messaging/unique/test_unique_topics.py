@@ -344,7 +344,8 @@ def test_resend_to_the_gateway_is_stored_once(billing):
 
 
 @pytest.mark.slow
-def test_stream_adds_only_new_keys(billing, spark):
+def test_stream_adds_only_new_keys_however_many(billing, spark, monkeypatch):
+    monkeypatch.setattr(counted_input, "MAX_KEY_BYTES", 1)
     landing = billing.directory / "landing"
     landing.mkdir()
     for keys in ("ab", "ba", "bc"):
@@ -392,6 +393,15 @@ def test_input_with_too_many_keys_is_refused_and_fits_in_parts(billing, monkeypa
     files = [billing.file(*rows[10:110]), billing.file(rows[0])]
     result = billing.store.put_messages(files, now_ms=START_MS)
     assert (result.appended, result.duplicates) == (10, 91)
+
+
+@pytest.mark.slow
+def test_inbox_is_not_refused_for_its_keys(billing, monkeypatch):
+    monkeypatch.setattr(counted_input, "MAX_KEY_BYTES", 1)
+    for key in "aab":
+        Producer(billing.inbox).send("T", key, unique_key=key, now_ms=START_MS)
+    result = billing.store.drain(billing.inbox, now_ms=START_MS)
+    assert (result.appended, result.duplicates) == (2, 1)
 
 
 @pytest.mark.slow
