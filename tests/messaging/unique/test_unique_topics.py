@@ -465,3 +465,15 @@ def test_other_record_at_the_originals_offset_does_not_drop_a_kept_repeat(spark,
     slave.put_messages(billing.file(row("rival")), now_ms=START_MS)
     slave.drain(billing.inbox, now_ms=START_MS)
     assert [bytes(each.body) for each in log_records(slave)] == [b"copied", b"rival", b"lost"]
+
+
+@pytest.mark.slow
+def test_retry_and_redrive_are_not_repeats(billing):
+    store = billing.store
+    billing.put(row("retried"), row("dead"), dispatch=True)
+    retried, dead = (each.physical_offset for each in log_records(billing.tables))
+    requests = billing.file({"physical_offset": retried}, {"physical_offset": dead, "delay_level": -1})
+    store.send_back(requests, group="g", now_ms=START_MS)
+    store.redrive("topic = '%DLQ%g'", all_groups=True, now_ms=START_MS)
+    store.deliver(now_ms=START_MS + HOUR_MS)
+    assert (billing.bodies(), billing.bodies("%RETRY%g")) == (["retried", "dead", "dead"], ["retried"])
