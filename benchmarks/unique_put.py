@@ -4,6 +4,7 @@
 
 All stored messages are in the unique topic and within its window, so no lookup can skip them. Each has a unique key and
 one more key in the index. The two topics alternate in one warm session, and the store is dispatched between rounds.
+Stored keys are consecutive numbers. The puts have such keys or random ones, and the sends random ones.
 """
 
 import argparse
@@ -26,12 +27,13 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.figures import keep
 
 TOPICS = ORDINARY, UNIQUE = "ordinary", "unique"
+KEYS = {"consecutive": "concat('invoice-', id)", "random": "md5(string(id))"}
 SENDS_PER_CYCLE, CYCLES_PER_ROUND = (20, 500), 2
 
 
-def invoices(spark: SparkSession, first: int, count: int) -> DataFrame:
+def invoices(spark: SparkSession, first: int, count: int, keys: str = "consecutive") -> DataFrame:
     return spark.range(first, first + count).selectExpr(
-        "concat('invoice-', id) AS unique_key",
+        f"{KEYS[keys]} AS unique_key",
         "concat('customer-', id % 100000) AS keys",
         "to_json(named_struct('invoice', id, 'note', repeat(md5(string(id)), 5))) AS body",
     )
@@ -74,10 +76,11 @@ def main() -> None:
 
         for number in range(options.warm_ups + options.rounds):
             first, measured = options.stored + number * count, defaultdict(list)
-            for topic in TOPICS:
-                invoices(spark, first, count).write.parquet(f"{root}/{topic}{number}")
-                measured[f"put of {count:,}", topic] += [
-                    seconds_of(partial(put, f"{topic}{number}", topic, count))
+            for keys, topic in product(KEYS, TOPICS):
+                source = f"{keys}-{topic}-{number}"
+                invoices(spark, first, count, keys).write.parquet(f"{root}/{source}")
+                measured[f"put of {count:,} {keys} keys", topic] += [
+                    seconds_of(partial(put, source, topic, count))
                 ]
                 store.dispatch()
             for sends, topic in product(SENDS_PER_CYCLE * CYCLES_PER_ROUND, TOPICS):

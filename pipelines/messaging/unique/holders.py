@@ -46,7 +46,7 @@ MAX_NAMED_HASHES = 100
 LARGE_INDEX_ENTRIES = 1_000_000
 # Without any range, the index would be read through Delta, which first runs queries of its own.
 _EVERY_ENTRY = between("key_hash")
-_HOUR_MS = 3_600_000
+_HOUR_MS, _HASH_VALUES = 3_600_000, 2**31
 
 RECORDS = pa.schema(
     {
@@ -191,18 +191,34 @@ def _candidates(
 def _narrowed(snapshot: Snapshot, hashes: np.ndarray) -> tuple[np.ndarray, RowFilter]:
     """Return the hashes that the index may have, and a filter that covers their entries.
 
-    For a few keys in a large index, a scan of one column leaves so few hashes that the filter can name them.
+    If there are too many to name in the filter, a scan of one column may leave few enough.
     """
     entries = row_count(snapshot.listed_files(MESSAGE_INDEX) or ()) or 0
-    chance_hits = len(hashes) * entries / 2**31
-    if entries <= LARGE_INDEX_ENTRIES or chance_hits > MAX_NAMED_HASHES:
+    if entries <= LARGE_INDEX_ENTRIES:
         return hashes, _EVERY_ENTRY
-    with isolated_reads(snapshot.store.spark):
-        stored = followed_rows(snapshot, MESSAGE_INDEX, _EVERY_ENTRY).select(
-            F.col("key_hash").cast("long").alias("code")
-        )
-        hits = np.unique(stored.where(search(hashes, F.col("code")) >= 0).toArrow()["code"].to_numpy())
-    return hits, one_of("key_hash", hits.tolist()) if len(hits) <= MAX_NAMED_HASHES else _EVERY_ENTRY
+    chance_hits = len(hashes) * entries / _HASH_VALUES
+    if len(hashes) > MAX_NAMED_HASHES >= chance_hits:
+        with isolated_reads(snapshot.store.spark):
+            stored = followed_rows(snapshot, MESSAGE_INDEX, covering(hashes))
+            codes = stored.select(F.col("key_hash").cast("long").alias("code"))
+            hashes = np.unique(codes.where(search(hashes, F.col("code")) >= 0).toArrow()["code"].to_numpy())
+    return hashes, covering(hashes)
+
+
+def covering(hashes: np.ndarray) -> RowFilter:
+    """Match the index entries with some hashes. Consecutive keys, such as invoice numbers, have a few narrow ranges.
+
+    >>> covering(np.array([7, 9])).ranges, covering(np.r_[0:500, 2**30]).ranges
+    ({'key_hash': [(7, 7), (9, 9)]}, {'key_hash': [(0, 499), (1073741824, 1073741824)]})
+    >>> covering(np.arange(0, 2**31, 2**20)).ranges
+    {'key_hash': [(None, None)]}
+    """
+    if len(hashes) <= MAX_NAMED_HASHES:
+        return one_of("key_hash", hashes.tolist())
+    spans = spans_of_offsets(hashes)
+    # Testing wide ranges on each row costs more than they save.
+    is_narrow = sum(last - first for first, last in spans) < _HASH_VALUES / 4
+    return RowFilter({"key_hash": spans}) if is_narrow else _EVERY_ENTRY
 
 
 def _indexed(

@@ -107,8 +107,10 @@ def test_command_sets_lists_and_removes_the_window(billing, commitlake):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("on_driver_and_executors")
-def test_index_gives_only_candidates(billing, monkeypatch):
+@pytest.mark.parametrize("named", [0, 4, 100])
+def test_index_gives_only_candidates(billing, monkeypatch, named):
     monkeypatch.setattr(holders, "LARGE_INDEX_ENTRIES", 0)
+    monkeypatch.setattr(holders, "MAX_NAMED_HASHES", named)
     # "Aa" and "BB" have the same Java hash.
     first = [
         row("Aa"),
