@@ -52,7 +52,7 @@ from commitlake.pipelines.storage.store.table_commit import flush_commit
 from commitlake.schemas import COMMITLOG
 
 # The bounds of one batch, which keep a backlog from holding up the rest of a cycle. A larger file is a batch of its own.
-MAX_FILES, MAX_BYTES = 10_000, 16 * 1024**2
+MAX_FILES, MAX_BYTES = 10_000, 32 * 1024**2
 
 
 def drain_inbox(context: JobContext, inbox: str) -> InboxResult:

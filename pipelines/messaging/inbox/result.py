@@ -14,7 +14,7 @@ class InboxResult(OperationResult):
         files: Files that were put. A `SYNC_MASTER` keeps them until enough replicas have their messages.
         quarantined: Files that were moved to the inbox's directory `_quarantine`.
         rejected: Messages of the other files that the store refused, which are in `rejected_messages`.
-        has_more: Whether the drain stopped at its limit of 10,000 files or 16 MiB, with more files ready.
+        has_more: Whether the drain stopped at its limit of 10,000 files or 32 MiB, with more files ready.
         created_topics: The topics that the messages created. The result line does not have them.
         drained_to_ms: With `has_more`, when the last file that was taken had been sent. It is not in the result line either.
         duplicates: Messages that their unique topic already had. None if no message was for such a topic.
