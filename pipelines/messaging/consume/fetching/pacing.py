@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 COMMIT_SECONDS = 10.0
 # A group with a rate limit cannot make up for the time between its batches, so they are longer.
-LIMITED_BATCH_SECONDS = 20.0
+LIMITED_BATCH_SECONDS = 30.0
 # A consumer that stops goes on with its buffered messages for the first time, and starts no call after the second.
 # That leaves time to commit within the ten seconds that a container gets.
 WIND_DOWN_SECONDS, STOP_SECONDS = 3.0, 5.0
