@@ -19,7 +19,7 @@ from commitlake.pipelines.messaging.produce.counted_input import CountedInput
 from commitlake.pipelines.messaging.produce.selectors import Selector, with_selected_queues
 from commitlake.pipelines.messaging.produce.violations import AcceptRules
 from commitlake.pipelines.storage.log.count import DEFAULT_ARRIVAL, SAMPLE_INTERVAL_ROWS, CountedSplit
-from commitlake.pipelines.storage.log.place import input_row, last_not_above
+from commitlake.pipelines.storage.log.offset_columns import input_row, last_not_above
 
 # Stored (possibly compressed) input bytes per staged file. One task sorts each file and later reads it as one split.
 FILE_BYTES = 128 * 1024**2

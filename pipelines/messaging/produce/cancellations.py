@@ -24,7 +24,7 @@ from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.delay.cancellable import delivered_since, message_name, pending_named
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
 from commitlake.pipelines.messaging.produce.divert import cancelled_name, cancels_by_key
-from commitlake.pipelines.storage.log.place import input_row
+from commitlake.pipelines.storage.log.offset_columns import input_row
 from commitlake.pipelines.storage.rocketmq.cancel_bounds import BOUND_PREFIX
 from commitlake.pipelines.storage.rocketmq.limits import RECALLED_DUE_MS
 from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC

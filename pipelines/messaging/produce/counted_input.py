@@ -12,7 +12,8 @@ from commitlake.pipelines.messaging.inputs.messages import MessageInput, reporti
 from commitlake.pipelines.messaging.produce.accepted_input import AcceptedInput
 from commitlake.pipelines.messaging.produce.put_topics import PutTopics
 from commitlake.pipelines.storage.log.count import CountedSplit, CountRules, counted_splits
-from commitlake.pipelines.storage.log.place import Placement, is_placed, place, with_offsets
+from commitlake.pipelines.storage.log.offset_columns import is_placed, with_offsets
+from commitlake.pipelines.storage.log.place import Placement, place
 from commitlake.pipelines.storage.rocketmq.record import BLANK_BYTES
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets
 

@@ -55,7 +55,7 @@ from commitlake.pipelines.messaging.retry.send_back import plan_group
 from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory
 from commitlake.pipelines.storage.log.append import commit_append
 from commitlake.pipelines.storage.log.append_ids import is_put_by
-from commitlake.pipelines.storage.log.place import describe_count_mismatch
+from commitlake.pipelines.storage.log.offset_columns import describe_count_mismatch
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.metadata.permissions import expect_store_writable
 from commitlake.pipelines.storage.metadata.topic_warnings import commit_topics

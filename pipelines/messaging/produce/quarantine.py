@@ -9,7 +9,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
 from commitlake.pipelines.storage.log.count import SKIPPED, CountedSplit
-from commitlake.pipelines.storage.log.place import input_row
+from commitlake.pipelines.storage.log.offset_columns import input_row
 from commitlake.pipelines.storage.rocketmq.redaction import ERASED_TEXT
 from commitlake.pipelines.storage.store.log_offsets import EMPTY_LOG_OFFSETS
 from commitlake.pipelines.storage.store.plan import Plan

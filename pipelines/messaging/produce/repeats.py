@@ -33,7 +33,7 @@ from commitlake.pipelines.messaging.unique.rule import (
     verdicts_on,
 )
 from commitlake.pipelines.storage.log.count import CARRIED_ROW
-from commitlake.pipelines.storage.log.place import input_row
+from commitlake.pipelines.storage.log.offset_columns import input_row
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.metadata.unique_windows import Windows, unique_windows
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC

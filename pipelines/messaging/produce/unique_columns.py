@@ -16,7 +16,7 @@ from commitlake.pipelines.messaging.produce.divert import cancelled_name, cancel
 from commitlake.pipelines.messaging.unique.keys import indexed_word, key_columns
 from commitlake.pipelines.messaging.unique.rule import Verdict
 from commitlake.pipelines.storage.log.count import CARRIED, SKIPPED, CountedSplit
-from commitlake.pipelines.storage.log.place import input_row
+from commitlake.pipelines.storage.log.offset_columns import input_row
 from commitlake.pipelines.storage.metadata.unique_windows import Windows
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED
 from commitlake.pipelines.storage.rocketmq.limits import RECALLED_DUE_MS

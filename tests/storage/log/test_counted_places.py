@@ -11,7 +11,8 @@ import pytest
 from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.pipelines.storage.log.count import CountedSplit, CountRules, QueueNums, split_counter
-from commitlake.pipelines.storage.log.place import Placement, input_row, is_placed, place, with_offsets
+from commitlake.pipelines.storage.log.offset_columns import input_row, is_placed, with_offsets
+from commitlake.pipelines.storage.log.place import Placement, place
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets
 
 SEGMENT_BYTES = 1_000
