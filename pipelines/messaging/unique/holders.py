@@ -40,8 +40,9 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.bodies import decompressed_body, may_be_compressed
 from commitlake.schemas import COMMITLOG, MESSAGE_INDEX
 
-# Up to this many hashes are named in the query, so that Parquet skips most of the index. More would be slow to plan.
-MAX_NAMED_HASHES = 100
+# Up to this many hashes are named in the query, so that Parquet skips most of the index. With a few hundred, the
+# generated filter is too large for the JIT compiler, and ten times slower than a scan.
+MAX_NAMED_HASHES = 120
 # Up to this size, scanning all columns of the index costs less than a further query.
 LARGE_INDEX_ENTRIES = 1_000_000
 # Without any range, the index would be read through Delta, which first runs queries of its own.
@@ -177,7 +178,7 @@ def _candidates(
     found = []
     if stored_topics and last_indexed >= 0:
         hashes = np.unique(np.concatenate([keys[name].to_numpy() for name in ("index_hash", *hash_columns)]))
-        hashes, within = _narrowed(snapshot, hashes.astype(np.int64))
+        hashes, within = _narrowed(snapshot, hashes.astype(np.int64), stored_topics)
         if len(hashes):
             found.append(_indexed(snapshot, within, hashes, keys, stored_topics, since_ms))
     later = undispatched(snapshot, MESSAGE_INDEX) & one_of("topic", stored_topics)
@@ -188,10 +189,10 @@ def _candidates(
     return np.unique(reduce(DataFrame.union, found).toArrow()["physical_offset"].to_numpy())
 
 
-def _narrowed(snapshot: Snapshot, hashes: np.ndarray) -> tuple[np.ndarray, RowFilter]:
+def _narrowed(snapshot: Snapshot, hashes: np.ndarray, topics: list[str]) -> tuple[np.ndarray, RowFilter]:
     """Return the hashes that the index may have, and a filter that covers their entries.
 
-    If there are too many to name in the filter, a scan of one column may leave few enough.
+    If there are too many to name in the filter, a scan without the keys may leave few enough.
     """
     entries = row_count(snapshot.listed_files(MESSAGE_INDEX) or ()) or 0
     if entries <= LARGE_INDEX_ENTRIES:
@@ -199,7 +200,7 @@ def _narrowed(snapshot: Snapshot, hashes: np.ndarray) -> tuple[np.ndarray, RowFi
     chance_hits = len(hashes) * entries / _HASH_VALUES
     if len(hashes) > MAX_NAMED_HASHES >= chance_hits:
         with isolated_reads(snapshot.store.spark):
-            stored = followed_rows(snapshot, MESSAGE_INDEX, covering(hashes))
+            stored = followed_rows(snapshot, MESSAGE_INDEX, covering(hashes) & one_of("topic", topics))
             codes = stored.select(F.col("key_hash").cast("long").alias("code"))
             hashes = np.unique(codes.where(search(hashes, F.col("code")) >= 0).toArrow()["code"].to_numpy())
     return hashes, covering(hashes)

@@ -2,6 +2,7 @@
 
 from collections.abc import MutableMapping, Sequence
 from functools import reduce
+from itertools import batched
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -18,10 +19,12 @@ from commitlake.pipelines.engine.spark_internals.jvm import per_application_by
 from commitlake.pipelines.storage.store.threads import map_files
 from commitlake.pipelines.storage.store.tiny_files import TinyFileReader
 from commitlake.pipelines.uris import literal_path, local_path
-from commitlake.schemas import COMMITLOG, DERIVED, Table
+from commitlake.schemas import COMMITLOG, DERIVED, MESSAGE_INDEX, Table
 
 # Most partitions and files for Spark to read directly. Each partition needs its own scan, and each file a status request.
 MAX_DIRECT_PARTITIONS, MAX_DIRECT_FILES = 8, 32
+# A lookup of many keys touches most files of the index, but few of their pages, so several scans are faster than Delta.
+MAX_INDEX_SCANS = 4
 # Up to this size, planning and scheduling a query take longer than reading its files.
 SMALL_BYTES = 4 * 1024**2
 # Most files for the driver to read itself. It keeps their rows, so a long-running job reads each file once.
@@ -51,6 +54,12 @@ def read_files(
     Returns None if they are too many, span too many partitions or one is missing or has another size. A direct read fails
     during analysis for a missing file and skips an empty one, whereas a Delta read fails if either is scanned.
     """
+    if table is MESSAGE_INDEX and MAX_DIRECT_FILES < len(files) <= MAX_DIRECT_FILES * MAX_INDEX_SCANS:
+        batches = batched(files, MAX_DIRECT_FILES, strict=False)
+        scans = [
+            scan for batch in batches if (scan := read_files(spark, path, table, batch, tiny)) is not None
+        ]
+        return reduce(DataFrame.unionAll, scans) if len(scans) * MAX_DIRECT_FILES >= len(files) else None
     by_partition: dict[Partition, dict[str, int]] = {}
     for file in files[: MAX_DIRECT_FILES + 1]:
         by_partition.setdefault(tuple(file.partition.items()), {})[f"{path}/{file.name}"] = file.size

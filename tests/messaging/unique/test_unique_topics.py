@@ -13,6 +13,7 @@ from commitlake.pipelines.messaging.inbox.kept import list_kept
 from commitlake.pipelines.messaging.produce import counted_input, put_input
 from commitlake.pipelines.messaging.transaction import TransactionState
 from commitlake.pipelines.messaging.unique import holders
+from commitlake.pipelines.storage.store import direct_reads
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.schemas import STORE_SETTINGS
@@ -121,6 +122,14 @@ def test_index_gives_only_candidates(billing, monkeypatch, named):
     ]
     assert billing.put(*first, dispatch=True) == (5, 0, 0)
     assert billing.put(*map(row, ("BB", "x", "1", "y 1", "word", "t", "Aa", "x 1", "no digit"))) == (6, 3, 0)
+
+
+@pytest.mark.slow
+def test_repeats_are_found_in_every_scan_of_the_index(billing, monkeypatch):
+    monkeypatch.setattr(direct_reads, "MAX_DIRECT_FILES", 2)
+    for key in "abc":
+        billing.put(row(key), dispatch=True)
+    assert billing.put(*map(row, "abcd")) == (1, 3, 0)
 
 
 @pytest.mark.slow
