@@ -319,7 +319,7 @@ class Consumer:
         if self._is_paused and not was_paused:
             self._context.warn(
                 f"Group {group} is paused. To resume it, run `commitlake topics update-group {shlex.quote(group)} "
-                "--consume-enable`."
+                f"--consume-enable --store {shlex.quote(self._context.store.uri)}`."
             )
         if self._is_paused:
             self._waiting = 0, 0

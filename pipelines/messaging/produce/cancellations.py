@@ -141,6 +141,7 @@ class Cancellations:
                     if is_timed
                     else "."
                 )
+                + " The view message_states shows what has become of each message."
             )
         return matches.group_by(["source_offset", "row"]).aggregate([]).num_rows, missed.num_rows
 
