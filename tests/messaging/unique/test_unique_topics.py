@@ -443,7 +443,8 @@ def test_new_master_stores_a_kept_repeat_only_if_it_lacks_the_original(spark, ne
         assert billing.store.drain(billing.inbox, now_ms=START_MS).duplicates == 1
     shutil.rmtree(billing.tables.uri)
     slave.promote(accept_loss=True, now_ms=START_MS)
-    assert slave.drain(billing.inbox, now_ms=START_MS).appended == 1
+    result = slave.drain(billing.inbox, now_ms=START_MS)
+    assert (result.appended, result.duplicates or 0) == (1, 0)  # the repeat of "copied" is not replayed
     assert [bytes(each.body) for each in log_records(slave)] == [b"copied", b"lost"]
 
 
