@@ -7,14 +7,13 @@ copies only the files that were appended since. After any other change on either
 import hashlib
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import reduce
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
 from commitlake.pipelines.replication.replicate.master import Master
-from commitlake.pipelines.storage.store.direct_reads import MAX_DIRECT_FILES, read_files
+from commitlake.pipelines.storage.store.direct_reads import read_in_scans
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.row_filter import EVERY_ROW, RowFilter, between
@@ -118,15 +117,8 @@ def _appended_files(
 
 def _read(source: Snapshot, table: Table, files: Sequence[AddAction]) -> DataFrame | None:
     """Read files that a compaction may have replaced since. None if one has been deleted."""
-    spark, path = source.store.spark, source.store.path(table)
-    starts = range(0, len(files), MAX_DIRECT_FILES)
-    parts = [
-        read_files(spark, path, table, files[start : start + MAX_DIRECT_FILES], None) for start in starts
-    ]
-    found = [part for part in parts if part is not None]
-    if len(found) < len(parts) or source.listed_files(table) is None:
-        return None
-    return reduce(DataFrame.union, found)
+    rows = read_in_scans(source.store.spark, source.store.path(table), table, files, None)
+    return None if source.listed_files(table) is None else rows
 
 
 def _with_source_version(write: Write, source: Snapshot, version: int) -> Write:

@@ -55,11 +55,7 @@ def read_files(
     during analysis for a missing file and skips an empty one, whereas a Delta read fails if either is scanned.
     """
     if table is MESSAGE_INDEX and MAX_DIRECT_FILES < len(files) <= MAX_DIRECT_FILES * MAX_INDEX_SCANS:
-        batches = batched(files, MAX_DIRECT_FILES, strict=False)
-        scans = [
-            scan for batch in batches if (scan := read_files(spark, path, table, batch, tiny)) is not None
-        ]
-        return reduce(DataFrame.unionAll, scans) if len(scans) * MAX_DIRECT_FILES >= len(files) else None
+        return read_in_scans(spark, path, table, files, tiny)
     by_partition: dict[Partition, dict[str, int]] = {}
     for file in files[: MAX_DIRECT_FILES + 1]:
         by_partition.setdefault(tuple(file.partition.items()), {})[f"{path}/{file.name}"] = file.size
@@ -80,6 +76,16 @@ def read_files(
                 return None
         parts.append(rows.select(*_with_partition(table, partition)) if partition else rows)
     return reduce(DataFrame.unionAll, parts)
+
+
+def read_in_scans(
+    spark: SparkSession, path: str, table: Table, files: Sequence[AddAction], tiny: TinyFileReader | None
+) -> DataFrame | None:
+    """Like `read_files`, with one scan per MAX_DIRECT_FILES files. There must be at least one file."""
+    batches = batched(files, MAX_DIRECT_FILES, strict=False)
+    scans = [read_files(spark, path, table, batch, tiny) for batch in batches]
+    found = [scan for scan in scans if scan is not None]
+    return reduce(DataFrame.union, found) if len(found) == len(scans) else None
 
 
 @per_application_by(lambda table, partition: (table.name, partition))
