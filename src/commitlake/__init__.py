@@ -78,7 +78,7 @@ if TYPE_CHECKING:
     from commitlake.pipelines.workflows.verify.verdicts import RowExample as RowExample
     from commitlake.pipelines.workflows.verify.verdicts import TableVerdict as TableVerdict
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 
 # Imported on first use, so that `commitlake --help` does not load PySpark and workers load only what they need.
 _MODULE_OF = {
