@@ -43,8 +43,8 @@ def erase(
         bool,
         typer.Option(
             "--purge/--no-purge",
-            help="Delete the old files now, on slaves too. With --no-purge, `maintain` deletes them in seven days, so "
-            "that a lagging stream can still read them.",
+            help="Delete the old files now, on slaves too. With --no-purge, `maintain` deletes them within seven days, "
+            "so that a lagging stream can still read them.",
         ),
     ] = True,
     whole_messages: Annotated[

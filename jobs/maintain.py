@@ -50,8 +50,8 @@ def maintain(
         bool,
         typer.Option(
             "--purge",
-            help="Delete expired and replaced files now instead of after seven days, even on a full disk, and compact "
-            "nothing. This ends time travel, and can fail running queries and lagging streams.",
+            help="Delete expired and replaced files at once, even on a full disk, and compact nothing. This ends "
+            "time travel, and can fail running queries and lagging streams.",
         ),
     ] = False,
 ) -> operation.MaintainResult:
