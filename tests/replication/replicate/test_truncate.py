@@ -75,13 +75,22 @@ def test_concurrent_dispatch_leaves_no_truncated_entries(
     expect_one_log(old, new)
 
 
-def test_truncated_orderly_message_passes_on_no_attempts(split: Split) -> None:
+def test_truncated_orderly_message_passes_on_no_attempts(
+    split: Split, monkeypatch: pytest.MonkeyPatch
+) -> None:
     old, new = split
     for group, queue_offset in (("cut", 2), ("kept", 1)):
         waits = {("T", 0): ((queue_offset, 2, START_MS),)}
         commit(old.store, partial(plan_in_flight, group=group, changes=waits, reached=()))
-    replicate(old.store.uri, new.store.uri)
+    with monkeypatch.context() as patch:  # as if it were killed before it copies the master's attempts
+        patch.setattr(follow, "offset_planners", lambda *_: [])
+        replicate(old.store.uri, new.store.uri)
     assert [(row.group, row.queue_offset) for row in old.store.in_flight.collect()] == [("kept", 1)]
+
+    waits = {("T", 0): ((3, 1, START_MS),)}
+    commit(new.store, partial(plan_in_flight, group="new", changes=waits, reached=()))
+    replicate(old.store.uri, new.store.uri)
+    assert [(row.group, row.queue_offset) for row in old.store.in_flight.collect()] == [("new", 3)]
 
 
 def fenced_before_truncation(split: Split, monkeypatch: pytest.MonkeyPatch, is_killed: bool) -> list[str]:
