@@ -82,13 +82,15 @@ def test_listing_skips_commits_before_checkpoint(on_s3: StoreHarness, s3: FaultP
             out.write(b'{"commitInfo":{"operation":"WRITE"}}\n')
     spark.sql(f"ALTER TABLE delta.`{path}` SET TBLPROPERTIES ('delta.checkpointInterval' = '40')")
     assert on_s3.store.snapshot().checkpoint_version(TOPICS) == 40
+    # Delta 4.5 reads a newly loaded version's commit in a background thread, whose request can arrive at any time.
+    background = ("GET", f"/{path.removeprefix('s3a://')}/_delta_log/{commit_file(40)}")
     s3.requests.clear()
     assert on_s3.store.snapshot().version(TOPICS) == 40
-    assert len(s3.requests) == 1
+    assert len(s3.requests) - (background in s3.requests) == 1
     # Log cleanup and VACUUM look for the oldest commit. S3A fetches one page ahead.
     s3.requests.clear()
     assert on_s3.store.delta(TOPICS).delta_log.history().getEarliestRecreatableCommit() == 0
-    assert len(s3.requests) <= 2
+    assert len(s3.requests) - (background in s3.requests) <= 2
     assert {commit_file(0), commit_file(40)} <= set(on_s3.store.delta(TOPICS).file_names())
 
 
