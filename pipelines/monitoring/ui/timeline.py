@@ -89,10 +89,10 @@ def timeline(
 
 def _record_event(record: LogRecord, kind: str, delay_levels_ms: Sequence[int]) -> TimelineEvent:
     title, template = _RECORD_TEXTS.get(kind, _RECORD_TEXTS["put"])
-    description = template.format(
-        destination=f"topic {record.target}" if record.group is None else f"group {record.group}",
-        attempts=max(record.reconsume_times, 1),
-    )
+    destination = f"topic {record.target}" if record.group is None else f"group {record.group}"
+    if kind == "deliver" and record.group is not None:  # its listener may be called much later
+        destination = f"the retry topic of {destination}"
+    description = template.format(destination=destination, attempts=max(record.reconsume_times, 1))
     time_ms = record.store_timestamp
     if record.upstream is not None:
         description += f" on {record.upstream.broker_name}; archived {moment(time_ms)}"

@@ -13,7 +13,7 @@ from commitlake.pipelines.monitoring.ui.request import SearchRequest
 from commitlake.pipelines.monitoring.ui.timeline import timeline
 from commitlake.pipelines.times import format_time
 from tests.harness import DISCARDED, HALF, OP, SCHEDULE, START_MS
-from tests.monitoring.ui.sample_records import BROKER_MARKER, DELAYED, PREPARED, TIMED, local, records
+from tests.monitoring.ui.sample_records import BROKER_MARKER, DELAYED, PREPARED, RETRY, TIMED, local, records
 
 pytestmark = pytest.mark.quick
 
@@ -81,6 +81,11 @@ def test_invalid_search_is_rejected(form, code):
 )
 def test_records_become_events(rows, titles):
     assert [event.title for event in timeline(MessageHistory(records(*rows)))] == titles
+
+
+def test_due_retry_is_delivered_to_its_topic_not_to_the_listener():
+    (event,) = timeline(local(RETRY))
+    assert (event.title, event.description) == ("Delivered", "to the retry topic of group g")
 
 
 def test_schedule_event_has_the_final_due_time():
