@@ -1,6 +1,7 @@
 """Deletion vectors for tests whose tables are tiny."""
 
 from contextlib import contextmanager
+from pathlib import Path
 from unittest.mock import patch
 
 import pyarrow as pa
@@ -37,6 +38,15 @@ def set_statuses(orders, statuses, **options):
     orders.append(*({"id": key, "status": status} for key, status in statuses.items()))
     with marking_small_tables():
         return orders.api.materialize(to=orders.to, **options)
+
+
+def vacuum_as_delta_rs_1_6(table):
+    """Run a full vacuum, and also delete the vectors in use, as deltalake 1.6 did."""
+    DeltaTable(table).vacuum(0, dry_run=False, enforce_retention_duration=False, full=True)
+    in_use = list(Path(table).glob("*.bin"))
+    assert in_use
+    for vector in in_use:
+        vector.unlink()
 
 
 def expected_rows(statuses):

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pyarrow.parquet as pq
 import pytest
-from deltalake import DeltaTable
 
 from commitlake.pipelines.engine.spark_internals.delta_checkpoints import LogFiles
 from commitlake.pipelines.engine.spark_internals.delta_commits import DeltaCommit
@@ -34,6 +33,7 @@ from tests.lake.marking import (
     marking_small_tables,
     scan,
     set_statuses,
+    vacuum_as_delta_rs_1_6,
 )
 from tests.lake.test_other_engines import refusal
 
@@ -155,16 +155,11 @@ def test_feed_continues_after_trino_doubles_rows(harness):
     assert sorted(scan(table)["id"].to_pylist()) == list(range(2, 20))
 
 
-def full_vacuum(orders):
-    DeltaTable(orders.to).vacuum(0, dry_run=False, enforce_retention_duration=False, full=True)
-    assert not list(Path(orders.to).glob("*.bin"))
-
-
 @pytest.mark.slow
 def test_vectors_are_restored_after_a_full_vacuum(harness):
     orders = marked_table(harness())
     copies = Path(orders.to, COPIES_DIRECTORY)
-    full_vacuum(orders)
+    vacuum_as_delta_rs_1_6(orders.to)
     set_statuses(orders, {19: "new"})
     assert rows(orders) == expected_rows({})
     assert [file.name for file in copies.glob("*.bin")] == vector_files(orders.target.files)
@@ -173,12 +168,12 @@ def test_vectors_are_restored_after_a_full_vacuum(harness):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("commitlake.pipelines.lake.targets.layout.Layout.untidy", lambda layout: [])
         maintain_targets(orders.context, dry_run=False)
-        full_vacuum(orders)
+        vacuum_as_delta_rs_1_6(orders.to)
         maintain_targets(orders.context, dry_run=False)
     assert rows(orders) == expected_rows({})
 
     shutil.rmtree(copies)
-    full_vacuum(orders)
+    vacuum_as_delta_rs_1_6(orders.to)
     refusal(orders.api.materialize)
     assert "deletion_vector_" in refusal(lambda: orders.api.materialize(to=orders.to, rebuild=True))
 

@@ -3,8 +3,8 @@
 A vector is a bitmap of row positions. It is never changed: a commit removes the data file and adds it again with a new one.
 The vectors of one commit share a file, so that file is replaced only with the last of them.
 
-The full vacuum of delta-rs deletes these files even if they are in use. It spares directories that start with `_`, but Trino
-cannot read a vector there. Each file in use therefore has a copy in the Delta log, from which it is restored.
+The full vacuum of deltalake 1.6 deletes these files even if they are in use. It spares directories that start with `_`, but
+Trino cannot read a vector there. Each file in use therefore has a copy in the Delta log, from which it is restored.
 """
 
 import base64

@@ -13,7 +13,7 @@ from commitlake.pipelines.storage.log.archive_positions import Outages
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import Commitlake
 from tests.lake.feeds.recordings import assert_equals_source, recording
-from tests.lake.marking import has_written_vectors
+from tests.lake.marking import has_written_vectors, vacuum_as_delta_rs_1_6
 from tests.storage.store.test_formats import assert_follow_up, differing_tables, unpack_release  # noqa: F401
 from tests.workflows.sync.lakes import query
 
@@ -100,7 +100,7 @@ def test_released_lake_with_proofs_continues(spark, commitlake: Commitlake, unpa
     case = unpack_release("b16f8c4")
     assert Outages.read(StoreTables(spark, "store").snapshot(), ["Binlog", "Events"]).current == {"Events"}
     (vector,) = Path("lake/canal/shop/orders/_delta_log/.deletion_vectors").glob("*.bin")
-    DeltaTable("lake/canal/shop/orders").vacuum(0, dry_run=False, enforce_retention_duration=False, full=True)
+    vacuum_as_delta_rs_1_6("lake/canal/shop/orders")
     assert not Path("lake/canal/shop/orders", vector.name).exists()
 
     *refreshes, rebuild = case["follow_up"]
