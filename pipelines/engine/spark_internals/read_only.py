@@ -61,9 +61,9 @@ _GROUPS = frozenset(
 _FUNCTIONS = frozenset(
     (
         "aes_decrypt", "aes_encrypt", "assert_true", "current_catalog", "current_database", "current_path",
-        "current_schema", "current_user", "input_file_block_length", "input_file_block_start", "input_file_name",
-        "monotonically_increasing_id", "raise_error", "session_user", "spark_partition_id", "to_avro", "try_aes_decrypt",
-        "typeof", "user", "uuid", "version",
+        "current_schema", "current_user", "hmac", "input_file_block_length", "input_file_block_start",
+        "input_file_name", "monotonically_increasing_id", "raise_error", "session_user", "spark_partition_id", "to_avro",
+        "try_aes_decrypt", "typeof", "user", "uuid", "version",
     )
 )  # fmt: skip
 _FAMILIES = ("approx_top_k_", "bitmap_", "hll_", "kll_sketch_", "theta_")
