@@ -41,12 +41,12 @@ def set_statuses(orders, statuses, **options):
 
 
 def vacuum_as_delta_rs_1_6(table):
-    """Run a full vacuum, and also delete the vectors in use, as deltalake 1.6 did."""
+    """Have a full vacuum delete the vectors in use, as deltalake 1.6 did. Later versions recognize them by name."""
+    vectors = list(Path(table).glob("*.bin"))
+    for vector in vectors:
+        vector.rename(vector.with_name(f"renamed_{vector.name}"))
     DeltaTable(table).vacuum(0, dry_run=False, enforce_retention_duration=False, full=True)
-    in_use = list(Path(table).glob("*.bin"))
-    assert in_use
-    for vector in in_use:
-        vector.unlink()
+    assert vectors and not list(Path(table).glob("*.bin"))
 
 
 def expected_rows(statuses):
