@@ -46,7 +46,8 @@ def vacuum_as_delta_rs_1_6(table):
     for vector in vectors:
         vector.rename(vector.with_name(f"renamed_{vector.name}"))
     DeltaTable(table).vacuum(0, dry_run=False, enforce_retention_duration=False, full=True)
-    assert vectors and not list(Path(table).glob("*.bin"))
+    assert vectors
+    assert not list(Path(table).glob("*.bin"))
 
 
 def expected_rows(statuses):
