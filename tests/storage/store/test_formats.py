@@ -12,13 +12,12 @@ from pyspark.sql import SparkSession
 
 from commitlake import Runner, Store
 from commitlake.pipelines.brokers.gateway import broker
+from commitlake.pipelines.brokers.gateway.protocol import TOO_LATE
 from commitlake.pipelines.engine.spark_internals.delta_commits import commit_file
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.push import death_watch
 from commitlake.pipelines.messaging.inbox.kept import list_kept
-from commitlake.pipelines.messaging.inbox.ownership import read_owner
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED
-from commitlake.pipelines.storage.store import tickets
 from commitlake.pipelines.storage.store.format_version import FORMAT_PROPERTY
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.table_commit import set_properties
@@ -37,7 +36,7 @@ EARLIER_DEFAULTS = {
     "materialize --to lake/canal --take-over --store store --now 1795000073900": ["--accept-gaps"],
     # The slave names its master by the path at which the fixture was made, so that master is unreachable.
     "promote --store slave ": ["--accept-loss"],
-    "redrive --where ": ["--all-groups"],
+    "redrive --where \"topic = '%DLQ%strict'\" ": ["--all-groups"],
 }
 # These releases appended each half message again before its check, and the later results count those rows. Only an UNKNOWN
 # answer appends them, so this command is run with that answer first, and then one check interval later.
@@ -153,26 +152,6 @@ def differing_tables(case: dict) -> list[str]:
 
 
 @pytest.mark.slow
-def test_released_failover_and_debezium_snapshots_continue(
-    commitlake: Commitlake, unpack_release, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A killed master left leases, a ticket and kept batches, one of which its slave lacks. Two snapshots are partial."""
-    case, inbox = unpack_release("6b3238d"), Path("inbox")
-    monkeypatch.setattr(tickets, "MAX_LEASE_SECONDS", 0)  # skips the wait for the killed writer
-    assert [each.term for each in list_kept(inbox)] == [read_owner(inbox).term] * 2
-    (ticket,) = Path("queue/_turns").glob("[0-9]*")
-    assert differing_tables(case) == ["lake/debezium/shop/heartbeat", "lake/debezium/shop/orders"]
-
-    *steps, rebuild = case["follow_up"]
-    assert "--rebuild" in rebuild["command"]
-    for part in (steps, [rebuild]):
-        assert_follow_up(commitlake, part)
-        assert differing_tables(case) == []
-    assert not ticket.exists()
-    assert sorted(path.name for path in inbox.iterdir()) == [".drain.lock", ".drain.owner", ".drain.rules"]
-
-
-@pytest.mark.slow
 def test_released_gateway_and_short_history_continue(
     commitlake: Commitlake, unpack_release, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -212,3 +191,47 @@ def test_released_record_of_kills_makes_a_dead_letter(
     assert [(row.body_text, row.error) for row in store.dead_letters.collect()] == [
         ("huge", "the whole job was killed during its call, 3 times")
     ]
+
+
+@pytest.mark.slow
+def test_released_unique_topics_holds_and_doubts_continue(commitlake: Commitlake, unpack_release) -> None:
+    """Groups are held, paused and retrying, a check is backing off, and a kept batch has only a repeat."""
+    case = unpack_release("1d831f9")
+    assert len(list_kept(Path("kept"))) == 2
+    assert differing_tables(case) == ["lake/canal/shop/orders", "lake/canal/shop/people"]
+
+    *steps, rebuild = case["follow_up"]
+    assert "--rebuild" in rebuild["command"]
+    for part in (steps, [rebuild]):
+        assert_follow_up(commitlake, part)
+        assert differing_tables(case) == []
+
+
+@pytest.mark.slow
+def test_released_gateway_transactions_end_by_their_numbers(
+    spark: SparkSession, unpack_release, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    numbers, inbox = unpack_release("1d831f9")["transactions"], Path("inbox").resolve()
+    (half,) = inbox.glob("*.half")
+    now_ms = int(half.stem.rpartition("-")[2])
+    monkeypatch.setattr(broker, "system_time_ms", lambda: now_ms)
+    with serving(inbox) as served:
+        client = served.connect()
+        codes = {name: client.end(number, COMMITTED, "billing").code for name, number in numbers.items()}
+        assert client.begin() > max(numbers.values())
+    assert codes == {"moved": 0, "ended-late": 0, "rolled-back": TOO_LATE, "open": 0}
+
+    store = Store(spark, "store")
+    store.run_cycle(inbox=inbox, maintain=False, now_ms=now_ms + 3_600_000)
+    payments = store.messages.where("topic = 'payments'").collect()
+    assert sorted(row.body_text for row in payments) == ["checked", "ended-late", "moved", "open"]
+
+
+@pytest.mark.slow
+def test_released_checksum_recognizes_its_dataframe(spark: SparkSession, unpack_release) -> None:
+    unpack_release("1d831f9")
+    store, rates = Store(spark, "store"), "SELECT 'rates' AS topic, '{} ' || id AS body FROM range(2)"
+    assert store.put_messages(spark.sql(rates.format("rate")), batch_id="frame").appended == 0
+    with pytest.raises(StoreError) as raised:
+        store.put_messages(spark.sql(rates.format("fare")), batch_id="frame")
+    assert raised.value.code == "BATCH_ID_REUSED"

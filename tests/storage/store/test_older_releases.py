@@ -9,7 +9,10 @@ from deltalake import DeltaTable
 from pyspark.sql import SparkSession
 
 from commitlake import Store
+from commitlake.pipelines.messaging.inbox.kept import list_kept
+from commitlake.pipelines.messaging.inbox.ownership import read_owner
 from commitlake.pipelines.storage.log.archive_positions import Outages
+from commitlake.pipelines.storage.store import tickets
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import Commitlake
 from tests.lake.feeds.recordings import assert_equals_source, recording
@@ -132,3 +135,25 @@ def test_released_queue_service_and_lake_continue(commitlake: Commitlake, unpack
         assert differing_tables(case) == ["lake/canal/shop/stock", "lake/canal/shop/people"]
         assert query("lake/canal/shop/people", "id, mail", "id") == [(1, "one@example.com")]
     assert list(Path("inbox").rglob("*.jsonl")) == []
+
+
+@pytest.mark.slow
+def test_released_failover_and_debezium_snapshots_continue(
+    commitlake: Commitlake,
+    unpack_release,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A killed master left leases, a ticket and kept batches, one of which its slave lacks. Two snapshots are partial."""
+    case, inbox = unpack_release("6b3238d"), Path("inbox")
+    monkeypatch.setattr(tickets, "MAX_LEASE_SECONDS", 0)  # skips the wait for the killed writer
+    assert [each.term for each in list_kept(inbox)] == [read_owner(inbox).term] * 2
+    (ticket,) = Path("queue/_turns").glob("[0-9]*")
+    assert differing_tables(case) == ["lake/debezium/shop/heartbeat", "lake/debezium/shop/orders"]
+
+    *steps, rebuild = case["follow_up"]
+    assert "--rebuild" in rebuild["command"]
+    for part in (steps, [rebuild]):
+        assert_follow_up(commitlake, part)
+        assert differing_tables(case) == []
+    assert not ticket.exists()
+    assert sorted(path.name for path in inbox.iterdir()) == [".drain.lock", ".drain.owner", ".drain.rules"]
