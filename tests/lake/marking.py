@@ -41,7 +41,7 @@ def set_statuses(orders, statuses, **options):
 
 
 def vacuum_as_delta_rs_1_6(table):
-    """Have a full vacuum delete the vectors in use, as deltalake 1.6 did. Later versions recognize them by name."""
+    """Delete the vectors in use by a full vacuum, as deltalake 1.6 did. Version 1.8 deletes them only if renamed."""
     vectors = list(Path(table).glob("*.bin"))
     for vector in vectors:
         vector.rename(vector.with_name(f"renamed_{vector.name}"))
