@@ -42,6 +42,8 @@ class Finding:
 
 def load() -> None:
     """Import Great Expectations ahead of its first use. This takes about two seconds."""
+    # The import itself logs two hundred lines at level INFO.
+    logging.getLogger("great_expectations").setLevel(logging.ERROR)
     import commitlake.pipelines.maintenance.validate.expect_no_violation  # noqa: F401
 
 
@@ -49,6 +51,7 @@ class Validator:
     """Evaluates checks in an in-memory Great Expectations context."""
 
     def __init__(self) -> None:
+        load()
         import great_expectations as gx
         from great_expectations.data_context.types.base import ProgressBarsConfig
         from great_expectations.expectations.metadata_types import FailureSeverity
@@ -56,8 +59,7 @@ class Validator:
         from commitlake.pipelines.maintenance.validate.expect_no_violation import ExpectNoViolation
 
         # That module sets its own logger to INFO, and reports the temporary directory of every context.
-        for name in ("great_expectations", ProgressBarsConfig.__module__):
-            logging.getLogger(name).setLevel(logging.ERROR)
+        logging.getLogger(ProgressBarsConfig.__module__).setLevel(logging.ERROR)
         self._gx, self._severity, self._expect = gx, FailureSeverity, ExpectNoViolation
         self._context = context = gx.get_context(mode="ephemeral")
         context.variables.progress_bars = ProgressBarsConfig(globally=False)

@@ -1,6 +1,8 @@
 """Validation adds no noise to the logs of a user's own session, whose levels are not those of our profiles."""
 
 import logging
+import subprocess
+import sys
 
 import pytest
 
@@ -36,3 +38,16 @@ def test_validate_logs_no_noise(spark, a_copy, window_warnings, caplog):
         assert store.validate().broken == 0
     assert [record.message for record in caplog.records if record.name.startswith("great_expectations")] == []
     assert window_warnings.toString() == ""
+
+
+FIRST_USE = """
+import logging
+from commitlake.pipelines.maintenance.validate import expectations
+logging.basicConfig(level=logging.INFO)
+expectations.load()
+"""
+
+
+def test_first_import_logs_no_noise():
+    done = subprocess.run([sys.executable, "-c", FIRST_USE], capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, "")
