@@ -12,7 +12,7 @@ from commitlake.pipelines.brokers.broker_files.data_source import FILTER_PUSHDOW
 from commitlake.pipelines.engine.runtime.class_archive import QUIET_LOG, class_archive
 from commitlake.pipelines.engine.runtime.delta_session import expect_delta
 from commitlake.pipelines.engine.runtime.hadoop_tuning import tune_hadoop
-from commitlake.pipelines.engine.runtime.heap import small_heap_options
+from commitlake.pipelines.engine.runtime.heap import small_heap_settings
 from commitlake.pipelines.engine.runtime.profiles import (
     JAVA_OPTIONS,
     active_profile,
@@ -65,7 +65,7 @@ def session(
     """
     settings = merge_settings(_startup_settings(is_small, is_short, has_many_queries), more)
     if keeps_running and starts_jvm():
-        add_java_options(settings, small_heap_options(settings))
+        settings |= small_heap_settings(settings)
     archive = class_archive(settings) if starts_jvm() else None
     is_new = not is_running()
     is_submitted = is_new and not starts_jvm()

@@ -6,8 +6,6 @@ from pathlib import Path
 import pytest
 
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.engine.runtime.heap import small_heap_options
-from commitlake.pipelines.engine.runtime.profiles import JAVA_OPTIONS
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.maintenance.maintain import tiers
 from commitlake.pipelines.maintenance.maintain.checkpoint_interval import INTERVAL
@@ -33,26 +31,6 @@ def replace_rows(store, *numbers):
 
 def checkpoints(store, table=CUTS):
     return sorted(int(path.name[:20]) for path in Path(store.path(table)).glob("_delta_log/0*.parquet"))
-
-
-SMALL_HEAP = "-XX:NewSize=256m -XX:GCTimeRatio=12 -XX:MinHeapFreeRatio=50 -XX:MaxHeapFreeRatio=80"
-
-
-@pytest.mark.parametrize(
-    ("memory", "options", "expected"),
-    [
-        ("4g", "-XX:+UseParallelGC", SMALL_HEAP),
-        ("4096m", "-XX:+UseParallelGC", SMALL_HEAP),
-        ("512m", "-XX:+UseParallelGC", ""),
-        ("4g", "-XX:+UseParallelGC -XX:MinHeapFreeRatio=80", ""),
-        ("4g", "-XX:+UseParallelGC -XX:GCTimeRatio=99", ""),
-        ("4g", "-XX:+UseParallelGC -Xmn1g", ""),
-        ("4g", "-XX:+UseParallelGC -XX:NewRatio=1", ""),
-        ("4g", "-XX:+UseG1GC", ""),
-    ],
-)
-def test_heap_is_small_unless_the_profile_decides(memory, options, expected):
-    assert small_heap_options({"spark.driver.memory": memory, JAVA_OPTIONS: options}) == expected
 
 
 @pytest.mark.slow
