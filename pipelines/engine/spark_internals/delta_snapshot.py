@@ -216,7 +216,7 @@ class DeltaSnapshot:
     @property
     def file_count(self) -> int:
         """The number of data files. Runs a query if there is no checksum file."""
-        return int(self._checksum["numFiles"] if self._checksum else self.java.numOfFiles())
+        return int(self._checksum["numFiles"] if self._checksum else self._queried_state.numOfFiles())
 
     @property
     def size_bytes(self) -> int | None:
@@ -228,18 +228,18 @@ class DeltaSnapshot:
         """Whether the table is known to have no data files, without a query. False if the `.crc` file is missing."""
         return not self.exists or self._checksum.get("numFiles") == 0
 
+    @property
+    def has_stale_checksum(self) -> bool:
+        """Whether Delta has read a checksum file that is not known to belong to this version's commit."""
+        return self.exists and not self._checksum and bool(self.java.checksumOpt().isDefined())
+
     def transaction_version(self, app_id: str) -> int:
         """Return the latest transaction version of `app_id`, or -1 if it has none."""
-        if self._transactions is not None:
-            return self._transactions.get(app_id, -1)
-        stored = self.java.transactions().get(app_id)
-        return int(stored.get()) if stored.isDefined() else -1
+        return self.transaction_versions().get(app_id, -1)
 
     def transaction_versions(self) -> Mapping[str, int]:
         """Return the latest transaction version of each application, with a Spark query if necessary."""
-        if self._transactions is not None:
-            return self._transactions
-        return dict(_as_json(self._table.spark, self.java.transactions()))
+        return self._transactions
 
     def has_other_changes(self, app_id: str, since: int) -> bool:
         """Return whether a writer other than `app_id` changed rows after version `since`, as RESTORE or UPDATE do."""
@@ -340,11 +340,18 @@ class DeltaSnapshot:
         return None if self._state is None else list(self._state.files.values())
 
     @cached_property
-    def _transactions(self) -> Mapping[str, int] | None:
-        if (listed := self._checksum.get("setTransactions")) is not None:
-            return {each["appId"]: each["version"] for each in listed}
-        may_expire = self.table_property(TRANSACTION_RETENTION) is not None
-        return None if may_expire or self._state is None else self._state.transactions
+    def _transactions(self) -> Mapping[str, int]:
+        if (listed := self._checksum.get("setTransactions")) is None:
+            may_expire = self.table_property(TRANSACTION_RETENTION) is not None
+            if not may_expire and self._state is not None:
+                return self._state.transactions
+            listed = _as_json(self._table.spark, self._queried_state.setTransactions())
+        return {each["appId"]: each["version"] for each in listed}
+
+    @property
+    def _queried_state(self) -> Any:
+        """Delta's state, from a query of the log. The snapshot's own accessors would trust a stale checksum file."""
+        return self.java.computedState()
 
     @cached_property
     def _state(self) -> TableState | None:

@@ -41,6 +41,11 @@ _COMMIT_SETTINGS = {
     # Outside UTC, Delta would replay the log to check timestamps in file statistics. Ours have none.
     "spark.databricks.delta.allFilesInCrc.verificationMode.forceOnNonUTC.enabled": "false",
 }
+# Delta would derive the next checksum file from a stale one. These make it query the log, and accept the difference.
+_STALE_CHECKSUM_SETTINGS = {
+    "spark.databricks.delta.incremental.commit.enabled": "false",
+    "spark.databricks.delta.checksum.mismatch.fatal": "false",
+}
 _WRITES_CHECKSUM = "spark.databricks.delta.writeChecksumFile.enabled"
 _USER_METADATA = "spark.databricks.delta.commitInfo.userMetadata"
 
@@ -179,7 +184,8 @@ def commit_after(spark: SparkSession, newest: DeltaSnapshot, change: TableChange
     session = java_session(spark).cloneSession()
     settings = session.conf()
     local = _local_settings(java) if scheme_of(newest.path) == "file" else {}
-    for name, value in {**_COMMIT_SETTINGS, **local, _USER_METADATA: token}.items():
+    stale = _STALE_CHECKSUM_SETTINGS if newest.has_stale_checksum else {}
+    for name, value in {**_COMMIT_SETTINGS, **local, **stale, _USER_METADATA: token}.items():
         settings.set(name, value)
     java.org.apache.spark.sql.classic.SparkSession.setActiveSession(session)
     try:

@@ -245,18 +245,22 @@ def test_checksum_file_of_another_commit_is_ignored(store: StoreTables, tmp_path
     record(store, "one", ["T"], 7)
     for next_offset in (8, 9):  # a number that the store itself has not reached
         record(other, "one", ["T"], next_offset)
+    record(other, "two", ["T"], 1)
     version = store.snapshot().version(CONSUMER_OFFSETS)
     (mine,) = (file for file in log_files(store, f"{version:020d}.crc") if file.name[0] != ".")
-    shutil.copy(log_files(other, f"{version + 1:020d}.crc")[-1], mine)
+    shutil.copy(log_files(other, f"{version + 2:020d}.crc")[-1], mine)
     for file in log_files(store, ".crc.crc"):
         file.unlink()
     forget_logs(store.spark)
     at = store.snapshot()
     assert (at.version(CONSUMER_OFFSETS), at.listed_files(CONSUMER_OFFSETS)) == (version, None)
-    assert at.transaction_version(CONSUMER_OFFSETS, "one") == 1
+    assert [at.transaction_version(CONSUMER_OFFSETS, group) for group in ("one", "two")] == [1, -1]
+    assert at.file_count(CONSUMER_OFFSETS) == 1
     assert offsets(at) == [row.next_offset for row in by_delta(at, "one")] == [7, 7]
     record(store, "one", ["T"], 10)
-    assert offsets(store.snapshot()) == [10, 10]
+    at = store.snapshot()
+    assert [at.transaction_version(CONSUMER_OFFSETS, group) for group in ("one", "two")] == [2, -1]
+    assert offsets(at) == [10, 10]
 
 
 def test_lost_commit_file_blocks_writes(store: StoreTables) -> None:

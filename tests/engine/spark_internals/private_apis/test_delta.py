@@ -334,7 +334,7 @@ def test_snapshot_greatest(sample):
 
 
 def test_snapshot_file_count(sample):
-    """Uses Snapshot.numOfFiles."""
+    """Uses Snapshot.computedState and its numOfFiles."""
     assert sample.snapshot.file_count == 1
 
 
@@ -348,6 +348,12 @@ def test_snapshot_is_empty(sample):
     assert not sample.snapshot.is_empty
 
 
+def test_snapshot_has_stale_checksum(sample):
+    """Uses Snapshot.checksumOpt."""
+    assert not sample.snapshot.has_stale_checksum
+    assert without_checksum(sample).has_stale_checksum
+
+
 def test_snapshot_transaction_version(sample):
     """Uses `setTransactions` of Snapshot.checksumOpt."""
     assert sample.snapshot._checksum["setTransactions"][0]["version"] == 7
@@ -356,7 +362,7 @@ def test_snapshot_transaction_version(sample):
 
 
 def test_snapshot_transaction_versions(sample):
-    """Uses Snapshot.transactions."""
+    """Uses Snapshot.computedState and its setTransactions."""
     assert (
         without_checksum(sample).transaction_versions()
         == sample.snapshot.transaction_versions()
