@@ -336,6 +336,7 @@ def test_snapshot_greatest(sample):
 def test_snapshot_file_count(sample):
     """Uses Snapshot.computedState and its numOfFiles."""
     assert sample.snapshot.file_count == 1
+    assert without_checksum(sample).file_count == 1
 
 
 def test_snapshot_size_bytes(sample):
