@@ -151,6 +151,15 @@ def differing_tables(case: dict) -> list[str]:
     return [path for path, table in case["sources"].items() if difference(scan(path).to_pylist(), table)]
 
 
+def assert_feeds_catch_up(commitlake: Commitlake, case: dict) -> None:
+    """The tables equal their sources after the follow-up commands, and again after the final rebuild."""
+    *steps, rebuild = case["follow_up"]
+    assert "--rebuild" in rebuild["command"]
+    for part in (steps, [rebuild]):
+        assert_follow_up(commitlake, part)
+        assert differing_tables(case) == []
+
+
 @pytest.mark.slow
 def test_released_gateway_and_short_history_continue(
     commitlake: Commitlake, unpack_release, monkeypatch: pytest.MonkeyPatch
@@ -162,13 +171,9 @@ def test_released_gateway_and_short_history_continue(
     monkeypatch.setattr(broker, "system_time_ms", lambda: int(received_ms))
     assert not Path("store/commitlog/_delta_log", commit_file(0)).exists()
 
-    *steps, rebuild = case["follow_up"]
-    assert "--rebuild" in rebuild["command"]
     with serving(inbox) as served:
         assert json.loads(served.connect().route("orders").body)["queueDatas"][0]["writeQueueNums"] == 1
-        for part in (steps, [rebuild]):
-            assert_follow_up(commitlake, part)
-            assert differing_tables(case) == []
+        assert_feeds_catch_up(commitlake, case)
         assert waiting_bodies(inbox) == []
         served.connect().end(transaction, COMMITTED, group="billing")
     assert waiting_bodies(inbox) == [b"open"]
@@ -200,11 +205,7 @@ def test_released_unique_topics_holds_and_doubts_continue(commitlake: Commitlake
     assert len(list_kept(Path("kept"))) == 2
     assert differing_tables(case) == ["lake/canal/shop/orders", "lake/canal/shop/people"]
 
-    *steps, rebuild = case["follow_up"]
-    assert "--rebuild" in rebuild["command"]
-    for part in (steps, [rebuild]):
-        assert_follow_up(commitlake, part)
-        assert differing_tables(case) == []
+    assert_feeds_catch_up(commitlake, case)
 
 
 @pytest.mark.slow

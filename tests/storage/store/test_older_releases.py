@@ -17,7 +17,12 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import Commitlake
 from tests.lake.feeds.recordings import assert_equals_source, recording
 from tests.lake.marking import has_written_vectors, vacuum_as_delta_rs_1_6
-from tests.storage.store.test_formats import assert_follow_up, differing_tables, unpack_release  # noqa: F401
+from tests.storage.store.test_formats import (
+    assert_feeds_catch_up,
+    assert_follow_up,
+    differing_tables,
+    unpack_release,  # noqa: F401
+)
 from tests.workflows.sync.lakes import query
 
 
@@ -150,10 +155,6 @@ def test_released_failover_and_debezium_snapshots_continue(
     (ticket,) = Path("queue/_turns").glob("[0-9]*")
     assert differing_tables(case) == ["lake/debezium/shop/heartbeat", "lake/debezium/shop/orders"]
 
-    *steps, rebuild = case["follow_up"]
-    assert "--rebuild" in rebuild["command"]
-    for part in (steps, [rebuild]):
-        assert_follow_up(commitlake, part)
-        assert differing_tables(case) == []
+    assert_feeds_catch_up(commitlake, case)
     assert not ticket.exists()
     assert sorted(path.name for path in inbox.iterdir()) == [".drain.lock", ".drain.owner", ".drain.rules"]
