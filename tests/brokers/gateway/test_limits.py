@@ -62,7 +62,7 @@ def test_grpc_client_learns_why_it_is_refused(served):
         pytest.raises(grpc.RpcError, match="does not speak gRPC"),
     ):
         channel.unary_unary("/apache.rocketmq.v2.MessagingService/QueryRoute")(b"")
-    wait_until(lambda: "does not speak gRPC" in served.warnings[-1])
+    assert "does not speak gRPC" in wait_until(lambda: served.warnings)[-1]
 
 
 def test_large_frames_wait_for_memory_while_small_ones_pass(served, inbox, monkeypatch):
