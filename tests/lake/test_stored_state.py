@@ -18,7 +18,7 @@ from tests.paths import DATA
 pytestmark = [
     pytest.mark.quick,
     pytest.mark.parametrize(
-        "release", ["8b6253d", "6c2f4db", "b16f8c4", "ba9074f", "6b3238d", "e2ac97d", "1d831f9"]
+        "release", ["8b6253d", "6c2f4db", "b16f8c4", "ba9074f", "6b3238d", "e2ac97d", "d1cda8d"]
     ),
 ]
 

@@ -201,7 +201,7 @@ def test_released_record_of_kills_makes_a_dead_letter(
 @pytest.mark.slow
 def test_released_unique_topics_holds_and_doubts_continue(commitlake: Commitlake, unpack_release) -> None:
     """Groups are held, paused and retrying, a check is backing off, and a kept batch has only a repeat."""
-    case = unpack_release("1d831f9")
+    case = unpack_release("d1cda8d")
     assert len(list_kept(Path("kept"))) == 2
     assert differing_tables(case) == ["lake/canal/shop/orders", "lake/canal/shop/people"]
 
@@ -212,7 +212,7 @@ def test_released_unique_topics_holds_and_doubts_continue(commitlake: Commitlake
 def test_released_gateway_transactions_end_by_their_numbers(
     spark: SparkSession, unpack_release, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    numbers, inbox = unpack_release("1d831f9")["transactions"], Path("inbox").resolve()
+    numbers, inbox = unpack_release("d1cda8d")["transactions"], Path("inbox").resolve()
     (half,) = inbox.glob("*.half")
     now_ms = int(half.stem.rpartition("-")[2])
     monkeypatch.setattr(broker, "system_time_ms", lambda: now_ms)
@@ -230,7 +230,7 @@ def test_released_gateway_transactions_end_by_their_numbers(
 
 @pytest.mark.slow
 def test_released_checksum_recognizes_its_dataframe(spark: SparkSession, unpack_release) -> None:
-    unpack_release("1d831f9")
+    unpack_release("d1cda8d")
     store, rates = Store(spark, "store"), "SELECT 'rates' AS topic, '{} ' || id AS body FROM range(2)"
     assert store.put_messages(spark.sql(rates.format("rate")), batch_id="frame").appended == 0
     with pytest.raises(StoreError) as raised:
