@@ -15,7 +15,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from commitlake import Store
+from commitlake import Store, StoreError
 from tests.engine.runtime.test_spark_submit import run_script
 from tests.paths import PROJECT
 from tests.prerequisites import needs_linux
@@ -203,6 +203,24 @@ def test_due_times_follow_each_zone_and_none_is_guessed(queue):
         key: datetime(due.year, due.month, due.day, 9, tzinfo=ZoneInfo(zone)).timestamp() * 1_000
         for key, _, _, due, zone in rows
     }
+
+
+@pytest.mark.slow
+def test_changed_due_time_is_refused_until_the_invoice_is_cancelled(queue):
+    ((key, cents, issued, due, zone),) = original = invoices_of([0])
+    later = due + timedelta(days=9)
+    postponed = [(key, cents, issued, later, zone)]
+    schedule(queue, original)
+    for changed in (postponed, [(key, cents, issued, due, "Europe/Berlin")]):
+        with pytest.raises(StoreError, match=key):
+            schedule(queue, changed)
+
+    cancellation = queue.spark.createDataFrame([(key,)], "cancel_unique_key STRING")
+    assert queue.put_messages(cancellation, topic="invoices", now_ms=NIGHT_MS).cancelled == 1
+    assert [schedule(queue, postponed).appended for _ in range(2)] == [1, 0]
+    assert [row.due_ms for row in queue.message_states.where("state = 'scheduled'").collect()] == [
+        datetime(later.year, later.month, later.day, 9, tzinfo=ZoneInfo(zone)).timestamp() * 1_000
+    ]
 
 
 def test_page_tests_its_listener(monkeypatch):
