@@ -42,6 +42,10 @@ def invoices_of(numbers, due_in_days=1, issued=NIGHT):
     return [(f"inv-{n}", 100 + n, issued, issued + timedelta(due_in_days), ZONES[n % 4]) for n in numbers]
 
 
+def nine_oclock_ms(day, zone):
+    return datetime(day.year, day.month, day.day, 9, tzinfo=ZoneInfo(zone)).timestamp() * 1_000
+
+
 def ids_of(numbers):
     return sorted(f"inv-{n}" for n in numbers)
 
@@ -200,8 +204,7 @@ def test_due_times_follow_each_zone_and_none_is_guessed(queue):
         schedule(queue, [*rows, ("inv-9", 1, NIGHT, NIGHT, None)])
     schedule(queue, rows)
     assert {row.unique_key: row.due_ms for row in queue.message_states.collect()} == {
-        key: datetime(due.year, due.month, due.day, 9, tzinfo=ZoneInfo(zone)).timestamp() * 1_000
-        for key, _, _, due, zone in rows
+        key: nine_oclock_ms(due, zone) for key, _, _, due, zone in rows
     }
 
 
@@ -219,7 +222,7 @@ def test_changed_due_time_is_refused_until_the_invoice_is_cancelled(queue):
     assert queue.put_messages(cancellation, topic="invoices", now_ms=NIGHT_MS).cancelled == 1
     assert [schedule(queue, postponed).appended for _ in range(2)] == [1, 0]
     assert [row.due_ms for row in queue.message_states.where("state = 'scheduled'").collect()] == [
-        datetime(later.year, later.month, later.day, 9, tzinfo=ZoneInfo(zone)).timestamp() * 1_000
+        nine_oclock_ms(later, zone)
     ]
 
 
