@@ -5,7 +5,7 @@ from commitlake.pipelines.errors import StoreError
 # Table property of store_settings.
 FORMAT_PROPERTY = "commitlake.formatVersion"
 # The format of every store that this release has created or written to. Reading leaves an earlier format as it is.
-FORMAT_VERSION = 5
+FORMAT_VERSION = 6
 # Formats 1 and 2 recorded no version. They are handled alike.
 UNVERSIONED_FORMAT = 2
 

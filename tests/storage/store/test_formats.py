@@ -30,8 +30,10 @@ from tests.lake.marking import scan
 from tests.paths import DATA
 
 RELEASED = DATA / "released"
+EVERY_GROUP = ["--producer-group", "*"]
 # By the start of a recorded command, the flags that select the behaviour which was its release's default.
 EARLIER_DEFAULTS = {
+    "check_transactions --checker fixture_code:": EVERY_GROUP,
     # Canal began after the tables of release 0.4.0's lake were created, so the feed does not show that they were empty.
     "materialize --to lake/canal --take-over --store store --now 1795000073900": ["--accept-gaps"],
     # The slave names its master by the path at which the fixture was made, so that master is unreachable.
@@ -54,17 +56,17 @@ def record_format(store: StoreTables, version: int | None) -> None:
     set_properties(store.spark, store.uri, store.path(STORE_SETTINGS), {FORMAT_PROPERTY: text})
 
 
-def test_new_store_has_format_5(store: StoreTables) -> None:
-    assert store.format_version == 5
+def test_new_store_has_format_6(store: StoreTables) -> None:
+    assert store.format_version == 6
 
 
-@pytest.mark.parametrize("earlier", [None, 3, 4])
+@pytest.mark.parametrize("earlier", [None, 3, 5])
 def test_first_write_raises_the_format(
     store: StoreTables, commitlake: Commitlake, earlier: int | None
 ) -> None:
     record_format(store, earlier)
     assert commitlake("topics", "create", "orders", "--store", store.uri).exit_status == 0
-    assert recorded_format(store.spark, store.uri) == 5
+    assert recorded_format(store.spark, store.uri) == 6
 
 
 @pytest.mark.slow
@@ -85,11 +87,11 @@ def test_slave_and_backup_get_the_format(harness, tmp_path: Path) -> None:
     record_format(master.store, 3)
     for _ in range(2):
         master.job("backup", START_MS, "--to", backup)
-        assert [recorded_format(spark, uri) for uri in (master.store.uri, backup)] == [3, 5]
+        assert [recorded_format(spark, uri) for uri in (master.store.uri, backup)] == [3, 6]
 
     assert master.commitlake("replicate", "--store", slave, "--master", master.store.uri).exit_status == 0
     master.job("backup", START_MS, "--to", backup)
-    assert [recorded_format(spark, uri) for uri in (master.store.uri, slave, backup)] == [5, 5, 5]
+    assert [recorded_format(spark, uri) for uri in (master.store.uri, slave, backup)] == [6, 6, 6]
     assert master.commitlake("settings", "set", "fileReservedTime=1", "--store", backup).exit_status == 0
     assert (
         master.job("backup", START_MS, "--to", backup, exit_status=2).result["error_code"]
@@ -98,7 +100,7 @@ def test_slave_and_backup_get_the_format(harness, tmp_path: Path) -> None:
 
 
 def test_newer_format_is_rejected(store: StoreTables, commitlake: Commitlake) -> None:
-    record_format(store, 6)
+    record_format(store, 7)
     files = set(Path(store.uri).rglob("*.json"))
     with pytest.raises(StoreError) as raised:
         store.messages.count()
@@ -131,7 +133,12 @@ def assert_follow_up(commitlake: Commitlake, steps: list[dict]) -> None:
         # The suite's JVM has a different working directory.
         words = shlex.split(step["command"])
         if step["command"] == COUNTED_CHECK.format("check", CHECKED_MS):
-            assert commitlake(*COUNTED_CHECK.format("unknown", CHECKED_MS).split()).result["unknown"] == 2
+            assert (
+                commitlake(*COUNTED_CHECK.format("unknown", CHECKED_MS).split(), *EVERY_GROUP).result[
+                    "unknown"
+                ]
+                == 2
+            )
             words = COUNTED_CHECK.format("check", CHECKED_MS + 30_000).split()
         words += next(
             (flags for start, flags in EARLIER_DEFAULTS.items() if step["command"].startswith(start)), []

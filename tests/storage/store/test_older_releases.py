@@ -40,7 +40,7 @@ def test_released_store_keeps_working(
     case = unpack_release(release)
     assert StoreTables(spark, "store").format_version == format_version
     assert_follow_up(commitlake, case["follow_up"])
-    assert StoreTables(spark, "store").format_version == 5
+    assert StoreTables(spark, "store").format_version == 6
 
 
 @pytest.mark.slow
