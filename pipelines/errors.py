@@ -60,6 +60,12 @@ class EmptyCommitError(StoreError):
     code = "DELTA_COMMIT_EMPTY"
 
 
+class DamagedTableError(StoreError):
+    """A table has lost a commit, or another tool has changed its rows. The message names the command that repairs it."""
+
+    code = "TABLE_MODIFIED"
+
+
 class BadInput(StoreError):
     """An argument or the input is invalid, and nothing was written. The CLI exits with status 2.
 

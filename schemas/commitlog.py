@@ -38,4 +38,5 @@ COMMITLOG = Table(
         "append_seq", "append_id", "due_ms", "source_offset", "origin_offset", "claim", "sys_flag",
     ),
     properties={"delta.appendOnly": "true"},
+    constraints={"only_commitlake_may_append": "physical_offset IS NOT NULL AND append_seq IS NOT NULL"},
 )  # fmt: skip

@@ -6,6 +6,8 @@ from typing import Literal
 
 from pyspark.sql import types as t
 
+CONSTRAINT_PREFIX = "delta.constraints."
+
 
 @dataclass(frozen=True)
 class Table:
@@ -19,6 +21,8 @@ class Table:
         partition_by: Partition columns. Only set if readers prune by them.
         statistics: Columns with per-file minimum and maximum statistics. Empty for Delta's default.
         properties: Delta table properties in addition to the common ones.
+        constraints: Delta CHECK constraints by name, with which the table refuses other tools' incomplete rows. A table of
+            an earlier release gets them with its next write.
         numbered_by: Which concurrent writes share a Delta transaction version and therefore conflict: all writes to
             the table, those of one consumer group, or none if the rows are independent of each other.
         generation: Tables introduced together share a generation, starting at 1. A store that has a table of one
@@ -34,6 +38,7 @@ class Table:
     partition_by: tuple[str, ...] = ()
     statistics: tuple[str, ...] = ()
     properties: Mapping[str, str] = field(default_factory=dict)
+    constraints: Mapping[str, str] = field(default_factory=dict)
     numbered_by: Literal["table", "group", "nothing"] = "table"
     generation: int = 1
     optional: bool = False
@@ -41,6 +46,11 @@ class Table:
     @property
     def names(self) -> list[str]:
         return list(self.columns.names)
+
+    @property
+    def constraint_properties(self) -> dict[str, str]:
+        """The table properties in which Delta stores the constraints."""
+        return {f"{CONSTRAINT_PREFIX}{name}": condition for name, condition in self.constraints.items()}
 
 
 def columns(*described: tuple[str, str, str]) -> t.StructType:

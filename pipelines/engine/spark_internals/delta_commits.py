@@ -69,6 +69,17 @@ class DeltaCommit:
         return any(file.get("dataChange", False) for file in files)
 
     @property
+    def app_ids(self) -> list[str]:
+        """The applications whose transaction versions the commit sets."""
+        return [action["txn"]["appId"] for action in self.actions if "txn" in action]
+
+    @property
+    def restored_version(self) -> int | None:
+        """The version to which a RESTORE has returned, or None if it was given a time."""
+        version = str((self._commit_info.get("operationParameters") or {}).get("version"))
+        return int(version) if version.isdecimal() else None
+
+    @property
     def removed_names(self) -> set[str]:
         """The paths of the files that the commit removes."""
         return {unquote(action["remove"]["path"]) for action in self.actions if "remove" in action}

@@ -139,14 +139,18 @@ class TableFiles(LogFiles):
         actions = self._metadata_actions(version, before, after)
         had = {each["path"]: each for each in before["allFiles"]}
         has = {each["path"]: each for each in after["allFiles"]}
-        actions += [{"add": {**each, "dataChange": True}} for path, each in has.items() if path not in had]
+        # Only a compaction replaces files without setting a transaction version.
+        changes_rows = any("txn" in action for action in actions) or had.keys() <= has.keys()
+        actions += [
+            {"add": {**each, "dataChange": changes_rows}} for path, each in has.items() if path not in had
+        ]
         removed_ms = system_time_ms()
         actions += [
             {
                 "remove": {
                     "path": path,
                     "deletionTimestamp": removed_ms,
-                    "dataChange": True,
+                    "dataChange": changes_rows,
                     "extendedFileMetadata": True,
                     "partitionValues": each.get("partitionValues", {}),
                     "size": each["size"],

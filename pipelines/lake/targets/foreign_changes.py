@@ -56,7 +56,7 @@ def record_lost_commit(log: TableLog, base: DeltaSnapshot, lost: int) -> None:
     delete_files(log.spark, directory, [f".{next_file}.crc"])
     if base.exists:
         versions = {SEQUENCE: base.transaction_version(SEQUENCE) + 1, _LOST_VERSION: lost}
-        commit_change(log, TableChange(base, "rewrite", versions=versions))
+        commit_change(log, TableChange(base, "rewrite", versions=versions), is_repair=True)
     names = (
         name for name in LogFiles(log.spark, log.path).log if name[:20].isdigit() and name[20:] == ".crc"
     )

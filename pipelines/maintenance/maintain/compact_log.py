@@ -22,6 +22,7 @@ from commitlake.pipelines.storage.log.sorted_files import (
     SORTED_TAG,
     sorted_file_session,
 )
+from commitlake.pipelines.storage.store.commit_guards import expect_no_lost_commit
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.store import StoreTables
@@ -99,7 +100,9 @@ def plan_ranges(files: Iterable[AddAction], segment_bytes: int) -> list[FileRang
 
 
 def _begin(store: StoreTables) -> tuple[DataFiles, list[FileRange]]:
-    files = DataFiles(store.spark, store.delta(COMMITLOG).update())
+    log = store.delta(COMMITLOG)
+    files = DataFiles(store.spark, log.update())
+    expect_no_lost_commit(log, files.base)  # before any file is written
     return files, plan_ranges(files.base.all_files(), store.settings.segment_bytes)
 
 

@@ -14,6 +14,7 @@ from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.maintenance.maintain.checkpoints import write_checkpoint
 from commitlake.pipelines.maintenance.maintain.old_checkpoints import expire_commits, thin_log
+from commitlake.pipelines.storage.store.commit_guards import expect_no_lost_commit
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import StoreTables
@@ -106,6 +107,7 @@ def vacuum(store: StoreTables, table: Table, dry_run: bool, now_ms: int) -> int:
     before = _data_length(store, table)
     if before == log.newest().size_bytes:
         return 0
+    expect_no_lost_commit(log, log.newest())  # its data files would look abandoned
     statement = f"VACUUM {delta_table(store.path(table))} RETAIN {hours} HOURS"
     session = cloned(store.spark)
     session.conf.set(_IGNORES_RETAIN, "false")

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from commitlake.pipelines.engine.spark_internals.delta_files import DataFile, LogDamage, TableFiles
 from commitlake.pipelines.storage.provisioning.create import deleted_tables, recorded_generation
+from commitlake.pipelines.storage.store.foreign_changes import ForeignChange, blocking_change
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.threads import spark_thread_pool
 from commitlake.schemas import COMMITLOG, DERIVED, PROGRESS, QUEUE_BOUNDS, STORE_SETTINGS, TABLES, Table
@@ -17,17 +18,22 @@ REBUILT = (*DERIVED, PROGRESS, QUEUE_BOUNDS)
 # Quarantine directory for damaged files.
 QUARANTINE_DIRECTORY = "_damaged"
 _UNDOES = "unless --repair can undo a compaction that wrote it, "
+_UNDOES_FOREIGN = (
+    "--repair undoes that change. If the earlier data files are gone, restore a backup, or use --cut-damaged to keep the "
+    "change"
+)
 
 
 @dataclass(frozen=True)
 class DamagedTable:
-    """A table with missing or damaged files.
+    """A table with missing or damaged files, or with rows that another tool has changed.
 
     Attributes:
         is_gone: The table has no Delta log.
         log: Damaged Delta log files. If there are any, data files were not checked.
         data: Damaged data files of the latest version.
         checksums: The other data files whose hidden Hadoop checksum is truncated.
+        foreign: Another tool's change of the rows, at which jobs stop.
     """
 
     table: Table
@@ -35,6 +41,7 @@ class DamagedTable:
     log: Sequence[LogDamage] = ()
     data: Sequence[DataFile] = field(default=())
     checksums: Sequence[str] = ()
+    foreign: ForeignChange | None = None
 
     @property
     def name(self) -> str:
@@ -44,6 +51,8 @@ class DamagedTable:
         """Describe each damaged file, with the remedy."""
         if self.is_gone:
             return [f"{self.name}: the table's directory is gone; {self.remedy()}"]
+        if self.foreign is not None:
+            return [f"{self.name}: {self.foreign}; {_UNDOES_FOREIGN}"]
         found = [f"{self.name}: _delta_log/{each.name} {each.wrong}" for each in self.log]
         found += [f"{self.name}: {describe_data_file(each, self.table)}" for each in self.data]
         return [f"{each}; {self.remedy()}" for each in found] + [
@@ -109,7 +118,9 @@ def damaged_tables(store: StoreTables) -> list[DamagedTable]:
             each for each in pool.map(lambda table: _damage_of(store, table), TABLES) if each is not None
         ]
     # The recorded generation is unreadable until the Delta log of store_settings is repaired.
-    is_readable = all(each.table != STORE_SETTINGS for each in found if each.is_gone or each.log)
+    is_readable = all(
+        each.table != STORE_SETTINGS for each in found if each.is_gone or each.log or each.foreign
+    )
     recorded = recorded_generation(store) if is_readable else 0
     lost = deleted_tables([each.table for each in found if each.is_gone], recorded)
     return [each for each in found if not each.is_gone or each.table in lost or _is_needed(store, each.table)]
@@ -136,6 +147,8 @@ def _damage_of(store: StoreTables, table: Table) -> DamagedTable | None:
     log = files.log_damage()
     if log:
         return DamagedTable(table, log=log)
+    if (foreign := blocking_change(table, store.delta(table).newest())) is not None:
+        return DamagedTable(table, foreign=foreign)
     data = files.damaged_data()
     checksums = sorted({*files.short_checksums()} - {file.name for file in data})
     return DamagedTable(table, data=data, checksums=checksums) if data or checksums else None

@@ -9,6 +9,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from commitlake.pipelines.engine.spark_internals.delta_files import TableFiles
+from commitlake.pipelines.storage.store.foreign_changes import is_own_application
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.times import system_time_ms
@@ -33,7 +34,7 @@ def builds_on_lost_commit(
             files.add(unquote(action["add"]["path"]))
         elif "remove" in action and unquote(action["remove"]["path"]) not in files:
             return True
-        elif "txn" in action and (name := action["txn"]["appId"]).partition(":")[0] == table:
+        elif "txn" in action and is_own_application(table, name := action["txn"]["appId"]):
             if action["txn"]["version"] > versions.get(name, -1) + 1:
                 return True
             versions[name] = action["txn"]["version"]

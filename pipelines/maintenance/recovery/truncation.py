@@ -108,6 +108,6 @@ def is_append_only(snapshot: Snapshot) -> bool:
 
 def set_append_only(store: StoreTables, on: bool) -> None:
     """Turn `delta.appendOnly` on or off for the commit log. Idempotent."""
-    if is_append_only(store.snapshot()) != on:
+    if (store.delta(COMMITLOG).newest().table_property(APPEND_ONLY) == "true") != on:
         store.expect_writable()
         set_properties(store.spark, store.uri, store.path(COMMITLOG), {APPEND_ONLY: str(on).lower()})

@@ -34,6 +34,10 @@ from commitlake.pipelines.maintenance.recovery.discard import (
     discard_log_files,
 )
 from commitlake.pipelines.maintenance.recovery.empty_commits import can_give_up, placeholder
+from commitlake.pipelines.maintenance.recovery.foreign_changes import (
+    accept_foreign_change,
+    undo_foreign_change,
+)
 from commitlake.pipelines.maintenance.validate.caches import plan_bounds
 from commitlake.pipelines.maintenance.validate.expectations import VIOLATIONS_KEPT, Finding
 from commitlake.pipelines.maintenance.validate.invariant import Invariant
@@ -111,6 +115,11 @@ def repair_files(
     forget_logs(store.spark)
     gone = [each for each in damaged if each.table in (*DERIVED, PROGRESS) and (each.log or each.is_gone)]
     damaged = damaged_tables(store)  # the repaired Delta logs may reveal damaged data files
+    if changed := [each for each in damaged if each.foreign is not None]:
+        undone = [_undo_foreign_change(context, store, each) for each in changed]
+        if not all(undone):
+            return
+        damaged = damaged_tables(store)
     if sum(_repair_data(context, store, each) for each in damaged):
         damaged = damaged_tables(store)
     bounds = _bounds_of(damaged)
@@ -139,6 +148,12 @@ def discard_damaged_data(
     context: JobContext, damaged: Sequence[DamagedTable], dispatch: Callable[..., Any], now_ms: int
 ) -> None:
     """Discard unrecoverable data: log records in damaged files, and the latest changes of other damaged tables."""
+    if changed := [each for each in damaged if each.foreign is not None]:
+        for each in changed:  # no other repair can read the store before this
+            accept_foreign_change(StoreTables(context.spark, context.store_uri), each.table)
+            context.info(f"{each.name}: {each.foreign}; its rows were kept as they are")
+        context.wrote = True
+        return
     store, log = context.store, _log_of(damaged)
     for each in _tables_with_losses(damaged):
         context.info(_discard_damaged(store, each, is_dry_run=False))
@@ -164,6 +179,11 @@ def losses_found(store: StoreTables, damaged: Sequence[DamagedTable]) -> list[Fi
 
 
 def _losses(store: StoreTables, damaged: Sequence[DamagedTable]) -> list[str]:
+    if changed := [each for each in damaged if each.foreign is not None]:
+        return [
+            f"{each.name}: the other tool's change will be undone if possible, and else kept"
+            for each in changed
+        ]
     log = _log_of(damaged)
     losses = _loss(store, log, damaged) if log is not None and log.data else []
     return losses + [_discard_damaged(store, each, is_dry_run=True) for each in _tables_with_losses(damaged)]
@@ -258,6 +278,14 @@ def _repair_log(context: JobContext, store: StoreTables, damaged: DamagedTable) 
     more = TableFiles(store.spark, files.path).log_damage() if repaired == len(damaged.log) else []
     if more and not set(more) & set(damaged.log):
         _repair_log(context, store, replace(damaged, log=more))
+
+
+def _undo_foreign_change(context: JobContext, store: StoreTables, damaged: DamagedTable) -> bool:
+    is_undone = undo_foreign_change(store, damaged.table)
+    outcome = "that change was undone" if is_undone else "the earlier data files are gone"
+    context.info(f"{damaged.name}: {damaged.foreign}; {outcome}")
+    context.wrote = context.wrote or is_undone
+    return is_undone
 
 
 def _repair_data(context: JobContext, store: StoreTables, damaged: DamagedTable) -> bool:
@@ -466,4 +494,6 @@ def _last_intact_version(store: StoreTables, damaged: DamagedTable) -> DeltaSnap
 def damage_summary(damaged: Sequence[DamagedTable]) -> str:
     """Return the failure summary for a store that still has damaged files."""
     names = ", ".join(each.name for each in damaged)
+    if all(each.foreign is not None for each in damaged):
+        return f"another tool has changed the rows of {names}, so no other invariant was checked. See the suggested fix"
     return f"files of {names} are missing or damaged, so no other invariant was checked. See each file's suggested fix"

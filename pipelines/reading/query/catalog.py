@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from pyspark.sql import SparkSession
 
+from commitlake.pipelines.engine.spark_internals.files import length_of
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.reading.query.cluster import ClusterSpec, open_stores
 from commitlake.pipelines.storage.body_schemas.decoding import typed_view_sql
@@ -13,10 +14,12 @@ from commitlake.pipelines.storage.body_schemas.jars import enable_decoding
 from commitlake.pipelines.storage.body_schemas.names import VIEW_PREFIX
 from commitlake.pipelines.storage.body_schemas.topic_views import COMMENT_PREFIX, TopicViews
 from commitlake.pipelines.storage.provisioning.create import make_tables
+from commitlake.pipelines.storage.store.backup_switch import BACKUP_FILE
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.result import OperationResult
 from commitlake.pipelines.storage.store.sql_text import delta_table, quoted_name, text_literal
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.storage.store.table_commit import set_properties
 from commitlake.pipelines.storage.views.read import BROKER_NAME, RELATIONS, VIEWS
 from commitlake.schemas import COMMITLOG, TABLES, Table
 
@@ -51,6 +54,8 @@ def register(
     """
     expect_database_name(database)
     stores = open_stores(context, cluster)
+    for store in stores.values():
+        _add_log_constraints(store)
     if cluster is None:
         _register_store(context.store, database)
     else:
@@ -80,6 +85,17 @@ def broker_databases(database: str, brokers: Iterable[str]) -> dict[str, str]:
             code="INVALID_CLUSTER",
         )
     return names
+
+
+def _add_log_constraints(store: StoreTables) -> None:
+    """Make a log of an earlier release refuse an INSERT now, rather than from its next append on."""
+    constraints = COMMITLOG.constraint_properties
+    if constraints.keys() <= store.delta(COMMITLOG).newest().properties.keys():
+        return
+    if length_of(store.spark, store.path_of(BACKUP_FILE)) is not None:
+        return  # a commit would keep the next backup from continuing this one
+    store.expect_can_commit()
+    set_properties(store.spark, store.uri, store.path(COMMITLOG), constraints)
 
 
 def _register_cluster(spark: SparkSession, stores: dict[str, StoreTables], database: str) -> None:

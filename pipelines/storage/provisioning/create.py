@@ -25,10 +25,9 @@ from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.result import OperationResult
 from commitlake.pipelines.storage.store.role import is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.stray_spaces import warn_of_stray_space
-from commitlake.pipelines.storage.store.table_commit import commit_by_sql
+from commitlake.pipelines.storage.store.table_commit import set_properties
 from commitlake.pipelines.storage.store.tables import (
     GENERATION,
     NEWEST_GENERATION,
@@ -235,13 +234,10 @@ def _make_tables(store: StoreTables, tables: Sequence[Table]) -> None:
 
 def _record_generation(store: StoreTables) -> None:
     """Record that the store now has all tables of this release, so that a later deletion can be detected."""
-    if recorded_generation(store) >= NEWEST_GENERATION:
-        return
-    change = f"SET TBLPROPERTIES ('{GENERATION}' = '{NEWEST_GENERATION}')"
-    try:
-        statement = f"ALTER TABLE {delta_table(store.path(STORE_SETTINGS))} {change}"
-        commit_by_sql(store.delta(STORE_SETTINGS), store.spark, statement)
-    except Exception:
-        # A concurrent job may have recorded it.
-        if recorded_generation(store) < NEWEST_GENERATION:
-            raise
+    set_properties(
+        store.spark,
+        store.uri,
+        store.path(STORE_SETTINGS),
+        {GENERATION: str(NEWEST_GENERATION)},
+        lambda newest: int(newest.table_property(GENERATION) or 0) < NEWEST_GENERATION,
+    )

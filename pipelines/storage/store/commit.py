@@ -1,7 +1,6 @@
 """Commit plans with optimistic concurrency control: each write takes its table's next transaction version or conflicts."""
 
 import logging
-import shlex
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -9,10 +8,11 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from commitlake.pipelines.engine.spark_internals.delta_commits import CommitInfo, commit_file
+from commitlake.pipelines.engine.spark_internals.delta_commits import CommitInfo
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
-from commitlake.pipelines.errors import CommitConflictError, StoreError, TableMissingError, is_missing_file
+from commitlake.pipelines.errors import CommitConflictError, TableMissingError, is_missing_file
 from commitlake.pipelines.storage.store.change_signal import signal_change
+from commitlake.pipelines.storage.store.commit_guards import expect_no_lost_commit
 from commitlake.pipelines.storage.store.floors import LOG_END_WATERMARK, read_floors
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
@@ -221,15 +221,9 @@ def expect_no_conflict(store: StoreTables, write: Write) -> DeltaSnapshot:
     table = store.delta(write.table)
     # The commit checks the latest version again, so a recent one saves a request. Under a local lock, it saves nothing.
     newest = table.newest() if table.local_log is not None else store.version_to_pin(write.table)
-    if write.after is not None and table.has_lost_commit(newest.version):
-        name, lost = write.table.name, commit_file(newest.version + 1)
-        what = "the log's last append" if write.table is COMMITLOG else "the table's last commit"
-        raise StoreError(
-            f"{name}: _delta_log/{lost} is missing, so {what} cannot be read. "
-            f"Nothing was written, to avoid duplicates. Run `commitlake validate --store {shlex.quote(store.uri)} "
-            "--repair`, then retry.",
-            code="DELTA_COMMIT_MISSING",
-        )
+    if write.table is COMMITLOG:
+        # The commit checks this too, but a file that a killed writer left behind would prevent the log's repair.
+        expect_no_lost_commit(table, newest)
     _expect_next(store, write, newest)
     return newest
 

@@ -109,7 +109,7 @@ def _derived_progress(snapshot: Snapshot, table: Table) -> DerivedProgress:
         is_ahead = greatest > last_append or (row is not None and row.append_seq > last_append)
         return (
             DerivedProgress(-1, snapshot.is_empty(table), is_invalidated=True)
-            if is_ahead
+            if is_ahead or snapshot.has_foreign_change(table)
             else DerivedProgress(greatest, True)
         )
     is_proven = (
@@ -220,7 +220,12 @@ def _log_of(snapshot: Snapshot) -> tuple[str, int, str | None]:
 
 
 def progress_rows(snapshot: Snapshot) -> Sequence[Row]:
-    """Read the `progress` table as one row per derived table or job, converting rows written by early releases."""
+    """Read the `progress` table as one row per derived table or job, converting rows written by early releases.
+
+    If another tool has changed it, it has no rows, and jobs recover their positions from the log.
+    """
+    if snapshot.has_foreign_change(PROGRESS):
+        return ()
     return snapshot.cached("progress", (PROGRESS,), lambda: _with_clocks(snapshot.rows(PROGRESS)))
 
 

@@ -32,6 +32,7 @@ from commitlake.pipelines.storage.store.direct_reads import (
     fit_the_driver,
     read_files,
 )
+from commitlake.pipelines.storage.store.foreign_changes import expect_no_foreign_change, foreign_change
 from commitlake.pipelines.storage.store.format_version import FORMAT_PROPERTY, supported_format
 from commitlake.pipelines.storage.store.plan import PlannedContents, Write
 from commitlake.pipelines.storage.store.row_filter import EVERY_ROW, RowFilter, between, equal_to, one_of
@@ -144,6 +145,10 @@ class Snapshot:
     def has_other_changes(self, table: Table, since: int) -> bool:
         """Return whether a tool other than commitlake changed the table's rows after Delta version `since`."""
         return self._pin(table).has_other_changes(app_id(table), since)
+
+    def has_foreign_change(self, table: Table) -> bool:
+        """Return whether another tool has changed the table's rows since commitlake's last write, other than by RESTORE."""
+        return foreign_change(table, self._pin(table)) is not None
 
     def lost_rows(self, table: Table, column: str) -> LostRows | None:
         """Return the commit by which another tool removed rows from the table, or None if no rows are missing."""
@@ -345,6 +350,8 @@ class Snapshot:
             expect_no_empty_commit(self.store.uri, table, found)
             if table is STORE_SETTINGS:
                 supported_format(self.store.uri, found.table_property(FORMAT_PROPERTY))
+            if table.name in TABLES_BY_NAME:
+                expect_no_foreign_change(self.store.uri, table, found)
             self._pinned[table.name] = found
         return self._pinned[table.name]
 

@@ -37,7 +37,8 @@ from commitlake.pipelines.engine.spark_internals.delta_transaction import (
     commit_after,
 )
 from commitlake.pipelines.engine.spark_internals.files import flush_files, length_of
-from commitlake.pipelines.errors import CommitConflictError
+from commitlake.pipelines.errors import CommitConflictError, DamagedTableError
+from commitlake.pipelines.storage.store.commit_guards import expect_can_follow
 from commitlake.pipelines.storage.store.deleted_history import state_incompatibility, was_committed
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.old_files import delete_files, history_before
@@ -67,6 +68,7 @@ def commit_change(
     check: Callable[[DeltaSnapshot], object] = lambda newest: None,
     numbered_by: str | None = None,
     keeps_versions: bool = False,
+    is_repair: bool = False,
 ) -> int:
     """Commit a change atomically and durably, and return its Delta version. On a local disk, the caller holds the lock.
 
@@ -75,10 +77,12 @@ def commit_change(
         check: Called with the latest version if that is not the change's base. It raises to prevent the commit.
         numbered_by: An application whose next transaction version the commit takes, whichever that is by then.
         keeps_versions: The commit meets the conditions of `note_own_commit`.
+        is_repair: The commit repairs the damage at which commit_guards.py stops all others.
 
     Raises:
         CommitConflictError: If an incompatible commit came first, or a VACUUM has deleted a new file. The added files have
             then been deleted.
+        DamagedTableError: If a guard refuses the commit. The added files have been deleted too.
     """
     token, base = token or str(uuid.uuid4()), change.base
     # The version after which the last attempt tried to commit, and the system time before the first one.
@@ -104,7 +108,10 @@ def commit_change(
             check(newest)
         _expect_new_files(table, change, newest, winners)
         number = {} if numbered_by is None else {numbered_by: newest.transaction_version(numbered_by) + 1}
-        versions, tried = {**change.versions, **number}, newest
+        versions = {**change.versions, **number}
+        if not is_repair:
+            expect_can_follow(table, newest, versions)
+        tried = newest
         # If the other thread has fallen far behind, readers must not have to replay ever more commits.
         skips = (
             has_checkpointer(table.path) and newest.commits_since_checkpoint < MAX_COMMITS_WITHOUT_CHECKPOINT
@@ -125,7 +132,7 @@ def commit_change(
     version = None
     try:
         version = retry_conflicts(attempt, conflict=VersionTakenError)
-    except CommitConflictError:
+    except CommitConflictError, DamagedTableError:
         # VACUUM would keep the files for a week, and they may hold messages that the winner has erased.
         with suppress(Exception):
             _delete_uncommitted(table, [*change.added, *change.change_data])
@@ -147,11 +154,11 @@ def flush_commit(table: TableLog, version: int) -> None:
 
 def commit_by_sql(table: TableLog, session: SparkSession, statement: str) -> DataFrame:
     """Run a statement with which Delta commits to the table, and flush its commits with the files that they add."""
-    if table.local_log is None:
-        return session.sql(statement)
-    before = table.newest().version
+    expect_can_follow(table, before := table.newest())
     result = session.sql(statement)
-    for commit in table.newest().commits_after(before):
+    if table.local_log is None:
+        return result
+    for commit in table.newest().commits_after(before.version):
         added = (unquote(action["add"]["path"]) for action in commit.actions if "add" in action)
         flush_files(table.spark, table.path, added)
         flush_commit(table, commit.version)

@@ -72,7 +72,7 @@ def create_missing(store: StoreTables, tables: Sequence[Table]) -> None:
 
 
 def _create(store: StoreTables, session: SparkSession, table: Table) -> None:
-    properties = {**PLAIN_DELTA, **CHECKPOINTS, **table.properties}
+    properties = {**PLAIN_DELTA, **CHECKPOINTS, **table.properties, **table.constraint_properties}
     if table == STORE_SETTINGS:  # only created with a new store, which gets every table
         properties |= {GENERATION: str(NEWEST_GENERATION), FORMAT_PROPERTY: str(FORMAT_VERSION)}
     if table.statistics:

@@ -28,6 +28,7 @@ from commitlake.pipelines.storage.store.local_files import indexed_columns, writ
 from commitlake.pipelines.storage.store.plan import Write
 from commitlake.pipelines.storage.store.row_filter import RowFilter
 from commitlake.pipelines.storage.store.snapshot import app_id
+from commitlake.schemas.table import CONSTRAINT_PREFIX, Table
 
 # Target size of an appended row group before compression. Parquet's own limit counts compressed bytes.
 ROW_GROUP_BYTES = 128 * 1024**2
@@ -63,20 +64,21 @@ def _schema(metadata: Mapping[str, Any]) -> StructType:
 
 
 def _new_metadata(write: Write, base: DeltaSnapshot) -> Mapping[str, Any] | None:
-    """Return the metadata that a replacement of the whole table needs for new columns or a new partitioning."""
+    """Return the metadata that adds missing constraints or, if the whole table is replaced, columns or a partitioning."""
     stored = _schema(base.metadata)
     is_whole = write.replaces is not None and not write.replaces
     new = [column for column in write.table.columns if is_whole and column.name not in stored.names]
+    constraints = write.table.constraint_properties
     if not new and write.repartition_by is None:
-        return None
-    return changed_metadata(base, {}, StructType([*stored, *new]), write.repartition_by)
+        return None if constraints.keys() <= base.properties.keys() else changed_metadata(base, constraints)
+    return changed_metadata(base, constraints, StructType([*stored, *new]), write.repartition_by)
 
 
 def _write_rows(table: TableLog, write: Write, files: DataFiles) -> list[AddAction]:
     rows, metadata = write.rows, files.metadata or files.base.metadata
     if isinstance(rows, pa.Table):
         _expect_types(write, write.table.columns, _schema(metadata))
-        if not rows.num_rows or not _needs_spark(files.base, metadata):
+        if not rows.num_rows or not _needs_spark(write.table, files.base, metadata):
             partition_by = metadata["partitionColumns"]
             columns = [name for name in _schema(metadata).names if name not in partition_by]
             indexed = indexed_columns(columns, metadata["configuration"])
@@ -97,11 +99,12 @@ def _write_rows(table: TableLog, write: Write, files: DataFiles) -> list[AddActi
         make_active(table.spark)
 
 
-def _needs_spark(base: DeltaSnapshot, metadata: Mapping[str, Any]) -> bool:
+def _needs_spark(table: Table, base: DeltaSnapshot, metadata: Mapping[str, Any]) -> bool:
     """Return whether another tool has given the table rules that only Delta's writer applies."""
+    properties = metadata["configuration"].keys() - table.constraint_properties.keys()
     return (
         base.has_column_mapping
-        or any(name.startswith("delta.constraints.") for name in metadata["configuration"])
+        or any(name.startswith(CONSTRAINT_PREFIX) for name in properties)
         or any(not column.nullable or column.metadata.keys() - {"comment"} for column in _schema(metadata))
     )
 

@@ -89,7 +89,9 @@ def test_transaction_retention_blocks_writes_until_unset(harness: Callable[..., 
 
 def test_lost_transaction_version_is_detected_and_restorable(store: StoreTables) -> None:
     path = store.path(COMMITLOG)
-    store.spark.sql("SELECT 0L AS segment, 7L AS append_seq").write.format("delta").mode("append").save(path)
+    rows = store.spark.sql("SELECT 0L AS segment, 0L AS physical_offset, 7L AS append_seq")
+    # The commit counts as commitlake's, but the log's own transaction version is missing, as if it had expired.
+    rows.write.save(path, "delta", "append", txnAppId="commitlog:expired", txnVersion=0)
     with pytest.raises(StoreError) as raised:
         store.snapshot().transaction_version(COMMITLOG)
     assert raised.value.code == "TRANSACTION_VERSION_LOST"

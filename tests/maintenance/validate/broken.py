@@ -10,6 +10,7 @@ from commitlake.pipelines.maintenance.recovery.truncation import set_append_only
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, bounds_write, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
+from commitlake.pipelines.storage.store.snapshot import ALL_GROUPS
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import (
     COMMITLOG,
@@ -179,5 +180,6 @@ def overwrite(store: StoreTables, table: Table, rows: list[tuple[Any, ...]]) -> 
 
 
 def add(store: StoreTables, table: Table, *rows: tuple[Any, ...]) -> None:
-    frame = store.spark.createDataFrame(list(rows), table.columns).coalesce(1)
-    frame.write.format("delta").mode("append").save(store.path(table))
+    """Append rows as a faulty job would."""
+    key = ALL_GROUPS if table.numbered_by == "group" else ""
+    commit(store, lambda at: Plan((at.append(table, rows, key),)))

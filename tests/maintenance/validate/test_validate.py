@@ -32,9 +32,10 @@ from commitlake.pipelines.maintenance.validate.validation import DERIVED_INVARIA
 from commitlake.pipelines.messaging.consume.offsets.committed import plan_reset
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.schemas import STORE_SETTINGS
 from tests.conftest import PROJECT, JobRun, run_job
 from tests.harness import START_MS, StoreHarness
-from tests.maintenance.validate.broken import break_derived, break_log, break_state
+from tests.maintenance.validate.broken import break_derived, break_log, break_state, overwrite
 
 
 def validate(
@@ -151,7 +152,7 @@ def test_every_violation_is_found_and_derived_tables_are_repaired(a_copy: StoreT
         assert findings[invariant.description]["broken"] in (1, 2), findings[invariant.description]
 
     # A repair needs settings that can be read.
-    a_copy.spark.sql(f"DELETE FROM delta.`{a_copy.path_of('store_settings')}` WHERE name = 'maxMesageSize'")
+    overwrite(a_copy, STORE_SETTINGS, a_copy.store_settings.where("name != 'maxMesageSize'").collect())
     truth = a_copy.commitlog.count()
     mended, left = validate(a_copy, "--full", "--repair", exit_status=3)
     derived = {invariant.description for invariant in DERIVED_INVARIANTS}

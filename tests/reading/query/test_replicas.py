@@ -12,8 +12,10 @@ from pyspark.sql import SparkSession
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.reading.query.replicas import Candidate, replica_to_query
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.schemas import REPLICAS
 from tests.conftest import MadeOnce
 from tests.harness import START_MS, Commitlake, StoreHarness
+from tests.maintenance.validate.broken import overwrite
 from tests.reading.query.replica_sets import copy_replica_set
 from tests.replication.replicate.test_replicate import replicate, slave_of
 
@@ -164,7 +166,8 @@ def test_out_of_sync_slave_needs_unclean_election(
     master = harness(haMaxGapNotInSync="0")
     master.put(START_MS, {"topic": "T"})
     slave = slave_of(master, tmp_path / "slave", "--replica-id", "1")
-    master.store.spark.sql(f"UPDATE delta.`{slave.store.uri}/replicas` SET in_sync = false")
+    behind = [row.asDict() | {"in_sync": False} for row in slave.store.snapshot().rows(REPLICAS)]
+    overwrite(slave.store, REPLICAS, [tuple(row.values()) for row in behind])
     Path(master.store.uri).rename(tmp_path / "gone")
     assert election(slave) == (None, [("1", "not in sync"), ("0", "cannot be reached")])
     slave.job("settings", START_MS, "set", "enableElectUncleanMaster=true")
