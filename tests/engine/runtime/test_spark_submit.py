@@ -63,12 +63,12 @@ def test_page_works_with_a_checkout(tmp_path, environment):
 
 
 @pytest.mark.slow
-def test_readme_takes_a_delayed_message_to_a_listener_and_to_sql(tmp_path, environment):
-    _setup, (jobs, _), (service, by_service), (query, by_query), *_ = steps_of("README.md")
+def test_readme_takes_a_message_from_a_producer_to_a_listener_and_to_sql(tmp_path, environment):
+    _setup, (send, _), (service, by_service), (job, _), (query, by_query), *_ = steps_of("README.md")
     run = partial(run_script, Path(sys.prefix), tmp_path, environment)
     service = service.replace("commitlake run_cycle", "exec commitlake run_cycle")
-    assert_printed(by_service, run(jobs + service, stop_at=by_service))
-    assert_printed(by_query, run(query))
+    assert_printed(by_service, run(send + service, stop_at=by_service))
+    assert_printed(by_query, run(job + query))
 
 
 @pytest.mark.slow
