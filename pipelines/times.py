@@ -34,6 +34,9 @@ _RELATIVE = re.compile(r"(?:now ?)?(?P<sign>[+-]) ?(?P<offset>.+)|(?P<ago>.+) ag
 _COMPACT_DATE = re.compile(
     r"((?:19|20)[0-9]{2})(0[1-9]|1[0-2])(0[1-9]|[12][0-9]|3[01])(?:[0-9]{4}|[0-9]{6})?"
 )
+_YEAR = re.compile(r"(?:19|20)[0-9]{2}")
+# As in mqadmin, -1 is the end of a queue.
+_WITHOUT_UNIT = re.compile(r"(?!-1$)[+-][0-9]{1,9}")
 _MQADMIN = re.compile(r"([0-9-]{10})#([0-9:]{8})(?::([0-9]{1,3}))?")
 
 
@@ -53,7 +56,8 @@ def parse_time(value: int | str | datetime, *, name: str, now_ms: int, zone: str
         zone: The time zone of mqadmin times.
 
     Raises:
-        BadInput: If the value is not a time, or is plainly in epoch seconds or a date without separators.
+        BadInput: If the value is not a time, or is plainly epoch seconds, a year, a date without separators or a
+            relative time without a unit.
     """
     if isinstance(value, datetime):
         return _epoch_ms(value.astimezone(UTC))
@@ -69,6 +73,17 @@ def parse_time(value: int | str | datetime, *, name: str, now_ms: int, zone: str
             raise BadInput(
                 f"{name} is {text}, which looks like a date, but a number means epoch milliseconds. "
                 f"Write a date as {'-'.join(date.groups())}, and a time as {'-'.join(date.groups())}T07:20:58.",
+                code="INVALID_TIME",
+            )
+        if isinstance(value, str) and _YEAR.fullmatch(text):
+            raise BadInput(
+                f"{name} is {text}, which looks like a year, but a number means epoch milliseconds. "
+                f"Write a date, such as {text}-01-01 or {text}-12-31.",
+                code="INVALID_TIME",
+            )
+        if isinstance(value, str) and _WITHOUT_UNIT.fullmatch(text):
+            raise BadInput(
+                f"{name} is {text}, which has no unit. Write a relative time as {text}m, {text}h or {text}d.",
                 code="INVALID_TIME",
             )
         return int(text)
