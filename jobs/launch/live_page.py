@@ -5,6 +5,7 @@ import secrets
 import socket
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Self
 
@@ -13,7 +14,7 @@ from werkzeug.datastructures import ImmutableMultiDict
 from werkzeug.serving import WSGIRequestHandler, make_server
 
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput, with_period
 from commitlake.pipelines.monitoring.execution.failures import first_line
 from commitlake.pipelines.monitoring.report.operation import render_report
 from commitlake.pipelines.monitoring.ui.activity import ActiveSearches
@@ -21,6 +22,7 @@ from commitlake.pipelines.monitoring.ui.pages import render_page
 from commitlake.pipelines.monitoring.ui.routes import search_routes
 from commitlake.pipelines.reading.query.out_file import expect_out_file
 from commitlake.pipelines.reading.query.replicas import replica_to_query
+from commitlake.pipelines.times import system_time_ms
 
 LOOPBACK = "127.0.0.1"
 # Requests for other host names are rejected to prevent DNS rebinding.
@@ -32,14 +34,14 @@ _RELOAD_SOON = {"Refresh": "2"}
 def serve(run: Run, port: int, every: float, replica: str | None, out: Path | None = None) -> dict[str, Any]:
     """Serve message search and a report that refreshes every `every` seconds, until Ctrl-C.
 
-    Search is available as soon as the store is open. If a refresh fails, the previous report stays up.
+    Search is available as soon as the store is open. If a refresh fails, the previous report stays up and says so.
     """
     counts = {"out": None if out is None else str(out), "bytes": 0, "pages": 0}
     searches = ActiveSearches()
     if out is not None:
         expect_out_file(out)
     try:
-        with LivePage(port, search_routes(run, searches, replica)) as live:
+        with LivePage(port, search_routes(run, searches, replica), lambda: run.now_ms) as live:
             replica_to_query(run.store, replica, lambda _: None)  # starts Spark, and rejects a wrong store
             live.open(render_page("building.html", store=run.store_uri))
             run.info(
@@ -53,6 +55,7 @@ def serve(run: Run, port: int, every: float, replica: str | None, out: Path | No
                     if live.shown == 0 or run.is_interruption(failure):
                         raise
                     run.warn(f"the report could not be refreshed: {first_line(failure)}")
+                    live.show_failure(with_period(first_line(failure)))
                 else:
                     live.show(page.html)
                     counts |= {"bytes": page.bytes, "pages": live.shown}
@@ -67,15 +70,22 @@ def serve(run: Run, port: int, every: float, replica: str | None, out: Path | No
 
 
 class LivePage:
-    """Serves the report at `/` and its version at `/version`, which the page polls to know when to reload.
+    """Serves the report at `/` and its state at `/status`, which the page polls to know if it is current.
 
     Every local user can reach the port, so a request needs the random token of `address`: as the parameter `token`, or
     in the cookie that such a request sets.
     """
 
-    def __init__(self, port: int, routes: Blueprint | None = None) -> None:
-        """Bind the port, or raise BadInput. Nothing is served until `open` or `show`."""
+    def __init__(
+        self, port: int, routes: Blueprint | None = None, clock: Callable[[], int] = system_time_ms
+    ) -> None:
+        """Bind the port, or raise BadInput. Nothing is served until `open` or `show`.
+
+        `clock` is the report's clock, in epoch milliseconds. The page computes its age from it.
+        """
         self.shown = 0
+        self._clock = clock
+        self._failure: str | None = None
         self._page: str | None = None
         self._token = secrets.token_urlsafe(24)
         # Bind here, because Werkzeug exits the process if it cannot.
@@ -117,7 +127,15 @@ class LivePage:
     def show(self, page: str) -> None:
         """Replace the served report."""
         self._page = page
+        self._failure = None
         self.shown += 1
+
+    def show_failure(self, reason: str) -> None:
+        """Have the served report say that its refresh has failed, until the next `show`."""
+        self._failure = reason
+
+    def _status(self) -> dict[str, Any]:
+        return {"version": str(self.shown), "failure": self._failure, "now_ms": self._clock()}
 
     def __enter__(self) -> Self:
         threading.Thread(target=self._server.serve_forever, daemon=True).start()
@@ -132,7 +150,7 @@ class LivePage:
         app.add_url_rule(
             "/", "report", lambda: Response(self._page, headers={} if self.shown else _RELOAD_SOON)
         )
-        app.add_url_rule("/version", "version", lambda: Response(str(self.shown), content_type="text/plain"))
+        app.add_url_rule("/status", "status", self._status)
         if routes is not None:
             app.register_blueprint(routes)
 

@@ -90,7 +90,7 @@ def by_name(rows: Rows, name: str, value: str, label: str, titles: Mapping[str, 
                 scale=alt.Scale(paddingInner=0.35),
                 axis=alt.Axis(labelLimit=180),
             ),
-            x=alt.X(f"{value}:Q", title=label, axis=alt.Axis(format="~s", tickMinStep=1, tickCount=5)),
+            x=alt.X(f"{value}:Q", title=label, axis=_count_axis("x", 5)),
             tooltip=[alt.Tooltip(f"{column}:N", title=title) for column, title in titles.items()],
         ),
         max(60, 26 * len(values) + 40),
@@ -165,8 +165,13 @@ def _amount(value: str, label: str) -> alt.Y:
         f"{value}:Q",
         title=label,
         scale=alt.Scale(zero=True),
-        axis=alt.Axis(format="~s", tickCount=4, tickMinStep=1),
+        axis=_count_axis("y", 4),
     )
+
+
+def _count_axis(scale: str, ticks: int) -> alt.Axis:
+    """Build an axis of whole numbers. Vega's `tickMinStep` still allows halves, so limit the number of ticks instead."""
+    return alt.Axis(format="~s", tickCount=alt.ExprRef(f"clamp(domain('{scale}')[1], 1, {ticks})"))
 
 
 def _spec(chart: Any, height: int) -> dict[str, Any]:

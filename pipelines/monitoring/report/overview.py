@@ -16,9 +16,9 @@ from commitlake.pipelines.monitoring.report import (
     upkeep,
     waiting,
 )
-from commitlake.pipelines.monitoring.report.parts import Section
+from commitlake.pipelines.monitoring.report.parts import Advice, Section
 from commitlake.pipelines.monitoring.report.queries import ReportRows, run_queries
-from commitlake.pipelines.reading.query.holds import GroupState, stopped_groups
+from commitlake.pipelines.monitoring.report.stops import GroupStop, read_stops
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import EPOCHS, REPLICAS, TABLES
 
@@ -27,7 +27,7 @@ from commitlake.schemas import EPOCHS, REPLICAS, TABLES
 class ReportWarning:
     """A problem that needs action, and the anchor of the section with the details."""
 
-    text: str
+    advice: Advice
     anchor: str
 
 
@@ -46,7 +46,11 @@ class Overview:
 
     @property
     def warnings(self) -> list[ReportWarning]:
-        return [ReportWarning(text, section.anchor) for section in self.sections for text in section.warnings]
+        return [
+            ReportWarning(each if isinstance(each, Advice) else Advice(each), section.anchor)
+            for section in self.sections
+            for each in section.warnings
+        ]
 
 
 def overview(snapshot: Snapshot, now_ms: int, pause: Callable[[], object] | None = None) -> Overview:
@@ -69,7 +73,7 @@ def overview(snapshot: Snapshot, now_ms: int, pause: Callable[[], object] | None
     found |= run_queries(snapshot, queries, pause)
     if pause is not None:
         pause()
-    shown = sections(found, now_ms, list_tables(snapshot, now_ms), stopped_groups(snapshot, now_ms))
+    shown = sections(found, now_ms, list_tables(snapshot, now_ms), read_stops(snapshot, now_ms))
     return Overview(snapshot.store.uri, now_ms, shown)
 
 
@@ -77,14 +81,14 @@ def sections(
     found: Mapping[str, ReportRows],
     now_ms: int,
     tables: Sequence[LakeTable] = (),
-    stopped: Mapping[str, GroupState] | None = None,
+    stops: Mapping[str, GroupStop] | None = None,
 ) -> list[Section]:
     """Build the sections from the query results, in display order."""
     ordered = [
         log.glance(found, now_ms),
         log.growth(found),
         readers.topics(found, now_ms),
-        readers.groups(found, now_ms, stopped or {}),
+        readers.groups(found, now_ms, stops or {}),
         waiting.delays(found, now_ms),
         failures.failures(found, now_ms),
         waiting.transactions(found, now_ms),

@@ -7,7 +7,7 @@ from typing import Any, Literal
 from commitlake.pipelines.monitoring.report.queries import ROWS_SHOWN, ReportQuery, ReportRows
 
 # Selects how the template formats a column's values.
-CellFormat = Literal["text", "count", "size", "moment", "seconds", "code", "lines"]
+CellFormat = Literal["text", "count", "size", "moment", "seconds", "code", "lines", "advice"]
 
 
 @dataclass(frozen=True)
@@ -59,6 +59,14 @@ class ReportTable:
 
 
 @dataclass(frozen=True)
+class Advice:
+    """Sentences, and the shell commands that they introduce."""
+
+    text: str
+    commands: Sequence[str] = ()
+
+
+@dataclass(frozen=True)
 class Section:
     """A section of the report.
 
@@ -75,7 +83,7 @@ class Section:
     tiles: Sequence[Tile] = ()
     charts: Sequence[Chart] = ()
     tables: Sequence[ReportTable] = ()
-    warnings: Sequence[str] = ()
+    warnings: Sequence[str | Advice] = ()
 
 
 def table(title: str, found: ReportRows, *columns: ReportColumn) -> ReportTable:

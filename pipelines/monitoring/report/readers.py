@@ -1,14 +1,23 @@
 """Report sections on topics and consumer lag."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
-from commitlake.pipelines.formatting import count, duration, listed, moment, plural
+from commitlake.pipelines.formatting import count, duration, listed, plural
 from commitlake.pipelines.monitoring.report.charts import by_name
 from commitlake.pipelines.monitoring.report.links import search_link
-from commitlake.pipelines.monitoring.report.parts import Chart, ReportColumn, Section, table, with_rows_folded
+from commitlake.pipelines.monitoring.report.parts import (
+    Advice,
+    Chart,
+    ReportColumn,
+    ReportTable,
+    Section,
+    table,
+    with_rows_folded,
+)
 from commitlake.pipelines.monitoring.report.queries import ROWS_SHOWN, ReportQuery, ReportRows, report_query
-from commitlake.pipelines.reading.query.holds import HELD, GroupState
+from commitlake.pipelines.monitoring.report.stops import GroupStop
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
     RESERVED_GROUP_PREFIX,
@@ -21,6 +30,8 @@ from commitlake.pipelines.storage.store.sql_text import text_literal
 
 # A group needs attention if it has left a message unread for this long.
 LATE_MS = 3_600_000
+# The most groups that the warnings name for one cause.
+GROUPS_NAMED = 5
 
 LAG = report_query(
     "lag",
@@ -102,7 +113,7 @@ def topics(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     )
 
 
-def groups(found: Mapping[str, ReportRows], now_ms: int, stopped: Mapping[str, GroupState]) -> Section:
+def groups(found: Mapping[str, ReportRows], now_ms: int, stops: Mapping[str, GroupStop]) -> Section:
     result = found["lag"]
     own = [row for row in result.rows if not _is_system_reader(row)]
     behind = [{**row, "reader": f"{row['group']} · {row['topic']}"} for row in own if row["lag"]]
@@ -114,21 +125,17 @@ def groups(found: Mapping[str, ReportRows], now_ms: int, stopped: Mapping[str, G
         if own
         else "No group has read anything yet."
     )
-    states = [
-        f"{group} is held until {moment(state.held_until_ms)} UTC"
-        if state.name == HELD
-        else f"{group} is paused"
-        for group, state in stopped.items()
-    ]
-    if states:
-        lead += f" Group {listed(states, 10)}."
+    if stops:
+        lead += f" Group {listed([f'{group} is {stop.label}' for group, stop in stops.items()], 10)}."
+    labels = {group: stop.label for group, stop in stops.items()}
     titles = {"group": "group", "topic": "topic", "lag": "lag"}
     chart = Chart("Consumer lag", by_name(behind, "reader", "lag", "messages", titles), "lag", lead)
     shown = table(
         "Lag",
-        result,
+        replace(result, rows=[{**row, "stop": labels.get(row["group"])} for row in result.rows]),
         ReportColumn("lag", "Lag", "count"),
         ReportColumn("group", "Group", link=_unread_link),
+        *([ReportColumn("stop", "Pause or hold")] if stops else []),
         ReportColumn("topic", "Topic", link=_topic_link),
         ReportColumn("oldest_unread_ms", "Oldest unread, UTC", "moment"),
         ReportColumn("queues", "Queues", "count"),
@@ -136,19 +143,47 @@ def groups(found: Mapping[str, ReportRows], now_ms: int, stopped: Mapping[str, G
         ReportColumn("last_read_ms", "Last commit, UTC", "moment"),
     )
     tables = with_rows_folded(shown, "System groups and idle retry topics", _is_system_reader)
+    if stops:
+        tables.insert(0, _stops_table(stops))
     charts = (chart,) if behind else ()
-    return Section("groups", "Groups", lead, [result.query], (), charts, tables, _late_groups(behind, now_ms))
+    warnings = _late_groups(behind, now_ms, stops)
+    return Section("groups", "Groups", lead, [result.query], (), charts, tables, warnings)
 
 
-def _late_groups(behind: Sequence[Mapping[str, Any]], now_ms: int) -> list[str]:
-    """Return one warning that names the groups which are at least LATE_MS behind, the furthest first, or no warning."""
-    known = [row for row in behind if row["oldest_unread_ms"] is not None]
-    late = [
-        f"{row['group']} ({duration(now_ms - row['oldest_unread_ms'])} on {row['topic']})"
-        for row in sorted(known, key=lambda row: row["oldest_unread_ms"])
-        if now_ms - row["oldest_unread_ms"] >= LATE_MS
+def _stops_table(stops: Mapping[str, GroupStop]) -> ReportTable:
+    rows = [
+        {"group": group, "advice": Advice(f"It is {stop.label}. {stop.advice}", stop.commands)}
+        for group, stop in stops.items()
     ]
-    return [f"Groups are behind: {listed(late, 5)}. Check that their consumers run."] if late else []
+    columns = (ReportColumn("group", "Group"), ReportColumn("advice", "How to continue", "advice"))
+    return ReportTable("Paused and held groups", columns, rows, None)
+
+
+def _late_groups(
+    behind: Sequence[Mapping[str, Any]], now_ms: int, stops: Mapping[str, GroupStop]
+) -> list[str | Advice]:
+    """Warn of the groups that are at least LATE_MS behind, the furthest first. A pause or hold is named as the cause."""
+    known = [row for row in behind if row["oldest_unread_ms"] is not None]
+    running: list[str] = []
+    stopped: dict[str, Advice] = {}
+    for row in sorted(known, key=lambda row: row["oldest_unread_ms"]):
+        group, age_ms = row["group"], now_ms - row["oldest_unread_ms"]
+        if age_ms < LATE_MS:
+            break
+        if (stop := stops.get(group)) is None:
+            running.append(f"{group} ({duration(age_ms)} on {row['topic']})")
+        elif group not in stopped:
+            text = f"Group {group} is {duration(age_ms)} behind on {row['topic']}, and is {stop.label}. {stop.advice}"
+            stopped[group] = Advice(text, stop.commands)
+    warnings: list[str | Advice] = []
+    if running:
+        warnings.append(
+            f"Groups are behind: {listed(running, GROUPS_NAMED)}. Check that their consumers run."
+        )
+    warnings += list(stopped.values())[:GROUPS_NAMED]
+    if others := list(stopped)[GROUPS_NAMED:]:
+        warnings.append(f"More groups are behind, and are paused or held: {listed(others, GROUPS_NAMED)}.")
+    return warnings
 
 
 def _is_system_reader(row: Mapping[str, Any]) -> bool:

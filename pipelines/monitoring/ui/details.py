@@ -12,7 +12,7 @@ from commitlake.pipelines.monitoring.ui.history import Status
 from commitlake.pipelines.monitoring.ui.positions import ReadPositions
 from commitlake.pipelines.monitoring.ui.records import RECORD_COLUMNS, LogRecord
 from commitlake.pipelines.monitoring.ui.related import read_histories
-from commitlake.pipelines.monitoring.ui.states import group_statuses, message_status
+from commitlake.pipelines.monitoring.ui.states import awaiting_groups, group_statuses, message_status
 from commitlake.pipelines.monitoring.ui.timeline import TimelineEvent, timeline
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -28,6 +28,7 @@ class MessageDetails:
     Attributes:
         record: The record that the page's address names. `message_id`, `born_host` and `body` are its own.
         groups: The message's state in each consumer group.
+        awaited_by: The groups that have yet to receive the message.
         body: None if the record was erased or has expired.
         typed: The decoded body, if the message's topic has a schema.
         events: The latest MAX_EVENTS events of the message, oldest first.
@@ -39,6 +40,7 @@ class MessageDetails:
     born_host: str
     status: Status
     groups: Mapping[str, Status]
+    awaited_by: Sequence[str]
     body: BodyDisplay | None
     typed: TypedBody | None
     events: Sequence[TimelineEvent]
@@ -67,6 +69,7 @@ def message_details(snapshot: Snapshot, physical_offset: int) -> MessageDetails:
         row.born_host,
         message_status(history),
         group_statuses(history),
+        awaiting_groups(history),
         body,
         typed,
         events[-MAX_EVENTS:],

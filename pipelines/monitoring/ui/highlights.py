@@ -2,7 +2,7 @@
 
 import re
 
-from commitlake.pipelines.monitoring.ui.matching import spellings
+from commitlake.pipelines.monitoring.ui.body_text import text_pattern
 
 # Consecutive parts of a text, each with whether it is a match.
 TextParts = list[tuple[str, bool]]
@@ -16,7 +16,7 @@ def split_at_text(body: str, text: str | None) -> TextParts:
     """
     if not text:
         return [(body, False)]
-    return _split(body, "(?i:" + "|".join(map(re.escape, spellings(text))) + ")")
+    return _split(body, text_pattern(text))
 
 
 def split_at_key(keys: str, key: str | None) -> TextParts:

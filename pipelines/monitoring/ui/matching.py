@@ -4,12 +4,12 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial, reduce
-from operator import or_
 from typing import Any
 
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.monitoring.ui.body_text import contains_text
 from commitlake.pipelines.monitoring.ui.positions import ReadPositions
 from commitlake.pipelines.monitoring.ui.records import RECORD_COLUMNS
 from commitlake.pipelines.monitoring.ui.request import GROUP_VIEWS, UNREAD, SearchRequest
@@ -36,6 +36,7 @@ from commitlake.pipelines.storage.views.bodies import (
 from commitlake.pipelines.storage.views.histories import CANCELS
 from commitlake.pipelines.storage.views.read import ViewReader
 from commitlake.pipelines.storage.views.retries import retry_origin_sql
+from commitlake.pipelines.storage.views.states import State
 from commitlake.schemas import COMMITLOG
 
 # A body search has no index, so it reads at most this many of the newest records that meet the other conditions.
@@ -112,7 +113,8 @@ def _in_state(snapshot: Snapshot, request: SearchRequest) -> DataFrame:
     states = read_states(snapshot, None if request.topic is None else [request.topic]).where(
         F.col("state") == F.lit(request.state)
     )
-    if request.group is not None:
+    # An erased message is erased in every group, whether or not the group reads its topic.
+    if request.group is not None and request.state != State.ERASED:
         states = states.where(F.col("group") == request.group)
     if request.topic is not None:
         states = states.where(F.col("topic") == request.topic)
@@ -177,20 +179,10 @@ def _belongs_to(name: str, property_of: Callable[[str], Column]) -> Column:
     return (topic == name) | is_pending | is_retry
 
 
-def spellings(text: str) -> list[str]:
-    """Return the texts to search for. A message's page indents JSON, so text copied from it also gets a compact form."""
-    compact = re.sub(r'("(?:[^"\\]|\\.)*"?)|\s+', r"\1", text) if '":' in text else text
-    return list(dict.fromkeys((text, compact)))
-
-
 def _containing(snapshot: Snapshot, rows: DataFrame, text: str) -> DataFrame:
-    def contains(body: Column) -> Column:
-        lowered = F.lower(body.cast("string"))
-        return reduce(or_, (F.contains(lowered, F.lower(F.lit(each))) for each in spellings(text)))
-
-    plain = rows.where(~is_compressed() & contains(F.col("body")))
+    plain = rows.where(~is_compressed() & contains_text(F.col("body"), text))
     if not may_be_compressed(snapshot):
         return plain
     # A separate branch keeps uncompressed bodies out of the Python UDF.
     content = decompressed_body(F.col("body"), snapshot.store.settings["maxUnpackedBytes"])
-    return plain.unionByName(only_compressed(rows).where(contains(content)))
+    return plain.unionByName(only_compressed(rows).where(contains_text(content, text)))

@@ -10,16 +10,22 @@ from dataclasses import dataclass
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import nearest
+from commitlake.pipelines.monitoring.ui.body_text import text_pattern
 from commitlake.pipelines.monitoring.ui.history import MessageHistory, Status, group_by_message
-from commitlake.pipelines.monitoring.ui.matching import ScanLimit, matching_records, spellings
+from commitlake.pipelines.monitoring.ui.matching import ScanLimit, matching_records
 from commitlake.pipelines.monitoring.ui.order import ResultOrder, SortKey
 from commitlake.pipelines.monitoring.ui.positions import ReadPositions
 from commitlake.pipelines.monitoring.ui.records import LogRecord
 from commitlake.pipelines.monitoring.ui.related import is_among, newest_records, read_histories
-from commitlake.pipelines.monitoring.ui.request import GROUP_VIEWS, UNREAD, SearchRequest
-from commitlake.pipelines.monitoring.ui.states import message_status, status_in_group
+from commitlake.pipelines.monitoring.ui.request import (
+    GROUP_VIEWS,
+    UNREAD,
+    SearchFieldError,
+    SearchRequest,
+    about_field,
+)
+from commitlake.pipelines.monitoring.ui.states import awaiting_groups, message_status, status_in_group
 from commitlake.pipelines.reading.query.lookup import messages_at_offsets
 from commitlake.pipelines.reading.query.queues import expect_topic
 from commitlake.pipelines.storage.metadata.groups import read_groups
@@ -38,11 +44,13 @@ class MessageSummary:
     Attributes:
         record: The message's newest record that matches the search.
         preview: An excerpt of the body, or None if it is not uncompressed text.
+        awaited_by: The groups that have yet to receive the message, among those that were searched.
     """
 
     record: LogRecord
     status: Status
     preview: str | None
+    awaited_by: Sequence[str]
 
     @property
     def physical_offset(self) -> int:
@@ -72,7 +80,8 @@ def find_messages(snapshot: Snapshot, request: SearchRequest) -> ResultPage:
     """Search the log, including undispatched records. Raises BadInput for an unknown topic or group."""
     positions = ReadPositions.read(snapshot)
     if request.topic is not None:
-        expect_topic(snapshot, request.topic)
+        with about_field("topic"):
+            expect_topic(snapshot, request.topic)
     rows, limit = matching_records(snapshot, request, positions)
     order = ResultOrder.of(snapshot)
     before = None if request.before is None else order.key_at(snapshot, request.before)
@@ -151,7 +160,8 @@ def _summaries(
             if request.group is None
             else status_in_group(request.group, history)
         )
-        summaries.append(MessageSummary(record, status, previews.get(record.physical_offset)))
+        awaited_by = [group for group in awaiting_groups(history) if request.group in (None, group)]
+        summaries.append(MessageSummary(record, status, previews.get(record.physical_offset), awaited_by))
     return summaries
 
 
@@ -167,12 +177,13 @@ def _previews(snapshot: Snapshot, offsets: Sequence[int], text: str | None) -> d
 
 def body_excerpt(body: Column, text: str | None) -> Column:
     """Return the start of a body, or the part around the text that was searched for."""
-    start, length = F.lit(1), PREVIEW_CHARS
+    start, length = F.lit(1), F.lit(PREVIEW_CHARS)
     if text is not None:
-        positions = (F.position(F.lower(F.lit(each)), F.lower(body)) for each in spellings(text))
-        position = F.coalesce(*(F.when(each > 0, each) for each in positions))
-        start = F.greatest(position - CHARS_BEFORE_MATCH, start)
-        length = max(length, CHARS_BEFORE_MATCH + len(text))  # only a whole match is highlighted
+        pattern = F.lit(text_pattern(text))
+        match = F.regexp_substr(body, pattern)
+        # Not `regexp_instr`, which counts an emoji as two characters.
+        start = F.greatest(F.position(match, body) - CHARS_BEFORE_MATCH, start)
+        length = F.greatest(length, CHARS_BEFORE_MATCH + F.length(match))  # only a whole match is highlighted
     return F.concat(
         F.when(start > 1, "…").otherwise(""),
         F.substring(body, start, length),
@@ -183,7 +194,8 @@ def body_excerpt(body: Column, text: str | None) -> Column:
 def _expect_group(snapshot: Snapshot, positions: ReadPositions, group: str) -> None:
     known = {*read_groups(snapshot), *(name for readers in positions.offsets.values() for name in readers)}
     if group not in known:
-        raise BadInput(
+        raise SearchFieldError(
             f"This store has no consumer group {group!r}{nearest(group, known) or '.'} The report lists its groups.",
+            "group",
             code="GROUP_NOT_FOUND",
         )

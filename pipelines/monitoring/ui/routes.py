@@ -7,10 +7,11 @@ from flask import Blueprint, Response, g, request
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.monitoring.execution.failures import classify
+from commitlake.pipelines.monitoring.report.stops import read_stops
 from commitlake.pipelines.monitoring.ui.activity import ActiveSearches
 from commitlake.pipelines.monitoring.ui.details import body_download, message_details
 from commitlake.pipelines.monitoring.ui.pages import render_page
-from commitlake.pipelines.monitoring.ui.request import SearchRequest, parse_offset
+from commitlake.pipelines.monitoring.ui.request import SearchFieldError, SearchRequest, parse_offset
 from commitlake.pipelines.monitoring.ui.results import find_messages
 from commitlake.pipelines.reading.query.replicas import replica_to_query
 from commitlake.pipelines.storage.metadata.topics import read_topics
@@ -56,13 +57,16 @@ def search_routes(context: JobContext, searches: ActiveSearches, replica: str | 
                     f"The search parameter {name!r} is repeated. Pass it once.", code="INVALID_OPTION"
                 )
         wanted = SearchRequest.parse(request.args, context.now_ms, settings["timeZone"])
-        return page("search.html", wanted=wanted, results=find_messages(snapshot, wanted))
+        results = find_messages(snapshot, wanted)
+        return page("search.html", wanted=wanted, results=results, stops=read_stops(snapshot, context.now_ms))
 
     @routes.get("/message")
     @searches.running()
     def message() -> Response:
         offset = parse_offset("offset", request.args.get("offset", ""))
-        return page("message.html", details=message_details(new_snapshot(), offset))
+        snapshot = new_snapshot()
+        details = message_details(snapshot, offset)
+        return page("message.html", details=details, stops=read_stops(snapshot, context.now_ms))
 
     @routes.get("/body")
     @searches.running()
@@ -85,6 +89,7 @@ def search_routes(context: JobContext, searches: ActiveSearches, replica: str | 
         else:
             status = 500
             context.warn(str(error))
-        return page("search.html", status, error=error)
+        invalid = error.fields if isinstance(error, SearchFieldError) else ()
+        return page("search.html", status, error=error, invalid=invalid)
 
     return routes

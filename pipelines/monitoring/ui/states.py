@@ -23,9 +23,11 @@ from commitlake.schemas import COMMITLOG, FAILURES
 
 # The view has no row for such a group.
 NOT_SUBSCRIBED = "not_subscribed"
+# Nor for a cancellation or a transaction marker whose message is not in the log.
+MARKER = "marker"
 LABELS: Mapping[str, str] = {
     state: state.replace("_", "-" if state == State.DEAD_LETTERED else " ").capitalize()
-    for state in (*State, NOT_SUBSCRIBED)
+    for state in (*State, NOT_SUBSCRIBED, MARKER)
 }
 EXPLANATIONS: Mapping[str, str] = {
     State.SCHEDULED: "The producer delayed this message. Consumers see it once it is due and has been delivered.",
@@ -33,11 +35,12 @@ EXPLANATIONS: Mapping[str, str] = {
     State.OPEN_TRANSACTION: "The producer has not committed or rolled back this message, so consumers cannot see it yet.",
     State.ROLLED_BACK: "The producer rolled back this message's transaction. No consumer will see it.",
     State.DISCARDED: "The producer never ended this message's transaction, despite repeated checks. No consumer saw it.",
-    State.STORED: "The message is in the log, and no consumer group is known to have processed it.",
+    State.STORED: "The message is in the log, and no consumer group in this store reads its topic.",
     State.WAITING: "The message is in its topic, and a consumer group has not reached it yet.",
-    State.FILTERED: "The group subscribes to this topic with a filter that does not select this message.",
+    State.FILTERED: "A consumer group subscribes to this topic with a filter that does not select this message.",
+    MARKER: "This record is not a message. It cancels a scheduled message or ends a transaction.",
     NOT_SUBSCRIBED: "The group has neither a subscription nor an offset for this message's topic.",
-    State.CONSUMED: "Every consumer group of the topic has read past this message, and no retry is pending.",
+    State.CONSUMED: "A consumer group has read past this message, and has no retry of it pending.",
     State.RETRYING: "A consumer failed on this message. Its group will receive it again.",
     State.DEAD_LETTERED: "A consumer failed on this message and stopped retrying. Fix the cause, then redrive it.",
     State.REDRIVEN: "The message was appended again for another attempt.",
@@ -55,6 +58,7 @@ _BY_ATTENTION: Mapping[str, str] = {
     State.DEAD_LETTERED: "in", State.RETRYING: "in", State.DROPPED: "in", State.REDRIVEN: "for", State.WAITING: "for",
     State.UNKNOWN: "for", State.CONSUMED: "by", State.EXPIRED: "for", State.FILTERED: "by",
 }  # fmt: skip
+_AWAITED = (State.SCHEDULED, State.WAITING, State.RETRYING, State.REDRIVEN)
 _WITH_SQL92 = replace(MESSAGE_STATES, text=message_states_sql("rejected_by"))
 
 
@@ -113,12 +117,10 @@ def with_statuses(snapshot: Snapshot, histories: Sequence[MessageHistory]) -> li
 def message_status(history: MessageHistory, wanted: str | None = None) -> Status:
     """Return a message's overall state. Among its groups, `wanted` decides, or else the one that needs most attention."""
     if not history.copies:
-        return Status(State.STORED, "a cancellation or transaction marker")
+        return Status(MARKER, "a cancellation or transaction marker")
     groups = group_statuses(history)
     for state, preposition in sorted(_BY_ATTENTION.items(), key=lambda pair: pair[0] != wanted):
         if names := _in_state(groups, state):
-            if state == State.FILTERED and wanted is None:
-                return Status(State.STORED, f"filtered out by {_listed(names)}")
             return _combined(groups, names, preposition)
     return next(iter(history.statuses.values()), Status(State.UNKNOWN, "its first record is missing"))
 
@@ -127,6 +129,11 @@ def group_statuses(history: MessageHistory) -> dict[str, Status]:
     """Return the message's state in each group that can read it or has failed on it, sorted by group."""
     named = {group: status for group, status in history.statuses.items() if group is not None}
     return {group: named[group] for group in sorted(named) if named[group].state not in _GROUPLESS}
+
+
+def awaiting_groups(history: MessageHistory) -> list[str]:
+    """Return the groups that have yet to receive the message, which a pause or a hold would keep from it."""
+    return sorted(group for group, status in history.statuses.items() if group and status.state in _AWAITED)
 
 
 def status_in_group(group: str, history: MessageHistory) -> Status:

@@ -1,7 +1,8 @@
-"""One listener that accepts every message, and one that rejects every message."""
+"""Listeners that accept every message, reject every message, or hold their group."""
 
 from typing import Any
 
+from commitlake import RetryLater
 from commitlake.pipelines.messaging.consume import ConsumeStatus
 
 
@@ -11,3 +12,7 @@ def accept(message: Any) -> ConsumeStatus:
 
 def reject(message: Any) -> ConsumeStatus:
     raise ValueError("out of stock")
+
+
+def hold(message: Any) -> ConsumeStatus:
+    raise RetryLater("10m")

@@ -1,6 +1,7 @@
 """The report in a real browser: offline, in both themes and at phone width."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -13,7 +14,7 @@ from playwright.sync_api import Browser, Page, expect, sync_playwright
 from commitlake.jobs.launch.live_page import LivePage
 from scripts.picture_report import chromium, open_page, take_pictures
 from tests.conftest import PROJECT
-from tests.monitoring.report.page_rows import FULL, NASTY
+from tests.monitoring.report.page_rows import EMPTY, FULL, NASTY, NOW
 from tests.monitoring.report.test_page import page_of
 from tests.prerequisites import install
 
@@ -159,8 +160,72 @@ def test_refresh_waits_for_typing_and_keeps_sections_open(browser):
         shown.close()
 
 
+@pytest.mark.parametrize(
+    ("messages", "ticks"),
+    [(1, "0 1"), (2, "0 1 2"), (3, "0 1 2 3"), (4, "0 1 2 3 4"), (40, "0 10 20 30 40")],
+)
+def test_count_axes_have_whole_numbers(browser, tmp_path, messages, ticks):
+    rows = FULL | {
+        "throughput": [FULL["throughput"][0] | {"messages": messages}],
+        "topics": [FULL["topics"][0] | {"messages": messages}],
+        "lag": [FULL["lag"][0] | {"lag": messages}],
+        "scheduled": [FULL["scheduled"][0] | {"messages": messages}],
+        "halves": [FULL["halves"][0] | {"messages": messages}],
+    }
+    (tmp_path / "page.html").write_text(page_of(rows), encoding="utf-8")
+    with browser.new_page() as shown:
+        open_page(shown, tmp_path / "page.html")
+        axes = shown.locator("g.role-axis[aria-label*='messages']").all()
+        labels = [" ".join(axis.locator(".role-axis-label text").all_text_contents()) for axis in axes]
+    assert labels == [ticks] * 5
+
+
+def test_failed_refresh_is_in_view_with_the_age_of_the_numbers(browser):
+    with browser.new_page(viewport=PHONE) as shown:
+        with LivePage(0, clock=lambda: NOW + 600_000) as live:
+            live.show(page_of(EMPTY, live.next_version))
+            shown.goto(live.address)
+            shown.wait_for_selector("#live.live")
+            expect(shown.locator("#stale")).to_be_hidden()
+            shown.locator("footer").scroll_into_view_if_needed()
+            live.show_failure(NASTY)
+            shown.wait_for_selector("#live.failed")
+            expect(shown.locator("#stale")).to_be_in_viewport(ratio=1)
+            assert NASTY in shown.get_by_role("alert").inner_text()
+            assert "10 min old" in shown.locator("#stale").inner_text()
+            live.show(page_of(EMPTY, live.next_version))
+            shown.wait_for_selector("body[data-version='2'] #live.live")
+            expect(shown.locator("#stale")).to_be_hidden()
+        shown.wait_for_selector("#live.stopped")
+        assert "10 min old" in shown.locator("#stale").inner_text()
+
+
+def test_refresh_keeps_the_scroll_positions(browser):
+    def position(selector: str) -> tuple[float, float]:
+        box = shown.locator(selector).first.bounding_box()
+        return box["x"], box["y"]
+
+    with LivePage(0) as live, browser.new_page(viewport=PHONE, reduced_motion="reduce") as shown:
+        live.show(page_of(FULL, live.next_version))
+        shown.goto(live.address)
+        shown.wait_for_selector("body.ready")
+        shown.locator("#throughput a.ask").first.click()
+        expect(shown.locator("#sql-throughput")).to_be_in_viewport()
+        shown.locator("#sql-throughput pre").evaluate("code => code.scrollTo(60, 0)")
+        cell = "#groups-1 tbody td:last-child"
+        shown.locator(cell).first.evaluate("cell => cell.scrollIntoView()")
+        before = position(cell)
+        assert position("#groups-1")[0] < 0
+        # The second refresh also removes a warning and rows above the table.
+        for rows in (FULL, FULL | {"undispatched": EMPTY["undispatched"], "topics": FULL["topics"][:2]}):
+            live.show(page_of(rows, live.next_version))
+            shown.wait_for_selector(f"body.ready[data-version='{live.shown}']")
+            assert position(cell) == pytest.approx(before, abs=2)
+            assert shown.locator("#sql-throughput pre").evaluate("code => code.scrollLeft") == 60
+
+
 @pytest.mark.nightly
-def test_live_page_reloads_and_stops_on_ctrl_c(browser, store):
+def test_live_page_reloads_reports_a_lost_store_and_stops_on_ctrl_c(browser, store):
     command = [
         sys.executable,
         "-c",
@@ -189,6 +254,12 @@ def test_live_page_reloads_and_stops_on_ctrl_c(browser, store):
         # Not by a function: the page forbids code from outside.
         shown.wait_for_selector(f"body.ready:not([data-version='{first}'])", timeout=180_000)
         assert said == []
+        directory = Path(store.uri.removeprefix("file:"))
+        directory.rename(directory.with_name("renamed"))
+        shown.wait_for_selector("#live.failed", timeout=180_000)
+        expect(shown.locator("#stale")).to_contain_text(
+            re.compile(r"The refresh has failed: .+ \d+ (s|min) old")
+        )
         watching.send_signal(signal.SIGINT)
         out, _ = watching.communicate(timeout=60)
         shown.wait_for_selector("#live.stopped", timeout=30_000)

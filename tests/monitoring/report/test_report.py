@@ -240,15 +240,22 @@ def test_page_is_written_atomically(tmp_path: Path, monkeypatch):
 
 @pytest.mark.quick
 def test_live_page_binds_to_loopback_and_is_refreshed():
-    with LivePage(0) as live:
+    def status(live):
+        return json.loads(read(live.address_of("/status")))
+
+    with LivePage(0, clock=lambda: 7) as live:
         with pytest.raises(urllib.error.HTTPError, match="503"):
             read(live.address)
         live.open("building")
-        assert (read(live.address), read(live.address_of("/version"))) == ("building", "0")
+        assert (read(live.address), status(live)) == (
+            "building",
+            {"version": "0", "failure": None, "now_ms": 7},
+        )
         live.show("one")
-        assert read(live.address) == "one"
+        live.show_failure("gone")
+        assert (read(live.address), status(live)["failure"]) == ("one", "gone")
         live.show("two")
-        assert (read(live.address), read(live.address_of("/version"))) == ("two", "2")
+        assert (read(live.address), status(live)) == ("two", {"version": "2", "failure": None, "now_ms": 7})
         for path, host in (("etc", "127.0.0.1:1"), ("", "elsewhere.example:80")):
             with pytest.raises(urllib.error.HTTPError, match="404"):
                 read(live.address_of(f"/{path}"), host)
@@ -263,7 +270,7 @@ def test_live_page_needs_its_token():
         bare, _, query = live.address.partition("?")
         for path in (
             "",
-            "version",
+            "status",
             "body?offset=0",
             "?token=",
             "?token=%C3%A4",

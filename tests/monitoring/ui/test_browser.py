@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Page, sync_playwright
+from playwright.sync_api import Page, expect, sync_playwright
 
 from commitlake import Store
 from commitlake.jobs.launch.live_page import LivePage
@@ -26,6 +26,7 @@ from tests.prerequisites import install
 pytestmark = pytest.mark.slow
 
 ORDER = '{"order": 1042, "customer": "Ada Byrne", "amount": 129.90, "address": null}'
+CITY = r'{"city": "Z\u00fcrich"}'
 ERROR = "ValueError: order 1042 has no shipping address"
 UNIQUE_KEY = "C0A8010A3F2C18B4AAC25D1E7A6B0001"
 MARKUP = "\"><i>{{7*7}}</i>'--%&订单"
@@ -53,6 +54,7 @@ def fill(store: Store, directory: Path) -> None:
         {"topic": "People", "body": "secret", "keys": "customer-7", "delay_level": 1},
         {"topic": "Typed", "body": '{"amount": 5.5, "items": [1, 2]}', "keys": "typed", "tags": "paid"},
         {"topic": "Typed", "body": '{"amount": "many"}', "keys": "mistyped"},
+        {"topic": "Cities", "body": CITY},
         half | {"keys": "open"},
         half | {"keys": "undone", "unique_key": "undone"},
         *(
@@ -205,6 +207,9 @@ def test_key_and_topic_find_a_pending_message_with_its_final_due_time(page):
         ({"view": "unread", "topic": "Typed", "group": "billing"}, []),
         ({"view": "unread", "topic": "%RETRY%shipping", "group": "shipping"}, [("Orders", "Redriven")]),
         ({"view": "retries", "group": "billing"}, []),
+        ({"topic": "People", "group": "billing"}, [("People", "Erased")]),
+        ({"topic": "People", "group": "billing", "state": "erased"}, [("People", "Erased")]),
+        ({"topic": "Cities", "state": "stored"}, [("Cities", "Stored")]),
         ({"state": "cancelled"}, [("Notes", "Cancelled")]),
         ({"state": "rolled_back", "topic": "Pay"}, [("Pay", "Rolled back")]),
         ({"state": "filtered_out", "topic": "Typed", "group": "audit"}, [("Typed", "Filtered out")]),
@@ -281,6 +286,11 @@ def test_matches_are_highlighted(page):
     assert texts(page, ".preview code")[0].endswith(ORDER[10:])
 
 
+def test_body_search_finds_escaped_json(page):
+    assert search(page, topic="Cities", text="Zürich") == [("Cities", "Stored")]
+    assert (texts(page, "mark"), texts(page, ".preview code")) == ([r"Z\u00fcrich"], [CITY])
+
+
 def test_highlighted_markup_stays_text(page):
     search(page, topic="Notes", text="<I>{{7*7}}")
     assert (texts(page, "mark"), texts(page, ".preview code")) == (["<i>{{7*7}}"], [MARKUP])
@@ -350,6 +360,31 @@ def test_markup_in_messages_and_input_stays_text(page):
 def test_bad_input_shows_an_error(page, path, status, code):
     assert page.goto(path).status == status
     assert (page.get_by_role("alert").get_attribute("data-code"), page.locator("i").count()) == (code, 0)
+
+
+@pytest.mark.parametrize(
+    ("fields", "code", "marked"),
+    [
+        ({"topic": "Orders", "end": "2026"}, "INVALID_TIME", ["end"]),
+        ({"topic": "Orders", "begin": "-2"}, "INVALID_TIME", ["begin"]),
+        ({"topic": "Orders", "begin": "now", "end": "-1h"}, "INVALID_TIME", ["begin", "end"]),
+        ({"topic": "Order"}, "TOPIC_NOT_FOUND", ["topic"]),
+        ({"topic": "Orders", "group": "shiping"}, "GROUP_NOT_FOUND", ["group"]),
+        ({"key": "a", "id": "b"}, "CONFLICTING_OPTIONS", ["key", "id"]),
+        ({"view": "retries", "state": "stored"}, "CONFLICTING_OPTIONS", ["view", "state"]),
+    ],
+)
+def test_error_and_its_field_are_on_a_phones_screen(page, fields, code, marked):
+    page.set_viewport_size({"width": 390, "height": 600})
+    try:
+        assert search(page, **fields) == []
+        invalid = page.locator("[aria-invalid=true]")
+        assert [field.get_attribute("name") for field in invalid.all()] == marked
+        assert page.get_by_role("alert").get_attribute("data-code") == code
+        for element in (page.get_by_role("alert"), invalid.last):
+            expect(element).to_be_in_viewport(ratio=0.99, timeout=60_000)
+    finally:
+        page.set_viewport_size(PHONE)
 
 
 def test_other_methods_and_host_names_are_rejected(page):

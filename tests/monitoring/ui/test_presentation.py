@@ -6,9 +6,9 @@ import pytest
 
 from commitlake import BadInput
 from commitlake.pipelines.monitoring.ui.bodies import MAX_TEXT_CHARS, display_body
+from commitlake.pipelines.monitoring.ui.body_text import MAX_SEARCHED_CHARS, spellings
 from commitlake.pipelines.monitoring.ui.highlights import split_at_key, split_at_text
 from commitlake.pipelines.monitoring.ui.history import MessageHistory
-from commitlake.pipelines.monitoring.ui.matching import spellings
 from commitlake.pipelines.monitoring.ui.request import SearchRequest
 from commitlake.pipelines.monitoring.ui.timeline import timeline
 from commitlake.pipelines.times import format_time
@@ -53,6 +53,11 @@ def test_end_time_includes_its_whole_unit(end, last):
         ({"topic": "T", "tag": "a"}, "INVALID_OPTION"),
         ({"topic": "T", "before": "9" * 19}, "INVALID_OPTION"),
         ({"topic": "T", "begin": "lunch"}, "INVALID_TIME"),
+        *(
+            ({"topic": "T", "end": text}, "INVALID_TIME")
+            for text in ("2026", "-2", "-1", "0", "1130", "202611", "9" * 16)
+        ),
+        ({"topic": "T", "text": "x" * (MAX_SEARCHED_CHARS + 1)}, "INVALID_OPTION"),
         ({"topic": "T", "end": "9" * 30}, "INVALID_TIME"),
         ({"topic": "T", "begin": "now", "end": "-1h"}, "INVALID_TIME"),
     ],

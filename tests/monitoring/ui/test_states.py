@@ -8,6 +8,7 @@ from commitlake.pipelines.monitoring.ui.history import MessageHistory, Status, g
 from commitlake.pipelines.monitoring.ui.states import (
     EXPLANATIONS,
     LABELS,
+    MARKER,
     NOT_SUBSCRIBED,
     group_statuses,
     message_status,
@@ -78,7 +79,16 @@ def test_group_that_needs_attention_decides():
     assert message_status(having(g=consumed, h=consumed)) == Status(State.CONSUMED, "by g, h")
     assert message_status(having(g=consumed, h=Status(State.WAITING))) == Status(State.WAITING, "for h")
     assert message_status(having(g=dead, h=consumed)) == Status(State.DEAD_LETTERED, "in g, after 2 attempts")
-    assert message_status(having(g=Status(State.FILTERED))) == Status(State.STORED, "filtered out by g")
+    assert message_status(having(g=Status(State.FILTERED))) == Status(State.FILTERED, "by g")
+
+
+@pytest.mark.parametrize("state", State)
+def test_badge_is_a_state_of_the_view(state):
+    assert message_status(having(g=Status(state))).state == state
+
+
+def test_record_without_a_message_has_no_state_of_the_view():
+    assert message_status(MessageHistory(records(CANCEL))).state == MARKER
 
 
 def test_state_that_was_searched_for_decides():
@@ -100,4 +110,4 @@ def test_pop_retry_has_its_group_and_topic(topic):
 
 
 def test_every_state_is_explained():
-    assert set(EXPLANATIONS) == set(LABELS) == {*State, NOT_SUBSCRIBED}
+    assert set(EXPLANATIONS) == set(LABELS) == {*State, NOT_SUBSCRIBED, MARKER}

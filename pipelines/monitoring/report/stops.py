@@ -1,0 +1,81 @@
+"""Describe paused and held groups, with the commands that let them continue, for the report and the browser."""
+
+import shlex
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from pyspark.sql import Row
+
+from commitlake.pipelines.formatting import moment
+from commitlake.pipelines.reading.query.holds import PAUSED, GroupState, hold_end_ms, is_hold, stopped_groups
+from commitlake.pipelines.storage.metadata.topics import read_topics
+from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX
+from commitlake.pipelines.storage.store.role import master_of
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import CONSUMER_OFFSETS, IN_FLIGHT
+
+
+@dataclass(frozen=True)
+class GroupStop:
+    """A pause or hold of a consumer group.
+
+    Attributes:
+        label: A phrase that follows "The group is", such as `paused`.
+        advice: Sentences on how it ends, which introduce the `commands`.
+        commands: The shell commands that end it, if there are any.
+    """
+
+    label: str
+    advice: str
+    commands: Sequence[str] = ()
+
+
+def read_stops(snapshot: Snapshot, now_ms: int) -> dict[str, GroupStop]:
+    """Describe each group that is paused or held."""
+    stopped = stopped_groups(snapshot, now_ms)
+    if not stopped:
+        return {}
+    store_uri, topics = master_of(snapshot) or snapshot.store.uri, read_topics(snapshot)
+    held: dict[str, set[tuple[str, int]]] = {}
+    for row in snapshot.rows(IN_FLIGHT):
+        is_active = is_hold(row.tries) and hold_end_ms([row.due_ms], now_ms) is not None
+        if is_active and (row.topic in topics or row.topic.startswith(RETRY_PREFIX)):
+            held.setdefault(row.group, set()).add((row.topic, row.queue_id))
+    offsets: dict[str, list[Row]] = {}
+    for row in snapshot.rows(CONSUMER_OFFSETS):
+        offsets.setdefault(row.group, []).append(row)
+    return {
+        group: describe_stop(store_uri, group, state, held.get(group, ()), offsets.get(group, ()))
+        for group, state in stopped.items()
+    }
+
+
+def describe_stop(
+    store_uri: str,
+    group: str,
+    state: GroupState,
+    held_queues: Iterable[tuple[str, int]] = (),
+    offsets: Sequence[Row] = (),
+) -> GroupStop:
+    """Word a group's pause or hold. `offsets` are the group's rows of `consumer_offsets`."""
+
+    def command(*arguments: str) -> str:
+        return shlex.join(("commitlake", *arguments, "--store", store_uri))
+
+    held = f"held until {moment(state.held_until_ms)} UTC"
+    if state.name == PAUSED:
+        label = "paused" if state.held_until_ms is None else f"paused, and {held}"
+        resume = command("topics", "update-group", group, "--consume-enable")
+        return GroupStop(label, "To end the pause, run:", [resume])
+    advice = "Its listener has raised RetryLater. The hold ends by itself."
+    resets = []
+    for topic, queue_id in sorted(held_queues):
+        rows = [row for row in offsets if (row.topic, row.queue_id) == (topic, queue_id)]
+        # Broadcasting clients, and the topics in a retry queue, have several positions. A reset would move some.
+        if len(rows) != 1 or topic.startswith(RETRY_PREFIX):
+            return GroupStop(held, advice)
+        queue = ("--group", group, "--topic", topic, "--queue-id", str(queue_id))
+        resets.append(command("reset_offsets", *queue, "--to-offset", str(rows[0].next_offset)))
+    if resets:
+        advice += " To end it earlier, run this before that time (later, it would repeat messages):"
+    return GroupStop(held, advice, resets)
