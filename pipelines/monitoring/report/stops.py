@@ -77,5 +77,5 @@ def describe_stop(
         queue = ("--group", group, "--topic", topic, "--queue-id", str(queue_id))
         resets.append(command("reset_offsets", *queue, "--to-offset", str(rows[0].next_offset)))
     if resets:
-        advice += " To end it earlier, run this before that time (later, it would repeat messages):"
+        advice += " To end it earlier, run this while the group is held (later, it would repeat messages):"
     return GroupStop(held, advice, resets)
