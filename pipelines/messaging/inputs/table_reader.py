@@ -29,7 +29,7 @@ from commitlake.pipelines.messaging.inputs.scan import (
     read_range,
     split_columns,
 )
-from commitlake.pipelines.messaging.inputs.values import as_text, row_as_json
+from commitlake.pipelines.messaging.inputs.values import as_text, plain_type, row_as_json
 from commitlake.pipelines.uris import literal_path
 
 _UNITS_PER_SECOND = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
@@ -128,6 +128,9 @@ def mapped_rows(
 ) -> DataFrame:
     """Rename a table's columns to message or request columns, and add the original row as JSON (`raw`) for errors."""
     values = {name: column_named(name) for name in table.columns} | dict(overrides or {})
+    for each in table.schema:
+        if (plain := plain_type(each.dataType)) != each.dataType:
+            values[each.name] = values[each.name].cast(plain)
     printable = [
         (F.base64(values[each.name]) if each.dataType == BinaryType() else values[each.name]).alias(each.name)
         for each in table.schema

@@ -12,8 +12,10 @@ from pyspark.sql.types import (
     FloatType,
     FractionalType,
     MapType,
+    NullType,
     NumericType,
     StringType,
+    StructField,
     StructType,
     TimestampType,
     VariantType,
@@ -46,6 +48,28 @@ class ConvertedValue(NamedTuple):
 def valid(value: Column) -> ConvertedValue:
     """Pair a column with a null error message, for a conversion that cannot fail."""
     return ConvertedValue(value, F.lit(None).cast("string"))
+
+
+def plain_type(kind: DataType) -> DataType:
+    """Replace each collated string and each untyped null, which Parquet cannot store, with a plain string.
+
+    A collation would apply to the put's own comparisons and hashes, whereas the store compares bytes.
+    """
+    match kind:
+        case NullType() | StringType():
+            return StringType()
+        case ArrayType():
+            return ArrayType(plain_type(kind.elementType), kind.containsNull)
+        case MapType():
+            return MapType(plain_type(kind.keyType), plain_type(kind.valueType), kind.valueContainsNull)
+        case StructType():
+            return StructType(
+                [
+                    StructField(each.name, plain_type(each.dataType), each.nullable, each.metadata)
+                    for each in kind
+                ]
+            )
+    return kind
 
 
 def whole_number(name: str, column: Column, kind: DataType, target: str) -> ConvertedValue:

@@ -7,20 +7,12 @@ from dataclasses import replace
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
-from pyspark.sql.types import (
-    ArrayType,
-    DataType,
-    MapType,
-    NullType,
-    StringType,
-    StructField,
-    StructType,
-    VariantType,
-)
+from pyspark.sql.types import ArrayType, MapType, StructType, VariantType
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.files import InputListing, list_input
 from commitlake.pipelines.messaging.inputs.options import InputOptions
+from commitlake.pipelines.messaging.inputs.values import plain_type
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.sql_text import quoted_name
 from commitlake.pipelines.times import JSON_TIME_FORMATS
@@ -53,28 +45,11 @@ def stage(rows: DataFrame, directory: str, options: InputOptions) -> None:
             code="INVALID_OPTION",
         )
     for column in rows.schema:
-        if (storable := _without_void(column.dataType)) != column.dataType:
+        if (storable := plain_type(column.dataType)) != column.dataType:
             rows = rows.withColumn(column.name, F.col(quoted_name(column.name)).cast(storable))
     if "batch" in options.columns or ("batch" in names and not options.row_as_body):
         rows = rows.coalesce(1)  # a message batch consists of adjacent rows in one file
     rows.write.options(**_WRITE_OPTIONS).parquet(directory)
-
-
-def _without_void(data_type: DataType) -> DataType:
-    """Replace the type of untyped nulls, which Parquet cannot store, with string."""
-    match data_type:
-        case NullType():
-            return StringType()
-        case ArrayType():
-            return ArrayType(_without_void(data_type.elementType), data_type.containsNull)
-        case MapType():
-            key, value = _without_void(data_type.keyType), _without_void(data_type.valueType)
-            return MapType(key, value, data_type.valueContainsNull)
-        case StructType():
-            return StructType(
-                [StructField(each.name, _without_void(each.dataType), each.nullable) for each in data_type]
-            )
-    return data_type
 
 
 def rows_checksum(rows: DataFrame, salt: str) -> int:
