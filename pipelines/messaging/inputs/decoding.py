@@ -11,7 +11,11 @@ from commitlake.pipelines.messaging.inputs import limits
 
 # Formats and dialects are detected from this many leading bytes or characters of a file.
 SAMPLE_SIZE = 64 * 1024
-NOT_UTF8 = "not valid UTF-8; pass the file's encoding with --encoding, such as gbk or cp1252"
+_ADVICE = (
+    "--encoding applies to every file, so convert only this one (`iconv -f NAME -t utf-8 FILE`) or pass it alone "
+    "(`--input FILE --encoding NAME`), where NAME is its encoding, such as gbk or cp1252"
+)
+NOT_UTF8 = f"not valid UTF-8; {_ADVICE}"
 
 
 def detect_encoding(head: bytes, declared: str | None) -> str:
@@ -55,7 +59,7 @@ def decode(
     except UnicodeError as failure:
         raise BadInput(
             f"{name} is not valid {encoding} text ({getattr(failure, 'reason', failure)}). "
-            "Pass its encoding with --encoding, or check that the file is complete.",
+            f"Check that the file is complete. If it has another encoding: {_ADVICE}.",
             code="INPUT_ENCODING",
         ) from None
 
