@@ -17,6 +17,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.produce.cancellations import WIDEST_SLOT_MS
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
+from commitlake.pipelines.messaging.produce.unique_columns import content_of
 from commitlake.pipelines.messaging.transaction.halves import has_imports, settled_before_import
 from commitlake.pipelines.messaging.unique.holders import (
     find_records,
@@ -172,9 +173,9 @@ def _with_plain_bodies(counted: CountedInput, contested: pa.Table) -> pa.Table:
     body = plain_body(F.col("plain_body"), counted.given.rules.settings["maxUnpackedBytes"])
     numbered = counted.given.messages().withColumn("row", input_row(counted.splits))
     keyed = numbered.where(F.col("own_key").isNotNull()).fillna({"sys_flag": 0})
-    hashes = keyed.select("row", F.xxhash64(body).alias("body")).toArrow()
-    bodies = hashes["body"].take(pc.index_in(contested[CARRIED_ROW], hashes["row"].combine_chunks()))
-    return contested.drop_columns("body").append_column("body", bodies)
+    hashes = keyed.select("row", content_of(counted.source, body).alias("content")).toArrow()
+    contents = hashes["content"].take(pc.index_in(contested[CARRIED_ROW], hashes["row"].combine_chunks()))
+    return contested.drop_columns("content").append_column("content", contents)
 
 
 def _without_ended_imports(snapshot: Snapshot, records: pa.Table) -> pa.Table:
@@ -195,11 +196,13 @@ def _values(rows: pa.Table, *names: str) -> Iterator[tuple]:
 
 
 def _appended_rows(contested: pa.Table, own: pa.Table, end_row: int) -> set[int]:
-    """Match each of the batch's own records with the first input row that has its key and body."""
-    unmatched, rows = Counter(_values(own, "name", "body")), set()
-    for row, name, body, cancels in _values(contested, CARRIED_ROW, "name", "body", "cancels") if own else ():
-        if row < end_row and not cancels and unmatched[name, body]:
-            unmatched[name, body] -= 1
+    """Match each of the batch's own records with the first input row that has its key and content."""
+    if not own:
+        return set()
+    unmatched, rows = Counter(_values(own, "name", "content")), set()
+    for row, name, content, cancels in _values(contested, CARRIED_ROW, "name", "content", "cancels"):
+        if row < end_row and not cancels and unmatched[name, content]:
+            unmatched[name, content] -= 1
             rows.add(row)
     return rows
 
@@ -217,11 +220,11 @@ def _rows_by_name(
     """Describe the contested rows to the rule, by name and row number."""
     appended = _appended_rows(contested, own, earlier.end_row)
     rows: dict[str, dict[int, Offer | Cancellation]] = defaultdict(dict)
-    for row, name, body, is_half, cancels, by_key, due_ms in _values(
-        contested, CARRIED_ROW, "name", "body", "is_half", "cancels", "by_key", "due_ms"
+    for row, name, content, is_half, cancels, by_key, due_ms in _values(
+        contested, CARRIED_ROW, "name", "content", "is_half", "cancels", "by_key", "due_ms"
     ):
         if not cancels:
-            message = Holder(body, State.OPEN if is_half else State.COMMITTED, due_ms)
+            message = Holder(content, State.OPEN if is_half else State.COMMITTED, due_ms)
             rows[name][row] = Offer(message, are_sends, row in appended)
         elif by_key:
             slots = _ANY_TIME if due_ms is None else range(due_ms, due_ms + WIDEST_SLOT_MS)

@@ -7,13 +7,14 @@ import numpy as np
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.method_size import split_method
 from commitlake.pipelines.engine.spark_internals.catalyst import number_at, search
 from commitlake.pipelines.engine.spark_internals.jvm import per_application_by
 from commitlake.pipelines.messaging.inputs.messages import MessageInput
 from commitlake.pipelines.messaging.inputs.values import quoted
 from commitlake.pipelines.messaging.produce.accept import own_unique_key
 from commitlake.pipelines.messaging.produce.divert import cancelled_name, cancels_by_key, may_divert
-from commitlake.pipelines.messaging.unique.keys import indexed_word, key_columns
+from commitlake.pipelines.messaging.unique.keys import content_hash, indexed_word, key_columns
 from commitlake.pipelines.messaging.unique.rule import Verdict
 from commitlake.pipelines.storage.log.count import CARRIED, SKIPPED, CountedSplit
 from commitlake.pipelines.storage.log.offset_columns import input_row
@@ -51,7 +52,8 @@ def with_uniqueness(
     """
     if unique.windows:
         key, word, carried, keyless = _key_columns(source, tuple(sorted(unique.windows)))
-        messages = messages.withColumn("own_key", key).withColumn("own_word", word)
+        messages = messages.withColumn("own_key", key).withColumn("own_content", _own_content(source))
+        messages = split_method(messages).withColumn("own_word", word)
         added = {CARRIED: carried}
         if not unique.are_sends and not is_whole:
             added["reason"] = F.coalesce("reason", keyless)
@@ -62,7 +64,7 @@ def with_uniqueness(
     is_repeat = np.array([unique.refused[row] is Verdict.REPEAT for row in rows], np.int64)
     place = F.col("place_of_verdict")
     conflict = F.format_string(
-        "topic %s is unique, and already has the unique_key %s with another body",
+        "topic %s is unique, and already has the unique_key %s with another body, tag or due time",
         "topic",
         quoted(own_unique_key(source)),
     )
@@ -75,6 +77,17 @@ def with_uniqueness(
         "place_of_verdict", search(np.array(rows, np.int64), input_row(unique.splits))
     )
     return placed.withColumns({"reason": reason, **batch}).drop("place_of_verdict")
+
+
+def content_of(source: MessageInput, plain_body: Column) -> Column:
+    """Return the `content_hash` that a row of `accepted` will have in the log."""
+    properties = F.concat("stored_properties", *["diverting_pairs"] * may_divert(source))
+    return content_hash(plain_body, properties)
+
+
+@per_application_by(may_divert)
+def _own_content(source: MessageInput) -> Column:
+    return F.when(F.col("own_key").isNotNull(), content_of(source, F.col("plain_body")))
 
 
 @per_application_by(lambda source, topics: (source.columns, may_divert(source), topics))
@@ -96,7 +109,7 @@ def _key_columns(source: MessageInput, topics: tuple[str, ...]) -> tuple[Column,
         )
     is_compressed = F.col("sys_flag").bitwiseAND(COMPRESSED) != 0 if has("sys_flag") else F.lit(False)
     fields = key_columns(topic, key, F.col("own_word")) | {
-        "body": F.xxhash64("plain_body"),
+        "content": F.col("own_content"),
         "is_compressed": is_compressed,
         "is_half": is_half,
         "cancels": cancels,

@@ -17,7 +17,7 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 
 def repeated_commits(snapshot: Snapshot, commits: pa.Table, after: LogOffsets, now_ms: int) -> pa.Array:
-    """Return the offsets of the half messages whose key a committed message holds, whatever its body.
+    """Return the offsets of the half messages whose key a committed message holds, whatever its content.
 
     Args:
         commits: The `source_offset` of each half message to commit, and its `order`.
@@ -39,7 +39,7 @@ def repeated_commits(snapshot: Snapshot, commits: pa.Table, after: LogOffsets, n
     by_name = defaultdict(list)
     for offset in filter(name_at.__contains__, offsets):
         by_name[name_at[offset]].append(offset)
-    commit = Offer(Holder(body=0), is_send=True)
+    commit = Offer(Holder(content=0), is_send=True)
     repeats = [
         offset
         for name, own in by_name.items()

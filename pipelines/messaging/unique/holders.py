@@ -18,7 +18,7 @@ from commitlake.pipelines.engine.runtime.query_size import isolated_reads
 from commitlake.pipelines.engine.spark_internals.catalyst import search
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import row_count
 from commitlake.pipelines.messaging.delay.deliver import WAITING_KINDS, delivery_columns, with_settled_flag
-from commitlake.pipelines.messaging.unique.keys import real_topic, stored_name
+from commitlake.pipelines.messaging.unique.keys import content_hash, real_topic, stored_name
 from commitlake.pipelines.messaging.unique.rule import Holder, State
 from commitlake.pipelines.storage.log.claims import SETTLE, at_offsets, spans_of_offsets, unclaimed_of_many
 from commitlake.pipelines.storage.log.park import parked_messages
@@ -52,7 +52,7 @@ _HOUR_MS, _HASH_VALUES = 3_600_000, 2**31
 RECORDS = pa.schema(
     {
         "name": pa.string(),
-        "body": pa.int64(),
+        "content": pa.int64(),
         "topic": pa.string(),
         "real_topic": pa.string(),
         "source_offset": pa.int64(),
@@ -90,7 +90,8 @@ def find_records(
         rows_at(snapshot, offsets)
         # Any number of messages can share a word with a key, so these must not reach the driver.
         .where(is_message & is_visible & _is_among(keys["name_hash"], F.xxhash64(stored_name())))
-        .withColumns({"name": stored_name(), "real_topic": real_topic(), "body": F.xxhash64(body)})
+        .withColumns({"name": stored_name(), "real_topic": real_topic()})
+        .withColumn("content", content_hash(body, F.col("properties")))
         .withColumn("source_offset", F.col("physical_offset"))
         .select(*RECORDS.names)
         .toArrow()
@@ -123,8 +124,8 @@ def holders_among(
         unclaimed_of_many(snapshot, halves, SETTLE)["source_offset"].to_pylist() if halves else ()
     )
     holders = defaultdict(list)
-    names = ("name", "body", "topic", "real_topic", "source_offset", "store_timestamp", "due_ms")
-    for name, body, topic, real, offset, stored_ms, due_ms in zip(
+    names = ("name", "content", "topic", "real_topic", "source_offset", "store_timestamp", "due_ms")
+    for name, content, topic, real, offset, stored_ms, due_ms in zip(
         *(records[each].to_pylist() for each in names), strict=True
     ):
         expired_ms = now_ms - windows[real]
@@ -138,7 +139,7 @@ def holders_among(
             state, is_held = State.COMMITTED, offset in is_cancelled
         if is_held:
             holders[name].append(
-                Holder(body, state, due_ms if topic == TIMER_TOPIC else None, is_stored=True)
+                Holder(content, state, due_ms if topic == TIMER_TOPIC else None, is_stored=True)
             )
     return holders
 

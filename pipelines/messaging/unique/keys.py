@@ -4,8 +4,9 @@ from pyspark.sql import Column
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.dispatch.entries import key_hash
+from commitlake.pipelines.storage.log.park import TIME_OF_DAY
 from commitlake.pipelines.storage.rocketmq.names import HOLDING_TOPICS
-from commitlake.pipelines.storage.rocketmq.properties import stored_property
+from commitlake.pipelines.storage.rocketmq.properties import property_value, stored_property
 from commitlake.pipelines.storage.rocketmq.record import java_hash
 
 
@@ -28,6 +29,17 @@ def key_columns(topic: Column, key: Column, word: Column) -> dict[str, Column]:
         "index_hash": index_hash(topic),
         **{f"index_hash_{n}": index_hash(F.lit(each)) for n, each in enumerate(HOLDING_TOPICS)},
     }
+
+
+def content_hash(plain_body: Column, properties: Column) -> Column:
+    """Hash what a repeat must have in common with its original: the body, the tag and any absolute due time.
+
+    The due time is the requested one, which a message keeps on delivery. A delay is left out, because it ends at another
+    time on each attempt.
+    """
+    values = (property_value(properties, name) for name in ("TAGS", "TIMER_DELIVER_MS", TIME_OF_DAY))
+    # xxhash64 skips nulls, so a missing value would let the next one take its place.
+    return F.xxhash64(plain_body, *(F.coalesce(value, F.lit("")) for value in values))
 
 
 def indexed_word(key: Column) -> Column:

@@ -18,19 +18,19 @@ class Verdict(Enum):
 
     ACCEPTED = "accepted"
     REPEAT = "repeat"
-    CONFLICT = "conflict"  # its key is held by a message with another body
+    CONFLICT = "conflict"  # its key is held by a message with other content
 
 
 class Holder(NamedTuple):
     """A message that holds the key, or that an input offers.
 
     Attributes:
-        body: A hash of the uncompressed body.
+        content: The `content_hash` of its body, tag and absolute due time.
         timer_ms: The due time of a timed message that can still be cancelled.
         is_stored: Whether another put has stored it.
     """
 
-    body: int
+    content: int
     state: State = State.COMMITTED
     timer_ms: int | None = None
     is_stored: bool = False
@@ -75,7 +75,7 @@ def verdict_on(offer: Offer, holders: Iterable[Holder]) -> Verdict:
             continue  # the half message may still be rolled back, which would lose both
         if holder.state is State.CANCELLED and offer.is_send:
             continue
-        if holder.body == offer.message.body:
+        if holder.content == offer.message.content:
             return Verdict.REPEAT
         if holder.state is not State.CANCELLED:
             verdict = Verdict.CONFLICT

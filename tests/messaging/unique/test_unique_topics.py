@@ -144,6 +144,65 @@ def test_other_body_or_missing_key_follows_on_bad(billing):
     assert billing.bodies() == ["a", "b"]
 
 
+DUE_MS = START_MS + HOUR_MS
+RAW = {"unique_key": None, "sys_flag": 0}
+# By key: the columns of the stored message and of a later one, and whether the later one is a repeat.
+VARIANTS = {
+    "same time and tag": (
+        {"deliver_at_ms": DUE_MS, "tags": "a"},
+        {"deliver_at_ms": DUE_MS, "tags": "a"},
+        True,
+    ),
+    "same past time": ({"deliver_at_ms": START_MS - 1}, {"deliver_at_ms": START_MS - 1}, True),
+    "same time of day": ({"deliver_at_time": "23:00:00"}, {"deliver_at_time": "23:00:00"}, True),
+    "other delay": ({"delay_ms": HOUR_MS}, {"delay_ms": 2 * HOUR_MS}, True),
+    "other level": ({"delay_level": 3}, {"delay_level": 4}, True),
+    "empty tag": ({}, {"tags": ""}, True),
+    "other keys": ({"keys": "a"}, {"keys": "b", "properties": {"p": "1"}}, True),
+    "raw": (
+        {"deliver_at_ms": DUE_MS, "tags": "a"},
+        RAW | {"properties_raw": f"TIMER_DELIVER_MS\x01{DUE_MS}\x02UNIQ_KEY\x01raw\x02TAGS\x01a"},
+        True,
+    ),
+    "other time": ({"deliver_at_ms": DUE_MS}, {"deliver_at_ms": DUE_MS + 1}, False),
+    "time added": ({}, {"deliver_at_ms": DUE_MS}, False),
+    "time removed": ({"deliver_at_ms": DUE_MS}, {}, False),
+    "other time of day": ({"deliver_at_time": "23:00:00"}, {"deliver_at_time": "23:30:00"}, False),
+    "other tag": ({"tags": "a"}, {"tags": "A"}, False),
+    "tag as time": ({"tags": str(DUE_MS)}, {"deliver_at_ms": DUE_MS}, False),
+    "raw tag": ({"tags": "a"}, RAW | {"properties_raw": "UNIQ_KEY\x01raw tag\x02TAGS\x01b\x02"}, False),
+}
+
+
+@pytest.mark.slow
+def test_other_tag_or_absolute_due_time_is_invalid_before_and_after_delivery(billing):
+    first, later = ([row(key) | case[at] for key, case in VARIANTS.items()] for at in (0, 1))
+    invalid = [number for number, (_, _, is_repeat) in enumerate(VARIANTS.values()) if not is_repeat]
+    expected = (0, len(later) - len(invalid), len(invalid))
+    assert billing.put(*first) == (len(first), 0, 0)
+    assert billing.put(*later, on_bad="quarantine", hours=0.5) == expected
+    billing.store.deliver(now_ms=DUE_MS)
+    assert billing.put(*later, on_bad="quarantine", hours=1.5) == expected
+    assert sorted(each.arrival for each in table_rows(billing.tables, "rejected_messages")) == sorted(
+        invalid * 2
+    )
+
+
+@pytest.mark.slow
+def test_resend_may_have_a_relative_time_but_no_other_absolute_one(billing):
+    producer = Producer(billing.inbox)
+    for attempt in range(2):
+        now_ms = START_MS + attempt * 1_000
+        producer.send("T", "b", unique_key="relative", deliver_at="+1h", now_ms=now_ms)
+        producer.send("T", "b", unique_key="absolute", deliver_at=now_ms + HOUR_MS, now_ms=now_ms)
+    drained = billing.store.drain(billing.inbox, now_ms=now_ms)
+    assert (drained.appended, drained.duplicates, drained.rejected) == (2, 1, 1)
+    again = billing.store.send("T", "b", unique_key="relative", deliver_at="+1h", now_ms=now_ms)
+    assert (again.duplicates, again.due_ms) == (1, DUE_MS)
+    tagged = {"unique_key": "absolute", "deliver_at": DUE_MS, "tags": "a", "now_ms": now_ms}
+    assert code_of(billing.store.send, "T", "b", **tagged) == "INVALID_ROWS"
+
+
 @pytest.mark.slow
 def test_window_applies_to_earlier_messages_and_ends(billing):
     billing.store.update_topic("T", unique_for="off")
@@ -249,8 +308,9 @@ def test_half_message_never_displaces_a_committed_one(billing):
 def test_compression_does_not_change_the_body(billing):
     packed = {"topic": "T", "unique_key": "b", "sys_flag": 1}
     packed["body_base64"] = base64.b64encode(zlib.compress(b"b" * 50)).decode()
+    packed["tags"] = "t"
     billing.put(row("a", "a" * 50), compress_over=10, compression="zstd")
-    assert billing.put(row("a", "a" * 50), row("b", "b" * 50), packed) == (1, 2, 0)
+    assert billing.put(row("a", "a" * 50), row("b", "b" * 50, tags="t"), packed) == (1, 2, 0)
 
 
 @pytest.mark.slow
