@@ -33,7 +33,12 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inbox.directory import GATEWAY_NUMBER
 from commitlake.pipelines.messaging.inbox.store_rules import StoreRules, TopicRule
 from commitlake.pipelines.messaging.inbox.writing import content_of
-from commitlake.pipelines.messaging.produce.message_row import SYSTEM_TOPIC, cancellation_row
+from commitlake.pipelines.messaging.produce.message_row import (
+    SYSTEM_TOPIC,
+    by_lowercase,
+    cancellation_row,
+    case_violation,
+)
 from commitlake.pipelines.patterns import matches
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED, COMPRESSION_BITS, INNER_BATCH, ZLIB
 from commitlake.pipelines.storage.rocketmq.limits import (
@@ -111,6 +116,7 @@ class Admission:
         self.rules, self._patterns = rules, patterns
         self.max_body_bytes = min(rules.settings.max_message_bytes, MAX_BODY_BYTES)
         self._segment_bytes = rules.settings.segment_bytes
+        self._by_lowercase = by_lowercase(rules.topics, rules.settings)
         self.topic_rule = lru_cache(maxsize=4096)(self._topic_rule)
 
     def _topic_rule(self, topic: str) -> TopicRule:
@@ -126,11 +132,15 @@ class Admission:
             raise Refusal(DENIED, SYSTEM_TOPIC % topic)
         if not matches(topic, self._patterns):
             raise Refusal(DENIED, f"topic {topic} is not among the gateway's --topic patterns")
-        if topic not in rules.topics and not rules.settings["autoCreateTopicEnable"]:
+        if topic in rules.topics:
+            return rules.topics[topic]
+        if violation := case_violation(topic, self._by_lowercase):
+            raise Refusal(NO_TOPIC, violation)
+        if not rules.settings["autoCreateTopicEnable"]:
             raise Refusal(
                 NO_TOPIC, f"topic {topic} does not exist and autoCreateTopicEnable is false; create it first"
             )
-        return rules.topics.get(topic, rules.new_topic)
+        return rules.new_topic
 
     def _writable_rule(self, topic: str) -> TopicRule:
         rule = self.topic_rule(topic)

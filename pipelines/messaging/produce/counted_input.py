@@ -169,7 +169,7 @@ class CountedInput:
 def count_input(given: AcceptedInput, topics: PutTopics, split_batches: bool) -> CountedInput:
     """Validate an input and count its rows and bytes. Rows for unwritable topics or nonexistent queues are invalid."""
     counted = count_for(given, topics, split_batches)
-    violations = topics.violations(counted.topics)
+    violations = topics.input_violations(counted.topics)
     overrun = overrun_queues(counted, topics)
     if not violations and not overrun:
         return counted

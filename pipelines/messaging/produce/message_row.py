@@ -3,6 +3,7 @@
 It must not import Spark. violations.py has the same rules as Spark expressions, for the rows of a put.
 """
 
+import shlex
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
@@ -20,11 +21,13 @@ from commitlake.pipelines.storage.rocketmq.limits import (
 )
 from commitlake.pipelines.storage.rocketmq.names import (
     SEND_FORBIDDEN,
+    belongs_to_group,
     group_name_violation,
+    is_system_topic,
     topic_name_violation,
 )
-from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
-from commitlake.pipelines.times import EPOCH_SECONDS, parse_duration_ms
+from commitlake.pipelines.storage.rocketmq.settings import INT_MAX, Settings
+from commitlake.pipelines.times import EPOCH_SECONDS, parse_duration_ms, parse_time
 
 SYSTEM_TOPIC = "topic %s is a system topic, which producers cannot send to"
 BLANK_PROPERTY = "a property has a blank name or value, which RocketMQ does not allow"
@@ -75,6 +78,10 @@ def message_row(
         raise invalid_message(violation)
     if topic in SEND_FORBIDDEN:
         raise invalid_message(SYSTEM_TOPIC % topic)
+    delay_ms, deliver_at_ms = _delay_ms(delay), None if deliver_at is None else resolve(deliver_at)
+    if (offset_ms := _relative_ms(deliver_at)) is not None:
+        # As an absolute time, it would differ on each resend, which a unique topic refuses.
+        delay_ms, deliver_at_ms = offset_ms, None
     values = {
         "topic": topic,
         "body": body,
@@ -84,8 +91,8 @@ def message_row(
         "unique_key": unique_key or uuid.uuid4().hex.upper(),
         "queue_id": queue_id,
         "sharding_key": sharding_key,
-        "delay_ms": _delay_ms(delay) or None,
-        "deliver_at_ms": None if deliver_at is None else resolve(deliver_at),
+        "delay_ms": delay_ms or None,
+        "deliver_at_ms": deliver_at_ms,
     }
     row = {column: value for column, value in values.items() if value is not None}
     if violation := _property_violation(row) or _time_violation(row, now_ms) or _size_violation(row, now_ms):
@@ -127,6 +134,29 @@ def sharded_queue(sharding_key: str, queues: int) -> int:
     (2, 3)
     """
     return abs(java_hash_of(sharding_key)) % queues
+
+
+def by_lowercase(topics: Iterable[str], settings: Settings) -> dict[str, str]:
+    """Index the users' own topics for `case_violation`."""
+    return {
+        name.lower(): name
+        for name in sorted(topics)
+        if not (belongs_to_group(name) or is_system_topic(name, settings))
+    }
+
+
+def case_violation(missing: str, existing: Mapping[str, str]) -> str | None:
+    """Return an error text if a missing topic differs from an existing one only in case, so that no put creates it.
+
+    Args:
+        existing: The result of `by_lowercase`.
+    """
+    if (other := existing.get(missing.lower())) is None:
+        return None
+    return (
+        f"topic {missing!r} does not exist, but {other!r} does; correct the name, or add a separate topic with "
+        f"`topics create {shlex.quote(missing)}`"
+    )
 
 
 def expect_body_fits(body: str | bytes, limit_bytes: int, setting: str) -> None:
@@ -216,6 +246,18 @@ def _size_violation(row: Mapping[str, Any], now_ms: int) -> str | None:
         added |= {"REAL_TOPIC": row["topic"], "REAL_QID": row.get("queue_id", 0)}
     size_bytes = len(join_properties({**properties_of(row), **added}).encode())
     return f"properties are {size_bytes} bytes; the limit is {LONGEST}" if size_bytes > LONGEST else None
+
+
+def _relative_ms(time: object) -> int | None:
+    """Return the offset of a valid time that depends on the clock, or None for an absolute time.
+
+    >>> _relative_ms("+1m"), _relative_ms("now"), _relative_ms("2027-01-04")
+    (60000, 0, None)
+    """
+    if not isinstance(time, str):
+        return None
+    offset_ms, later_ms = (parse_time(time, name="--deliver-at", now_ms=now_ms) for now_ms in (0, 1))
+    return None if offset_ms == later_ms else offset_ms
 
 
 def _delay_ms(delay: str | timedelta | None) -> int:

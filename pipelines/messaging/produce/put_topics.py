@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 
+from commitlake.pipelines.messaging.produce.message_row import by_lowercase, case_violation
 from commitlake.pipelines.storage.log.count import QueueNums
 from commitlake.pipelines.storage.metadata.topics import (
     TopicConfig,
@@ -94,6 +95,14 @@ class PutTopics:
                 violations[topic] = no_queues_violation(config)
             elif (violation := self._group_violation(topic)) is not None:
                 violations[topic] = violation
+        return violations
+
+    def input_violations(self, topics: Collection[str]) -> dict[str, str]:
+        """Return the `violations` of a put's topics. Unlike an archive, a put creates no case variant of a topic."""
+        violations = self.violations(topics)
+        if missing := [topic for topic in topics if topic not in self.existing]:
+            known = by_lowercase(self.existing, self.settings)
+            violations |= {topic: found for topic in missing if (found := case_violation(topic, known))}
         return violations
 
     def overrun(self, queues: Iterable[tuple[str, int]]) -> dict[str, int]:

@@ -82,7 +82,8 @@ def send(
     several Delta commits, so use `put_messages` for more than a few messages.
 
     Args:
-        topic: The target topic, which is created if `autoCreateTopicEnable` allows it.
+        topic: The target topic, which is created if `autoCreateTopicEnable` allows it and no topic has the same name in
+            another case.
         body: The payload. Text is encoded as UTF-8.
         tags: The tag that consumers filter by.
         keys: Keys to index the message by, as a list or separated by spaces.
@@ -95,7 +96,8 @@ def send(
         force_clock: Allow a fixed clock that is more than `clockAheadMaxSec` ahead of the log.
 
     Raises:
-        BadInput: If the message is invalid, a unique topic has its key with another body, or the store does not accept puts.
+        BadInput: If the message is invalid, a unique topic has its key with another body, tag or absolute due time, or
+            the store does not accept puts.
     """
     row = message_row(
         topic,
@@ -158,5 +160,5 @@ def _expect_sendable(context: JobContext, topic: str, body: str | bytes) -> None
     )
     expect_body_fits(body, limit_bytes, setting)
     topics = PutTopics(read_topics(snapshot), settings, read_groups(snapshot).keys())
-    if violation := topics.violations([topic]).get(topic):
+    if violation := topics.input_violations([topic]).get(topic):
         raise invalid_message(violation)

@@ -275,6 +275,16 @@ def test_rules_apply_once_they_are_published(served, client, inbox):
     assert [client.send(topic=topic).code for topic in ("Closed", "New")] == [DENIED, NO_TOPIC]
 
 
+def test_case_variant_of_a_topic_is_refused_until_it_exists(served, client, inbox):
+    publish(inbox, {"orders": TopicRule(2, 2)})
+    served.await_tick()
+    replies = [client.route("Orders"), client.send(topic="Orders")]
+    assert [(each.code, "'orders'" in each.remark) for each in replies] == [(NO_TOPIC, True)] * 2
+    publish(inbox, {"orders": TopicRule(2, 2), "Orders": TopicRule(2, 2)})
+    served.await_tick()
+    assert [client.send(topic=topic).code for topic in ("orders", "Orders", "New")] == [OK] * 3
+
+
 def test_client_can_learn_no_other_number_of_queues_than_the_topics(served, client, inbox):
     publish(inbox, {"Closed": TopicRule(8, 8, "it is read-only")}, autoCreateTopicEnable="false")
     served.await_tick()
