@@ -117,7 +117,8 @@ def put_messages(
             f"{plural(result.appended, 'new message awaits', 'new messages await')} `commitlake dispatch`; "
             "--dispatch does both steps at once"
         )
-    if batch_id is None and not result.appended and result.already:
+    has_new_rows = result.appended or result.rejected or result.duplicates or result.cancelled is not None
+    if batch_id is None and result.already and not has_new_rows:
         run.info(
             "Nothing new: this input was already put. Changed parsing or mapping options apply only to new input."
         )

@@ -10,7 +10,7 @@ class InboxResult(OperationResult):
     """The outcome of draining an inbox.
 
     Attributes:
-        appended: Messages appended.
+        appended: Messages appended. A cancellation is not a message.
         files: Files that were put. A `SYNC_MASTER` keeps them until enough replicas have their messages.
         quarantined: Files that were moved to the inbox's directory `_quarantine`.
         rejected: Messages of the other files that the store refused, which are in `rejected_messages`.

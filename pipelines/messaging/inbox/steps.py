@@ -63,7 +63,7 @@ def append_batch(context: JobContext, inbox: Path, batch_id: str, lines: Sequenc
     has_earlier = counts.already or counts.duplicates
     end = read_log_offsets(context.store.snapshot()).next_offset if has_earlier else counts.next_offset
     result = InboxResult(
-        counts.appended,
+        counts.messages,
         rejected=counts.rejected,
         created_topics=counts.created_topics,
         duplicates=counts.duplicates,

@@ -10,7 +10,7 @@ from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.inputs.files import InputFile, InputListing
 from commitlake.pipelines.messaging.produce.file_warnings import describe_files, warn_of_copies
 from commitlake.pipelines.messaging.produce.fingerprints import file_entries, fingerprints, inode_of
-from commitlake.pipelines.messaging.produce.journaled_put import JournalChangedError, JournaledPut
+from commitlake.pipelines.messaging.produce.journaled_put import JournalChangedError, JournaledPut, is_empty
 from commitlake.pipelines.messaging.produce.legacy_batches import legacy_file_batches
 from commitlake.pipelines.messaging.produce.put_input import BatchCounts, PutOptions
 from commitlake.pipelines.messaging.produce.renamed_files import find_twins
@@ -51,6 +51,9 @@ def ingest_files(
         context.info(f"recognized {plural(len(twins.renamed), 'renamed file')}")
         raise JournalChangedError
     touched, changed = _touched_and_changed(context, files, known)
+    if filled := [JournalInput(FILE, name) for name in changed if is_empty(known[name])]:
+        puts.record(filled)  # without a batch id, they count as new
+        raise JournalChangedError
     pending = {batch.batch_id: batch for entry in known.values() if (batch := journal.pending(entry))}
     resumable = [
         (batch, _files_to_resume(context, journal, batch, files, changed)) for batch in pending.values()
@@ -163,6 +166,9 @@ def _files_to_resume(
     # A renamed file has an entry for each of its names.
     named = sorted(journal.inputs_of(batch), key=lambda entry: (entry.position or 0, entry.name in files))
     entries = list({entry.position: entry for entry in named}.values())
+    # Row numbers do not depend on an empty file, which may since have been deleted, or filled and put again.
+    present = {name for name, entry in journal.current().items() if entry.batch_id == batch.batch_id}
+    entries = [entry for entry in entries if entry.name in present or not is_empty(entry)]
     unlisted = [entry.uri for entry in entries if entry.name not in files]
     modified = [entry.uri for entry in entries if entry.name in changed]
     if not unlisted and not modified:

@@ -88,7 +88,7 @@ class JournaledPut:
         self.known |= {entry.name: entry for entry in entries}
 
     def completed(self, entries: Iterable[JournalInput]) -> list[BatchCounts]:
-        """For inputs that were already ingested, sum the recorded numbers of stored and rejected messages per batch id.
+        """For inputs that were already ingested, sum the recorded numbers of valid rows per batch id.
 
         The batches keep the order of `entries`.
         """
@@ -97,12 +97,13 @@ class JournaledPut:
             if entry.batch_id:
                 batch = counts.setdefault(entry.batch_id, BatchCounts(entry.batch_id, is_skipped=True))
                 batch.already += entry.messages
-                batch.rejected += entry.rejected
         return list(counts.values())
 
     def _expect_other_topic(self, listing: InputListing) -> None:
         new = {name.partition("#")[0] for name in self._names if name not in self.known}
-        if not (earlier := [entry for entry in self.journal.others if entry.uri in new]):
+        if not (
+            earlier := [entry for entry in self.journal.others if entry.uri in new and not is_empty(entry)]
+        ):
             return
         found = f"{earlier[0].uri} was put before --topic was added, removed or changed"
         # Two different overrides cannot name the same topic.
@@ -123,6 +124,14 @@ class JournaledPut:
         if journal.current() != self.known:
             raise JournalChangedError
         return journal
+
+
+def is_empty(entry: JournalInput) -> bool:
+    """Return whether an input was put and had no rows, so that it reserves neither its name nor its content.
+
+    A skipped input also has no counts, but it has no batch id.
+    """
+    return bool(entry.batch_id) and not entry.messages and not entry.rejected
 
 
 def _appended_rows(batch: JournalBatch) -> dict[InputRows, int]:

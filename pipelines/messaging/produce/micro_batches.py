@@ -62,12 +62,7 @@ def expect_replay(snapshot: Snapshot, entry: JournalInput, current: MicroBatch, 
     owner = MicroBatch(found[1], int(found[2])) if found else None
     if owner is not None and owner != current:
         raise _reused(entry, current, f"epoch {owner.epoch} of query {owner.query_id} has already used it")
-    # Spark replays only the last micro-batch that it started.
-    next_id = next_batch_id(entry.name, current.epoch)
-    if next_id is not None and read_journal(snapshot, DATAFRAME, [next_id]).current():
-        raise _reused(
-            entry, current, f"it and {next_id} were put before this checkpoint was created or restored"
-        )
+    expect_last_epoch(snapshot, entry, current)
     # A stateful operator commits its state only when all of its output has been read.
     count, recorded = rows.count(), entry.messages + entry.rejected
     if owner is None and count != recorded:
@@ -75,6 +70,15 @@ def expect_replay(snapshot: Snapshot, entry: JournalInput, current: MicroBatch, 
             entry, current, f"it was already used for {recorded:,} rows, and this batch has {count:,}"
         )
     return count
+
+
+def expect_last_epoch(snapshot: Snapshot, entry: JournalInput, current: MicroBatch) -> None:
+    """Raise BadInput if the next epoch is journaled too. Spark replays only the last micro-batch that it started."""
+    next_id = next_batch_id(entry.name, current.epoch)
+    if next_id is not None and read_journal(snapshot, DATAFRAME, [next_id]).current():
+        raise _reused(
+            entry, current, f"it and {next_id} were put before this checkpoint was created or restored"
+        )
 
 
 def next_batch_id(batch_id: str, epoch: int) -> str | None:

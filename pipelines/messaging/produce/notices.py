@@ -26,6 +26,7 @@ class Notice(IntFlag):
     SPENT_REQUEST = 2
     CANCELS = 4
     TIMED_WITH_OWN_KEY = 8
+    PARKED_CANCELLATION = 16  # a row that CANCELS, and that no consumer receives
 
 
 _WARNINGS = {
@@ -57,6 +58,7 @@ def _notices(source: MessageInput, has_bytes: bool) -> Column:
     if may_divert(source):
         cancels, is_timed = cancelled_name(source).isNotNull(), F.col("parked_topic") == TIMER_TOPIC
         conditions[Notice.CANCELS] = cancels
+        conditions[Notice.PARKED_CANCELLATION] = cancels & is_timed
         conditions[Notice.TIMED_WITH_OWN_KEY] = is_timed & F.col("transaction_key").isNotNull() & ~cancels
     bits = [F.when(condition, int(notice)).otherwise(0) for notice, condition in conditions.items()]
     return reduce(add, bits, F.lit(0))

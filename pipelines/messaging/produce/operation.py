@@ -43,7 +43,6 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.result import (
     KEEP_FIRST,
-    KEEP_HIGHEST,
     NESTED,
     OMIT_IF_NONE,
     SUMMED,
@@ -56,10 +55,10 @@ class PutResult(OperationResult):
     """The outcome of a put.
 
     Attributes:
-        appended: Messages that this call appended.
-        already: Messages skipped because an earlier or concurrent put appended them.
-        rejected: Invalid rows of the input that this or an earlier put quarantined in `rejected_messages`.
-        first_offset: Physical offset of the first appended message; None if nothing was appended.
+        appended: Messages that this call appended. A cancellation is not a message.
+        already: Rows skipped because an earlier or concurrent put appended them.
+        rejected: Invalid rows that this call quarantined in `rejected_messages`, or whose interrupted put it finished.
+        first_offset: Physical offset at which the appended rows begin; None if no message was appended.
         next_offset: The log end offset.
         send_status: SEND_OK; FLUSH_SLAVE_TIMEOUT or SLAVE_NOT_AVAILABLE if the messages are stored but not yet replicated.
         committed: Committed half messages; None without `local_transaction`. This and the next three counts cover the
@@ -69,14 +68,13 @@ class PutResult(OperationResult):
         unknown: Half messages left for `check_transactions`; None without `local_transaction`.
         dispatch: Result of the dispatch; None unless it was requested.
         cancelled: Pending messages that the input's cancellations withdrew. None if it has none, or if the put was resumed.
-        duplicates: Rows left out because their unique topic already has their key and body. None if the put has read no
-            row for such a topic.
+        duplicates: Rows left out because their unique topic already has their message. None if the put has read no row
+            for such a topic.
     """
 
     appended: int = field(metadata=SUMMED)
     already: int = field(metadata=KEEP_FIRST)
-    # Each put also counts the rows of its input that earlier puts have quarantined.
-    rejected: int = field(metadata=KEEP_HIGHEST)
+    rejected: int = field(metadata=SUMMED)
     first_offset: int | None = field(metadata=KEEP_FIRST)
     next_offset: int
     send_status: str
@@ -130,12 +128,14 @@ def put_messages(
     a path again; a new `batch_id` or a different `topic` does.
 
     A unique topic accepts each `unique_key` once, whatever the input and batch id. A row with a known key counts in
-    `duplicates` if its body is the same. It is invalid if its body differs, or if it has no `unique_key`.
+    `duplicates` if its body, tag and absolute due time are the same. It is invalid if one of them differs, or if it has
+    no `unique_key`.
 
     Args:
         messages: A Spark DataFrame, the path of a Delta table, or one or more files, directories or globs.
         batch_id: Idempotency key. Repeating it with the same input appends nothing, and reusing it for other content is
             an error. Paths are put as a whole instead of incrementally, and a later put without an id skips them.
+            An input without rows leaves the id free.
         on_bad: "reject" writes nothing if any row is invalid. "quarantine" stores such rows in `rejected_messages`.
         check_body: Treat a row as invalid if its body does not fit its topic's schema. Topics without one are not checked.
         dispatch: Dispatch afterwards, so that consumers see the messages.
@@ -147,7 +147,7 @@ def put_messages(
         tombstones: For rows whose body is null: "reject" (the default), "skip", or "empty" to put an empty body with the
             property `KAFKA_TOMBSTONE=true`.
         format: "jsonl", "json", "csv", "parquet" or "delta". Detected by default.
-        encoding: Encoding of text files. UTF-8 and UTF-16 are detected.
+        encoding: Encoding of every text file of the input. UTF-8 and UTF-16 are detected.
         delimiter: CSV field delimiter. Detected by default.
         csv_escape: How CSV fields escape quotes, "quote" or "backslash". Detected by default.
         time_zone: Time zone of input timestamps that have none.
@@ -309,15 +309,15 @@ def finish_put(
         # Trace last, so that a slow or failed trace cannot affect the messages.
         for batch in current:
             trace_batch(context, batch.batch_id, batch.appended, batch.already)
-    if quarantined := sum(batch.rejected for batch in batches if not batch.is_skipped):
+    if quarantined := sum(batch.rejected for batch in batches if batch.is_new):
         context.warn(f"Quarantined {plural(quarantined, 'invalid row')} in the table rejected_messages.")
     cancelled = [batch.cancelled for batch in batches if batch.cancelled is not None]
     duplicates = [batch.duplicates for batch in batches if batch.duplicates is not None]
     return PutResult(
-        appended=sum(batch.appended for batch in batches),
+        appended=sum(batch.messages for batch in batches),
         already=sum(batch.already for batch in batches),
-        rejected=sum(batch.rejected for batch in batches),
-        first_offset=next((batch.first_offset for batch in batches if batch.appended), None),
+        rejected=quarantined,
+        first_offset=next((batch.first_offset for batch in batches if batch.messages), None),
         next_offset=next_offset or read_log_offsets(context.store.snapshot()).next_offset,
         send_status=str(status),
         dispatch=None,

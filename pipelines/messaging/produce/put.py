@@ -122,6 +122,7 @@ class Put:
         journaled: Appends of the batch according to the ingestion journal.
         withdrawn: The input rows, in ascending order, that are stored outside their timer slots. See `Cancellations`.
         key_check: The state in which unique topics accepted the rows; None if their rule does not apply.
+        has_quarantined: Whether this put, and not an earlier one, has written invalid rows to `rejected_messages`.
     """
 
     counted: CountedInput
@@ -131,6 +132,7 @@ class Put:
     journaled: Mapping[InputRows, int] | None = None
     withdrawn: Sequence[int] = ()
     key_check: KeyCheck | None = None
+    has_quarantined: bool = False
 
     def plan(
         self,

@@ -15,8 +15,13 @@ from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.inputs.files import InputListing
 from commitlake.pipelines.messaging.inputs.scan import ALL_FILES
-from commitlake.pipelines.messaging.produce.journaled_put import JournalChangedError, JournaledPut
-from commitlake.pipelines.messaging.produce.micro_batches import claim_id, current_micro_batch, expect_replay
+from commitlake.pipelines.messaging.produce.journaled_put import JournalChangedError, JournaledPut, is_empty
+from commitlake.pipelines.messaging.produce.micro_batches import (
+    claim_id,
+    current_micro_batch,
+    expect_last_epoch,
+    expect_replay,
+)
 from commitlake.pipelines.messaging.produce.put_input import BatchCounts, PutOptions, put_input
 from commitlake.pipelines.messaging.produce.staging import (
     rows_checksum,
@@ -35,6 +40,8 @@ def put_dataframe(
 ) -> BatchCounts:
     """Put a DataFrame, exactly once if it has a batch id. An interrupted batch resumes from its staged files.
 
+    An empty DataFrame leaves its id free for other rows.
+
     Raises:
         BadInput: If the id was used for other rows. An interrupted batch is completed first.
     """
@@ -50,7 +57,7 @@ def put_dataframe(
     while True:
         with suppress(JournalChangedError):
             counts = batch.put(rows)
-            context.store.remove(batch.directory)
+            batch.clean_up(counts)
             batch.expect_own_rows(rows)
             return counts
 
@@ -74,27 +81,18 @@ class _DataFrameBatch:
         self._attempt: str | None = None
         self._earlier: JournalInput | None = None
         digest = hashlib.sha256(batch_id.encode()).hexdigest()[:32]
-        self.directory = f"{context.store.path_of('_staging')}/batch-{digest}"
+        self._directory = f"{context.store.path_of('_staging')}/batch-{digest}"
 
     def put(self, rows: DataFrame) -> BatchCounts:
         puts = self._read_journal()
-        entry = puts.known.get(self._batch_id)
+        entry = self._entry(puts)
         self._earlier = None if entry is None or entry.fingerprint == self._attempt else entry
-        if entry is not None and self._micro_batch is not None and self._may_be_replay:
-            count = expect_replay(puts.journal.snapshot, entry, self._micro_batch, rows)
-            if (
-                count != (recorded := entry.messages + entry.rejected)
-                and self._options.input.tombstones != "skip"
-            ):
-                self._context.warn(
-                    f"The replay of batch {self._batch_id} has {count:,} rows instead of {recorded:,}, "
-                    "and only the original ones are put. The query is not deterministic, or its checkpoint was restored."
-                )
+        self._check_replay(puts, rows)
         batch = None if entry is None else puts.journal.pending(entry)
         if entry is not None and batch is None:
             return puts.completed([entry])[0]
         attempt = self._new_attempt() if entry is None else entry.fingerprint
-        staged = f"{self.directory}/{attempt}"
+        staged = f"{self._directory}/{attempt}"
         try:
             if entry is not None and batch is not None:
                 return self._resume(puts, entry, batch, staged)
@@ -115,6 +113,13 @@ class _DataFrameBatch:
                 raise JournalChangedError from failure
             raise
 
+    def clean_up(self, counts: BatchCounts) -> None:
+        """After `put`, delete the staged files. If the id is still free, another attempt may be using its own."""
+        if counts.appended or counts.already or counts.rejected or counts.duplicates or counts.is_skipped:
+            self._context.store.remove(self._directory)
+        else:
+            self._remove_attempt(self._attempt)
+
     def expect_own_rows(self, rows: DataFrame) -> None:
         """After `put`, raise BadInput if the batch consists of another call's rows, and they differ from these."""
         if (earlier := self._earlier) is None or self._may_be_replay:
@@ -133,6 +138,30 @@ class _DataFrameBatch:
                 code="BATCH_ID_REUSED",
             )
         self._context.info(f"batch {self._batch_id} already has these rows")
+
+    def _entry(self, puts: JournaledPut) -> JournalInput | None:
+        """Return the journal entry that holds the id. An empty batch is journaled only to show a stream's progress."""
+        entry = puts.known.get(self._batch_id)
+        return None if entry is None or is_empty(entry) else entry
+
+    def _check_replay(self, puts: JournaledPut, rows: DataFrame) -> None:
+        """In a stream, raise BadInput if the id was used by anything but an earlier attempt at this micro-batch."""
+        entry, current = puts.known.get(self._batch_id), self._micro_batch
+        if entry is None or current is None or not self._may_be_replay:
+            return
+        if is_empty(entry):
+            if (entry.fingerprint or "").endswith(current.suffix):
+                expect_last_epoch(puts.journal.snapshot, entry, current)
+            return
+        count, recorded = (
+            expect_replay(puts.journal.snapshot, entry, current, rows),
+            entry.messages + entry.rejected,
+        )
+        if count != recorded and self._options.input.tombstones != "skip":
+            self._context.warn(
+                f"The replay of batch {self._batch_id} has {count:,} rows instead of {recorded:,}, "
+                "and only the original ones are put. The query is not deterministic, or its checkpoint was restored."
+            )
 
     def _checksum(self, listing: InputListing) -> int:
         if _size_bytes(listing) > SMALL_INPUT_BYTES:
@@ -168,16 +197,19 @@ class _DataFrameBatch:
 
         Returns whether a concurrent put has taken over the batch.
         """
-        puts, staged = self._read_journal(), f"{self.directory}/{attempt}"
-        entry = puts.known.get(self._batch_id)
+        puts, staged = self._read_journal(), f"{self._directory}/{attempt}"
+        entry = self._entry(puts)
         if entry is not None and entry.fingerprint == attempt:
             # The put that completes a batch deletes its files, even while another one is reading them.
             return puts.journal.pending(entry) is None and not self._exists(staged)
-        self._context.store.remove(staged)
-        directory, system = hadoop_path(self._context.spark, self.directory)
+        self._remove_attempt(attempt)
+        return entry is not None
+
+    def _remove_attempt(self, attempt: str | None) -> None:
+        self._context.store.remove(f"{self._directory}/{attempt}")
+        directory, system = hadoop_path(self._context.spark, self._directory)
         with suppress(Py4JJavaError):  # not empty: another attempt is using it
             system.delete(directory, False)
-        return entry is not None
 
     def _exists(self, path: str) -> bool:
         return length_of(self._context.spark, path) is not None

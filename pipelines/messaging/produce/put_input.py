@@ -109,9 +109,11 @@ class PutOptions:
 
 @dataclass
 class BatchCounts:
-    """How many messages of one batch were appended, already stored or rejected. Offsets are None if none was appended.
+    """How many rows of one batch were appended, already stored or rejected. Offsets are None if none was appended.
 
     Attributes:
+        cancellations: The appended rows that are cancellations.
+        is_new: Whether this put has appended or quarantined a row of the batch.
         is_skipped: Whether an earlier put completed the batch, so that the counts come from `ingestions`.
         cancelled: Messages that the batch cancelled; None if it has no cancellation, or an earlier put began it.
         created_topics: The topics that the batch created.
@@ -132,6 +134,13 @@ class BatchCounts:
     first_reason: str | None = None
     duplicates: int | None = None
     holder_offset: int | None = None
+    cancellations: int = 0
+    is_new: bool = False
+
+    @property
+    def messages(self) -> int:
+        """The appended rows that are messages."""
+        return self.appended - self.cancellations
 
 
 class InvalidRowsError(BadInput):
@@ -253,7 +262,9 @@ class _Preparation:
             _reject_invalid_rows(put.counted, self.options, progress)
             progress = put.known(self.context.store.snapshot(), progress)
             if put.counted.bad_rows:
-                self.context.commit(partial(plan_quarantine, counted=put.counted, batch_id=put.batch_id))
+                planner = partial(plan_quarantine, counted=put.counted, batch_id=put.batch_id)
+                if self.context.commit(planner).wrote:
+                    put = replace(put, has_quarantined=True)
         if self.before_append is not None:
             self.before_append(put)
         return put, progress
@@ -385,6 +396,7 @@ def _put_counted(
 def _count_left_out(put: Put, counts: BatchCounts) -> None:
     counted = put.counted
     counts.rejected = counted.bad_rows
+    counts.is_new = put.has_quarantined or counts.appended > 0
     counts.first_reason = next((reason for split in counted.splits for _, reason in split.bad), None)
     if put.key_check is not None and (put.key_check.windows or counted.given.unique.refused):
         counts.duplicates, counts.holder_offset = counted.skipped_rows, put.key_check.holder_offset
@@ -434,6 +446,8 @@ def _append_remaining(
             put = put.after_append(placement)
             appended_to = placement.to_row
             counts.appended += placement.rows
+            placed = (split for split in sized if split.id in placement.splits)
+            counts.cancellations += rows_with(Notice.PARKED_CANCELLATION, placed)
             if counts.first_offset is None:
                 counts.first_offset = placement.first_offset
             advance(placement.rows)
@@ -446,7 +460,7 @@ def _recount(context: JobContext, put: Put) -> CountedInput:
     topics = PutTopics(read_topics(snapshot), context.store.settings, read_groups(snapshot).keys())
     counted = count_for(put.counted.given, topics, put.counted.rules.split_batches)
     violations = [
-        *topics.violations(counted.topics).values(),
+        *topics.input_violations(counted.topics).values(),
         *(
             f"topic {topic} now has {queues} queues"
             for topic, queues in overrun_queues(counted, topics).items()

@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 from commitlake.pipelines.engine.spark_internals.files import sizes_and_times
 from commitlake.pipelines.messaging.inputs.files import InputFile
 from commitlake.pipelines.messaging.produce.fingerprints import file_entries
+from commitlake.pipelines.messaging.produce.journaled_put import is_empty
 from commitlake.pipelines.storage.log.ingestions import FILE, JournalInput, files_of_sizes, read_journal
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -32,7 +33,7 @@ class Twins:
     Attributes:
         renamed: Journal entries that give ingested files their new names.
         uncertain: Files that may be renamed ones or new deliveries, each with the URI of the file that has disappeared.
-        same_size: The ingested files that have the size of a new one.
+        same_size: The ingested files that had rows, and have the size of a new one.
     """
 
     renamed: Sequence[JournalInput]
@@ -71,7 +72,8 @@ def find_twins(
     Args:
         listed: The journal names of all files of the input.
     """
-    same_size = files_of_sizes(snapshot, {file.size_bytes for file in new}, identity)
+    sizes = {file.size_bytes for file in new}
+    same_size = [old for old in files_of_sizes(snapshot, sizes, identity) if not is_empty(old)]
     unlisted = defaultdict(list)
     for old in reversed(same_size):
         if old.name not in listed:

@@ -125,7 +125,8 @@ def test_typed_rows_give_the_same_log_as_lines(opened, tmp_path, monkeypatch, fo
         caplog.clear()
         for rows in batches:
             write_messages(inbox, rows)
-            assert store.drain(inbox, now_ms=START_MS).appended == len(rows)
+            messages = [row for row in rows if "cancel_unique_key" not in row]
+            assert store.drain(inbox, now_ms=START_MS).appended == len(messages)
         return log_records(store), [each.message for each in caplog.records if each.levelname == "WARNING"]
 
     typed = drained(tmp_path / "typed")

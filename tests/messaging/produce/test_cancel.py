@@ -73,7 +73,7 @@ def test_put_cancels_by_key_and_reports_the_rest(harness, tmp_path):
         f"T,wrong time,,{LATER_MS}\n"
     )
     run = scenario.job("put_messages", START_MS + MINUTE_MS, "--input", requests)
-    assert (run.result["appended"], run.result["cancelled"]) == (6, 4)
+    assert (run.result["appended"], run.result["cancelled"], run.result["first_offset"]) == (0, 4, None)
     assert "delay level cannot be cancelled and will be delivered: 'level'" in run.stderr
     assert "2 cancellations matched no pending message: 'unknown' in topic T, 'wrong time'" in run.stderr
 

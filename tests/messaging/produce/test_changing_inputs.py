@@ -155,7 +155,7 @@ def test_finished_put_is_recognized_after_later_changes(
 ) -> None:
     store = harness()
     source = store.input(*cancelled(START_MS + 10_000))
-    assert store.job("put_messages", START_MS, "--input", source, *named).result["appended"] == 3
+    assert store.job("put_messages", START_MS, "--input", source, *named).result["appended"] == 2
     again = store.job("put_messages", START_MS + 20_000, "--input", source, *named).result
     assert (again["appended"], again["already"], again["rejected"]) == (0, 3, 0)
     quarantine = (*named, "--on-bad", "quarantine")
@@ -191,7 +191,7 @@ def test_late_cancellation_in_a_resumed_put_is_never_delivered(
     assert len(store.rows()) == 1
     assert store.deliver(START_MS + 20_000)["delivered"] == 1
     again = store.job("put_messages", START_MS + 20_000, "--input", directory).result
-    assert (again["appended"], again["already"]) == (2, 1)
+    assert (again["appended"], again["already"]) == (1, 1)
     store.deliver(START_MS + 40_000)
     assert sorted(bytes(row.body) for row in store.rows() if row.topic == "T") == [b"now", b"timed"]
     assert store.store.scheduled_messages.isEmpty()

@@ -211,3 +211,36 @@ def test_executors_and_driver_compute_the_same_checksums(spark: SparkSession, la
     scanned = scanned_checksums(spark, files)
     assert [scanned[file.uri] for file in files] == fingerprints(spark, files)
     assert len(set(scanned.values())) == 2
+
+
+@pytest.mark.slow
+def test_counts_are_of_this_runs_messages(harness, landing):
+    store = harness()
+
+    def put_after(name, *rows, options=()):
+        path = write_jsonl(landing / f"{name}.jsonl", list(rows)) if rows else landing / f"{name}.jsonl"
+        source = ("--input", path, *options) if options else ("--input", landing)
+        run = store.commitlake("put_messages", "--store", store.store.uri, *source, "--on-bad", "quarantine")
+        assert (run.exit_status, "Nothing new" in run.stderr) == (0, False), run.stderr
+        return run.result["appended"], run.result["rejected"], "await" in run.stderr
+
+    timed, invalid = {"topic": "T", "body": "a", "unique_key": "k", "delay_ms": 86_400_000}, {"topic": "T"}
+    assert put_after("a", timed, invalid) == (1, 1, True)
+    assert put_after("b", {"topic": "T", "cancel_unique_key": "k"}) == (0, 0, False)
+    assert put_after("c", timed, invalid, invalid, options=("--batch-id", "c")) == (1, 2, True)
+    assert put_after("c", options=("--batch-id", "c")) == (0, 0, False)
+
+
+@pytest.mark.slow
+def test_advice_for_two_encodings_garbles_neither_file(harness, landing):
+    store = harness()
+    for encoding in ("cp1252", "utf-8"):
+        (landing / f"{encoding}.csv").write_text("topic,body\nT,Zürich\n", encoding)
+    refused = store.job("put_messages", START_MS, "--input", landing, exit_status=2)
+    advice = " ".join(refused.stderr.split())
+    assert [part in advice for part in ("cp1252.csv", "every file", "--input FILE --encoding NAME")] == [
+        True
+    ] * 3
+    assert put(store, landing / "cp1252.csv", encoding="cp1252") == (1, 0)
+    assert put(store, landing) == (1, 1)
+    assert store.bodies() == ["Zürich"] * 2

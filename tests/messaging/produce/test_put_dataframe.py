@@ -9,7 +9,7 @@ import pytest
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from commitlake import BadInput
+from commitlake import BadInput, Store
 from commitlake.pipelines.messaging.produce import put_dataframe
 from commitlake.pipelines.messaging.produce.staging import rows_checksum
 from tests.harness import START_MS, StoreHarness
@@ -185,3 +185,40 @@ def test_send_with_delay_schedules_the_message(harness: Callable[..., StoreHarne
         )
     assert store.job("send", START_MS, "--topic", "T", "", "--delay", "10m").result["queue_offset"] is None
     assert [store.deliver(START_MS + ms)["delivered"] for ms in (598_000, 600_000)] == [0, 1]
+
+
+@pytest.mark.slow
+def test_empty_dataframe_leaves_its_id_free(harness, spark):
+    store, rows = harness(), numbered(spark, 2)
+    assert [put(store, rows.limit(0), batch_id="night") for _ in range(2)] == [(0, 0)] * 2
+    assert put_error(store, rows.withColumn("topic", F.lit("no good")), batch_id="night") == "INVALID_ROWS"
+    assert staged(store) == []
+    assert [put(store, rows, batch_id="night") for _ in range(2)] == [(2, 0), (0, 2)]
+    assert (store.bodies(), staged(store)) == (["0", "1"], [])
+
+
+COLLATED = """
+    SELECT 'T' COLLATE UTF8_LCASE AS topic, named_struct('items', array(text)) AS body, text AS tags, text AS unique_key,
+        array(text) AS keys, map('p', text) AS properties, text AS sharding_key
+    FROM (SELECT col1 COLLATE UTF8_LCASE AS text FROM VALUES ('{}'), ('{}'))"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", ["dataframe", "parquet"])
+def test_collated_strings_are_put_as_plain_text(harness, spark, tmp_path, form):
+    store, rows = harness(), spark.sql(COLLATED.format("a", "A")).coalesce(1)
+    Store(spark, store.store.uri).create_topic("T", unique_for="1h")
+    if form == "parquet":
+        rows.write.parquet(str(tmp_path / form))
+    assert put(store, rows if form == "dataframe" else tmp_path / form, batch_id="night") == (2, 0)
+    assert store.bodies() == ['{"items":["a"]}', '{"items":["A"]}']
+    assert [(row.queue_id, read_properties(row.properties)) for row in store.rows()] == [
+        (ord(text) % 4, {"TAGS": text, "KEYS": text, "p": text, "UNIQ_KEY": text}) for text in "aA"
+    ]
+
+
+@pytest.mark.slow
+def test_batch_id_compares_collated_strings_exactly(harness, spark):
+    store, query = harness(), "SELECT 'T' AS topic, '{}' COLLATE UTF8_LCASE AS body"
+    put(store, spark.sql(query.format("a")), batch_id="night")
+    assert put_error(store, spark.sql(query.format("A")), batch_id="night") == "BATCH_ID_REUSED"

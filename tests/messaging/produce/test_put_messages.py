@@ -92,9 +92,9 @@ def test_quarantine_puts_the_good_rows_and_keeps_the_others(
     source.write_text(
         '{"topic": "orders", "body": "a"}\n{"topic": "or.ders", "body": "b"}\nnonsense\n{"topic": "orders", "body": "c"}\n'
     )
-    for _ in range(2):  # again: nothing new, in neither table
+    for rejected in (2, 0):  # again: nothing new, in neither table
         run = put(commitlake, store, source, "--on-bad", "quarantine")
-        assert (run.exit_status, run.result["rejected"]) == (0, 2)
+        assert (run.exit_status, run.result["rejected"]) == (0, rejected)
     assert bodies(store) == ["a", "c"]
     kept = store.rejected_messages.orderBy("arrival").collect()
     assert [(row.arrival, row.raw) for row in kept] == [
@@ -267,9 +267,9 @@ def test_bad_row_without_arrival_does_not_block_the_others(
     ]
     source = tmp_path / "a.jsonl"
     source.write_text("\n".join(lines))
-    for appended in (2, 0):
+    for count in (2, 0):
         run = put(commitlake, store, source, "--on-bad", "quarantine")
-        assert (run.exit_status, run.result["appended"], run.result["rejected"]) == (0, appended, 2), (
+        assert (run.exit_status, run.result["appended"], run.result["rejected"]) == (0, count, count), (
             run.stderr
         )
     assert bodies(store) == ["first", "second"]

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from commitlake.pipelines.messaging.inputs.files import InputFile
-from commitlake.pipelines.messaging.produce import fingerprints
+from commitlake.pipelines.messaging.produce import fingerprints, renamed_files
 from commitlake.pipelines.messaging.produce.renamed_files import Kinship, kinship
 from commitlake.pipelines.messaging.produce.rewritten_files import is_rewrite
 from commitlake.pipelines.messaging.produce.stored_rows import Overlap
@@ -208,3 +208,29 @@ def test_topic_override_puts_again_only_into_another_topic(harness, landing):
     assert put_error(store, landing, topic="T") == "INPUT_ALREADY_PUT"
     assert put(store, landing, topic="U") == (1, 0)
     assert [row.topic for row in store.rows()] == ["T", "U"]
+
+
+@pytest.mark.slow
+def test_empty_outputs_on_an_object_store_are_no_repeats(harness, spark, landing, monkeypatch):
+    monkeypatch.setattr(renamed_files, "_KEEP_TIMES", ())
+    store, rows = harness(), spark.range(1, numPartitions=1).selectExpr("'T' AS topic", "'a' AS body")
+    results = []
+    for count in (0, 0, 1):
+        rows.limit(count).write.mode("overwrite").parquet(str(landing))
+        results.append(put(store, landing))
+    assert results == [(0, 0), (0, 0), (1, 0)]
+
+
+@pytest.mark.slow
+def test_file_without_rows_can_be_filled_later(harness, landing, crash_after):
+    store = harness()
+    for name, rows in (("a", "T,a\n"), ("b", ""), ("c", ""), ("d", "T,d\n")):
+        (landing / f"{name}.csv").write_text(f"topic,body\n{rows}")
+    with crash_after(1):
+        put(store, landing)
+    (landing / "b.csv").write_text("topic,body\nT,b\n")
+    (landing / "c.csv").unlink()
+    assert [put(store, landing) for _ in range(2)] == [(2, 1), (0, 3)]
+    assert store.bodies() == ["a", "d", "b"]
+    (landing / "b.csv").write_text("topic,body\nT,changed\n")
+    assert put_error(store, landing) == "INGESTED_FILE_CHANGED"

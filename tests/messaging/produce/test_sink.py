@@ -130,3 +130,17 @@ def test_second_dataframe_under_one_id_is_no_replay(streams):
     streams.arrive("a")
     streams.expect_failure(put_twice, match="a different DataFrame")
     assert streams.scenario.bodies() == ["a"]
+
+
+@pytest.mark.slow
+def test_empty_micro_batch_leaves_its_id_free_and_is_no_gap(streams, caplog):
+    def put_wanted(rows, epoch):
+        wanted = rows.where("body != 'noise'")
+        streams.put_as("night")(wanted, epoch)
+        streams.store.sink(topic="copy")(wanted, epoch)
+
+    for line in ("noise", "a"):
+        streams.arrive(line)
+        streams.run(put_wanted)
+    assert [row.topic for row in streams.scenario.rows()] == ["T", "copy"]
+    assert "resumes after" not in caplog.text
