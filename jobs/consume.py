@@ -46,7 +46,7 @@ def consume(
         typer.Option(
             "--filter",
             help="Tags joined by ||, a SQL92 expression, or MODULE:NAME of a class. Default: the filter that subscribe "
-            "has stored, or all messages.",
+            "has stored, or * for all messages. Required with --topic if a consumer has stored a filter.",
         ),
     ] = None,
     from_: Annotated[

@@ -16,9 +16,13 @@ def subscribe(
     topic: Annotated[str, typer.Option(help="The topic.")],
     filter_type: Annotated[str | None, typer.Option(help="TAG, SQL92 or CLASS. Default: TAG.")] = None,
     filter_: Annotated[
-        str,
-        typer.Option("--filter", help="Tags joined by ||, a SQL92 expression, or MODULE:NAME of a class."),
-    ] = "*",
+        str | None,
+        typer.Option(
+            "--filter",
+            help="Tags joined by ||, a SQL92 expression, or MODULE:NAME of a class. Default: * for all messages. "
+            "Required if the group already has a filter.",
+        ),
+    ] = None,
     filter_class: Annotated[
         str | None,
         typer.Option(

@@ -5,16 +5,18 @@ from dataclasses import dataclass
 
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.errors import Command
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.maintenance.retention.losses import unread_by_segment
 from commitlake.pipelines.storage.metadata.deleted_groups import deleted_groups
+from commitlake.pipelines.storage.metadata.new_subscriptions import new_subscriptions
 from commitlake.pipelines.storage.rocketmq.names import RESERVED_GROUP_PREFIX, RETRY_PREFIX
 from commitlake.pipelines.storage.store.role import is_mirror, master_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import ViewReader
 from commitlake.pipelines.storage.views.retries import IS_POSITION_SQL
-from commitlake.schemas import CONSUMER_OFFSETS
+from commitlake.schemas import CONSUMER_OFFSETS, SUBSCRIPTIONS
 
 _GROUPS_NAMED = 5
 
@@ -29,13 +31,15 @@ class UnreadSegment:
 
 
 def awaited_groups(snapshot: Snapshot) -> set[str]:
-    """Return the groups that retention waits for: those with shared offsets, unless they are deleted or a broker's own.
+    """Return the groups that retention waits for: those with shared offsets or a subscription without offsets.
 
-    A broadcasting client can leave without a trace, and the groups of a mirror consume from its broker.
+    Deleted groups and a broker's own are left out. A broadcasting client can leave without a trace, and the groups of a
+    mirror consume from its broker.
     """
     if snapshot.store.settings["unreadReservedTime"] == 0 or is_mirror(snapshot):
         return set()
     groups = {row.group for row in snapshot.rows(CONSUMER_OFFSETS) if not row.client_id}
+    groups |= {group for group, _ in new_subscriptions(snapshot)}
     groups = {group for group in groups if not group.startswith(RESERVED_GROUP_PREFIX)}
     return groups - deleted_groups(snapshot) if groups else groups
 
@@ -48,7 +52,13 @@ def first_unread_segments(snapshot: Snapshot, first: int, last: int) -> list[Unr
     if not (groups := awaited_groups(snapshot)):
         return []
     shared = snapshot.read(CONSUMER_OFFSETS).where(f"client_id = '' OR {IS_POSITION_SQL}")
-    reader = ViewReader(snapshot, {CONSUMER_OFFSETS.name: shared})
+    # Without their offsets, the subscriptions of broadcasting clients would look new.
+    new = frame_of(
+        snapshot.store.spark,
+        [{"group": group, "topic": topic} for group, topic in sorted(new_subscriptions(snapshot))],
+        SUBSCRIPTIONS.columns,
+    )
+    reader = ViewReader(snapshot, {CONSUMER_OFFSETS.name: shared, SUBSCRIPTIONS.name: new})
     unread = unread_by_segment(snapshot, reader, F.col("segment").between(first, last))
     if unread is None:
         return []

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from os import PathLike
-from typing import Any
+from typing import Any, ClassVar
 
 from commitlake.pipelines.engine.plugins.names import UserFunction
 from commitlake.pipelines.messaging.consume.options import (
@@ -27,6 +27,9 @@ from commitlake.pipelines.storage.rocketmq.names import TRACE_TOPIC
 @dataclass(frozen=True, kw_only=True)
 class ConsumerArguments:
     """The arguments of `consume`, which documents them."""
+
+    # Whether leaving out `filter` removes a filter that a consumer has stored. If not, the run is refused.
+    omission_removes_filter: ClassVar[bool] = False
 
     group: str
     listener: UserFunction

@@ -12,7 +12,7 @@ from commitlake.pipelines.messaging.consume.delivery import Delivery
 from commitlake.pipelines.messaging.consume.fetching.tail import LogTail
 from commitlake.pipelines.messaging.consume.flow import Flow
 from commitlake.pipelines.messaging.consume.offsets.absent_clients import AbsentClients
-from commitlake.pipelines.messaging.consume.offsets.awaited import start_at_first_message
+from commitlake.pipelines.messaging.consume.offsets.awaited import record_start
 from commitlake.pipelines.messaging.consume.offsets.committed import read_in_flight, read_retry_positions
 from commitlake.pipelines.messaging.consume.offsets.position import ClientQueues, holds_in
 from commitlake.pipelines.messaging.consume.offsets.shared import SharedCommits
@@ -34,13 +34,16 @@ from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.messaging.consume.retries.survey import RetryRouting, needs_survey, survey_retries
 from commitlake.pipelines.messaging.consume.run import ConsumerRun, PollLimits, Tally
 from commitlake.pipelines.messaging.consume.source import ConsumerStores, consumer_stores
-from commitlake.pipelines.messaging.consume.subscriptions.joining import JOINING, GroupMembership
+from commitlake.pipelines.messaging.consume.subscriptions.joining import (
+    JOINING,
+    GroupMembership,
+    first_membership,
+)
 from commitlake.pipelines.messaging.consume.subscriptions.own_filter import OwnFilter
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection, read_subscriptions
 from commitlake.pipelines.messaging.produce.put_traces import expect_trace_topic
-from commitlake.pipelines.messaging.retry.send_back import group_config
 from commitlake.pipelines.reading.query.holds import read_hold_end_ms
-from commitlake.pipelines.reading.query.queues import awaiting_dispatch, can_read_ahead
+from commitlake.pipelines.reading.query.queues import awaiting_dispatch, can_read_ahead, expect_topic
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig, read_groups
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.store.context import JobContext, resolve_time
@@ -68,6 +71,7 @@ class Consumer:
 
     Attributes:
         has_joined: Whether a poll has stored the group and its subscription, which it cannot do on a slave.
+        has_subscribed: Whether `subscribe` has stored them, which leaves an existing filter unchanged.
         warns_of_stored_filter: Warn if a stored filter applies that the arguments do not name.
 
     Raises:
@@ -101,7 +105,7 @@ class Consumer:
         self._rebalancer = Rebalancer(context, group, self.instances) if client.rebalances else None
         has_fixed_share = bool(client.clients and client.client_id) and not client.is_broadcasting
         self._absent = AbsentClients(context, client) if is_long_running and has_fixed_share else None
-        self._filter = OwnFilter(context, group, self.subscription)
+        self._filter = OwnFilter(context, group, self.subscription, arguments.omission_removes_filter)
         self._is_stopping = False
         self._trackers: list[OffsetTracker] = []
         self._commits = (commits or SharedCommits()) if is_long_running else None
@@ -111,7 +115,7 @@ class Consumer:
         # The store that the job was given, and those that the last poll chose from its replicas.
         self._opened: StoreTables
         self._stores: ConsumerStores | None = None
-        self.has_joined = self.warns_of_stored_filter = False
+        self.has_joined = self.has_subscribed = self.warns_of_stored_filter = False
         self.tally = Tally(context, arguments.group)
         self._waiting = 0, 0
         self._flow = Flow()
@@ -137,16 +141,26 @@ class Consumer:
             group, self.arguments.from_, self._timestamp_ms, self.arguments.read_from
         )
 
-    def start_at_first_message(self) -> None:
-        """Record that the topic is newer than the group, so that `--from last` skips none of its messages in any run."""
+    def expect_filter_named(self, snapshot: Snapshot) -> None:
+        """See `OwnFilter.expect_named`."""
+        self._filter.expect_named(snapshot)
+
+    def subscribe(self, precedes_topic: bool = False) -> None:
+        """Store the subscription and start position of a group that cannot read yet, so that it has a backlog.
+
+        Args:
+            precedes_topic: The consumer has waited for its topic to be created.
+        """
         self._choose_replica()
-        context, arguments = self._context, self.arguments
-        group = group_config(context.store.snapshot(), arguments.group)
-        if arguments.topic is not None and self.start_options(group).from_ == From.last:
-            GroupMembership(group, (), None, {}).commit(context)
-            start_at_first_message(
-                context, arguments.group, arguments.topic, self.client.offsets_id, self._offsets_file
-            )
+        context, snapshot = self._context, self._context.store.snapshot()
+        membership = first_membership(snapshot, self.arguments.group, self.subscription, context.now_ms)
+        start = self.start_options(membership.group)
+        if membership.new_subscription is not None and not precedes_topic:
+            expect_topic(snapshot, membership.new_subscription.topic)
+        membership.commit(context)
+        for each in membership.subscriptions:
+            record_start(context, each, start, self.client.offsets_id, self._offsets_file, precedes_topic)
+        self.has_subscribed = not is_slave(snapshot)
 
     def needs_poll_for_others(self, snapshot: Snapshot) -> bool:
         """Return whether the group's other instances or clients call for a poll, even if no queue has grown."""
@@ -254,6 +268,8 @@ class Consumer:
             self.push.settle(limits.next_in_seconds)
         snapshot = context.store.snapshot()
         if self._pauses(snapshot):
+            if not (self.has_joined or self.has_subscribed):
+                self.subscribe()
             return
         if arguments.trace:
             expect_trace_topic(snapshot)
@@ -499,8 +515,8 @@ class Consumer:
             topic = subscription.topic
             if topic not in read_topics(snapshot):
                 self._context.warn_once(
-                    f"Skipping topic {topic}, which has no configuration: it was deleted, or imported without topics.json. "
-                    f"Run `commitlake topics create {shlex.quote(topic)}` to make its queues readable."
+                    f"Skipping topic {topic}, which has no configuration: it was deleted, never created, or imported "
+                    f"without topics.json. Run `commitlake topics create {shlex.quote(topic)}` to make its queues readable."
                 )
             retry_topics = retry_topics_of(snapshot, subscription.group, topic)
             replays_all_retries = start.ignores_offsets and topic == retry_topics[0]

@@ -113,6 +113,7 @@ class LongRunningConsumer:
                 "`commitlake reset_offsets`."
             )
         calls = arguments.call_options(group)
+        consumer.expect_filter_named(snapshot)
         if arguments.topic is not None:
             subscription = new_subscription(snapshot, arguments.group, consumer.subscription, context.now_ms)
             # An uploaded class is part of the store, and may be added later.
@@ -183,10 +184,10 @@ class LongRunningConsumer:
         snapshot = store.snapshot()
         # Read before the poll, so that a concurrent reset is not missed. The poll's own commit costs an idle poll.
         versions = self._versions_in(snapshot)
-        if self._consumer.has_joined:
+        if self._consumer.has_joined or self._consumer.has_subscribed:
             self._expect_member(snapshot)
         if self._precedes_topic:
-            self._consumer.start_at_first_message()
+            self._consumer.subscribe(precedes_topic=True)
             self._precedes_topic = False
         if not self._consumer.has_joined and self._awaits_topic(snapshot):
             result = ConsumeResult.of(self.arguments.group, ConsumeCounts())

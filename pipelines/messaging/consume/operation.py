@@ -55,7 +55,7 @@ def consume(
 
     Delivery is at-least-once. Offsets are committed about every 10 seconds, so a killed run repeats only its last batch.
     Failed messages are retried with backoff and eventually dead-lettered. If the group is paused, or held by `RetryLater`,
-    the run delivers nothing further and succeeds.
+    the run delivers nothing further and succeeds. A paused group still subscribes, so that retention waits for it.
 
     Args:
         group: The consumer group. Created on first use.
@@ -65,7 +65,8 @@ def consume(
             returns the columns `physical_offset` and `status`, and optionally `delay_level` and `error`.
         topic: The topic, whose retries the run also reads. Default: every topic that the group subscribes to.
         filter: Tags joined by `||`, a SQL92 expression, or "MODULE:NAME" of a class. It replaces the stored filter.
-            Without it, a run that names its `topic` gets all messages, unless `subscribe` has stored a filter.
+            "*" selects all messages. Without it, a filter from `subscribe` applies. If a consumer or a consumers file
+            has stored the filter, a run that names its `topic` must name a filter too.
         filter_type: "TAG" (default), "SQL92" or "CLASS". Without it, a filter that looks like SQL92 or has a mistyped tag
             is refused.
         from_: Where to start a queue without an offset: "first", "last" or "timestamp". Default: "first" if the group's
@@ -97,7 +98,8 @@ def consume(
         strategy: How queues are allocated to the clients. See `allocate`.
         rooms: The rooms for the MACHINE_ROOM strategies.
         config: Each client's queues for the CONFIG strategy, as a mapping or a JSON file.
-        offsets_file: Keep a broadcasting client's offsets in this local file, in RocketMQ's format.
+        offsets_file: Keep a broadcasting client's offsets in this local file, in RocketMQ's format. The store gets a
+            copy, which shows the client's lag.
         replica: Read messages from "master", "auto" or a replica id. Offsets and retries go to the master.
 
     Raises:

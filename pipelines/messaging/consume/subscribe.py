@@ -8,7 +8,11 @@ from commitlake.pipelines.messaging.consume.subscriptions.classes import (
     find_class_filter,
     plan_upload,
 )
-from commitlake.pipelines.messaging.consume.subscriptions.filter_checks import expect_not_sql92, expect_tags
+from commitlake.pipelines.messaging.consume.subscriptions.filter_checks import (
+    expect_not_sql92,
+    expect_tags,
+    filter_required,
+)
 from commitlake.pipelines.messaging.consume.subscriptions.filter_notes import (
     FilterNote,
     Setter,
@@ -19,9 +23,11 @@ from commitlake.pipelines.messaging.consume.subscriptions.stored import (
     TAG,
     Subscription,
     expect_subscription,
+    stored_subscription,
 )
 from commitlake.pipelines.messaging.retry.send_back import group_config, plan_group
 from commitlake.pipelines.reading.filter.class_filters import UploadedClass, expect_uploads
+from commitlake.pipelines.reading.filter.tags import ALL
 from commitlake.pipelines.reading.query.queues import expect_topic
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.result import OperationResult
@@ -44,25 +50,27 @@ def subscribe(
     *,
     group: str,
     topic: str,
-    filter: str = "*",
+    filter: str | None = None,
     filter_type: str | None = None,
     filter_class: str | None = None,
 ) -> SubscribeResult:
     """Create or replace a consumer group's subscription to a topic. Idempotent.
 
-    The filter applies to the group's consumers that have no filter of their own.
+    The filter applies to the group's consumers that have no filter of their own. From now on, the group has lag, and
+    retention waits for it.
 
     Args:
         group: The consumer group. Created on first use.
         topic: The topic.
-        filter: Tags joined by `||`, a SQL92 expression, or "MODULE:NAME" of a class.
+        filter: Tags joined by `||`, a SQL92 expression, or "MODULE:NAME" of a class. Default: "*", all messages.
+            Required if the group already has a filter on the topic.
         filter_type: "TAG" (default), "SQL92" or "CLASS". Without it, a filter that looks like SQL92 or has a
             mistyped tag is refused.
         filter_class: "FILE:CLASS" of a class filter to upload to the store and use instead of `filter`. Requires the
             setting filterSupportUpload.
 
     Raises:
-        BadInput: If the topic does not exist, the filter is invalid, or the group cannot be created.
+        BadInput: If the topic does not exist, the filter is invalid or missing, or the group cannot be created.
     """
     snapshot = context.store.snapshot()
     expect_master(snapshot)
@@ -72,6 +80,11 @@ def subscribe(
         expect_uploads(context.store.settings)
         uploaded = _read_class(topic, group, filter_class)
         filter_type, filter = CLASS, uploaded.class_name
+    if filter is None:
+        stored = stored_subscription(snapshot, group, topic)
+        if stored is not None and not stored.selects_all:
+            raise filter_required(stored)
+        filter = ALL
     subscription = Subscription(group, topic, (filter_type or TAG).upper(), filter, context.now_ms)
     expect_subscription(subscription, context.store.settings)
     if not filter_type:

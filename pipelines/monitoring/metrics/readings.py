@@ -47,6 +47,7 @@ from commitlake.schemas import (
     ERASURES,
     FAILURES,
     REJECTED_MESSAGES,
+    SUBSCRIPTIONS,
 )
 
 
@@ -140,8 +141,8 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
     statuses, offsets = target_statuses(snapshot), read_unverified_log_offsets(snapshot)
     # Each of these views scans the whole log or its queues, although a lake has nothing for them to find.
     topics = {topic for topic, _ in offsets.next_queue_offsets}.union(deleted_topics(snapshot))
-    has_groups = any(each.startswith(RETRY_PREFIX) for each in topics) or not snapshot.is_empty(
-        CONSUMER_OFFSETS
+    has_groups = any(each.startswith(RETRY_PREFIX) for each in topics) or not (
+        snapshot.is_empty(CONSUMER_OFFSETS) and snapshot.is_empty(SUBSCRIPTIONS)
     )
     has_dead = any(each.startswith(DEAD_LETTER_PREFIX) for each in topics) or not snapshot.is_empty(FAILURES)
 

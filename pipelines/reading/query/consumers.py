@@ -5,9 +5,13 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.reading.query.holds import GroupState, stopped_groups
+from commitlake.pipelines.storage.metadata.groups import read_groups
+from commitlake.pipelines.storage.metadata.new_subscriptions import new_subscriptions
+from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.names import retry_topic
 from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
 from commitlake.pipelines.storage.store.consumer_leases import queue_holders
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.groups import ERASED_IN_QUEUES_SQL, LAG_SQL
 from commitlake.pipelines.storage.views.read import ViewReader
@@ -23,6 +27,13 @@ _HOLDERS = columns(
     ("queue_id", "int", "queue of the topic"),
     ("holder", "string", "the consumer that has leased the queue"),
 )
+_UNSTARTED = columns(
+    ("group", "string", "consumer group"),
+    ("client_id", "string", "the client in broadcasting mode"),
+    ("topic", "string", "topic"),
+    ("queue_id", "int", "queue of the topic"),
+    ("starts_at_end", "boolean", "whether the group's first run skips the existing messages"),
+)
 
 
 def consumer_status(snapshot: Snapshot, group: str, now_ms: int | None = None) -> DataFrame:
@@ -31,12 +42,14 @@ def consumer_status(snapshot: Snapshot, group: str, now_ms: int | None = None) -
     `client_id` is empty in clustering mode, and `generation` increases with each offset reset. `waits_at` (a queue
     offset), `tries` and `due_time` describe the message that blocks a queue, and are otherwise null. `holder`
     names the consumer whose lease on the queue is valid at `now_ms`, by default now. The group's `state` is `active`,
-    `paused` or `held`, and `held_until` is the end of its hold.
+    `paused` or `held`, and `held_until` is the end of its hold. For a queue without an offset, `next_offset` is where the
+    group would start it, and `generation` and `committed_time` are null.
     """
     queue = ["topic", "queue_id"]
     # Read before the log, so that a running group's offsets are not beyond the queues' ends.
     offsets = snapshot.read(CONSUMER_OFFSETS).where(F.col("group") == group)
-    ends = ViewReader(snapshot).evaluate(QUEUE_ENDS).drop("min_offset")
+    ends = ViewReader(snapshot).evaluate(QUEUE_ENDS)
+    unstarted = frame_of(snapshot.store.spark, _queues_without_offset(snapshot, group), _UNSTARTED)
     subscriptions = snapshot.read(SUBSCRIPTIONS).where(F.col("group") == group)
     # A batch fails as a whole, so the queue is blocked at its first message.
     waiting = (
@@ -64,11 +77,13 @@ def consumer_status(snapshot: Snapshot, group: str, now_ms: int | None = None) -
     lag = F.expr(LAG_SQL) + F.coalesce("unread_surveyed", F.lit(0))
     return (
         offsets.where(f"{IS_POSITION_SQL} IS NOT TRUE")
+        .unionByName(unstarted, allowMissingColumns=True)
+        .join(ends, queue, "left")
+        .withColumn("next_offset", F.expr("coalesce(next_offset, IF(starts_at_end, max_offset, min_offset))"))
         .join(backlog, queue, "left")
         .withColumns(
             {"committed": F.col("next_offset"), "next_offset": F.coalesce("surveyed_to", "next_offset")}
         )
-        .join(ends, queue, "left")
         # As in `consumer_progress`, for a group that is ahead of dispatch.
         .withColumn("max_offset", F.expr("IF(next_offset > max_offset, log_offset, max_offset)"))
         .join(subscriptions.select("topic", "expression_type", "expression"), "topic", "left")
@@ -96,3 +111,26 @@ def consumer_status(snapshot: Snapshot, group: str, now_ms: int | None = None) -
         )
         .orderBy("client_id", *queue)
     )
+
+
+def _queues_without_offset(snapshot: Snapshot, group: str) -> list[tuple[str, str, str, int, bool]]:
+    """List rows of _UNSTARTED: the queues of new subscriptions, queues added to a topic, and unread retry queues."""
+    config, topics, retries = read_groups(snapshot).get(group), read_topics(snapshot), retry_topic(group)
+    known = {(row.client_id, row.topic, row.queue_id) for row in snapshot.rows(CONSUMER_OFFSETS, group=group)}
+    new = {("", topic) for name, topic in new_subscriptions(snapshot) if name == group}
+    skips = config is not None and not config.consume_from_min_enable
+    readers = new | {(client, topic) for client, topic, _ in known if topic != retries}
+    queues = {
+        (client, topic, queue_id)
+        for client, topic in readers
+        for queue_id in range(topics[topic].read_queue_nums if topic in topics else 0)
+    }
+    # Other queues appear only while they have messages.
+    log = read_unverified_log_offsets(snapshot)
+    queues |= {
+        (client, *queue)
+        for queue, end in log.next_queue_offsets.items()
+        for client, topic in (*readers, ("", retries))
+        if topic == queue[0] and end > log.min_queue_offsets.get(queue, 0)
+    }
+    return [(group, *each, skips and each[:2] in new) for each in sorted(queues - known)]

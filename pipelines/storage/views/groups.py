@@ -43,10 +43,17 @@ DELETED_GROUPS_SQL = f"""
     ) AS known
 """
 
+# The subscriptions, and whether the group skips a topic's existing messages if it has no offsets there yet.
+SUBSCRIBERS_SQL = """
+    SELECT `group`, topic, consume_from_min_enable <=> false AS starts_at_end
+    FROM {subscriptions} AS subscription
+    LEFT JOIN {subscription_groups} AS known_group USING (`group`)
+"""
 
-# As in a broker, a group with an offset for one queue of a topic is a consumer of all its read queues, and a queue without
-# an offset counts from 0. A group's non-empty retry queues count even before it has an offset for any of them. In
-# broadcasting mode the slowest client determines the lag.
+
+# A group that subscribes to a topic, or has an offset for one of its queues, is a consumer of all its read queues. A queue
+# without an offset counts from where the group would start it. A group's non-empty retry queues count even before it has an
+# offset for any of them. In broadcasting mode the slowest client determines the lag.
 # A queue beyond the read queues appears only while it has lag. No run moves its offset, so expired messages do not count.
 # In a retry queue, the retries that the group has read for one topic do not count, even if another topic is behind.
 # `readers` must not start with a partitioned table: Spark would apply dynamic partition pruning to every branch and fail.
@@ -64,26 +71,31 @@ WITH committed AS (
     GROUP BY `group`, topic, queue_id
 ),
 readers AS (
-    SELECT `group`, concat('{RETRY_PREFIX}', `group`) AS topic, false AS has_offsets
+    SELECT `group`, concat('{RETRY_PREFIX}', `group`) AS topic, false AS lists_empty, false AS starts_at_end
     FROM {{subscription_groups}} AS known_group
     UNION ALL
-    SELECT DISTINCT `group`, topic, true FROM committed
+    SELECT DISTINCT `group`, topic, true, false FROM committed
     UNION ALL
-    SELECT pop_group, pop_topic, false FROM ({POP_RETRY_TOPICS_SQL}) AS pop
+    SELECT pop_group, pop_topic, false, false FROM ({POP_RETRY_TOPICS_SQL}) AS pop
+    UNION ALL
+    SELECT `group`, topic, true, starts_at_end
+    FROM ({SUBSCRIBERS_SQL}) AS subscriber LEFT SEMI JOIN {{topics}} AS known_topic USING (topic)
 ),
 queues AS (
     SELECT `group`, topic, queue_id,
            coalesce(max(min_offset), 0) AS min_offset,
            coalesce(IF(max(greatest(next_offset, surveyed_to)) > max(max_offset), max(log_offset), max(max_offset)), 0)
                AS max_offset,
-           coalesce(max(next_offset), 0) AS committed_offset, max(surveyed_to) AS surveyed_to
+           coalesce(max(next_offset), IF(bool_and(starts_at_end), max(max_offset), max(min_offset)), 0)
+               AS committed_offset,
+           max(surveyed_to) AS surveyed_to
     FROM (
         SELECT `group`, readers.topic, queue_id, min_offset, max_offset, log_offset, CAST(NULL AS BIGINT) AS next_offset,
-               CAST(NULL AS BIGINT) AS surveyed_to
+               CAST(NULL AS BIGINT) AS surveyed_to, starts_at_end
         FROM readers
-        JOIN {queue_ends} AS status ON status.topic = readers.topic AND (has_offsets OR max_offset > 0)
+        JOIN {queue_ends} AS status ON status.topic = readers.topic AND (lists_empty OR max_offset > 0)
         UNION ALL
-        SELECT `group`, topic, queue_id, NULL, NULL, NULL, next_offset, surveyed_to FROM committed
+        SELECT `group`, topic, queue_id, NULL, NULL, NULL, next_offset, surveyed_to, false FROM committed
     ) AS positions
     GROUP BY `group`, topic, queue_id
 ),
@@ -115,6 +127,7 @@ WHERE is_read OR lag > 0
 
 CONSUMER_PROGRESS = View(
     "consumer_progress",
-    "The committed offset and lag of each consumer group per queue, including its retry queues.",
+    "The committed offset and lag of each consumer group per queue, including its retry queues. A group has rows as soon "
+    "as it subscribes.",
     consumer_progress_sql(f"({QUEUE_ENDS.text})"),
 )

@@ -16,7 +16,7 @@ from commitlake.pipelines.storage.rocketmq.names import (
 )
 from commitlake.pipelines.storage.rocketmq.redaction import ERASED_MARK, HAS_CONTENT_SQL, ROCKETMQ_BITS
 from commitlake.pipelines.storage.rocketmq.upstream import IS_ARCHIVED_SQL
-from commitlake.pipelines.storage.views.groups import DELETED_GROUPS_SQL
+from commitlake.pipelines.storage.views.groups import DELETED_GROUPS_SQL, SUBSCRIBERS_SQL
 from commitlake.pipelines.storage.views.retries import (
     GROUP_SQL,
     OVERSIZED,
@@ -196,7 +196,7 @@ LEFT JOIN (
     SELECT topic AS read_topic, collect_set(`group`) AS readers
     FROM (
         SELECT `group`, topic FROM {{consumer_offsets}} AS offsets
-        UNION ALL SELECT `group`, topic FROM {{subscriptions}} AS subscription
+        UNION ALL SELECT `group`, topic FROM ({SUBSCRIBERS_SQL}) AS subscriber WHERE NOT starts_at_end
     ) AS reader
     LEFT JOIN ({DELETED_GROUPS_SQL}) AS deleted ON deleted_group = `group`
     WHERE deleted_group IS NULL

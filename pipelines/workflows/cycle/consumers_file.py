@@ -63,6 +63,12 @@ _EXAMPLE = 'a table such as [groups.shipping], with topic = "orders" and listene
 _QUOTED_OR_OPTION = re.compile(r"""`[^`]*`|(?<!\w)'[^'\n]*'|(?<![\w/-])--([a-z]+(?:-[a-z]+)*)""")
 
 
+class ListedConsumer(ConsumerArguments):
+    """A table of the file. It is the consumer's whole configuration, so deleting its filter removes the stored one."""
+
+    omission_removes_filter = True
+
+
 @dataclass(frozen=True)
 class ConsumersFile:
     """The consumers that a file lists. A group has several if its topics have different listeners."""
@@ -131,7 +137,7 @@ def _parse(file: Path, group: str, table: object) -> ConsumerArguments:
         values[key] = file.absolute().parent / value if key in _PATHS and isinstance(value, str) else value
     if "listener" not in values:
         raise _invalid(file, 'The key listener is missing; expected listener = "MODULE:NAME".', group)
-    return ConsumerArguments(group=group, from_=values.pop("from", None), **values)
+    return ListedConsumer(group=group, from_=values.pop("from", None), **values)
 
 
 def _expect_distinct(file: Path, consumers: tuple[ConsumerArguments, ...]) -> None:

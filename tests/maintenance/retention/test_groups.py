@@ -1,4 +1,4 @@
-"""Retention waits for the consumer groups that have offsets, and never deletes an open transaction."""
+"""Retention waits for the consumer groups that have offsets or a subscription, and never deletes an open transaction."""
 
 import pytest
 
@@ -6,6 +6,7 @@ from commitlake import Store
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.maintenance.retention.expire import expire
 from commitlake.pipelines.maintenance.retention.groups import awaited_groups
+from commitlake.pipelines.maintenance.retention.losses import group_losses
 from commitlake.pipelines.maintenance.retention.policy import Retention, expiring, retention_waits
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC
 from commitlake.pipelines.storage.store.commit import commit
@@ -102,6 +103,20 @@ def test_group_that_has_only_seen_an_empty_topic_keeps_its_first_messages(harnes
     one.put(START_MS, LARGE, LARGE)
     one.job("dispatch", START_MS)
     assert log_start(one) == 0
+
+
+@pytest.mark.slow
+def test_subscription_keeps_its_messages_before_the_first_read(harness):
+    one = old_segments(harness, *[LARGE] * 3)
+    write_offsets(one.store, ("finished", "", 3))
+    group = ("--group", "new", "--topic", "T")
+    one.job("subscribe", START_MS, *group)
+    assert log_start(one) == 0
+    assert group_losses(one.store.snapshot(), SEGMENT) == {
+        "new": {"unread": 2, "retries": 0, "dead_letters": 0}
+    }
+    one.job("unsubscribe", START_MS, *group)
+    assert log_start(one) == 3
 
 
 @pytest.mark.slow

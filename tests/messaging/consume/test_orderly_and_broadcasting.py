@@ -113,7 +113,7 @@ def test_broadcasting_clients_read_everything_and_never_retry(
     assert (tmp_path / "offsets.json").read_text().startswith('{"offsetTable":{{')
     assert len(store.rows()) == 2
     clients = {row.client_id for row in table_rows(store.store, "consumer_offsets")}
-    assert clients == {"c1", "c2"}
+    assert clients == {"c1", "c2", "c3"}
 
 
 @pytest.mark.slow

@@ -353,7 +353,7 @@ def test_instance_with_a_wider_filter_takes_over_and_none_is_skipped(group, reba
 
 @pytest.mark.slow
 def test_running_call_ends_before_its_instance_gives_way(group):
-    old, new = group.instance("a", filter=PAID.expression), group.instance("b")
+    old, new = group.instance("a", filter=PAID.expression), group.instance("b", filter="*")
     group.hold("paid")
     group.put((0, "paid"))
     wait_until(lambda: old.poll(0) and group.calls())

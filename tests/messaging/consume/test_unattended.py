@@ -151,7 +151,7 @@ def test_reset_moves_broadcasting_clients(harness: Callable[..., StoreHarness], 
         assert run(store, model="broadcasting", **client).consumed == 2
         store.job(*reset, *arguments)
         assert run(store, model="broadcasting", **client).consumed == 2
-    assert {row.client_id for row in table_rows(store.store, "consumer_offsets")} == {"c"}
+    assert {row.client_id for row in table_rows(store.store, "consumer_offsets")} == {"c", "d"}
 
 
 def test_reset_of_one_queue_keeps_from_last_for_the_others(harness: Callable[..., StoreHarness]) -> None:

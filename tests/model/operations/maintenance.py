@@ -113,7 +113,7 @@ class Retention(Maintain):
 
     @staticmethod
     def awaited(model: Deployment) -> set[str]:
-        """Return the groups that have offsets, unless they are deleted."""
+        """Return the subscribed groups, unless they are deleted. Here, a group subscribes by its first read."""
         return model.master.readers.keys() & {"relay", *([GROUP] if model.master.has_group else [])}
 
     def new_start(self, model: Deployment) -> int:

@@ -10,7 +10,7 @@ from commitlake import BadInput
 from commitlake.pipelines.engine.plugins.loading import load_driver_function
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.operation import consume
-from commitlake.pipelines.workflows.cycle.consumers_file import KEYS, ConsumersFile
+from commitlake.pipelines.workflows.cycle.consumers_file import KEYS, ConsumersFile, ListedConsumer
 
 GROUP = '[groups.shipping]\ntopic = "orders"\nlistener = "shipping:listen"\n'
 
@@ -32,7 +32,7 @@ def test_keys_are_spelled_as_options_or_as_arguments(tmp_path):
         GROUP + 'from = "last"\nbatch-size = 5\nconsume_timeout = 1\norderly = true\nconfig = "queues.json"\n'
     )
     assert read(tmp_path, text.replace("\n", "\r\n"), "utf-8-sig") == (
-        ConsumerArguments(
+        ListedConsumer(
             group="shipping",
             topic="orders",
             listener="shipping:listen",

@@ -1,5 +1,6 @@
 """`run_cycle --consumers`: groups keep consuming while operators change the store."""
 
+import shlex
 import time
 from functools import partial
 from pathlib import Path
@@ -402,6 +403,30 @@ def test_filter_deleted_from_the_file_ends_but_one_from_subscribe_stays(queue, c
     (warning,) = [line for line in commitlake(*command).stderr.splitlines() if "stored TAG filter" in line]
     calls = [project.calls(name) for name in ("own", "upgraded", "subscribed", "unknown")]
     assert (calls, "Group unknown" in warning) == ([["after"], ["after"], [], []], True)
+
+
+@pytest.mark.slow
+def test_command_without_a_filter_does_not_remove_the_files_filter(queue, commitlake, project, monkeypatch):
+    monkeypatch.syspath_prepend(project.directory)
+    queue.create_topic("T")
+    queue.run_cycle(consumers=project.with_groups(g={"filter": "paid"}).file)
+    for tag in ("paid", "unpaid"):
+        queue.send("T", tag, tags=tag)
+    queue.dispatch()
+    group = ("--store", queue.uri, "--group", "g", "--topic", "T")
+    consume = ("consume", *group, "--listener", project.listener)
+    for command in (consume, (*consume, "--every", 1), ("subscribe", *group)):
+        refused = commitlake(*command)
+        assert (refused.exit_status, refused.result["error_code"]) == (2, "FILTER_REQUIRED")
+    keep, remove = (shlex.split(each) for each in refused.stderr.split("`")[1:4:2])
+    kept = commitlake(*consume, *keep)
+    assert (kept.exit_status, project.calls("g")) == (0, ["paid"]), kept.stderr
+    assert commitlake(*consume).result["error_code"] == "FILTER_REQUIRED"
+    for tag, options in (("first", remove), ("second", ())):
+        queue.send("T", tag, tags=tag)
+        queue.dispatch()
+        commitlake(*consume, *options)
+    assert project.calls("g") == ["paid", "first", "second"]
 
 
 @pytest.mark.slow

@@ -193,6 +193,20 @@ def _found(
     return offsets.get(advance.queue)
 
 
+def plan_copy(
+    snapshot: Snapshot, group: str, client_id: str, offsets: Mapping[Queue, int], now_ms: int
+) -> Plan:
+    """Plan to set a broadcasting client's offsets to those of its file, even if that moves them back."""
+    rows = _read_rows(snapshot, group)
+    known = _offsets_of(client_id, rows)
+    changed = {
+        queue: Offset(offset, known.get(queue, Offset(0)).generation)
+        for queue, offset in offsets.items()
+        if queue not in known or known[queue].next_offset != offset
+    }
+    return Plan(_offset_writes(snapshot, group, {client_id: changed}, rows, now_ms, ()))
+
+
 def plan_retry_positions(
     snapshot: Snapshot, group: str, positions: Mapping[Queue, RetryPositions], now_ms: int
 ) -> Plan:

@@ -1,4 +1,7 @@
-"""Commit the progress of one client, to `consumer_offsets` or to its offsets file."""
+"""Commit the progress of one client, to `consumer_offsets` or to its offsets file.
+
+The store gets a copy of a file's offsets, which shows the client's lag. The client itself reads only the file.
+"""
 
 import math
 import sys
@@ -17,6 +20,7 @@ from commitlake.pipelines.messaging.consume.offsets.committed import (
     has_started,
     has_unsubscribed,
     plan_commit,
+    plan_copy,
     plan_in_flight,
     read_in_flight,
     read_offsets,
@@ -74,11 +78,13 @@ class OffsetTracker:
         self._uncommitted: dict[Queue, OffsetAdvance] = {}
         self._beyond_end: set[Queue] = set()
         self._truncations: KnownTruncations | None = None
+        self._is_copy_stale = False
+        self._copied_at = -math.inf
 
     @property
     def has_due_commit(self) -> bool:
-        """Whether `flush` would commit deferred offsets."""
-        return bool(self._deferred) and not self._may_wait
+        """Whether `flush` would commit deferred offsets, or copy those of the file."""
+        return (bool(self._deferred) and not self._may_wait) or self._is_copy_due
 
     @property
     def is_in_store(self) -> bool:
@@ -96,6 +102,10 @@ class OffsetTracker:
         # The job's last commit may have left this tracker out.
         is_overdue = bool(self._deferred) and time.monotonic() - self._deferred_at >= pacing.COMMIT_SECONDS
         return self._shared is not None and self._shared.is_recent() and not is_overdue
+
+    @property
+    def _is_copy_due(self) -> bool:
+        return self._is_copy_stale and time.monotonic() - self._copied_at >= pacing.COMMIT_SECONDS
 
     def locate(self, snapshot: Snapshot) -> ConsumerPosition:
         """Return the start and end offset of each of the client's queues, without writing anything."""
@@ -120,6 +130,8 @@ class OffsetTracker:
         self._truncations = KnownTruncations.before(snapshot)
         self._deferred = self._still_deferred(self._read_stored(snapshot))
         position = self.locate(snapshot)
+        # The file may also have been reset or replaced since the last copy.
+        self._is_copy_stale = not self.is_in_store and bool(self._plan_copy(snapshot).writes)
         if self.is_in_store and has_unsubscribed(snapshot, self._group, self._topic):
             position = replace(position, ends=position.starts)  # without offsets, the topic would be replayed
         for warning in self.client.warnings(position, queues):
@@ -170,6 +182,9 @@ class OffsetTracker:
                 self._expect_not_truncated(self._context.store.snapshot())
                 offsets = {each.queue: each.next_offset for each in advances}
                 write_broker_offsets(self._file, self._context.store.settings["brokerName"], offsets)
+                self._is_copy_stale = True
+                if self._is_copy_due:
+                    self._copy_file()
                 return set(offsets)
             # An early commit, as for a retry, would otherwise rewrite the files of every busy group each time.
             if self._shared is not None and has_progress and not (by_queue and self._shared.is_recent()):
@@ -227,7 +242,9 @@ class OffsetTracker:
     def flush(self) -> None:
         """Commit start offsets even if nothing was read, so that `--from` applies only once, and deferred ones if due."""
         with self.lock:
-            if self._uncommitted or self.has_due_commit:
+            if self._is_copy_due and not self._uncommitted:
+                self._copy_file()
+            elif self._uncommitted or self.has_due_commit:
                 self.commit(())
 
     def commit_deferred(self) -> None:
@@ -237,6 +254,20 @@ class OffsetTracker:
                 self._deferred = self._still_deferred(self._read_stored(self._context.store.snapshot()))
             if self._deferred:
                 self.commit(())
+            if self._is_copy_stale:
+                self._copy_file()
+
+    def _copy_file(self) -> None:
+        self._is_copy_stale = False
+        self._copied_at = time.monotonic()
+        self._context.commit(self._plan_copy)
+
+    def _plan_copy(self, snapshot: Snapshot) -> Plan:
+        if not self._may_commit(snapshot):
+            return Plan()
+        stored = self._read_stored(snapshot)
+        offsets = {queue: stored[queue].next_offset for queue in self.client.queues if queue in stored}
+        return plan_copy(snapshot, self._group, self._client_id, offsets, self._context.now_ms)
 
     def commit_in_flight(
         self,
@@ -281,7 +312,10 @@ class OffsetTracker:
                     and (offset >= lowest or (self._client_id and is_hold(tried) and due_ms > now_ms))
                 ]
                 changes[each.queue] = tuple(sorted([*kept, *failed.get(each.queue, ())]))
-            return plan_in_flight(snapshot, self._group, changes, self._rebased(advances), self._client_id)
+            reached = (
+                self._rebased(advances) if self.is_in_store else ()
+            )  # a copy cannot be reset or taken over
+            return plan_in_flight(snapshot, self._group, changes, reached, self._client_id)
 
         with self.lock:
             self._context.commit(plan)

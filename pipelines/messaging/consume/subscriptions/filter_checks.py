@@ -1,5 +1,6 @@
 """Refuse filters that are probably not the intended ones, because a group commits past the messages that they reject."""
 
+import shlex
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import replace
@@ -11,7 +12,7 @@ from commitlake.pipelines.errors import BadInput, Command
 from commitlake.pipelines.messaging.consume.subscriptions.filter_notes import read_note
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription
 from commitlake.pipelines.reading.filter.stored_tags import compare_tags
-from commitlake.pipelines.reading.filter.tags import TagFilter
+from commitlake.pipelines.reading.filter.tags import ALL, TagFilter
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
@@ -106,12 +107,27 @@ def expect_not_sql92(snapshot: Snapshot, subscription: Subscription) -> None:
             )
 
 
+def filter_required(stored: Subscription) -> BadInput:
+    """Build the error for a command that names no filter, and would otherwise remove the stored one."""
+    return BadInput(
+        f"Group {stored.group} reads {stored.topic} with the {stored.expression_type} filter {stored.expression!r}, but no "
+        f"filter was given. To keep the filter, add `{shlex.join(_filter_options(stored))}`. To remove it for the whole "
+        "group, add `--filter '*'`.",
+        code="FILTER_REQUIRED",
+    )
+
+
 def subscribe_command(uri: str, wanted: Subscription) -> Command:
     """Return the command that stores a filter as written."""
-    words = (
-        [] if wanted.selects_all else ["--filter-type", wanted.expression_type, "--filter", wanted.expression]
+    return Command.of(
+        "subscribe", uri, "--group", wanted.group, "--topic", wanted.topic, *_filter_options(wanted)
     )
-    return Command.of("subscribe", uri, "--group", wanted.group, "--topic", wanted.topic, *words)
+
+
+def _filter_options(wanted: Subscription) -> list[str]:
+    if wanted.selects_all:
+        return ["--filter", ALL]
+    return ["--filter-type", wanted.expression_type, "--filter", wanted.expression]
 
 
 def other_filter_warning(uri: str, stored: Subscription, wanted: Subscription) -> str:
