@@ -3,7 +3,7 @@
 import math
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import timedelta
+from datetime import UTC, timedelta
 from email.utils import parsedate_to_datetime
 from enum import Enum
 from typing import Any
@@ -16,6 +16,8 @@ from commitlake.pipelines.times import parse_duration_ms, system_time_ms
 ALL = 2**31 - 1
 # The return type of a call that has raised RetryLater.
 RETRY_LATER = "RETRY_LATER"
+# The hold of a RetryLater without a time. It equals the first step of the default backoff schedule.
+_DEFAULT_HOLD_MS = 10_000
 
 
 class ConsumeStatus(Enum):
@@ -41,15 +43,18 @@ class RetryLater(Exception):
     a scheduled run ends successfully. Afterwards, the group's other queues go first. A listener that takes a list can set
     `ack_index` first, to acknowledge the messages that it has completed.
 
+    It also counts inside a group of exceptions, such as that of an `asyncio.TaskGroup`, and the longest delay applies. The
+    group's other errors are logged but use no attempt, because the same outage may have caused them.
+
     Args:
-        delay: A duration such as "30s", a timedelta, seconds, or the text of a Retry-After header. A delay above
-            24 hours counts as 24 hours.
+        delay: A duration such as "30s", a timedelta, seconds, or the text of a Retry-After header. None or an empty
+            text, as from a missing header, means 10 seconds. A delay above 24 hours counts as 24 hours.
 
     Raises:
         BadInput: If the delay is none of these.
     """
 
-    def __init__(self, delay: str | float | timedelta) -> None:
+    def __init__(self, delay: str | float | timedelta | None = None) -> None:
         super().__init__(delay)
         self._delay_ms = math.ceil(min(max(_as_ms(delay), 1), MAX_HOLD_MS))
 
@@ -60,14 +65,10 @@ class RetryLater(Exception):
 
 
 def _as_ms(delay: object) -> float:
+    if delay is None:
+        return _DEFAULT_HOLD_MS
     if isinstance(delay, str):
-        if delay.endswith(" GMT"):  # Retry-After can be a date
-            with suppress(ValueError):
-                return parsedate_to_datetime(delay).timestamp() * 1_000 - system_time_ms()
-        is_seconds = delay.strip().replace(".", "", 1).isdecimal()
-        return (
-            float(delay) * 1_000 if is_seconds else parse_duration_ms(delay, name="The delay of RetryLater")
-        )
+        return _text_as_ms(delay)
     if isinstance(delay, timedelta):
         return delay / timedelta(milliseconds=1)
     if isinstance(delay, int | float) and not math.isnan(delay):
@@ -76,6 +77,18 @@ def _as_ms(delay: object) -> float:
         f'The delay of RetryLater is {delay!r}; expected a duration such as "30s", seconds or a timedelta.',
         code="INVALID_DURATION",
     )
+
+
+def _text_as_ms(delay: str) -> float:
+    if not delay.strip():
+        return _DEFAULT_HOLD_MS
+    if delay.strip().replace(".", "", 1).isdecimal():
+        return float(delay) * 1_000
+    with suppress(ValueError, OverflowError):
+        date = parsedate_to_datetime(delay)
+        # HTTP dates are in UTC, although their asctime form names no zone (RFC 9110, 5.6.7).
+        return date.replace(tzinfo=date.tzinfo or UTC).timestamp() * 1_000 - system_time_ms()
+    return parse_duration_ms(delay, name="The delay of RetryLater")
 
 
 @dataclass

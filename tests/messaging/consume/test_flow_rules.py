@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 from bisect import bisect_left
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pyarrow as pa
 import pytest
@@ -107,19 +107,43 @@ def test_head_start_begins_when_the_hold_ends_and_runs_out(monkeypatch):
         (timedelta(minutes=2), 120_000),
         (-3, 1),
         ("9d", 86_400_000),
+        (" 120 ", 120_000),
+        (None, 10_000),
+        ("", 10_000),
     ],
 )
 def test_retry_later_takes_any_form_of_delay(delay, delay_ms):
     assert pickle.loads(pickle.dumps(RetryLater(delay))).delay_ms == delay_ms
 
 
-def test_retry_later_takes_the_date_of_a_retry_after_header(monkeypatch):
-    monkeypatch.setattr(status, "system_time_ms", lambda: 60_000)
-    assert RetryLater("Thu, 01 Jan 1970 00:03:00 GMT").delay_ms == 120_000
-    assert RetryLater("Thu, 01 Jan 1970 00:00:00 GMT").delay_ms == 1
+@pytest.fixture
+def far_from_utc():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TZ", "JST-9")
+        time.tzset()
+        yield
+    time.tzset()
 
 
-@pytest.mark.parametrize("delay", ["soon", "noon GMT", "", None, math.nan])
+@pytest.mark.parametrize(
+    ("date", "delay_ms"),
+    [
+        ("Sat, 06 Nov 2027 08:49:37 GMT", 120_000),
+        ("Saturday, 06-Nov-27 08:49:37 GMT", 120_000),
+        ("Sat Nov  6 08:49:37 2027", 120_000),
+        (" Sat, 06 Nov 2027 08:49:37 GMT ", 120_000),
+        ("Sat, 06 Nov 2027 09:49:37 +0100", 120_000),
+        ("Sat, 06 Nov 2027 08:49:37 -0000", 120_000),
+        ("Thu, 01 Jan 1970 00:00:00 GMT", 1),
+    ],
+)
+def test_retry_later_takes_the_date_of_a_retry_after_header(date, delay_ms, monkeypatch, far_from_utc):
+    now = datetime(2027, 11, 6, 8, 47, 37, tzinfo=UTC)
+    monkeypatch.setattr(status, "system_time_ms", lambda: int(now.timestamp()) * 1_000)
+    assert RetryLater(date).delay_ms == delay_ms
+
+
+@pytest.mark.parametrize("delay", ["soon", "noon GMT", "Sat, 31 Nov 2027 08:49:37 GMT", [], math.nan])
 def test_retry_later_refuses_other_values(delay):
     with pytest.raises(BadInput) as error:
         RetryLater(delay)
