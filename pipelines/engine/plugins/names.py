@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 from commitlake.pipelines.engine.plugins.awaiting import default_loop
+from commitlake.pipelines.engine.plugins.exception_groups import members_of
 from commitlake.pipelines.engine.plugins.greenlets import has_gevent_patches
 from commitlake.pipelines.errors import BadInput
 
@@ -24,6 +25,8 @@ _DIRECTORIES: ContextVar[tuple[str, ...]] = ContextVar("directories", default=("
 _INSTALLATION = tuple(
     sysconfig.get_path(name) + os.sep for name in ("stdlib", "platstdlib", "purelib", "platlib")
 )
+# Of a group of exceptions, this many different members are described.
+_MEMBERS_NAMED = 10
 # By module, the environment variables that its import has added to this process.
 _added_variables: dict[str, frozenset[str]] = {}
 
@@ -50,8 +53,16 @@ def text_of(value: Any) -> str:
 
 
 def describe_exception(failure: BaseException) -> str:
-    """Return the type and message of an exception raised by user code."""
-    return f"{type(failure).__name__}: {text_of(failure)}"
+    """Return the type and message of an exception raised by user code.
+
+    A group's members come first, because long errors are truncated and failures are classified by their first word.
+    """
+    if not isinstance(failure, BaseExceptionGroup):
+        return f"{type(failure).__name__}: {text_of(failure)}"
+    members = list(dict.fromkeys(map(describe_exception, members_of(failure))))
+    if len(members) > _MEMBERS_NAMED:
+        members[_MEMBERS_NAMED:] = [f"and {len(members) - _MEMBERS_NAMED:,} more"]
+    return f"{'; '.join(members)} (in {type(failure).__name__}: {text_of(failure.message)})"
 
 
 def resolve_callable(option: str, target: UserFunction, others: str = "") -> Callable[..., Any]:
@@ -118,6 +129,8 @@ def needs_driver(failure: BaseException) -> bool:
 
     PySpark then raises an error of its own, or returns None instead of the session.
     """
+    if isinstance(failure, BaseExceptionGroup):
+        return any(map(needs_driver, failure.exceptions))
     frames = (frame for frame, _ in traceback.walk_tb(failure.__traceback__))
     in_spark = any(frame.f_globals.get("__name__", "").startswith("pyspark") for frame in frames)
     is_none = isinstance(failure, AttributeError) and failure.obj is None and "pyspark" in sys.modules
@@ -126,6 +139,8 @@ def needs_driver(failure: BaseException) -> bool:
 
 def import_advice(failure: BaseException) -> str:
     """Return the remedy for a failed import, after a space. It is empty if none is known."""
+    if isinstance(failure, BaseExceptionGroup):
+        return "".join(dict.fromkeys(map(import_advice, members_of(failure))))
     if isinstance(failure, OSError) and failure.errno in (errno.EADDRINUSE, errno.EWOULDBLOCK, errno.EEXIST):
         return (
             " Its top-level code runs in several processes, and only one can hold a port or a lock. Catch the OSError in "

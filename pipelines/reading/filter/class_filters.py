@@ -17,6 +17,7 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 
 from commitlake.pipelines.engine.plugins.call_runner import Call, CallFailure, CallRunner
+from commitlake.pipelines.engine.plugins.exception_groups import members_of
 from commitlake.pipelines.engine.plugins.isolation import DEFAULT_LIMIT_SECONDS, IsolatedCode
 from commitlake.pipelines.engine.plugins.loading import load_object
 from commitlake.pipelines.engine.plugins.module_sources import import_source
@@ -101,7 +102,8 @@ class UploadedClass:
 
 
 def _remedy_for(failure: Exception) -> str:
-    if isinstance(failure, ImportError) and "pipelines" in (failure.name or "").split("."):
+    missing = [each.name or "" for each in members_of(failure) if isinstance(each, ImportError)]
+    if any("pipelines" in name.split(".") for name in missing):
         return f"Import commitlake's names as in `from commitlake import Message`. {_UPLOAD_AGAIN}"
     return _UPLOAD_AGAIN
 
@@ -179,10 +181,12 @@ def _bind(
     def call(row: int) -> int | CallFailure:
         try:
             matches = runner.invoke(match, StoredMessage.of(columns, row), context)
-        except BodyTooLarge:
-            return 1
-        except ImportError as failure:
-            if not type(class_filter).__module__.startswith(_UPLOADED):
+        except Exception as failure:
+            members = members_of(failure)
+            if any(isinstance(each, BodyTooLarge) for each in members):
+                return 1
+            is_uploaded = type(class_filter).__module__.startswith(_UPLOADED)
+            if not (is_uploaded and any(isinstance(each, ImportError) for each in members)):
                 raise
             return CallFailure(f"{describe_exception(failure)}. {_remedy_for(failure)}")
         if not isinstance(matches, bool):

@@ -90,6 +90,8 @@ def _on_own_loop(answer: Any) -> Any:
 def _is_from_another_loop(failure: BaseException | None) -> bool:
     if failure is None:
         return False
+    if isinstance(failure, BaseExceptionGroup):
+        return any(map(_is_from_another_loop, failure.exceptions))
     is_direct = isinstance(failure, RuntimeError) and any(words in str(failure) for words in _OTHER_LOOP)
     return is_direct or _is_from_another_loop(failure.__context__)
 

@@ -5,7 +5,7 @@ import uuid
 import pytest
 from pyspark.sql import DataFrame
 
-from commitlake import BadInput, RetryLater, Store
+from commitlake import BadInput, RetryLater, Store, StoreError
 from commitlake.pipelines.monitoring.metrics.gauges import gauges
 from commitlake.pipelines.monitoring.metrics.readings import take_readings
 from commitlake.pipelines.monitoring.report.overview import overview
@@ -159,6 +159,20 @@ def test_dataframe_listener_can_hold_but_has_no_rate(group):
     result = group.store.consume(group="g", topic="T", listener=busy, now_ms=START_MS)
     assert (result.consumed, result.failed, result.filtered, result.held_until_ms) == (0, 0, 0, LATER_MS)
     assert group.run(LATER_MS).consumed == 3
+
+
+def test_dataframe_listener_raises_groups(group):
+    def busy(messages: DataFrame):
+        raise ExceptionGroup("calls", [ValueError("reset"), ExceptionGroup("inner", [RetryLater(120)])])
+
+    def broken(messages: DataFrame):
+        raise ExceptionGroup("calls", [ValueError("no price"), ExceptionGroup("inner", [KeyError("id")])])
+
+    group.put("ab")
+    with pytest.raises(StoreError, match="ValueError: no price; KeyError: 'id'"):
+        group.store.consume(group="g", topic="T", listener=broken, now_ms=START_MS)
+    result = group.store.consume(group="g", topic="T", listener=busy, now_ms=START_MS)
+    assert (result.consumed, result.failed, result.held_until_ms) == (0, 0, LATER_MS)
 
 
 def test_hold_outlasts_a_kill_and_ends_with_a_reset(group):

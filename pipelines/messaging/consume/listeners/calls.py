@@ -10,13 +10,13 @@ from commitlake.pipelines.engine.plugins.call_runner import CallFailure, CallRun
 from commitlake.pipelines.engine.plugins.names import describe_exception, text_of
 from commitlake.pipelines.engine.plugins.signatures import Slot, context_argument, signature_of, with_slot
 from commitlake.pipelines.engine.plugins.tracebacks import Tracebacks
+from commitlake.pipelines.messaging.consume.listeners.holds import requested_hold
 from commitlake.pipelines.messaging.consume.options import CallOptions
 from commitlake.pipelines.messaging.consume.status import (
     RETRY_LATER,
     ConsumeContext,
     ConsumeMessageContext,
     ConsumeStatus,
-    RetryLater,
 )
 from commitlake.pipelines.storage.log.message import StoredMessage
 from commitlake.pipelines.storage.rocketmq.limits import ERROR_CHARS
@@ -108,6 +108,18 @@ def listener_call(
     def start_ms() -> int:
         return system_time_ms() if fixed_now_ms is None else fixed_now_ms
 
+    def outcome_of_exception(
+        failure: BaseException, context: ConsumeContext, messages: int
+    ) -> ListenerOutcome:
+        if (hold := requested_hold(failure)) is not None:
+            runner.stop()
+            is_partial = _context_error(context) is None and 0 <= context.ack_index < messages - 1
+            ack_index = context.ack_index if is_partial else -1
+            return ListenerOutcome(ack_index, 0, RETRY_LATER, hold.error, hold_ms=hold.delay_ms)
+        level = 0 if takes_context and _context_error(context) else context.delay_level_when_next_consume
+        error = describe_exception(failure)[:ERROR_CHARS]
+        return _failure(level, "EXCEPTION", error, tracebacks.first(failure), system_time_ms())
+
     def call(number: int) -> ListenerOutcome | int:
         # Only RocketMQ's concurrent service sets CONSUME_START_TIME, and it does so after the hook.
         messages = messages_of(number, None if is_orderly or hook is not None else start_ms())
@@ -125,18 +137,11 @@ def listener_call(
         try:
             argument = list(messages) if takes_list else first
             status = invoke(function, argument, context) if takes_context else invoke(function, argument)
-        except RetryLater as later:
-            runner.stop()
-            is_partial = _context_error(context) is None and 0 <= context.ack_index < len(messages) - 1
-            ack_index = context.ack_index if is_partial else -1
-            outcome = ListenerOutcome(ack_index, 0, RETRY_LATER, repr(later), hold_ms=later.delay_ms)
         except CallTimeout as timeout:
             outcome = ListenerOutcome.of(CallFailure.timeout(runner.limit_seconds))
             outcome = replace(outcome, traceback=tracebacks.first(timeout.__context__))
         except BaseException as failure:  # even SystemExit fails only its call
-            level = 0 if takes_context and _context_error(context) else context.delay_level_when_next_consume
-            error = describe_exception(failure)[:ERROR_CHARS]
-            outcome = _failure(level, "EXCEPTION", error, tracebacks.first(failure), system_time_ms())
+            outcome = outcome_of_exception(failure, context, len(messages))
         else:
             is_plain_success = status is success and not takes_context
             outcome = ALL_SUCCEEDED if is_plain_success else _interpret(status, context, len(messages))

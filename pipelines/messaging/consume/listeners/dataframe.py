@@ -10,11 +10,13 @@ import pyarrow.compute as pc
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.plugins.names import describe_exception
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS, FetchBatch
+from commitlake.pipelines.messaging.consume.listeners.holds import RequestedHold, requested_hold
 from commitlake.pipelines.messaging.consume.outcomes import FAILED, BatchOutcome
 from commitlake.pipelines.messaging.consume.statistics import CallDurations
-from commitlake.pipelines.messaging.consume.status import RETRY_LATER, ConsumeStatus, RetryLater
+from commitlake.pipelines.messaging.consume.status import RETRY_LATER, ConsumeStatus
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
 from commitlake.pipelines.storage.rocketmq.limits import ERROR_CHARS
 from commitlake.pipelines.storage.store.sql_text import text_literal
@@ -56,8 +58,12 @@ def deliver_dataframe(
     began = time.monotonic()
     try:
         statuses = _collect_statuses(function(messages.withColumn("topic", topic)))
-    except RetryLater as later:
-        return _held(delivered, later)
+    except Exception as failure:
+        if (hold := requested_hold(failure)) is not None:
+            return _held(delivered, hold)
+        if isinstance(failure, ExceptionGroup):  # the job's error quotes the text, which would name no member
+            raise ExceptionGroup(describe_exception(failure), failure.exceptions) from failure
+        raise
     seconds = time.monotonic() - began
     failed = delivered.join(statuses, "source_offset").filter(~pc.field("status").isin(_SUCCESSES))
     columns = {
@@ -80,15 +86,15 @@ def deliver_dataframe(
     )
 
 
-def _held(delivered: pa.Table, later: RetryLater) -> BatchOutcome:
+def _held(delivered: pa.Table, requested: RequestedHold) -> BatchOutcome:
     """Block each queue at its first message."""
     ordered = delivered.sort_by("queue_offset")
     firsts = ordered.take(np.unique(ordered.column("queue").to_numpy(), return_index=True)[1])
     hold = {
         "is_suspended": True,
-        "suspend_ms": later.delay_ms,
+        "suspend_ms": requested.delay_ms,
         "return_type": RETRY_LATER,
-        "error": repr(later),
+        "error": requested.error,
         "failed_ms": system_time_ms(),
     }
     failed = pa.Table.from_pylist([row | hold for row in firsts.to_pylist()], FAILED)

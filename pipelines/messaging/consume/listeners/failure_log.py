@@ -53,7 +53,7 @@ class FailureLog:
                 subject = self._subject(row["unique_key"], row["source_offset"], row["failed_ms"])
                 self._context.warn(
                     f"{subject} holds the group for {row['suspend_ms'] / 1000:g} s, because its listener has raised "
-                    "RetryLater. It keeps its place and its attempts."
+                    f"{row['error'][:LISTED_ERROR_CHARS]}. It keeps its place and its attempts."
                 )
                 continue
             fate = "Broadcasting has no retries"
