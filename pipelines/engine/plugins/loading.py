@@ -5,6 +5,7 @@ from collections.abc import Callable
 from functools import cache, partial, wraps
 from typing import Any
 
+from commitlake.pipelines.engine.plugins.annotations import prepare_module
 from commitlake.pipelines.engine.plugins.awaiting import awaited
 from commitlake.pipelines.engine.plugins.names import (
     UserFunction,
@@ -12,6 +13,7 @@ from commitlake.pipelines.engine.plugins.names import (
     instantiate,
     module_name_of,
     resolve_callable,
+    user_directories,
 )
 from commitlake.pipelines.engine.plugins.shipping import ShippedCode, pickled_by_value
 
@@ -43,10 +45,14 @@ def load_driver_function(option: str, target: UserFunction) -> Callable[..., Any
     """
     with importable():
         function = resolve_callable(option, target)
+    module_name, directories = module_name_of(target), user_directories()
+    prepare_once = cache(partial(prepare_module, module_name))
 
     @wraps(function, updated=())
     def call(*args: Any, **kwargs: Any) -> Any:
-        with pickled_by_value(module_name_of(target)):
+        prepare_once()
+        # The call may import further modules, and so may the processes that it starts.
+        with importable(directories), pickled_by_value(module_name):
             return awaited(function(*args, **kwargs))
 
     return call

@@ -127,6 +127,11 @@ def install_sources(sources: Mapping[str, ModuleSource]) -> None:
     _FINDER.sources.update(sources)
 
 
+def installed_sources() -> Mapping[str, ModuleSource]:
+    """Return the modules that `install_sources` has made importable in this process."""
+    return _FINDER.sources
+
+
 def _is_outdated(name: str, source: ModuleSource) -> bool:
     if name not in sys.modules:
         return False

@@ -5,6 +5,7 @@ computed on the driver. If it uses one that cannot be pickled, such as a connect
 module. In every case the project modules that the code imports are shipped with it.
 """
 
+import copyreg
 import dis
 import io
 import logging
@@ -14,7 +15,6 @@ import random
 import sys
 import threading
 import zlib
-from annotationlib import Format, ForwardRef, get_annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -27,6 +27,12 @@ from typing import Any, NamedTuple
 import numpy as np
 from pyspark import cloudpickle
 
+from commitlake.pipelines.engine.plugins.annotations import (
+    CARRIER,
+    AnnotationCarrier,
+    needs_carrier,
+    with_picklable_annotations,
+)
 from commitlake.pipelines.engine.plugins.module_sources import (
     RUNTIME_PACKAGES,
     ModuleSource,
@@ -45,11 +51,15 @@ from commitlake.pipelines.engine.plugins.names import (
     needs_driver,
     user_directories,
 )
+from commitlake.pipelines.engine.plugins.subprocesses import Definitions
+from commitlake.pipelines.engine.plugins.type_reducers import REDUCERS
+from commitlake.pipelines.engine.spark_internals.task_state import TaskState
 from commitlake.pipelines.errors import BadInput, StoreError
 
 # cloudpickle has one registry of by-value modules per process.
 _REGISTRY_LOCK = threading.RLock()
-# By module, the blocks of `pickled_by_value` that are running. Concurrent listeners may share a module.
+# By module, the blocks of `pickled_by_value` that are running. Concurrent listeners may share a module. Blocks that
+# register no module have the empty name.
 _users = Counter[str]()
 
 
@@ -164,6 +174,7 @@ class _Shipment:
         pickler = _ModuleTrackingPickler(buffer)
         with _REGISTRY_LOCK, pickled_by_value(self.by_value):
             pickler.dump(self.factory)
+            pickler.dump(list(pickler.definitions))
         return _Pickled(buffer.getvalue(), pickler.modules, pickler.has_own_generator)
 
 
@@ -194,23 +205,31 @@ def pickled_by_value(module_name: str | None) -> Iterator[None]:
         )
         if registers:
             cloudpickle.register_pickle_by_value(module)
-            _users[name] += 1
+        copyreg.dispatch_table.update(REDUCERS)
+        _users[name if registers else ""] += 1
     try:
         yield
     finally:
-        if registers:
-            with _REGISTRY_LOCK:
-                _users[name] -= 1
-                if not _users[name]:
-                    cloudpickle.unregister_pickle_by_value(module)
+        with _REGISTRY_LOCK:
+            _users[name if registers else ""] -= 1
+            if registers and not _users[name]:
+                cloudpickle.unregister_pickle_by_value(module)
+            if not _users.total():
+                for kind in REDUCERS:
+                    del copyreg.dispatch_table[kind]
 
 
 class _ModuleTrackingPickler(cloudpickle.CloudPickler):
-    """Records the modules that the pickled objects come from or import, and leaves out the state of random generators."""
+    """Records the modules that the pickled objects come from or import, and leaves out the state of random generators.
+
+    Attributes:
+        definitions: The functions and classes that it has pickled by value.
+    """
 
     def __init__(self, file: io.BytesIO) -> None:
         super().__init__(file)
         self.modules: set[str] = set()
+        self.definitions: list[Any] = []
         self.has_own_generator = False
 
     def reducer_override(self, obj: Any) -> Any:
@@ -233,48 +252,23 @@ class _ModuleTrackingPickler(cloudpickle.CloudPickler):
             self.modules.update(_imports(obj))
         elif callable(obj) and isinstance(getattr(obj, "__module__", None), str):
             self.modules.add(obj.__module__)
-        return self._reduce_with_annotations(obj)
+        if type(obj) is FunctionType or issubclass(type(obj), type):
+            return self._reduce_definition(obj)
+        return NotImplemented
 
-    def _reduce_with_annotations(self, obj: Any) -> Any:
-        """cloudpickle drops a class's deferred annotations, and fails on a function's if they cannot be evaluated."""
-        if type(obj) is ForwardRef:  # it may hold all globals of its module
-            return partial(ForwardRef, module=obj.__forward_module__), (obj.__forward_arg__,)
+    def _reduce_definition(self, obj: Any) -> Any:
         try:
             reduced = super().reducer_override(obj)
         except Exception:
             if type(obj) is not FunctionType:
                 raise
-            return super().reducer_override(_with_text_annotations(obj))
-        if isinstance(obj, type) and reduced is not NotImplemented and len(reduced) > 2:
-            attributes, _ = reduced[2]
-            if "__annotations__" not in attributes and (annotations := _annotations_of(obj)):
-                attributes["__annotations__"] = annotations
+            reduced = super().reducer_override(with_picklable_annotations(obj))
+        if reduced is not NotImplemented and len(reduced) > 2:  # it has a state, so it is pickled by value
+            self.definitions.append(obj)
+            if isinstance(obj, type) and needs_carrier(obj):
+                attributes, _ = reduced[2]
+                attributes[CARRIER] = AnnotationCarrier(obj)
         return reduced
-
-
-def _annotations_of(owner: type) -> dict[str, Any]:
-    """Return annotations, as text if one cannot be evaluated, such as a name imported under `TYPE_CHECKING`."""
-    try:
-        return get_annotations(owner)
-    except Exception:
-        return get_annotations(owner, format=Format.STRING)
-
-
-def _with_text_annotations(function: FunctionType) -> FunctionType:
-    copy = FunctionType(
-        function.__code__,
-        function.__globals__,
-        function.__name__,
-        function.__defaults__,
-        function.__closure__,
-        function.__kwdefaults__,
-    )
-    copy.__module__ = function.__module__
-    copy.__qualname__ = function.__qualname__
-    copy.__doc__ = function.__doc__
-    copy.__annotations__ = get_annotations(function, format=Format.STRING)
-    vars(copy).update(vars(function))
-    return copy
 
 
 def _imports(code: CodeType) -> Iterator[str]:
@@ -295,17 +289,31 @@ def _global_generator(module_name: str) -> Any:
     return import_module(module_name).randint.__self__
 
 
-def _restore(
+def _restore(*shipment: Any) -> Any:
+    code, definitions = _load(*shipment)
+    Definitions(partial(_load_definitions, os.getpid(), TaskState.current(), shipment)).share(definitions)
+    return code
+
+
+def _load_definitions(task_pid: int, state: TaskState, shipment: tuple[Any, ...]) -> list[Any]:
+    if os.getpid() != task_pid:
+        state.load(pickle.dumps(None))  # the code may refer to broadcast variables
+    return _load(*shipment)[1]
+
+
+def _load(
     label: str,
     sources: Mapping[str, ModuleSource],
     search_path: Sequence[str],
     variables: Collection[str],
     pickled: bytes,
-) -> Any:
+) -> tuple[Any, list[Any]]:
+    """Return the code, and the functions and classes that were pickled by value with it."""
     install_sources(sources)
     sys.path[:0] = [entry for entry in search_path if entry not in sys.path]
     try:
-        code = pickle.loads(pickled)()
+        unpickler = pickle.Unpickler(io.BytesIO(pickled))
+        code, definitions = unpickler.load()(), unpickler.load()
     except Exception as failure:
         raise StoreError(
             f"{label} cannot be loaded on a Spark worker ({describe_exception(failure)}).{_advice_on_worker(failure)}",
@@ -319,7 +327,7 @@ def _restore(
             f"spark.executorEnv.{missing[0]}.",
             code="USER_CODE_FAILED_ON_WORKER",
         )
-    return code
+    return code, definitions
 
 
 def _advice_on_worker(failure: Exception) -> str:
