@@ -101,7 +101,10 @@ STEPS: Mapping[str, Step] = {
     "deliver_timed": Step("deliver", "delivered", "put_timed", wait_seconds=LONGEST_DELAY_MS / 1000 + 1),
     "put_half": Step("put_messages", "appended", source="half.parquet"),
     "check": Step(
-        "check_transactions", "committed", "put_half", options={"checker": "life_cycle_code:commit"}
+        "check_transactions",
+        "committed",
+        "put_half",
+        options={"checker": "life_cycle_code:commit", "producer_group": "shop"},
     ),
 }
 

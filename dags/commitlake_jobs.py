@@ -138,7 +138,9 @@ CYCLE_PARAMS = {
     "inbox": text("The directory to which producers write their messages."),
     "checker": text("GROUP=MODULE:NAME of the function that resolves a producer group's open transactions."),
     "producer_group": text("Check only this producer group's transactions; * for all groups."),
-    "outcomes": text("A file with unique_key and state columns, used instead of a checker."),
+    "outcomes": text(
+        "A file with unique_key and state columns, used instead of a checker. Needs producer_group."
+    ),
 }
 CYCLE_OPTIONS = {
     "--consumers": given_for_store("consumers"),

@@ -7,8 +7,8 @@ these params from the Variable `commitlake`.
 towards `transactionCheckMax`, and a message is checked at most once per `transactionCheckInterval`.
 
 **Failed?** It is safe to retry: each transaction ends exactly once, although the checker may be called again. Invalid input
-(exit status 2) is not retried automatically; fix the file named in the task log. A `checker` without a group
-is refused if several producer groups have open transactions: write it as `GROUP=MODULE:NAME`, or `*=MODULE:NAME` for all.
+(exit status 2) is not retried automatically; fix the file named in the task log. Write `checker` as
+`GROUP=MODULE:NAME`, and set `producer_group` with `outcomes`. The group `*` stands for all.
 """
 
 from airflow.sdk import DAG
@@ -28,7 +28,9 @@ with DAG(
             "GROUP=MODULE:NAME of the function that resolves a producer group's open transactions."
         ),
         "producer_group": text("Check only this producer group's transactions; * for all groups."),
-        "outcomes": text("A file with unique_key and state columns, used instead of a checker."),
+        "outcomes": text(
+            "A file with unique_key and state columns, used instead of a checker. Needs producer_group."
+        ),
     },
     **EVERY_DAG,
 ):

@@ -34,16 +34,17 @@ SkipChangeCommits = Annotated[
 Checker = Annotated[
     list[str] | None,
     typer.Option(
-        metavar="MODULE:NAME",
-        help="Function check(message) -> TransactionState. If several producer groups have transactions, repeat it as "
-        "GROUP=MODULE:NAME, where the group * stands for all others.",
+        metavar="GROUP=MODULE:NAME",
+        help="A producer group's function check(message) -> TransactionState. Repeatable; the group * stands for all "
+        "others. With --producer-group, MODULE:NAME is enough.",
     ),
 ]
 Outcomes = Annotated[
     list[str] | None,
     typer.Option(
         metavar="PATH",
-        help="File to use instead of a checker, with state and one of unique_key, transaction_id or message_id. Repeatable.",
+        help="File to use instead of a checker, with state and one of unique_key, transaction_id or message_id. "
+        "Needs --producer-group. Repeatable.",
     ),
 ]
 ProducerGroup = Annotated[
@@ -61,7 +62,7 @@ CheckTimeout = Annotated[
 def parse_checkers(values: Sequence[str] | None) -> str | dict[str, str] | None:
     """Parse `--checker`, which names the function that reports a transaction's outcome.
 
-    Returns one name for all producer groups, a name per group, or None if the option is absent.
+    Returns one name for the groups of `--producer-group`, a name per group, or None if the option is absent.
     """
     if not values:
         return None

@@ -202,7 +202,7 @@ def test_jobs_that_the_demo_does_not_run(
     asked = [
         ["dispatch", given],
         ["transactions", given],
-        ["transactions", given | {"ends": str(ends), "checker": "code_of_a_dag:check"}],
+        ["transactions", given | {"ends": str(ends), "checker": "*=code_of_a_dag:check"}],
         ["consume", given | {"group": "g", "topic": "T", "listener": "code_of_a_dag:listen"}],
         # First without params: in one process Airflow keeps those of a DAG's run before.
         ["maintain", {}],

@@ -81,7 +81,7 @@ def test_producer_outcomes_take_precedence_over_checker_and_file(
         {"producer_group": "of others", "physical_offset": still_open, "state": "COMMIT"},
     )
     source = store.input({"topic": "T", "body": "put first"})
-    cycle = ("--input", source, "--ends", ends, "--checker", "answers_of_a_cycle:by_body", "--until-quiet")
+    cycle = ("--input", source, "--ends", ends, "--checker", "*=answers_of_a_cycle:by_body", "--until-quiet")
     found = store.job("run_cycle", START_MS + 10_000, *cycle).result
     assert found["put_messages"]["appended"] == 1
     assert found["end_transactions"] == {"committed": 1, "rolled_back": 1, "refused": 1}
@@ -93,7 +93,7 @@ def test_producer_outcomes_take_precedence_over_checker_and_file(
     assert store.store.consume_queue.where("topic = 'T'").count() == 3
     assert [row.topic for row in store.by_key("asked")] == [HALF, "T"]
 
-    outcomes = ("--outcomes", store.input({"unique_key": "open", "state": "COMMIT"}))
+    outcomes = ("--producer-group", "*", "--outcomes", store.input({"unique_key": "open", "state": "COMMIT"}))
     later = store.job("run_cycle", START_MS + 40_000, "--ends", ends, *outcomes).result
     assert later["end_transactions"] == {"committed": 0, "rolled_back": 0, "refused": 1}
     assert (later["check_transactions"]["checked"], later["check_transactions"]["committed"]) == (1, 1)
@@ -144,6 +144,8 @@ def test_each_tick_of_a_session_checks_an_open_half_once(
         "--until-quiet",
         "--every",
         1,
+        "--producer-group",
+        "*",
         "--outcomes",
         store.input(*({"unique_key": key, "state": "UNKNOWN"} for key in ("h1", "h2"))),
     )
@@ -247,7 +249,18 @@ def test_every_tick_reads_new_files_and_outcomes(
     monkeypatch.setattr(
         runner, "serve_metrics", lambda *_, **__: nullcontext(lambda ok, _: successes.append(ok))
     )
-    run = store.job("run_cycle", START_MS + 10_000, "--every", 1, "--input", landing, "--outcomes", outcomes)
+    run = store.job(
+        "run_cycle",
+        START_MS + 10_000,
+        "--every",
+        1,
+        "--input",
+        landing,
+        "--producer-group",
+        "*",
+        "--outcomes",
+        outcomes,
+    )
     assert (run.result["ticks"], run.result["put_messages"]["appended"], "a.jsonl" in run.stderr) == (
         3,
         1,
@@ -273,6 +286,8 @@ def test_invalid_input_fails_after_due_messages_are_delivered(
         "--outcomes": {"unique_key": "u", "state": "PERHAPS"},
     }
     inputs = ("--input", store.input({"topic": "T", "body": "valid"}), option, store.input(invalid[option]))
+    if option == "--outcomes":
+        inputs += ("--producer-group", "p")
     run = store.job("run_cycle", START_MS + 1_000, *inputs, exit_status=2)
     assert run.result["error_code"] == code
     assert [(row.topic, bytes(row.body)) for row in store.rows()] == [(SCHEDULE, b"due"), ("T", b"due")]

@@ -94,7 +94,7 @@ def test_transactions_and_checks_fail_alone(harness, calls):
     )
     assert (put.committed, put.unknown, calls("execute")) == (1, 4, sorted(bodies))
     checked = check_transactions(
-        context_of(store, START_MS + 7_000), checker="application:check", check_timeout_seconds=3
+        context_of(store, START_MS + 7_000), checker={"pg": "application:check"}, check_timeout_seconds=3
     )
     assert (checked.committed, checked.errors, calls("check")) == (2, 2, sorted(bodies[1:]))
     assert committed(store) == ["paid", "crashes execute", "waits"]
@@ -157,5 +157,5 @@ def test_checker_that_workers_cannot_load_uses_no_check(harness):
     store = harness()
     store.put(START_MS, half("a"))
     with pytest.raises(StoreError) as raised:
-        check_transactions(context_of(store, START_MS + 7_000), checker=DiesOnWorkers())
+        check_transactions(context_of(store, START_MS + 7_000), checker=DiesOnWorkers(), producer_group="pg")
     assert (raised.value.code, len(store.rows())) == ("USER_CODE_FAILED_ON_WORKER", 1)

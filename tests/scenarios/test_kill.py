@@ -37,7 +37,7 @@ def test_killed_end_transactions_ends_each_half_message_once(harness: Callable[.
     assert len(settled) == len(set(settled)) == 20
     again = store.job("end_transactions", START_MS + 3_000, "--input", ends).result
     assert (again["committed"], again["rolled_back"]) == (0, 0)
-    checked = store.job("check_transactions", START_MS + 10_000_000, "--checker", "builtins:print").result
+    checked = store.job("check_transactions", START_MS + 10_000_000, "--checker", "*=builtins:print").result
     assert checked["checked"] == checked["discarded"] == 0
     store.assert_log_invariants()
 

@@ -154,6 +154,8 @@ def test_killed_check_ends_each_transaction_once(
         store.store.uri,
         "--now",
         START_MS + 30_000,
+        "--producer-group",
+        "*",
         "--outcomes",
         path,
     )
@@ -162,8 +164,10 @@ def test_killed_check_ends_each_transaction_once(
     # The last run has ended eight transactions, and counted no UNKNOWN answer.
     assert counted(store, "purpose") == {(None,): 12, ("commit",): 8, ("rollback",): 4}
     for tick in range(2, 6):
-        store.job("check_transactions", START_MS + tick * 30_000, "--outcomes", path)
-    last = store.job("check_transactions", START_MS + 200_000, "--outcomes", path).result
+        store.job("check_transactions", START_MS + tick * 30_000, "--producer-group", "*", "--outcomes", path)
+    last = store.job(
+        "check_transactions", START_MS + 200_000, "--producer-group", "*", "--outcomes", path
+    ).result
     assert (last["checked"], last["discarded"]) == (0, 0)
     by_purpose = counted(store, "topic", "purpose")
     assert by_purpose["T", "commit"] == by_purpose[OP, "commit"] == by_purpose[OP, "rollback"] == 4

@@ -196,18 +196,19 @@ def check_transactions(
     mirror this does nothing, because the broker checks its own transactions.
 
     Args:
-        checker: A function `check(message) -> TransactionState`, its "MODULE:NAME", or a dict of these by producer group.
-            With a dict, other groups are not checked, unless it has the key "*". After a failed call, the message's next
-            check waits for `transactionCheckInterval`, doubling up to five minutes.
+        checker: By producer group, a function `check(message) -> TransactionState` or its "MODULE:NAME", such as
+            `{"billing": check}`. The key "*" stands for all other groups. With `producer_group`, one function or name is
+            enough. After a failed call, the message's next check waits for `transactionCheckInterval`, doubling up to five
+            minutes.
         outcomes: Instead of a checker, a DataFrame or files with `state` and one of `unique_key`, `transaction_id` or
             `message_id`. A message without a row uses up no check.
-        producer_group: Check only these producer groups; "*" for all.
+        producer_group: Check only these producer groups; "*" for all. Required unless `checker` is a dict.
         check_timeout_seconds: Time limit per checker call; 0 for none.
         input_options: How to parse `outcomes`. The format is detected by default.
 
     Raises:
-        BadInput: Unless exactly one of `checker` and `outcomes` is given and valid, if the checker names no producer group
-            and several have open transactions, or if the store is a slave.
+        BadInput: Unless exactly one of `checker` and `outcomes` is given and valid, if no producer group is named, or if
+            the store is a slave.
     """
     with spooled_requests(context, outcomes) as rows:
         source = state_source(context, checker, rows, producer_group, check_timeout_seconds, input_options)
@@ -229,7 +230,6 @@ def run_check_pass(context: JobContext, source: StateSource, budget_seconds: flo
     failures = read_check_failures(snapshot)  # before the log, so that the survey has each one that is open
     survey = survey_halves(snapshot := context.store.snapshot(), context.now_ms, context.run_id)
     ended_before = ended_leases(snapshot)
-    source.expect_one_group(survey)
     warn_of_unchecked(context, survey.unchecked_groups(source.groups))
     interval_ms = context.store.settings["transactionCheckInterval"]
     ready = survey.ready(source.groups, interval_ms, {} if source.is_table else failures)
@@ -240,7 +240,7 @@ def run_check_pass(context: JobContext, source: StateSource, budget_seconds: flo
         parts = [ready.slice(0, CHECKS_PER_TIMED_PASS)] if ready.num_rows else []
     result, settled = CheckTransactionsResult(), list[pa.Array]()
     for part in parts:
-        answers = source.answers(context, snapshot, survey, part, budget_seconds)
+        answers = source.answers(context, snapshot, part, budget_seconds)
         applied, offsets = _apply_answers(context, answers, ended_before)
         result = result.followed_by(applied)
         settled += offsets.chunks

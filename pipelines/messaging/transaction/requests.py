@@ -6,7 +6,7 @@ boolean `from_check`.
 
 import pyarrow as pa
 import pyarrow.compute as pc
-from pyspark.sql import Column, DataFrame, SparkSession, Window
+from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.inputs.options import InputOptions
@@ -29,7 +29,6 @@ from commitlake.pipelines.messaging.transaction.halves import (
     settling_claims,
 )
 from commitlake.pipelines.messaging.transaction.state import TransactionState
-from commitlake.pipelines.messaging.transaction.survey import producer_group
 from commitlake.pipelines.storage.log.append_ids import is_put_by, near_batches
 from commitlake.pipelines.storage.log.claims import spans_of_offsets
 from commitlake.pipelines.storage.rocketmq.ascii_case import ascii_upper
@@ -126,7 +125,7 @@ def states_by_outcomes(snapshot: Snapshot, records: DataFrame, outcomes: DataFra
     """Look up half records in the user's table of transaction outcomes.
 
     Returns the `physical_offset` of each record that has a row, and the `state` of its first COMMIT or ROLLBACK row, or
-    else UNKNOWN. That row `is_ambiguous` if it matches records of several producer groups.
+    else UNKNOWN.
 
     An UNKNOWN answer stores the message again under a new message id, so an outcome may use the id of any of its records.
     """
@@ -145,18 +144,16 @@ def states_by_outcomes(snapshot: Snapshot, records: DataFrame, outcomes: DataFra
     outcome_ids = _identifiers(
         F.col("unique_key"), F.col("transaction_id"), F.array(ascii_upper("message_id"))
     )
-    group, per_outcome = F.col("group"), Window.partitionBy("request")
-    preference = F.struct(F.col("state") == "UNKNOWN", "is_ambiguous", "request")
+    preference = F.struct(F.col("state") == "UNKNOWN", "request")
     return (
         records.withColumns(
             {"id": message_id(), "origin_offset": F.coalesce("origin_offset", "physical_offset")}
         )
         .join(earlier, "origin_offset", "left")
-        .select("physical_offset", producer_group().alias("group"), message_ids)
+        .select("physical_offset", message_ids)
         .join(F.broadcast(outcomes.select("request", "state", outcome_ids)), "identifier")
-        .withColumn("is_ambiguous", F.min(group).over(per_outcome) != F.max(group).over(per_outcome))
         .groupBy("physical_offset")
-        .agg(*(F.min_by(name, preference).alias(name) for name in ("state", "is_ambiguous")))
+        .agg(F.min_by("state", preference).alias("state"))
     )
 
 

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 
 import numpy as np
@@ -15,7 +15,6 @@ from commitlake.pipelines.engine.plugins.loading import load_function
 from commitlake.pipelines.engine.plugins.signatures import expect_arguments
 from commitlake.pipelines.engine.spark_internals.catalyst import search
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.inputs.requests import RequestSource
 from commitlake.pipelines.messaging.transaction.callbacks import Checker, call_for_states
@@ -24,7 +23,6 @@ from commitlake.pipelines.messaging.transaction.requests import read_outcomes, s
 from commitlake.pipelines.messaging.transaction.state import TransactionState
 from commitlake.pipelines.messaging.transaction.survey import (
     NO_GROUP,
-    Survey,
     check_times,
     half_records,
     survey_halves,
@@ -51,38 +49,18 @@ class StateSource:
 
     Attributes:
         groups: The producer groups to check; None for all.
-        is_unscoped: Whether the user has named no producer group, not even `*`.
     """
 
     lookup: Checker | DataFrame
     groups: Sequence[str] | None
     timeout_seconds: float
-    is_unscoped: bool
-    # The groups of all surveys so far. A service's checker must not pass to another group when its own has nothing open.
-    _groups_met: set[str] = field(default_factory=set)
 
     @property
     def is_table(self) -> bool:
         return isinstance(self.lookup, DataFrame)
 
-    def expect_one_group(self, survey: Survey) -> None:
-        """Raise BadInput if a checker that names no producer group would be asked about several.
-
-        A checker answers ROLLBACK for a message that it does not know, whereas a table names its messages.
-        """
-        if not self.is_unscoped or self.is_table:
-            return
-        self._groups_met.update(survey.groups)
-        if len(self._groups_met) > 1:
-            raise BadInput(
-                f"The checker names no producer group, but several have transactions: {_listed(self._groups_met)}. It "
-                "could roll back another group's messages, so it was not called. Pass --checker GROUP=MODULE:NAME, or "
-                "--checker '*=MODULE:NAME' if it knows the transactions of every group.",
-                code="CHECKER_GROUP_REQUIRED",
-            )
-
     def answers(
-        self, context: JobContext, snapshot: Snapshot, survey: Survey, asked: pa.Table, budget_seconds: float
+        self, context: JobContext, snapshot: Snapshot, asked: pa.Table, budget_seconds: float
     ) -> pa.Table:
         """Ask about some rows of a survey, and return them with a `state` and an `error`.
 
@@ -93,13 +71,8 @@ class StateSource:
                 the calls are made in order and take one task slot.
         """
         if isinstance(self.lookup, DataFrame):
-            # A key may also belong to another group's transaction that is not ready yet.
-            rows = survey.rows if self.is_unscoped and len(survey.groups) > 1 else asked
-            states = states_by_outcomes(snapshot, _records(snapshot, rows), self.lookup).toArrow()
-            states = _without_ambiguous(context, states) if self.is_unscoped else states
-            found = asked.join(
-                states.select(["physical_offset", "state"]), "source_offset", "physical_offset"
-            )
+            states = states_by_outcomes(snapshot, _records(snapshot, asked), self.lookup).toArrow()
+            found = asked.join(states, "source_offset", "physical_offset")
             return found.append_column("error", pa.nulls(found.num_rows, pa.string()))
         records = _records(snapshot, asked) if budget_seconds == math.inf else _in_order(snapshot, asked)
         shown = records.withColumn("properties", with_next_check(F.col("properties"), check_times()))
@@ -127,16 +100,6 @@ def _in_order(snapshot: Snapshot, rows: pa.Table) -> DataFrame:
     return with_decisions(near, places).coalesce(1).sortWithinPartitions("order")
 
 
-def _without_ambiguous(context: JobContext, states: pa.Table) -> pa.Table:
-    if ambiguous := states.filter(pc.field("is_ambiguous")).num_rows:
-        context.warn_once(
-            f"Left {plural(ambiguous, 'transaction')} open, because each outcome's key matches transactions of several "
-            "producer groups. Pass --producer-group GROUP, or --producer-group '*' to apply an outcome to all of them.",
-            key="ambiguous outcomes",
-        )
-    return states.filter(~pc.field("is_ambiguous"))
-
-
 def warn_of_missing_checker(context: JobContext) -> None:
     """Warn about the producer groups with a timed-out transaction that no job has ever checked."""
     if half_records(snapshot := context.store.snapshot()):
@@ -158,6 +121,40 @@ def _listed(groups: Collection[str]) -> str:
     return ", ".join(sorted(groups)[:_GROUPS_NAMED]) + ", …" * (len(groups) > _GROUPS_NAMED)
 
 
+def checked_groups(
+    checker: Checkers | None, has_outcomes: bool, producer_group: str | Sequence[str] | None
+) -> Sequence[str] | None:
+    """Return the producer groups that the arguments of `check_transactions` name; None for all.
+
+    There is no default, because a checker answers ROLLBACK for a message that it does not know, and two groups can use the
+    same key.
+
+    Raises:
+        BadInput: If they name no group, or a group without a checker, or not exactly one of a checker and outcomes.
+    """
+    groups = [producer_group] if isinstance(producer_group, str) else producer_group
+    if groups is not None and not (groups and all(groups)):
+        raise BadInput("--producer-group is empty; expected a group name.", code="INVALID_OPTION")
+    if checker == {} or (checker is not None) == has_outcomes:
+        raise BadInput("Pass either --checker GROUP=MODULE:NAME or --outcomes PATH.", code="INVALID_OPTION")
+    if isinstance(checker, Mapping) and EVERY_GROUP not in checker:
+        if groups is None or EVERY_GROUP in groups:
+            return list(checker)
+        if missing := sorted(set(groups) - set(checker)):
+            raise BadInput(
+                f"Producer group {missing[0]!r} has no checker. Add --checker {missing[0]}=MODULE:NAME.",
+                code="INVALID_OPTION",
+            )
+    if groups is None and not isinstance(checker, Mapping):
+        option = "--outcomes" if has_outcomes else "--checker"
+        raise BadInput(
+            f"{option} names no producer group, so it could end another group's transactions. None was checked. Add "
+            "--producer-group with the group's name, or with '*' if the answers are valid for every group.",
+            code="CHECKER_GROUP_REQUIRED",
+        )
+    return None if groups is None or EVERY_GROUP in groups else groups
+
+
 def state_source(
     context: JobContext,
     checker: Checkers | None,
@@ -167,34 +164,20 @@ def state_source(
     input_options: InputOptions | None = None,
 ) -> StateSource:
     """Validate the arguments of `check_transactions`, and load the checkers or read the outcomes."""
-    groups = [producer_group] if isinstance(producer_group, str) else producer_group
-    if groups is not None and not (groups and all(groups)):
-        raise BadInput("--producer-group is empty; expected a group name.", code="INVALID_OPTION")
     if not 0 <= timeout_seconds <= _MAX_TIMEOUT_SECONDS:
         raise BadInput(
             f"--check-timeout is {timeout_seconds}; expected 0 (no limit) to {_MAX_TIMEOUT_SECONDS} seconds.",
             code="INVALID_OPTION",
         )
-    is_unscoped = groups is None
-    if groups is not None and EVERY_GROUP in groups:
-        groups = None
-    if outcomes is not None and checker is None:
-        table = read_outcomes(context.spark, outcomes, input_options)
-        return StateSource(table, groups, timeout_seconds, is_unscoped)
-    if checker is None or checker == {} or outcomes is not None:
-        raise BadInput("Pass either --checker MODULE:NAME or --outcomes PATH.", code="INVALID_OPTION")
+    groups = checked_groups(checker, outcomes is not None, producer_group)
+    if outcomes is not None:
+        return StateSource(read_outcomes(context.spark, outcomes, input_options), groups, timeout_seconds)
+    assert checker is not None
     if not isinstance(checker, Mapping):
-        return StateSource(_load_checker(checker), groups, timeout_seconds, is_unscoped)
-    if EVERY_GROUP not in checker:
-        if missing := sorted(set(groups or ()) - set(checker)):
-            raise BadInput(
-                f"Producer group {missing[0]!r} has no checker. Add --checker {missing[0]}=MODULE:NAME.",
-                code="INVALID_OPTION",
-            )
-        groups = groups or list(checker)
+        return StateSource(_load_checker(checker), groups, timeout_seconds)
     used = checker.keys() if groups is None else checker.keys() & {*groups, EVERY_GROUP}
     checkers = {group: _load_checker(checker[group]) for group in sorted(used)}
-    return StateSource(partial(_check_by_group, checkers), groups, timeout_seconds, is_unscoped=False)
+    return StateSource(partial(_check_by_group, checkers), groups, timeout_seconds)
 
 
 def _load_checker(target: Checker | str) -> Checker:

@@ -61,10 +61,6 @@ class Survey:
     last_append: int
     now_ms: int
 
-    @property
-    def groups(self) -> set[str]:
-        return set(self.rows.column("group").unique().to_pylist())
-
     def due(self, groups: Sequence[str] | None) -> pa.Table:
         """Return the timed-out transactions of these producer groups, or of all."""
         due = self.rows.filter(pc.field("is_due"))

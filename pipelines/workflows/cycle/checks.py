@@ -11,6 +11,7 @@ from commitlake.pipelines.messaging.transaction.operation import (
 )
 from commitlake.pipelines.messaging.transaction.state_source import (
     StateSource,
+    checked_groups,
     state_source,
     warn_of_missing_checker,
 )
@@ -37,7 +38,7 @@ class TransactionChecks:
         cycle: The given cycle, without the checks that this step has taken over.
 
     Raises:
-        BadInput: If the checker is invalid.
+        BadInput: If the checker is invalid, or no producer group is named.
     """
 
     def __init__(
@@ -56,6 +57,9 @@ class TransactionChecks:
         self._records = 0
         self._watched_until_ms = 0
         self.cycle = cycle
+        if is_repeating and cycle.outcomes is not None:
+            # Unlike an invalid file, these options cannot be corrected while the service runs.
+            checked_groups(cycle.checker, True, cycle.producer_group)
         if self._is_active and (cycle.checker is not None or cycle.producer_group is not None):
             self._source = state_source(
                 self._context, cycle.checker, None, cycle.producer_group, cycle.check_timeout_seconds

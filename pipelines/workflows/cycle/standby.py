@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+from collections.abc import Mapping
 
 from commitlake.pipelines.engine.spark_internals.process import boot_id
 from commitlake.pipelines.errors import StoreError
@@ -12,7 +13,8 @@ from commitlake.pipelines.workflows.cycle.rounds import Cycle
 def cycle_hash(cycle: Cycle, every: float | None, maintain: bool) -> str:
     """Return a name that two services share only if their cycles are interchangeable; empty if that is unknown."""
     has_own_inputs = any(each is not None for each in (cycle.messages, cycle.ends, cycle.outcomes))
-    if every is None or has_own_inputs or not isinstance(cycle.checker, str | None):
+    checkers = cycle.checker if isinstance(cycle.checker, Mapping) else {None: cycle.checker}
+    if every is None or has_own_inputs or not all(isinstance(each, str | None) for each in checkers.values()):
         return ""
     inbox = None
     if cycle.inbox is not None:
@@ -28,7 +30,7 @@ def cycle_hash(cycle: Cycle, every: float | None, maintain: bool) -> str:
         inbox,
         cycle.materialize,
         cycle.until_quiet,
-        cycle.checker,
+        sorted(checkers.items()),
         cycle.producer_group,
     )
     return hashlib.sha256(repr(work).encode()).hexdigest()[:16]

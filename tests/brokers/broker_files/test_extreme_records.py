@@ -132,7 +132,7 @@ def test_commands_accept_extreme_record_values(
     run("deliver", "--now", START_MS + 10_000)
     outcomes = tmp_path / "outcomes.jsonl"
     outcomes.write_text("")
-    run("check_transactions", "--outcomes", outcomes, "--now", START_MS + 10_000)
+    run("check_transactions", "--producer-group", "*", "--outcomes", outcomes, "--now", START_MS + 10_000)
     run("dispatch")
     run("report", "--out", tmp_path / "page.html")
     run(

@@ -198,7 +198,7 @@ def test_import_cycle_and_a_group_on_two_workers(
     even = ("--filter-type", "CLASS", "--filter", "consumer_code:Even")
     imported, cycle, read = cluster.submit_together(
         ("import_store", "--store", tmp_path / "imported", "--from", golden_broker("a"), "--quiet"),
-        ("run_cycle", "--store", store.uri, "--input", messages, "--checker", "producer_code:check"),
+        ("run_cycle", "--store", store.uri, "--input", messages, "--checker", "*=producer_code:check"),
         ("consume", "--store", store.uri, *group, *even),
         modules=modules,
     )

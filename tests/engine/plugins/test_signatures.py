@@ -189,5 +189,5 @@ async def async_generator(message):
 def test_checker_that_could_never_run_is_refused(checker):
     for given in (checker, {"billing": checker}):
         with pytest.raises(BadInput) as raised:
-            state_source(None, given, None, None, 60)
+            state_source(None, given, None, "billing", 60)
         assert raised.value.code == "USER_CODE_INVALID"

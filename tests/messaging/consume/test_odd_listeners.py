@@ -43,7 +43,7 @@ def test_dataframe_listener_columns_of_other_types(
 def test_checker_that_exits_means_unknown(harness: Callable[..., StoreHarness]) -> None:
     one = harness()
     one.put(START_MS, {"topic": "T", "transaction": "true", "producer_group": "p"})
-    done = one.run("check_transactions", START_MS + 60_000, "--checker", LISTENERS + "check_raise")
+    done = one.run("check_transactions", START_MS + 60_000, "--checker", f"*={LISTENERS}check_raise")
     assert done.exit_status == 0, done
     assert done.result["unknown"] == 1, done
 

@@ -186,6 +186,10 @@ def test_delayed_jobs_warn_while_the_log_is_ahead(harness: Callable[..., StoreHa
     store, log_ms = harness(), START_MS + 8 * HOUR_MS
     store.put(log_ms, {"topic": "other"})
     outcomes = store.input({"unique_key": "none", "state": "COMMIT"})
-    for job, *arguments in (["deliver"], ["run_cycle"], ["check_transactions", "--outcomes", outcomes]):
+    for job, *arguments in (
+        ["deliver"],
+        ["run_cycle"],
+        ["check_transactions", "--producer-group", "*", "--outcomes", outcomes],
+    ):
         assert store.job(job, START_MS, *arguments).stderr.count("is 8 h ahead") == 1
     assert store.job("deliver", log_ms - 60_000).stderr == ""

@@ -134,7 +134,7 @@ class History:
             model.end(ends, clock)
         elif step == "check":
             self.note(f"check at {clock - START_MS}")
-            self.store.job("check_transactions", clock, "--checker", "answers_of_random:by_key")
+            self.store.job("check_transactions", clock, "--checker", "*=answers_of_random:by_key")
             model.check(clock, self.answers())
         elif step == "dispatch":
             self.note("dispatch")
@@ -151,7 +151,7 @@ class History:
             if not checks:
                 checks.append(
                     self.store.job(
-                        "check_transactions", checker_clock, "--checker", "answers_of_random:by_key"
+                        "check_transactions", checker_clock, "--checker", "*=answers_of_random:by_key"
                     )
                 )
             return call_for_states(*arguments, **options)

@@ -65,7 +65,7 @@ def test_check_killed_before_its_progress_commit_runs_once(
 ) -> None:
     store = asked
     killed_before_writing(monkeypatch, PROGRESS.name)
-    checker = ("--checker", "answers_of_a_test:unknown")
+    checker = ("--checker", "*=answers_of_a_test:unknown")
     assert store.run("check_transactions", START_MS + 63_000, *checker).exit_status == 1
     monkeypatch.undo()
     monkeypatch.syspath_prepend(str(store.directory))
@@ -88,13 +88,18 @@ def test_oversized_half_message_blocks_no_other_check(
     assert store.rows()[0].size_bytes == 4096 - 8
     for second in (33, 63):  # each run finds it again
         run = store.job(
-            "check_transactions", START_MS + second * 1_000, "--checker", "answers_of_a_test:unknown"
+            "check_transactions", START_MS + second * 1_000, "--checker", "*=answers_of_a_test:unknown"
         )
         assert run.result["checked"] == 2
         assert f"rolled back: the message at offset 0 of queue 0 of {HALF} (byte 0)" in run.stderr
     assert times_asked(store, "a", "b") == [0, 2]
     outcomes = store.input({"unique_key": "a", "state": "COMMIT"})
-    assert store.job("check_transactions", START_MS + 64_000, "--outcomes", outcomes).result["committed"] == 1
+    assert (
+        store.job(
+            "check_transactions", START_MS + 64_000, "--producer-group", "*", "--outcomes", outcomes
+        ).result["committed"]
+        == 1
+    )
 
 
 @pytest.mark.slow
@@ -120,7 +125,7 @@ def test_half_message_is_checked_then_discarded_vectors_32_and_33(
     )
 
     def check(now: int) -> tuple[int, int, int]:
-        result = store.job("check_transactions", now, "--checker", "answers_of_a_test:unknown").result
+        result = store.job("check_transactions", now, "--checker", "*=answers_of_a_test:unknown").result
         return result["checked"], result["unknown"], result["discarded"]
 
     assert check(START_MS + 3_000) == (0, 0, 0)
@@ -161,7 +166,7 @@ def test_half_message_born_in_the_future_is_checked_at_once_vector_37(
     )
 
     def check(now: int) -> tuple[int, int]:
-        result = store.job("check_transactions", now, "--checker", "answers_of_a_test:by_body").result
+        result = store.job("check_transactions", now, "--checker", "*=answers_of_a_test:by_body").result
         return result["checked"], result["rolled_back"]
 
     assert check(START_MS) == (0, 0)  # what is stored at this clock waits for the next run
@@ -208,7 +213,9 @@ def test_check_interval_is_configurable_and_age_discards_nothing(
     store.put(START_MS, half("h", born_timestamp=START_MS), half("aged", born_timestamp=0))
     assert [checked(store, START_MS + clock) for clock in (6_001, 7_000, 7_001, 8_000)] == [2, 0, 2, 0]
     outcomes = store.input({"unique_key": "h", "state": "UNKNOWN"}, {"unique_key": "aged", "state": "COMMIT"})
-    result = store.job("check_transactions", START_MS + 8_001, "--outcomes", outcomes).result
+    result = store.job(
+        "check_transactions", START_MS + 8_001, "--producer-group", "*", "--outcomes", outcomes
+    ).result
     assert (result["checked"], result["committed"], result["discarded"]) == (2, 1, 1)
     assert [[row.purpose for row in store.by_key(key)[1:]] for key in ("h", "aged")] == [
         ["check", "check", "discard"], ["check", "check", "commit"],
@@ -260,13 +267,13 @@ def test_half_message_is_checked_after_its_timeout(
     store = harness()
     store.put(START_MS, half("h", born_timestamp=START_MS))
     assert (
-        store.job("check_transactions", START_MS + 6_000, "--checker", "answers_of_a_test:unknown").result[
+        store.job("check_transactions", START_MS + 6_000, "--checker", "*=answers_of_a_test:unknown").result[
             "checked"
         ]
         == 0
     )
     assert (
-        store.job("check_transactions", START_MS + 6_001, "--checker", "answers_of_a_test:unknown").result[
+        store.job("check_transactions", START_MS + 6_001, "--checker", "*=answers_of_a_test:unknown").result[
             "checked"
         ]
         == 1

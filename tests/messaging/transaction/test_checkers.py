@@ -55,41 +55,37 @@ def test_checker_sees_only_its_producer_group(harness: Callable[..., StoreHarnes
 
 
 @pytest.mark.slow
-def test_checker_without_a_group_is_refused_for_several_groups(harness):
+def test_checks_without_a_group_end_nothing(harness):
     store = harness()
-    store.put(START_MS, half("b", "billing"))
-    store.put(START_MS + 5_000, half("s", "shipping"))  # open, but not yet timed out
+    store.put(START_MS, half("s", "shipping"))
+    outcomes = store.input({"unique_key": "s", "state": "ROLLBACK"})
 
-    def check(message):
+    def check_billing(message):
         return TransactionState.COMMIT if message.body == b"b" else TransactionState.ROLLBACK
 
     with pytest.raises(BadInput) as refusal:
-        check_transactions(context_of(store, START_MS + 7_000), checker=check)
-    assert (refusal.value.code, len(store.rows())) == ("CHECKER_GROUP_REQUIRED", 2)
-    cycle = store.job("run_cycle", START_MS + 20_000, "--checker", "builtins:print", exit_status=2)
-    assert (cycle.result["error_code"], len(store.rows())) == ("CHECKER_GROUP_REQUIRED", 2)
-    assert (
-        store.job("check_transactions", START_MS + 20_000, "--checker", "*=builtins:print").result["checked"]
-        == 2
-    )
-    check_transactions(context_of(store, START_MS + 60_000), checker={"billing": check})
-    assert (committed(store), [row.unique_key for row in store.store.half_messages.collect()]) == (
-        ["b"],
-        ["s"],
-    )
+        check_transactions(context_of(store, START_MS + 7_000), checker=check_billing)
+    assert refusal.value.code == "CHECKER_GROUP_REQUIRED"
+    for job in ("check_transactions", "run_cycle"):
+        for source in (("--checker", "builtins:print"), ("--outcomes", outcomes)):
+            run = store.job(job, START_MS + 20_000, *source, exit_status=2)
+            assert run.result["error_code"] == "CHECKER_GROUP_REQUIRED"
+    named = check_transactions(context_of(store, START_MS + 20_000), checker={"billing": check_billing})
+    assert (named.checked, len(store.rows())) == (0, 1)
+    every = store.job("check_transactions", START_MS + 20_000, "--checker", "*=builtins:print")
+    assert every.result["checked"] == 1
 
 
 @pytest.mark.slow
 def test_outcomes_leave_other_groups_alone(harness):
     store = harness(transactionCheckMax="0")
-    store.put(START_MS, half("own", "billing"), half("shared", "billing"), half("other", "shipping"))
-    store.put(START_MS + 5_000, half("shared", "shipping"))
-    outcomes = store.input(*({"unique_key": key, "state": "COMMIT"} for key in ("own", "shared")))
-    result = check_transactions(context_of(store, START_MS + 7_000), outcomes=outcomes)
-    assert (result.committed, result.unknown, result.discarded, len(store.rows())) == (1, 2, 0, 6)
-    check_transactions(context_of(store, START_MS + 20_000), outcomes=outcomes, producer_group="billing")
-    assert committed(store) == ["own", "shared"]
+    store.put(START_MS, half("shared", "billing"), half("shared", "shipping"), half("other", "shipping"))
+    outcomes = store.input(*({"unique_key": key, "state": "COMMIT"} for key in ("shared", "other")))
+    check_transactions(context_of(store, START_MS + 7_000), outcomes=outcomes, producer_group="billing")
+    assert committed(store) == ["shared"]
     assert [row.producer_group for row in store.store.half_messages.collect()] == ["shipping"] * 2
+    check_transactions(context_of(store, START_MS + 20_000), outcomes=outcomes, producer_group="*")
+    assert committed(store) == ["shared", "shared", "other"]
 
 
 @pytest.mark.slow
@@ -101,7 +97,7 @@ def test_failing_checker_backs_off_and_discards_nothing(harness):
         raise ConnectionError("database is down")
 
     def check(second, checker=broken):
-        return check_transactions(context_of(store, START_MS + second * 1_000), checker=checker)
+        return check_transactions(context_of(store, START_MS + second * 1_000), checker={"pg": checker})
 
     def failing():
         return take_readings(store.store.snapshot(), START_MS).failing_checks
@@ -121,12 +117,15 @@ def test_commit_is_applied_although_another_check_overtakes_it(harness, monkeypa
 
     def overtaken(*arguments):
         monkeypatch.setattr(StateSource, "answers", answers)
-        assert check_transactions(context_of(store, START_MS + 7_000), checker=lambda _: None).unknown == 1
+        assert (
+            check_transactions(context_of(store, START_MS + 7_000), checker={"pg": lambda _: None}).unknown
+            == 1
+        )
         return answers(*arguments)
 
     monkeypatch.setattr(StateSource, "answers", overtaken)
     result = check_transactions(
-        context_of(store, START_MS + 7_000), checker=lambda _: TransactionState.COMMIT
+        context_of(store, START_MS + 7_000), checker={"pg": lambda _: TransactionState.COMMIT}
     )
     assert (result.committed, [row.purpose for row in store.by_key("paid")]) == (1, [None, "check", "commit"])
     store.assert_log_invariants()
@@ -152,7 +151,7 @@ def test_checker_failures_and_discards_are_reported(
     assert (result.committed, result.unknown, result.as_dict()["errors"]) == (1, 3, 3)
     for cause in ("ConnectionError: database is down", "--check-timeout", "str COMMIT"):
         assert sum(cause in warning for warning in warnings) == 1
-    run = store.job("check_transactions", START_MS + 60_000, "--checker", "builtins:print")
+    run = store.job("check_transactions", START_MS + 60_000, "--checker", "pg=builtins:print")
     assert run.result["discarded"] == 3
     assert all(key in run.stderr for key in ("hangs", "raises", "mistyped"))
 
@@ -172,7 +171,9 @@ def test_half_messages_can_be_resolved_after_retention(harness: Callable[..., St
     for expected in (2, 0):
         result = store.job("end_transactions", later, "--input", ends).result
         assert (result["committed"], result["refused"]) == (expected, 1)
-    checked = check_transactions(context_of(store, later + 1), checker=lambda _: TransactionState.COMMIT)
+    checked = check_transactions(
+        context_of(store, later + 1), checker={"pg": lambda _: TransactionState.COMMIT}
+    )
     assert (checked.committed, checked.discarded) == (1, 0)
     assert committed(store) == ["by-id", "by-offset", "by-check"]
 
@@ -182,7 +183,10 @@ def test_outcomes_match_any_id_of_a_message(harness: Callable[..., StoreHarness]
     store, keys = harness(), ["first-id", "later-id", "key", "transaction"]
     store.put(START_MS, *map(half, [*keys, "unlisted"]))
     unsure = store.input(*({"unique_key": key, "state": "UNKNOWN"} for key in keys))
-    assert check_transactions(context_of(store, START_MS + 7_000), outcomes=unsure).unknown == 5
+    assert (
+        check_transactions(context_of(store, START_MS + 7_000), outcomes=unsure, producer_group="pg").unknown
+        == 5
+    )
     records = store.by_key("first-id")[0], store.by_key("later-id")[1]
     outcomes = store.input(
         *[
@@ -195,7 +199,7 @@ def test_outcomes_match_any_id_of_a_message(harness: Callable[..., StoreHarness]
         {"transaction_id": "transaction", "state": "COMMIT"},
         {"message_id": "unlisted", "state": "COMMIT"},
     )
-    result = check_transactions(context_of(store, START_MS + 40_000), outcomes=outcomes)
+    result = check_transactions(context_of(store, START_MS + 40_000), outcomes=outcomes, producer_group="pg")
     assert (committed(store), result.unknown) == (keys, 1)
 
 

@@ -77,12 +77,24 @@ def test_watermark_stays_below_due_transactions(settled, append_seq):
     assert survey.watermark(pa.chunked_array([settled], pa.int64())) == ClockProgress(append_seq, NOW_MS)
 
 
-def test_checker_without_a_group_never_passes_to_a_second_one():
-    source = state_source(None, "builtins:print", None, None, 60)
-    source.expect_one_group(survey_of({"group": "billing"}))
+@pytest.mark.parametrize(
+    ("checker", "outcomes", "producer_group", "code"),
+    [
+        ("builtins:print", None, None, "CHECKER_GROUP_REQUIRED"),
+        (print, None, None, "CHECKER_GROUP_REQUIRED"),
+        (None, "outcomes.jsonl", None, "CHECKER_GROUP_REQUIRED"),
+        (None, "outcomes.jsonl", [], "INVALID_OPTION"),
+        (print, None, "", "INVALID_OPTION"),
+        ({}, None, "a", "INVALID_OPTION"),
+        ({"a": print}, None, "b", "INVALID_OPTION"),
+        ({"a": print}, "outcomes.jsonl", "a", "INVALID_OPTION"),
+        (None, None, "a", "INVALID_OPTION"),
+    ],
+)
+def test_checks_need_a_group_and_one_source(checker, outcomes, producer_group, code):
     with pytest.raises(BadInput) as refusal:
-        source.expect_one_group(survey_of({"group": "shipping"}))
-    assert refusal.value.code == "CHECKER_GROUP_REQUIRED"
+        state_source(None, checker, outcomes, producer_group, 60)
+    assert refusal.value.code == code
 
 
 @pytest.mark.parametrize(
@@ -96,7 +108,6 @@ def test_checker_without_a_group_never_passes_to_a_second_one():
         ({"a": "builtins:print"}, "*", ["a"]),
     ],
 )
-def test_named_groups_allow_several(checker, producer_group, groups):
+def test_only_named_groups_are_checked(checker, producer_group, groups):
     source = state_source(None, checker, None, producer_group, 60)
-    source.expect_one_group(survey_of({"group": "a"}, {"group": "b"}))
     assert source.groups == groups

@@ -42,7 +42,7 @@ def answers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def checked(store: StoreHarness, now: int) -> int:
-    result = store.job("check_transactions", now, "--checker", "answers_of_a_test:unknown").result
+    result = store.job("check_transactions", now, "--checker", "*=answers_of_a_test:unknown").result
     return int(result["checked"])
 
 
@@ -232,7 +232,9 @@ def test_local_transaction_ends_only_its_own_half_messages(
     outcomes = store.input(
         {"unique_key": "x", "state": "COMMIT"}, {"transaction_id": "n", "state": "UNKNOWN"}
     )
-    checked = store.job("check_transactions", START_MS + 7_000, "--outcomes", outcomes).result
+    checked = store.job(
+        "check_transactions", START_MS + 7_000, "--producer-group", "*", "--outcomes", outcomes
+    ).result
     assert (checked["checked"], checked["committed"], checked["unknown"]) == (3, 1, 2)
     views = {row.unique_key for row in store.store.half_messages.collect()}
     assert views == {"n", "other"}
@@ -346,13 +348,13 @@ def test_end_resolves_the_newest_copy_vectors_34_35_and_37(
     assert (result["committed"], result["refused"]) == (1, 1)
     store.put(START_MS + 61_000, half("old", born_timestamp=START_MS + 61_000))
     result = store.job(
-        "check_transactions", START_MS + 63_000, "--checker", "answers_of_a_test:by_body"
+        "check_transactions", START_MS + 63_000, "--checker", "*=answers_of_a_test:by_body"
     ).result
     # v35 is asked once its immunity is over; v37 is rolled back; v34 is settled.
     assert (result["checked"], result["committed"], result["rolled_back"], result["unknown"]) == (2, 0, 1, 1)
     committed = [read_properties(row.properties)["UNIQ_KEY"] for row in store.rows() if row.topic == "T"]
     assert committed == ["v34", "in time"]
-    store.job("check_transactions", START_MS + 70_000, "--checker", "answers_of_a_test:unknown")
+    store.job("check_transactions", START_MS + 70_000, "--checker", "*=answers_of_a_test:unknown")
     old, *_, copy = store.by_key("old")
     named = store.input({"producer_group": "pg", "physical_offset": old.physical_offset, "state": "COMMIT"})
     assert store.job("end_transactions", START_MS + 71_000, "--input", named).result["committed"] == 1

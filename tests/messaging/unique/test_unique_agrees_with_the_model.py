@@ -57,7 +57,7 @@ def test_unique_topic_agrees_with_the_model(spark, new_store, tmp_path, seed_and
             # A check asks only about the half messages of earlier steps.
             commits = chance.random() < 0.7
             state = TransactionState.COMMIT if commits else TransactionState.ROLLBACK
-            store.check_transactions(checker=lambda _, state=state: state, now_ms=now_ms)
+            store.check_transactions(checker={"*": lambda _, state=state: state}, now_ms=now_ms)
             for each in model.with_state("open"):
                 if each.time_ms < now_ms:
                     model.end(each, commits, now_ms)

@@ -206,7 +206,7 @@ reset_offsets --group g --topic T --to-offset 0
 send_back --group g --input {failures}
 redrive --where 1=1
 end_transactions --input {ends}
-check_transactions --checker builtins:print
+check_transactions --checker g=builtins:print
 import_store --from {directory}
 run_cycle
 """.strip().splitlines()

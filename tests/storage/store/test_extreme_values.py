@@ -27,7 +27,7 @@ def expect_answers(one: StoreHarness, now: int) -> None:
     outcomes = one.directory / "outcomes.jsonl"
     outcomes.write_text("")
     one.deliver(now)
-    one.job("check_transactions", now, "--outcomes", outcomes)
+    one.job("check_transactions", now, "--producer-group", "*", "--outcomes", outcomes)
 
 
 @pytest.mark.slow

@@ -144,5 +144,5 @@ def test_operations_append_in_a_turn_and_call_user_code_outside_it(harness, monk
     store.put(START_MS, {"topic": "T", "delay_level": 1}, half)
     context = Run("check_transactions", store.store.uri, START_MS + 60_000, quiet=True)
     assert deliver(context).delivered == 1
-    assert check_transactions(context, checker=lambda _: TransactionState.COMMIT).committed == 1
+    assert check_transactions(context, checker={"*": lambda _: TransactionState.COMMIT}).committed == 1
     assert seen == [("append", True)] * 2 + [("ask", False), ("append", True)]

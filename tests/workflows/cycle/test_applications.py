@@ -83,7 +83,7 @@ class Application:
         file.write_text(json.dumps(half))
         return (
             ("put_messages", "--input", file, "--selector", f"{self.name}:select"),
-            ("run_cycle", "--checker", f"{self.name}:check"),
+            ("run_cycle", "--checker", f"*={self.name}:check"),
             ("consume", "--group", "g", "--topic", "T", "--listener", f"{self.name}:listen", "--hook", everything,
              "--filter-type", "CLASS", "--filter", everything),
         )  # fmt: skip

@@ -4,11 +4,13 @@ import time
 
 import pytest
 
-from commitlake import Producer, Store, TransactionState
+from commitlake import BadInput, Producer, Store, TransactionState
 from commitlake.pipelines.engine.runtime.task_slots import has_one_slot
 from commitlake.pipelines.messaging.consume.push.delivery import PushDelivery
 from commitlake.pipelines.reading.query.queues import is_up_to_date
 from commitlake.pipelines.workflows.cycle import checks, groups
+from commitlake.pipelines.workflows.cycle.rounds import Cycle
+from commitlake.pipelines.workflows.cycle.standby import cycle_hash
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
 from tests.harness import HALF
 from tests.model.log import read_properties
@@ -130,20 +132,20 @@ def test_passes_without_time_take_turns_and_use_up_no_check(
     assert "Discarded 1 half message" in capsys.readouterr().err
 
 
-@pytest.mark.slow
-def test_checker_without_a_group_stops_only_the_checks(spark, new_store, project, inbox, tmp_path):
+@pytest.mark.parametrize("source", [{"checker": "builtins:print"}, {"outcomes": "outcomes.jsonl"}])
+def test_service_without_a_producer_group_does_not_start(spark, new_store, source):
     store = Store(spark, new_store(**AT_ONCE).uri)
-    leave_undecided(inbox, "COMMIT")
-    leave_undecided(inbox, "ROLLBACK", group="shipping")
-    with running(store, project, inbox=str(inbox), checker=checker(tmp_path)["billing"]) as service:
-        while service.failure is None:
-            service.round()
-        assert service.failure.code == "CHECKER_GROUP_REQUIRED"
-        Producer(inbox).send("T", "later")
-        while not project.calls("g"):
-            service.round()
-        service.finish()
-    assert (asked(tmp_path), project.calls("g"), store.half_messages.count()) == ([], ["later"], 2)
+    with pytest.raises(BadInput) as refusal, running(store, None, **source):
+        pass
+    assert refusal.value.code == "CHECKER_GROUP_REQUIRED"
+
+
+def test_services_with_the_same_named_checkers_are_interchangeable():
+    def work(**checkers):
+        return cycle_hash(Cycle(checker=checkers), 1, True)
+
+    assert work(a="m:f", b="m:g") == work(b="m:g", a="m:f") != work(a="m:g", b="m:f")
+    assert work(a=print) == ""
 
 
 @pytest.mark.slow
