@@ -17,6 +17,7 @@ def maintain(
         typer.Option(
             min=0,
             help="Delete segments older than this many hours now, with their dead letters and unread messages. "
+            "The keys within a unique topic's window are kept. "
             "Default: apply fileReservedTime, if it is set, during the deleteWhen hours, and wait for consumer groups.",
         ),
     ] = None,

@@ -24,12 +24,7 @@ from commitlake.pipelines.maintenance.maintain.upkeep import (
 )
 from commitlake.pipelines.maintenance.retention.expire import expire, would_expire
 from commitlake.pipelines.maintenance.retention.losses import GroupLosses, added_losses
-from commitlake.pipelines.maintenance.retention.policy import (
-    HOUR_MS,
-    Retention,
-    covering_windows,
-    is_delete_hour,
-)
+from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, Retention, is_delete_hour
 from commitlake.pipelines.maintenance.retention.remainders import expire_remainders
 from commitlake.pipelines.maintenance.retention.topics import TopicExpiry, expire_topics, explain_topic_expiry
 from commitlake.pipelines.storage.dispatch.runs import mergeable, plan_merge, runs_of
@@ -91,8 +86,8 @@ def maintain(
     that are older than the history. Safe to run concurrently with other jobs; an interrupted run resumes.
 
     Args:
-        retention_hours: Delete segments older than this now, even if a group has not read them. Default: apply
-            `fileReservedTime`, if it is set, during the `deleteWhen` hours.
+        retention_hours: Delete segments older than this now, even if a group has not read them. The keys within a
+            unique topic's window are kept. Default: apply `fileReservedTime`, if it is set, during the `deleteWhen` hours.
         force: Apply `fileReservedTime`, if it is set, at any hour, and accept a clock far in the future.
         dry_run: Report what would be deleted and compacted, without writing.
         forget_replica: Id of a decommissioned slave to unregister, so that it no longer blocks retention and
@@ -122,8 +117,6 @@ def maintain(
         return MaintainResult(0, 0, 0, 0)
     is_time = force or retention_hours is not None or is_delete_hour(store.settings, context.now_ms)
     retention = retention_of_run(context, retention_hours, is_time)
-    if retention_hours is None:
-        retention = covering_windows(retention, store.snapshot())
     if purging is not None:
         return _expire_and_purge(context, retention, is_time, purging)
     if dry_run:
@@ -135,8 +128,7 @@ def maintain(
 def maintain_as_scheduled(context: JobContext) -> MaintainResult:
     """Do at any hour what `maintain` does in a `deleteWhen` hour."""
     _expect_plausible_clock(context)
-    retention = covering_windows(Retention.of(context.store.settings), context.store.snapshot())
-    return _maintain(context, retention, is_time=True, dry_run=False)
+    return _maintain(context, Retention.of(context.store.settings), is_time=True, dry_run=False)
 
 
 def _expire_and_purge(

@@ -120,7 +120,7 @@ def would_expire(context: JobContext, retention: Retention | None) -> ExpiryOutc
     segments, rolled = set(expired_segments(snapshot)), 0
     if found is not None and found.segments:
         segments |= {segment.start for segment in found.segments}
-        rolled = count_pending(snapshot, found.log_start, MAX_COPIES_PER_APPEND)
+        rolled = count_pending(snapshot, found.log_start, MAX_COPIES_PER_APPEND, context.now_ms)
     if found is not None:
         _report_retained(context, found)
     if segments:
@@ -198,7 +198,7 @@ def plan_expiry(snapshot: Snapshot, now_ms: int, retention: Retention, run_id: s
     log_offsets = read_log_offsets(snapshot)
     if not found.segments or found.log_start <= log_offsets.min_offset:
         return Plan((), result)
-    pending = next_pending(snapshot, found.log_start, MAX_COPIES_PER_APPEND)
+    pending = next_pending(snapshot, found.log_start, MAX_COPIES_PER_APPEND, now_ms)
     if pending.num_rows:
         # The log start never advances while a pending message remains below it.
         reappends = plan_reappends(snapshot, pending, now_ms, run_id)
@@ -225,7 +225,7 @@ def _expiring(snapshot: Snapshot, now_ms: int, retention: Retention) -> ExpiryCa
     # Slaves and mirrors cannot append, so they wait until their source has settled the pending messages.
     for segment in found.segments:
         segment_end = segment.start + snapshot.store.settings.segment_bytes
-        if next_pending(snapshot, segment_end, 1).num_rows:
+        if next_pending(snapshot, segment_end, 1, now_ms).num_rows:
             kept = tuple(each for each in found.segments if each.start < segment.start)
             reason = f"segment {segment.start} is retained: a replica or mirror cannot re-append its pending messages"
             return ExpiryCandidates(kept, segment.start, reason)

@@ -31,6 +31,8 @@ from commitlake.pipelines.storage.log.claims import (
 )
 from commitlake.pipelines.storage.log.copies import CopyPlan, copies_of, plan_copies
 from commitlake.pipelines.storage.log.park import parked_rows
+from commitlake.pipelines.storage.metadata.topics import read_topics
+from commitlake.pipelines.storage.metadata.unique_windows import unique_windows
 from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import LONGEST, without
 from commitlake.pipelines.storage.rocketmq.record import property_pair
@@ -44,30 +46,37 @@ from commitlake.schemas import COMMITLOG
 BATCH_ROWS = 1_000_000
 
 
-def next_pending(snapshot: Snapshot, log_start: int, limit: int) -> pa.Table:
+def next_pending(snapshot: Snapshot, log_start: int, limit: int, now_ms: int) -> pa.Table:
     """Find up to `limit` undelivered scheduled messages or open transactions that retention is about to delete.
 
     Returns their log offsets (`source_offset`), all below `log_start`, and the `order` in which to re-append them.
     """
-    waiting = _next_waiting(snapshot, log_start, limit)
+    waiting = _next_waiting(snapshot, log_start, limit, now_ms)
     if waiting.num_rows:
         return waiting
     open_halves = _open_halves(snapshot, log_start)
     return open_halves.withColumn("order", F.col("source_offset")).orderBy("order").limit(limit).toArrow()
 
 
-def count_pending(snapshot: Snapshot, log_start: int, limit: int) -> int:
+def count_pending(snapshot: Snapshot, log_start: int, limit: int, now_ms: int) -> int:
     """Count the undelivered scheduled messages (up to `limit`) and open transactions below offset `log_start`."""
-    return _next_waiting(snapshot, log_start, limit).num_rows + _open_halves(snapshot, log_start).count()
+    return (
+        _next_waiting(snapshot, log_start, limit, now_ms).num_rows + _open_halves(snapshot, log_start).count()
+    )
 
 
-def _next_waiting(snapshot: Snapshot, log_start: int, limit: int) -> pa.Table:
-    """Return the next batch of undelivered scheduled messages below offset `log_start`, earliest due time first."""
+def _next_waiting(snapshot: Snapshot, log_start: int, limit: int, now_ms: int) -> pa.Table:
+    """Return the next batch of undelivered scheduled messages below offset `log_start`, earliest due time first.
+
+    A unique topic's cancelled messages are among them until they are due, because they still hold their keys.
+    """
+    is_unique = F.col("real_topic").isin(*unique_windows(read_topics(snapshot)))
+    keeps_key = is_unique & F.col("cancels").isNull() & (F.col("due_ms") > now_ms)
     waits = F.col("kind").isin(*WAITING_KINDS)
     waiting = (
         parked_rows(snapshot, _expires(snapshot, log_start))
         .where(waits)
-        .select(*delivery_columns(), "append_seq")
+        .select(*delivery_columns(), "append_seq", F.coalesce(keeps_key, F.lit(False)).alias("keeps_key"))
     )
     candidates = unclaimed(snapshot, waiting, [(0, log_start - 1)])
     due, offset = F.col("due_ms"), F.col("source_offset")
@@ -80,7 +89,9 @@ def _next_waiting(snapshot: Snapshot, log_start: int, limit: int) -> pa.Table:
             return batch
         # The batch holds only some rows of its timer slots, so cancellations must be looked up outside it too.
         left = with_settled_flag(snapshot, batch, is_whole=False)
-        pending = left.where(~F.col("is_settled")).select("source_offset", F.col("due_ms").alias("order"))
+        is_cancelled = F.col("sent") < F.col("bound")
+        is_kept = ~F.col("is_settled") | (F.col("keeps_key") & is_cancelled)
+        pending = left.where(is_kept).select("source_offset", F.col("due_ms").alias("order"))
         needed = pending.unionByName(_cancels_needed(snapshot, left, log_start))
         spans = spans_of_offsets(batch.column("source_offset").to_numpy())
         found = _in_log(snapshot, needed, spans).toArrow()

@@ -16,10 +16,9 @@ from commitlake.pipelines.maintenance.retention.groups import (
     describe_unread,
     first_unread_segments,
 )
+from commitlake.pipelines.maintenance.retention.unique_keys import first_held_keys
 from commitlake.pipelines.messaging.delay.revive import has_pop_checkpoints
 from commitlake.pipelines.storage.log.claims import claims_taken
-from commitlake.pipelines.storage.metadata.topics import read_topics
-from commitlake.pipelines.storage.metadata.unique_windows import unique_windows, window_hours
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.rocketmq.times import LAST_MS
 from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append
@@ -62,14 +61,6 @@ class Retention:
         return self.unread_hours is None or age_ms < self.unread_hours * HOUR_MS
 
 
-def covering_windows(retention: Retention | None, snapshot: Snapshot) -> Retention | None:
-    """Extend the retention of the settings to every unique topic's window. A slave can get such a topic at any time."""
-    if retention is None:
-        return None
-    hours = max([retention.hours, *window_hours(unique_windows(read_topics(snapshot))).values()])
-    return Retention(hours, None if retention.unread_hours is None else max(retention.unread_hours, hours))
-
-
 @dataclass(frozen=True)
 class SegmentSummary:
     """The position and age of one log segment.
@@ -91,7 +82,8 @@ class ExpiryCandidates:
 
     Attributes:
         kept_by: The reason why the next segment is retained although it is old enough, if it is.
-        is_stalled: Whether that reason is a slave or a group, which may never return.
+        is_stalled: Whether that reason needs attention: a slave or a group that may never return, or a unique topic's
+            window that is longer than the retention.
     """
 
     segments: tuple[SegmentSummary, ...]
@@ -116,13 +108,14 @@ def expiring(snapshot: Snapshot, now_ms: int, retention: Retention) -> ExpiryCan
     """Select the segments that are at least as old as the retention, stopping at the first that must be retained.
 
     A segment is retained if it is the active one, is not fully dispatched, replicated, materialized or consumed, or holds
-    a message whose topic has a longer retention (`topicReservedTime`).
+    a message whose topic has a longer retention (`topicReservedTime`) or a key within a unique topic's window.
     """
     *older, last = segments_of(snapshot) or [SegmentSummary(0, 0, 0)]
     followed = min(last_derived_append(snapshot, table) for table in DERIVED)
     acked = lowest_acked(snapshot)
     old = [each for each in older if each.stored_ms <= now_ms - retention.hours * HOUR_MS]
     needed = _first_kept_for_a_topic(snapshot, now_ms, old) if old else None
+    keys = first_held_keys(snapshot, now_ms, old[0].start, old[-1].start) if old else None
     unknown = _first_unreplicated_claim(snapshot, acked, old) if old and acked is not None else None
     target = min(target_statuses(snapshot) if old else (), key=lambda each: each.next_offset, default=None)
     unread = _first_kept_for_a_group(
@@ -150,6 +143,9 @@ def expiring(snapshot: Snapshot, now_ms: int, retention: Retention) -> ExpiryCan
                 "`maintain --forget-replica ID` on the master if it is decommissioned"
             )
             is_stalled = True
+        elif keys is not None and segment.start == keys.segment:
+            retention_ms = retention.hours * HOUR_MS
+            kept_by, is_stalled = keys.describe(retention_ms), keys.window_ms > retention_ms
         elif needed is not None and segment.start == needed[0]:
             hours = snapshot.store.settings.topic_hours[needed[1]]
             kept_by = f"topic {needed[1]} keeps its messages for {hours} hours (topicReservedTime)"

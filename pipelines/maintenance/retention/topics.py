@@ -3,7 +3,7 @@
 The start offsets move last, so the next run selects the same messages if this one is interrupted.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial, reduce
 
@@ -23,6 +23,7 @@ from commitlake.pipelines.reading.query.queues import read_queues
 from commitlake.pipelines.storage.log.redactions import expiring_topic_hours
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.metadata.unique_windows import unique_windows, window_hours
+from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC
 from commitlake.pipelines.storage.rocketmq.redaction import EXPIRED_MARK, has_content
 from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
 from commitlake.pipelines.storage.store.context import JobContext
@@ -58,10 +59,11 @@ def explain_topic_expiry(context: JobContext, is_time: bool) -> None:
     settings = context.store.settings
     if not (topics := expiring_topic_hours(settings)):
         return
-    stored = {topic for topic, _ in read_log_offsets(context.store.snapshot()).next_queue_offsets}
-    if unknown := sorted(topics.keys() - stored):
+    snapshot = context.store.snapshot()
+    stored = {topic for topic, _ in read_log_offsets(snapshot).next_queue_offsets}
+    if unknown := sorted(topics.keys() - stored - read_topics(snapshot).keys()):
         context.warn(
-            f"topicReservedTime names {', '.join(unknown)}, but no such topic has had a message; check the spelling"
+            f"topicReservedTime names {', '.join(unknown)}, but the store has no such topic; check the spelling"
         )
     if not is_time:
         context.info(
@@ -78,8 +80,10 @@ def expire_topics(context: JobContext, dry_run: bool, log_start: int = 0) -> Top
     """
     store, snapshot = context.store, context.store.snapshot()
     unique_hours = window_hours(unique_windows(read_topics(snapshot)))
+    # A discarded transaction holds its key too.
+    least_hours = unique_hours | {DISCARD_TOPIC: max(unique_hours.values(), default=0)}
     cutoffs = {
-        topic: context.now_ms - max(hours, unique_hours.get(topic, 0)) * HOUR_MS
+        topic: context.now_ms - max(hours, least_hours.get(topic, 0)) * HOUR_MS
         for topic, hours in expiring_topic_hours(store.settings).items()
     }
     for table in (PROGRESS, *DERIVED, QUEUE_BOUNDS):
@@ -106,7 +110,7 @@ def expire_topics(context: JobContext, dry_run: bool, log_start: int = 0) -> Top
         )
     if dry_run:
         return TopicExpiry(messages, losses)
-    waited = _settled_records(snapshot, cutoffs, end)
+    waited = _settled_records(snapshot, cutoffs, end, unique_hours.keys())
     scrubs = []
     if waited.count:
         # First, because only its delivery shows that an imported message is settled. `parked` lists what is left to do.
@@ -174,16 +178,21 @@ def _expired_in_queues(
     return RowsWhere(reduce(Column.__or__, ranges, F.lit(False))), starts
 
 
-def _settled_records(snapshot: Snapshot, cutoffs: Mapping[str, int], end: int) -> RowSet:
+def _settled_records(
+    snapshot: Snapshot, cutoffs: Mapping[str, int], end: int, unique_topics: Collection[str]
+) -> RowSet:
     """Select the old records in which the topics' messages waited for their due time or transaction.
 
-    All records of a pending message stay. So does a cancellation until its message is old too.
+    All records of a pending message stay. So does a cancellation until its message is old too. A unique topic's timers
+    age from their due time, because a cancelled one holds its key for the window after that time.
     """
     cutoff = _per_topic(cutoffs, "real_topic")
+    is_unique_timer = (F.col("kind") == "timer") & F.col("real_topic").isin(*unique_topics)
+    ages_when_due = F.col("cancels").isNotNull() | is_unique_timer
     parked = followed_rows(snapshot, PARKED).where(
         F.col("real_topic").isin(*cutoffs)
         & (F.col("physical_offset") < end)
-        & (F.col("cancels").isNull() | (F.col("due_ms") <= cutoff))
+        & (~ages_when_due | (F.col("due_ms") <= cutoff))
     )
     candidates = RowSet.of(parked.select("physical_offset", "origin_offset", cutoff.alias("cutoff_ms")))
     if not candidates.count:

@@ -55,10 +55,7 @@ def window_hours(windows: Windows) -> dict[str, int]:
 
 
 def expect_retention_covers(windows: Windows, settings: Settings) -> None:
-    """Raise BadInput if the settings would delete a unique topic's messages within its window.
-
-    A longer `topicReservedTime` cannot make up for `fileReservedTime`, because it does not keep cancelled messages.
-    """
+    """Raise BadInput if the settings ask to delete a unique topic's messages within its window."""
     for topic, needed in sorted(window_hours(windows).items()):
         kept = {}
         if "fileReservedTime" in settings.given:

@@ -318,7 +318,7 @@ def test_stale_parked_rows_hide_no_pending_message(
         return rows.unionByName(rows.withColumns(moved))
 
     with mock.patch("commitlake.pipelines.maintenance.retention.pending.parked_rows", ahead_of_the_log):
-        found = next_pending(one.store.snapshot(), SEGMENT, limit=2)
+        found = next_pending(one.store.snapshot(), SEGMENT, limit=2, now_ms=FOUR)
     assert found.column("source_offset").to_pylist() == [timer.physical_offset]
 
 
