@@ -73,14 +73,13 @@ def sql(
         typer.Option(metavar="FILE", help="Write only the rows to a local .csv, .jsonl or .parquet file."),
     ] = None,
     escape_formulas: Annotated[
-        bool | None,
+        bool,
         typer.Option(
             "--escape-formulas/--raw",
-            help="In CSV, prefix an apostrophe to text that a spreadsheet would evaluate as a formula. "
-            "Default: escaped in --out, raw on stdout.",
-            show_default=False,
+            help="In CSV, prefix an apostrophe to text that a spreadsheet would evaluate as a formula. Signed numbers "
+            "are unchanged.",
         ),
-    ] = None,
+    ] = True,
 ) -> dict[str, Any]:
     """Run one read-only SQL query over the store's tables and views, and the lake's tables, such as lake.orders."""
     select_target(run, cluster)
@@ -88,9 +87,7 @@ def sql(
     format = file_format(file, output) if file else output or "table"
     if format == "parquet" and not file:
         raise BadInput("--output parquet needs --out FILE.", code="MISSING_OPTION")
-    if escape_formulas and format != "csv":
-        raise BadInput("--escape-formulas applies only to CSV output.", code="CONFLICTING_OPTIONS")
-    csv = CsvEncoder(file is not None if escape_formulas is None else escape_formulas)
+    csv = CsvEncoder(escape_formulas)
     limit = min(limit or (TABLE_LIMIT if format == "table" else sys.maxsize), sys.maxsize)
     rows = operation.sql(
         run, statement, as_of=as_of, replica=replica, cluster=cluster, decompress=decompress
@@ -106,14 +103,11 @@ def sql(
         run.info(
             f"the result was truncated to {shown.rows:,} rows; --limit N shows more, ORDER BY decides which"
         )
-    if csv.formulas and escape_formulas is None:
-        found = f"text that starts like a spreadsheet formula ({plural(csv.formulas, 'value')})"
-        if file:
-            run.info(f"prefixed an apostrophe to {found}; --raw writes it unchanged")
-        else:
-            run.warn(
-                f"the CSV contains {found}; --escape-formulas keeps it as text, --raw hides this warning"
-            )
+    if csv.formulas:
+        run.info(
+            f"prefixed an apostrophe to text that starts like a spreadsheet formula ({plural(csv.formulas, 'value')}); "
+            "--raw writes it unchanged"
+        )
     return {"rows": shown.rows, "complete": not shown.is_truncated, **({"out": out} if file else {})}
 
 

@@ -63,7 +63,7 @@ def show(
         return _print_tables(rows, limit)
     if output == "json":
         return print_lines(json_lines(rows), limit)
-    csv = csv or CsvEncoder(escape_formulas=False)
+    csv = csv or CsvEncoder()
     print_lines([csv.header(rows)])
     return print_lines(csv.lines(rows), limit)
 

@@ -16,6 +16,7 @@ from commitlake.pipelines.storage.views.text import base64_text
 from commitlake.pipelines.times import JSON_TIME_FORMATS
 
 _FORMULA = re.compile(r"[\t\r]|\s*[=+@-]")
+_SIGNED_NUMBER = re.compile(r" *[+-](?:[0-9][0-9.,]*|\.[0-9]+)(?:[eE][+-]?[0-9]+)? *")
 
 
 def json_lines(rows: DataFrame) -> Iterator[str]:
@@ -36,11 +37,12 @@ class CsvEncoder:
     """Encodes rows as CSV, with binary as base64 and nested values as JSON.
 
     Attributes:
-        escape_formulas: Prefix an apostrophe to text that a spreadsheet would evaluate. Numbers are never escaped.
-        formulas: How many such values were encoded so far.
+        escape_formulas: Prefix an apostrophe to text that a spreadsheet would evaluate. Numbers are never escaped,
+            even in a text column.
+        formulas: How many values were escaped so far.
     """
 
-    escape_formulas: bool
+    escape_formulas: bool = True
     formulas: int = 0
 
     def header(self, rows: DataFrame) -> str:
@@ -57,13 +59,17 @@ class CsvEncoder:
         """Encode one record, ending in a line feed."""
         cells = []
         for value, is_number in zip(values, are_numbers, strict=True):
-            is_formula = not is_number and _FORMULA.match(value or "") is not None
-            self.formulas += is_formula
-            cells.append(f"'{value}" if is_formula and self.escape_formulas else value)
+            is_escaped = self.escape_formulas and not is_number and _is_formula(value or "")
+            self.formulas += is_escaped
+            cells.append(f"'{value}" if is_escaped else value)
         # The csv module quotes a lone CR only if CR is part of the line terminator.
         record = io.StringIO()
         csv.writer(record, lineterminator="\r\n").writerow(cells)
         return record.getvalue().removesuffix("\r\n") + "\n"
+
+
+def _is_formula(text: str) -> bool:
+    return _FORMULA.match(text) is not None and _SIGNED_NUMBER.fullmatch(text) is None
 
 
 def with_unique_names(rows: DataFrame) -> DataFrame:

@@ -29,16 +29,27 @@ def test_csv_round_trips(value):
     assert list(csv.reader(io.StringIO(line, newline=""))) == [[value]]
 
 
-@pytest.mark.parametrize("value", ["=1", "+1", "-1", "@a", "\ta", " =1"])
-def test_formulas_are_escaped_but_numbers_are_not(value):
-    assert CsvEncoder(escape_formulas=True).line([value, "-1"], [False, True]) == f"'{value},-1\n"
+@pytest.mark.parametrize(
+    "value", ["=1", "+1+1", "-1-A1", "-A1", "-1e", "@a", "\ta", "\t-1", " =1", "-1 =1", "+49 30 123"]
+)
+def test_formulas_are_escaped_but_numeric_columns_are_not(value):
+    assert CsvEncoder().line([value, "-Infinity"], [False, True]) == f"'{value},-Infinity\n"
 
 
-def test_stdout_is_raw_with_a_warning(sql):
-    run = sql(FORMULA, "--output", "csv", "--quiet")
-    assert run.lines[1] == "=1+1,-5"
-    assert "--escape-formulas" in run.stderr
-    assert sql(FORMULA, "--output", "csv", "--escape-formulas").lines[1] == "'=1+1,-5"
+@pytest.mark.parametrize("value", ["-12.5", "+4930123", "-.5", "-1.5E-7", "-1.234,50", " -1"])
+def test_signed_numbers_in_text_are_unchanged(value):
+    assert list(csv.reader([CsvEncoder().line([value], [False])])) == [[value]]
+
+
+@pytest.mark.parametrize(
+    ("options", "lines"),
+    [((), ["'=a,b,c", "'=1+1,-12.5,+4930123"]), (("--raw",), ["=a,b,c", "=1+1,-12.5,+4930123"])],
+)
+def test_stdout_and_file_have_the_same_csv(sql, tmp_path, options, lines):
+    query = "SELECT '=1+1' AS `=a`, '-12.5' AS b, '+4930123' AS c"
+    sql(query, "--out", tmp_path / "a.csv", *options)
+    assert (tmp_path / "a.csv").read_text().splitlines() == lines
+    assert sql(query, "--output", "csv", *options).lines == lines
 
 
 @pytest.mark.parametrize(
