@@ -7,6 +7,7 @@ from importlib.metadata import PackageNotFoundError, version
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.runtime.delta_jars import OLDEST_DELTA, delta_artifact
+from commitlake.pipelines.engine.runtime.java_version import expect_java
 from commitlake.pipelines.engine.spark_internals.sessions import (
     DELTA_CATALOG,
     DELTA_EXTENSION,
@@ -22,8 +23,9 @@ def expect_delta(spark: SparkSession) -> None:
 
     Raises:
         BadInput: If the session lacks Delta's jars, extension or catalog, or its Delta is too old for its Spark.
-        StoreError: If it lacks one of them, and its Spark is not supported.
+        StoreError: If its Java is too old, or if it lacks one of them and its Spark is not supported.
     """
+    expect_java(spark)
     extensions, catalog = spark.conf.get(EXTENSIONS, None), spark.conf.get(CATALOG, None)
     if faults := session_faults(spark.version, delta_version(spark), extensions, catalog):
         raise BadInput(

@@ -10,6 +10,7 @@ from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.runtime.class_archive import class_archive
 from commitlake.pipelines.engine.runtime.containers import nameless_user_advice
+from commitlake.pipelines.engine.runtime.java_version import OLDEST_JAVA, expect_java
 from commitlake.pipelines.engine.runtime.launcher import launcher_settings, launcher_variables
 from commitlake.pipelines.engine.runtime.profiles import (
     LOCAL_PROFILE,
@@ -48,12 +49,14 @@ def spark_session(app_name: str = "commitlake", settings: Mapping[str, str] | No
         settings: Spark settings that override the profile. `spark.jars` and `spark.sql.extensions` extend its lists.
 
     Raises:
-        StoreError: If Java is missing, the profile is unreadable or the jars cannot be downloaded.
+        StoreError: If Java is missing or too old, the profile is unreadable or the jars cannot be downloaded.
     """
     profile = read_settings(active_profile()) if starts_jvm() else {}
     if active_profile() == LOCAL_PROFILE:
         profile = {name: value for name, value in profile.items() if name not in _COMMAND_ONLY_SETTINGS}
-    return start_session(app_name, merge_settings(profile, settings or {}))
+    spark = start_session(app_name, merge_settings(profile, settings or {}))
+    expect_java(spark)
+    return spark
 
 
 def starts_jvm() -> bool:
@@ -83,7 +86,10 @@ def start_session(app_name: str, settings: Mapping[str, str]) -> SparkSession:
             builder = builder.config(map={**settings_for_listeners(launch_settings)})
             spark = builder.appName(settings.get("spark.app.name", app_name)).getOrCreate()
     except PySparkRuntimeError as failure:
-        advice = nameless_user_advice() or "It needs Java 25 or newer; check JAVA_HOME and `java -version`."
+        advice = (
+            nameless_user_advice()
+            or f"It needs Java {OLDEST_JAVA} or newer; check JAVA_HOME and `java -version`."
+        )
         raise StoreError(f"Spark did not start: {failure} {advice}", code="SPARK_START_FAILED") from failure
     except Exception as failure:
         if "BindException" in str(failure) or "Address already in use" in str(failure):

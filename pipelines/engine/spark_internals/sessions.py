@@ -15,6 +15,13 @@ def delta_version(spark: SparkSession) -> str | None:
     return str(package.VERSION()) if is_class(package) else None
 
 
+@per_application_by(lambda _: None)
+def java_installation(spark: SparkSession) -> tuple[int, str]:
+    """Return the major version and the home directory of the driver's Java."""
+    system = jvm(spark).java.lang.System
+    return int(system.getProperty("java.specification.version")), str(system.getProperty("java.home"))
+
+
 def cloned(spark: SparkSession) -> SparkSession:
     """Return an independent copy of a session with its current settings, views and functions.
 
