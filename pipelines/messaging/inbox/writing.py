@@ -6,7 +6,7 @@ import json
 import os
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -45,7 +45,7 @@ _sequences: dict[int, _FileSequence] = {}
 os.register_at_fork(after_in_child=_sequences.clear)
 
 
-def write_messages(inbox: Path, rows: Sequence[Mapping[str, Any]]) -> None:
+def write_messages(inbox: Path, rows: Iterable[Mapping[str, Any]]) -> None:
     """Write input rows as one file of JSON Lines, and return once it is durable.
 
     Raises:
@@ -59,16 +59,19 @@ def write_messages(inbox: Path, rows: Sequence[Mapping[str, Any]]) -> None:
         flush_path(inbox)
 
 
-def content_of(rows: Sequence[Mapping[str, Any]]) -> bytes:
-    """Encode input rows as JSON Lines. Raises BadInput if they exceed the size of an inbox file."""
-    content = b"".join(map(_line, rows))
-    if len(content) > MAX_FILE_BYTES:
-        raise BadInput(
-            f"The messages take {len(content):,} bytes as JSON; the limit of an inbox file is {MAX_FILE_BYTES:,}. "
-            "Nothing was sent. Send smaller batches, or use `put_messages`.",
-            code="INPUT_LIMIT_EXCEEDED",
-        )
-    return content
+def content_of(rows: Iterable[Mapping[str, Any]]) -> bytes:
+    """Encode input rows as JSON Lines. Raises BadInput as soon as they exceed the size of an inbox file."""
+    lines, size_bytes = [], 0
+    for line in map(_line, rows):
+        lines.append(line)
+        size_bytes += len(line)
+        if size_bytes > MAX_FILE_BYTES:
+            raise BadInput(
+                f"The messages take at least {size_bytes:,} bytes as JSON; the limit of an inbox file is "
+                f"{MAX_FILE_BYTES:,}. Nothing was sent. Send smaller batches, or use `put_messages`.",
+                code="INPUT_LIMIT_EXCEEDED",
+            )
+    return b"".join(lines)
 
 
 def row_of(line: bytes) -> dict[str, Any]:

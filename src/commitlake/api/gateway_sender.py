@@ -2,9 +2,9 @@
 
 import os
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import count
+from itertools import chain, count, islice
 from typing import Any, NoReturn
 
 from commitlake.api.argument_names import with_argument_names
@@ -58,15 +58,17 @@ class GatewaySender:
     def __str__(self) -> str:
         return f"rocketmq://{self._access.name_servers[0]}"
 
-    def write(self, rows: Sequence[Row], has_fixed_clock: bool = False) -> None:
+    def write(self, messages: Iterable[Row], has_fixed_clock: bool = False) -> None:
         """Send a message, a batch or a cancellation, and return once the gateway has flushed it.
 
         Args:
             has_fixed_clock: Count a delay from the row's born time, instead of from the gateway's receipt.
         """
+        remaining = iter(messages)
+        rows = list(islice(remaining, 2))
         first = rows[0]
         if len(rows) > 1:
-            body = self._batch_body(rows)
+            rows, body = self._batch(chain(rows, remaining))
         with self._link() as link:
             queue = self._queue(link, rows)
             if "cancel_unique_key" in first:
@@ -89,18 +91,25 @@ class GatewaySender:
             code="ROCKETMQ_UNSUPPORTED",
         )
 
-    def _batch_body(self, rows: Sequence[Row]) -> bytes:
-        problem = batch_problem(rows)
-        body = b"".join(batch_entry(0, _body(row), _properties(row).encode()) for row in rows)
-        if problem is None and len(body) > self._max_message_bytes:
-            problem = f"it takes {len(body):,} bytes, and the limit is {self._max_message_bytes:,} (max_message_bytes)"
-        if problem:
+    def _batch(self, messages: Iterable[Row]) -> tuple[list[Row], bytes]:
+        """Return the rows of a batch and their encoding. Raises BadInput, without reading beyond the size limit."""
+        rows, body = [], bytearray()
+        for row in messages:
+            rows.append(row)
+            body += batch_entry(0, _body(row), _properties(row).encode())
+            if len(body) > self._max_message_bytes:
+                raise BadInput(
+                    f"The batch takes at least {len(body):,} bytes; the limit through a gateway is "
+                    f"{self._max_message_bytes:,} (max_message_bytes). Nothing was sent. Send smaller batches.",
+                    code="INPUT_LIMIT_EXCEEDED",
+                )
+        if problem := batch_problem(rows):
             raise BadInput(
                 f"RocketMQ's protocol cannot carry this batch atomically, because {problem}. Nothing was sent. Divide the "
                 "batch, or use an inbox directory.",
                 code="ROCKETMQ_UNSUPPORTED",
             )
-        return body
+        return rows, bytes(body)
 
     def _queue(self, link: _Link, rows: Sequence[Row]) -> RemoteQueue:
         topic = rows[0]["topic"]

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -148,17 +149,24 @@ class Producer:
             now_ms: The time of the send. Default: the system clock.
 
         Raises:
-            BadInput: If a message is invalid. The error has its index, and nothing was sent.
+            BadInput: If a message is invalid. The error has its index, and nothing was sent. Its code is
+                INPUT_LIMIT_EXCEEDED if the batch is too large; the rest of `messages` is then not read.
             StoreError: If the inbox cannot be written.
         """
-        rows, sent_ms = [], _now_ms(now_ms)
-        for index, message in enumerate(messages):
+        unique_keys, sent_ms = list[str](), _now_ms(now_ms)
+
+        def checked_row(index: int, message: Mapping[str, Any]) -> dict[str, Any]:
             with _naming_arguments(f"Nothing was sent, because of messages[{index}]. "):
                 _expect_arguments(message)
-                rows.append(self._row(sent_ms, **message))
-        if rows:
-            self._sender.write(rows, now_ms is not None)
-        return [row["unique_key"] for row in rows]
+                row = self._row(sent_ms, **message)
+            unique_keys.append(row["unique_key"])
+            return row
+
+        # Lazy, so that the sender stops reading a generator at its size limit.
+        rows = (checked_row(index, message) for index, message in enumerate(messages))
+        if (first := next(rows, None)) is not None:
+            self._sender.write(chain([first], rows), now_ms is not None)
+        return unique_keys
 
     def send_in_transaction(
         self,
@@ -289,7 +297,7 @@ class _InboxSender:
     def __str__(self) -> str:
         return str(self._inbox)
 
-    def write(self, rows: Sequence[Mapping[str, Any]], has_fixed_clock: bool = False) -> None:
+    def write(self, rows: Iterable[Mapping[str, Any]], has_fixed_clock: bool = False) -> None:
         """A drain counts a delay from the row's born time, whichever clock that comes from."""
         write_messages(self._inbox, rows)
         self._warn_if_not_drained()

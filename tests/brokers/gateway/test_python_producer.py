@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import itertools
 import os
 import pickle
 import socket
@@ -131,6 +132,14 @@ def test_batch_that_cannot_be_atomic_is_refused_by_name(producer, inbox, first, 
         producer.send_batch, [{"topic": "T", "body": "b", **each} for each in (first, second)]
     )
     assert (type(failure), named in str(failure), waiting_rows(inbox)) == (BadInput, True, [])
+
+
+def test_huge_batch_is_read_only_up_to_the_limit(producer, inbox):
+    messages = itertools.repeat({"topic": "T", "body": "x" * 2**20}, 400)
+    with pytest.raises(BadInput) as raised:
+        producer.send_batch(messages)
+    assert (raised.value.code, waiting_rows(inbox)) == ("INPUT_LIMIT_EXCEEDED", [])
+    assert len(list(messages)) == 400 - 4
 
 
 def test_transactions_are_refused_before_they_run(producer):

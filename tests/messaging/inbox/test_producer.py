@@ -143,6 +143,14 @@ def test_batch_is_one_file(inbox, monkeypatch):
     assert len(left_in(inbox)) == 1
 
 
+def test_huge_batch_is_read_only_up_to_the_limit(inbox):
+    messages = itertools.repeat({"topic": "T", "body": "x" * 2**20}, 400)
+    with pytest.raises(BadInput) as raised:
+        Producer(inbox).send_batch(messages)
+    assert (raised.value.code, waiting_rows(inbox)) == ("INPUT_LIMIT_EXCEEDED", [])
+    assert len(list(messages)) == 400 - 32
+
+
 def test_file_is_flushed_before_it_is_visible_and_the_directory_after(inbox, monkeypatch):
     producer, flushes = Producer(inbox), []
     monkeypatch.setattr(
