@@ -1,5 +1,6 @@
 """Doctor checks of the machine and the installed software. None needs a Spark session."""
 
+import math
 import os
 import re
 import shutil
@@ -16,12 +17,13 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from rich.filesize import decimal
 
+from commitlake.pipelines.engine.runtime.cgroups import cpu_limit_cores, memory_limit_bytes
 from commitlake.pipelines.engine.runtime.delta_jars import delta_jars, installed_delta_artifact
+from commitlake.pipelines.engine.runtime.java_version import OLDEST_JAVA
 from commitlake.pipelines.engine.runtime.maven import jar_cache
 from commitlake.pipelines.engine.runtime.resources import IS_CHECKOUT
 from commitlake.pipelines.monitoring.doctor.check import Check, CheckFunction, bad, ok, warn
 
-OLDEST_JAVA = 25
 SUPPORTED_PYTHON = "3.14"
 SET_UP = "run `make setup`" if IS_CHECKOUT else "reinstall commitlake with pip"
 
@@ -149,11 +151,10 @@ def memory(driver_memory: str) -> Check:
 
 
 def machine_memory() -> int:
-    """Return the physical memory in bytes, or the container's limit if that is lower."""
+    """Return the physical memory in bytes, or the limit of the container or systemd unit if that is lower."""
     physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    share = Path("/sys/fs/cgroup/memory.max")
-    limit = share.read_text().strip() if share.exists() else "max"
-    return min(physical, int(limit)) if limit.isdigit() else physical
+    limit = memory_limit_bytes()
+    return physical if limit is None else min(physical, limit)
 
 
 def bytes_of(amount: str) -> int:
@@ -171,6 +172,8 @@ def bytes_of(amount: str) -> int:
 def cores() -> Check:
     """Check the number of cores that this process may use."""
     usable = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    if (quota := cpu_limit_cores()) is not None:
+        usable = min(usable, math.ceil(quota))  # as Java counts them
     if usable > 1:
         return ok("cores", str(usable))
     return warn("cores", "1", "tasks run one at a time; use two or more cores for better throughput")
