@@ -8,12 +8,14 @@ class Accepted:
     """A message that the topic has accepted.
 
     Attributes:
+        marks: Its tag and its absolute due time, which a repeat must have too.
         state: waiting, cancelled, open, arrived or gone.
         time_ms: When it arrived in the topic, or when it is due.
     """
 
     key: str
     body: str
+    marks: tuple
     state: str
     time_ms: int
 
@@ -30,21 +32,23 @@ class UniqueTopic:
         return [each for each in self.messages if each.state == state and key in (None, each.key)]
 
     def offer(self, row: dict, now_ms: int, is_send: bool) -> str:
-        """Return what becomes of a row: appended, duplicates or rejected."""
+        """Return what becomes of a row: appended, duplicates, rejected or cancellation."""
         if "cancel_unique_key" in row:
             for each in self.with_state("waiting", row["cancel_unique_key"]):
                 each.state = "cancelled"
-            return "appended"
+            return "cancellation"
         key, body, is_half = row["unique_key"], row["body"], "transaction" in row
+        marks = (row.get("tags"), row.get("deliver_at_ms"))
         live = self._committed(key, now_ms) + (self.with_state("open", key) if is_half else [])
         cancelled = [] if is_send else self._recent("cancelled", key, now_ms)
-        if any(each.body == body for each in live + cancelled):
+        if any((each.body, each.marks) == (body, marks) for each in live + cancelled):
             return "duplicates"
         if live:
             return "rejected"
         state = "open" if is_half else "waiting"
-        self.messages.append(message := Accepted(key, body, state, now_ms + row.get("delay_ms", 0)))
-        if not is_half and "delay_ms" not in row:
+        time_ms = row.get("deliver_at_ms", now_ms + row.get("delay_ms", 0))
+        self.messages.append(message := Accepted(key, body, marks, state, time_ms))
+        if not is_half and time_ms <= now_ms:
             self._arrive(message, now_ms)
         return "appended"
 

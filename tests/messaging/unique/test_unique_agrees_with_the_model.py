@@ -17,16 +17,19 @@ HOUR_MS = 3_600_000
 KEYS = ("a", "b", "c d", "e")
 
 
-def random_row(chance):
+def random_row(chance, now_ms):
     key = chance.choice(KEYS)
     if chance.random() < 0.2:
         return {"topic": "T", "cancel_unique_key": key}
     timed, half = {"delay_ms": chance.choice((1, 5)) * HOUR_MS}, {"transaction": True, "producer_group": "pg"}
+    # Several steps in a row offer the same time, which is at first in the future and then in the past.
+    absolute = {"deliver_at_ms": now_ms - (now_ms - START_MS) % (4 * HOUR_MS) + 2 * HOUR_MS}
     return {
         "topic": "T",
         "unique_key": key,
         "body": chance.choice("xxy"),
-        **chance.choice(({}, timed, timed, half)),
+        **chance.choice(({}, {}, {}, {"tags": "t"})),
+        **chance.choice(({}, timed, timed, absolute, half)),
     }
 
 
@@ -38,8 +41,9 @@ def test_unique_topic_agrees_with_the_model(spark, new_store, tmp_path, seed_and
     (inbox := tmp_path / "inbox").mkdir()
     for step in range(steps):
         now_ms, is_send = START_MS + step * HOUR_MS, chance.random() < 0.5
-        rows = [random_row(chance) for _ in range(8)]
+        rows = [random_row(chance, now_ms) for _ in range(8)]
         expected = Counter(model.offer(row, now_ms, is_send) for row in rows)
+        del expected["cancellation"]
         path = (inbox if is_send else tmp_path) / f"{step}.jsonl"
         path.write_text("".join(json.dumps(row) + "\n" for row in rows))
         if is_send:
