@@ -65,7 +65,7 @@ def test_file_has_the_documented_columns(tmp_path):
             "sharding_key": "7", "delay_ms": 2_000, "born_timestamp": START_MS,
         },
         {
-            "topic": "U", "body_base64": "/w==", "unique_key": second, "deliver_at_ms": START_MS + 60_000,
+            "topic": "U", "body_base64": "/w==", "unique_key": second, "delay_ms": 60_000,
             "born_timestamp": START_MS,
         },
     ]  # fmt: skip
