@@ -5,7 +5,7 @@ import logging
 from typing import Any
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.maintenance.erase.journal import read_erasures
 from commitlake.pipelines.maintenance.erase.scrubs import without_error_texts
 from commitlake.pipelines.monitoring.execution.failures import classify
@@ -40,7 +40,7 @@ def record_run(run: BaseRun, started_ms: int, line: dict[str, Any], round_number
 
         commit(run.store, plan)
     except (Exception, KeyboardInterrupt) as failure:
-        if isinstance(failure, BadInput) and failure.code == "STORE_NOT_FOUND":
-            return  # the job failed before it created its store
+        if isinstance(failure, StoreError) and failure.code in ("STORE_NOT_FOUND", "ENGINE_UNSUPPORTED"):
+            return  # the job failed before it created or opened its store
         cause = "it was interrupted" if run.is_interruption(failure) else classify("the write", failure)
         log.warning("this run could not be recorded in job_runs: %s", cause)

@@ -34,4 +34,5 @@ def test_library_refuses_an_old_java(spark, java_17, tmp_path):
 def test_command_refuses_an_old_java(commitlake, java_17, tmp_path, command):
     run = commitlake(command, "--store", tmp_path / "store")
     assert (run.exit_status, run.result["error_code"]) == (1, "ENGINE_UNSUPPORTED")
+    assert "job_runs" not in run.stderr
     assert not (tmp_path / "store").exists()
