@@ -25,7 +25,9 @@ with DAG(
         "topic": text("Topic to read. Default: all of the group's subscriptions."),
         "listener": text("MODULE:NAME of def listen(message) -> ConsumeStatus."),
         "filter_type": text("TAG, SQL92 or CLASS; default TAG."),
-        "filter": text("Filter expression. Default: the filter from subscribe, or all messages."),
+        "filter": text(
+            "Filter expression, or * for all messages. Required if a consumer has stored a filter."
+        ),
         "max_messages": text("Maximum number of messages to deliver.", pattern="^[0-9]*$"),
         "max_rate": text("Maximum messages per second.", pattern="^[0-9.]*$"),
         "retry_delays": text("The delay before each retry, such as 1m,5m,30m."),

@@ -19,7 +19,7 @@ from commitlake.pipelines.storage.store.floors import in_deleted_queue
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import ViewReader
 from commitlake.pipelines.storage.views.retries import SURVEYED_QUEUES_SQL, UNREAD_SURVEYED_SQL
-from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, FAILURES, SUBSCRIPTION_GROUPS
+from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, FAILURES, SUBSCRIPTION_GROUPS, SUBSCRIPTIONS
 
 NOUNS = {
     "unread": ("unread message", "unread messages"),
@@ -84,7 +84,8 @@ def _unread_parts(
 ) -> list[DataFrame]:
     if has_retries:
         return [_unread(snapshot, reader, expires), _surveyed_retries(reader, expires)]
-    return [] if snapshot.is_empty(CONSUMER_OFFSETS) else [_unread(snapshot, reader, expires)]
+    has_groups = not (snapshot.is_empty(CONSUMER_OFFSETS) and snapshot.is_empty(SUBSCRIPTIONS))
+    return [_unread(snapshot, reader, expires)] if has_groups else []
 
 
 def _unread(snapshot: Snapshot, reader: ViewReader, expires: Column) -> DataFrame:

@@ -108,7 +108,6 @@ def test_group_that_has_only_seen_an_empty_topic_keeps_its_first_messages(harnes
 @pytest.mark.slow
 def test_subscription_keeps_its_messages_before_the_first_read(harness):
     one = old_segments(harness, *[LARGE] * 3)
-    write_offsets(one.store, ("finished", "", 3))
     group = ("--group", "new", "--topic", "T")
     one.job("subscribe", START_MS, *group)
     assert log_start(one) == 0

@@ -39,6 +39,7 @@ EARLIER_DEFAULTS = {
     # The slave names its master by the path at which the fixture was made, so that master is unreachable.
     "promote --store slave ": ["--accept-loss"],
     "redrive --where \"topic = '%DLQ%strict'\" ": ["--all-groups"],
+    "consume --group cards --topic invoices --listener ": ["--filter", "*"],
 }
 # These releases appended each half message again before its check, and the later results count those rows. Only an UNKNOWN
 # answer appends them, so this command is run with that answer first, and then one check interval later.
@@ -173,6 +174,7 @@ def test_released_gateway_and_short_history_continue(
 ) -> None:
     """The log was cut past its slave and backup. A killed gateway left sends, a recall and three transactions."""
     case, inbox = unpack_release("e2ac97d"), Path("inbox").resolve()
+    case["follow_up"][0]["result"]["inbox"]["appended"] -= 1  # that release counted the recall as a message
     (half,) = inbox.glob("*.half")
     _, transaction, received_ms, _ = half.name.split("-")
     monkeypatch.setattr(broker, "system_time_ms", lambda: int(received_ms))
