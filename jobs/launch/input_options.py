@@ -33,7 +33,7 @@ _FILE_PARAMETERS = (
         str | None,
         "--encoding",
         "NAME",
-        "Encoding of text files, such as gbk or cp1252. UTF-8, UTF-16 and UTF-32 are detected.",
+        "Encoding of every text file, such as gbk or cp1252. UTF-8, UTF-16 and UTF-32 are detected.",
     ),
     _parameter(
         "delimiter", str | None, "--delimiter", "CHAR", "CSV field delimiter, or tab. Default: detected."

@@ -78,7 +78,7 @@ def reset_offsets(
         group: The consumer group.
         topic: The topic. Optional with `clone_from`, which defaults to all of the other group's topics.
         queue_id: Reset only this queue.
-        to_timestamp: Move to the first message stored at or after this time. A negative number means the end.
+        to_timestamp: Move to the first message stored at or after this time. -1 means the end.
         to_offset: Move to this queue offset.
         skip_accumulation: Skip the backlog, up to the end or to `to_timestamp`.
         clone_from: Copy the offsets of this group.

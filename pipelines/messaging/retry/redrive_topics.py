@@ -4,6 +4,7 @@ import shlex
 from collections.abc import Set
 
 from commitlake.pipelines.errors import BadInput, as_sentence, capitalized
+from commitlake.pipelines.messaging.produce.message_row import by_lowercase, case_violation
 from commitlake.pipelines.storage.metadata.permissions import expect_store_writable
 from commitlake.pipelines.storage.metadata.topics import (
     TopicConfig,
@@ -35,6 +36,8 @@ def target_topics(snapshot: Snapshot, names: Set[str]) -> tuple[dict[str, TopicC
     for name in sorted(names - set(topics)):
         if (violation := topic_name_violation(name)) is not None:
             raise BadInput(f"{capitalized(violation)}. {_REMEDY}", code="REDRIVE_TARGET_INVALID")
+        if violation := case_violation(name, by_lowercase(topics, settings)):
+            raise BadInput(as_sentence(violation), code="TOPIC_NOT_FOUND")
         if name.startswith(RETRY_PREFIX):
             missing.append(TopicConfig(name, 1, 1))
         elif settings["autoCreateTopicEnable"]:

@@ -13,7 +13,6 @@ COMBINE = "combine"
 SUMMED: dict[str, Any] = {COMBINE: add}
 KEEP_FIRST: dict[str, Any] = {COMBINE: lambda earlier, later: earlier}
 KEEP_LOWEST: dict[str, Any] = {COMBINE: min}
-KEEP_HIGHEST: dict[str, Any] = {COMBINE: max}
 NESTED: dict[str, Any] = {COMBINE: lambda earlier, later: earlier.followed_by(later)}
 
 

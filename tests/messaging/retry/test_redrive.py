@@ -41,6 +41,8 @@ def test_dead_letters_are_redriven_to_all_groups_once(harness: Callable[..., Sto
     assert store.job("redrive", START_MS + 3, *elsewhere).result["redriven"] == 1
     assert store.job("redrive", START_MS + 3, *elsewhere).result["redriven"] == 0
     assert store.rows()[-1].topic == "V"
+    mistyped = store.job("redrive", START_MS + 3, *elsewhere[:-1], "v", exit_status=2)
+    assert mistyped.result["error_code"] == "TOPIC_NOT_FOUND"
     assert (
         store.job("redrive", START_MS + 4, "--where", "unique_key = 'c' AND topic = 'T'").result["redriven"]
         == 1
