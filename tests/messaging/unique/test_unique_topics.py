@@ -224,7 +224,7 @@ def test_waiting_message_holds_its_key_through_retention(billing):
 
 
 @pytest.mark.slow
-def test_maintain_keeps_the_window_unless_it_is_overridden(billing, spark):
+def test_maintain_keeps_the_window_until_it_is_shortened(billing, spark):
     billing.put(row("a"), *[{"topic": "filler", "body": "x" * 2_500}] * 2, dispatch=True)
     # A slave's own setting can be older than the topic.
     short = {**SETTINGS, "fileReservedTime": "1", "topicReservedTime": "T:1", "topicExpiryEnable": "true"}
@@ -232,6 +232,8 @@ def test_maintain_keeps_the_window_unless_it_is_overridden(billing, spark):
     store, now_ms = Store(spark, billing.tables.uri), START_MS + HOUR_MS * 3 // 2
     kept = store.maintain(force=True, dry_run=True, now_ms=now_ms)
     assert (kept.segments_expired, kept.messages_expired) == (0, None)
+    assert store.maintain(retention_hours=1, dry_run=True, now_ms=now_ms).segments_expired == 0
+    store.update_topic("T", unique_for="1h")
     assert store.maintain(retention_hours=1, dry_run=True, now_ms=now_ms).segments_expired == 1
 
 
