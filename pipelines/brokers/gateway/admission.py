@@ -33,12 +33,7 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inbox.directory import GATEWAY_NUMBER
 from commitlake.pipelines.messaging.inbox.store_rules import StoreRules, TopicRule
 from commitlake.pipelines.messaging.inbox.writing import content_of
-from commitlake.pipelines.messaging.produce.message_row import (
-    SYSTEM_TOPIC,
-    by_lowercase,
-    cancellation_row,
-    case_violation,
-)
+from commitlake.pipelines.messaging.produce.message_row import SYSTEM_TOPIC, cancellation_row
 from commitlake.pipelines.patterns import matches
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED, COMPRESSION_BITS, INNER_BATCH, ZLIB
 from commitlake.pipelines.storage.rocketmq.limits import (
@@ -54,6 +49,8 @@ from commitlake.pipelines.storage.rocketmq.limits import (
 from commitlake.pipelines.storage.rocketmq.names import (
     LIGHT_PREFIX,
     belongs_to_group,
+    by_lowercase,
+    case_violation,
     is_system_topic,
     topic_name_violation,
 )

@@ -3,7 +3,6 @@
 It must not import Spark. violations.py has the same rules as Spark expressions, for the rows of a put.
 """
 
-import shlex
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
@@ -21,12 +20,10 @@ from commitlake.pipelines.storage.rocketmq.limits import (
 )
 from commitlake.pipelines.storage.rocketmq.names import (
     SEND_FORBIDDEN,
-    belongs_to_group,
     group_name_violation,
-    is_system_topic,
     topic_name_violation,
 )
-from commitlake.pipelines.storage.rocketmq.settings import INT_MAX, Settings
+from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 from commitlake.pipelines.times import EPOCH_SECONDS, parse_duration_ms, parse_time
 
 SYSTEM_TOPIC = "topic %s is a system topic, which producers cannot send to"
@@ -134,29 +131,6 @@ def sharded_queue(sharding_key: str, queues: int) -> int:
     (2, 3)
     """
     return abs(java_hash_of(sharding_key)) % queues
-
-
-def by_lowercase(topics: Iterable[str], settings: Settings) -> dict[str, str]:
-    """Index the users' own topics for `case_violation`."""
-    return {
-        name.lower(): name
-        for name in sorted(topics)
-        if not (belongs_to_group(name) or is_system_topic(name, settings))
-    }
-
-
-def case_violation(missing: str, existing: Mapping[str, str]) -> str | None:
-    """Return an error text if a missing topic differs from an existing one only in case, so that no put creates it.
-
-    Args:
-        existing: The result of `by_lowercase`.
-    """
-    if (other := existing.get(missing.lower())) is None:
-        return None
-    return (
-        f"topic {missing!r} does not exist, but {other!r} does; correct the name, or add a separate topic with "
-        f"`topics create {shlex.quote(missing)}`"
-    )
 
 
 def expect_body_fits(body: str | bytes, limit_bytes: int, setting: str) -> None:

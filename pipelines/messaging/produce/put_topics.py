@@ -5,7 +5,6 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 
-from commitlake.pipelines.messaging.produce.message_row import by_lowercase, case_violation
 from commitlake.pipelines.storage.log.count import QueueNums
 from commitlake.pipelines.storage.metadata.topics import (
     TopicConfig,
@@ -13,7 +12,12 @@ from commitlake.pipelines.storage.metadata.topics import (
     default_topic,
     no_queues_violation,
 )
-from commitlake.pipelines.storage.rocketmq.names import group_name_violation, group_of_retry_topic
+from commitlake.pipelines.storage.rocketmq.names import (
+    by_lowercase,
+    case_violation,
+    group_name_violation,
+    group_of_retry_topic,
+)
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 
 

@@ -4,7 +4,6 @@ import shlex
 from collections.abc import Set
 
 from commitlake.pipelines.errors import BadInput, as_sentence, capitalized
-from commitlake.pipelines.messaging.produce.message_row import by_lowercase, case_violation
 from commitlake.pipelines.storage.metadata.permissions import expect_store_writable
 from commitlake.pipelines.storage.metadata.topics import (
     TopicConfig,
@@ -13,7 +12,13 @@ from commitlake.pipelines.storage.metadata.topics import (
     no_queues_violation,
     read_topics,
 )
-from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX, SEND_FORBIDDEN, topic_name_violation
+from commitlake.pipelines.storage.rocketmq.names import (
+    RETRY_PREFIX,
+    SEND_FORBIDDEN,
+    by_lowercase,
+    case_violation,
+    topic_name_violation,
+)
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 _REMEDY = "Choose another topic with --to-topic, or exclude these messages with --where."

@@ -1,7 +1,8 @@
 """Reserved names, prefixes and naming rules for topics and groups (docs/rocketmq/store.md 7.2 to 7.5)."""
 
 import re
-from collections.abc import Mapping
+import shlex
+from collections.abc import Iterable, Mapping
 
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 
@@ -182,3 +183,26 @@ def original_topic(group: str, topic: str, properties: Mapping[str, str]) -> str
     if namespace and group.startswith(f"{namespace}%") and "%" not in name:
         return f"{namespace}%{name}"
     return name
+
+
+def by_lowercase(topics: Iterable[str], settings: Settings) -> dict[str, str]:
+    """Index the users' own topics for `case_violation`."""
+    return {
+        name.lower(): name
+        for name in sorted(topics)
+        if not (belongs_to_group(name) or is_system_topic(name, settings))
+    }
+
+
+def case_violation(missing: str, existing: Mapping[str, str]) -> str | None:
+    """Return an error text if a missing topic differs from an existing one only in case, so that no put creates it.
+
+    Args:
+        existing: The result of `by_lowercase`.
+    """
+    if (other := existing.get(missing.lower())) is None:
+        return None
+    return (
+        f"topic {missing!r} does not exist, but {other!r} does; correct the name, or add a separate topic with "
+        f"`topics create {shlex.quote(missing)}`"
+    )
