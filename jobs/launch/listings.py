@@ -89,13 +89,15 @@ def list_settings(settings: Settings, names: Iterable[str], output: Output, quie
 
 def list_lake_tables(tables: Sequence[LakeTable], output: Output, quiet: bool) -> None:
     """Print the tables, and below them each problem once, with the names of the tables that have it."""
-    heading = ("table", "topic", "status", "rows", "lag", "last proof, UTC", "complete through, UTC")
+    errors = ["body errors"] if any(each.body_errors for each in tables) else []
+    heading = ("table", "topic", "status", "rows", *errors, "lag", "last proof, UTC", "complete through, UTC")
     lines = [
         (
             each.name,
             ", ".join(each.topics),
             each.status,
             count(each.rows),
+            *([count(each.body_errors)] if errors else []),
             _lag(each),
             moment(each.proved_ms),
             moment(each.complete_ms),

@@ -11,6 +11,7 @@ from commitlake.pipelines.lake.feeds.deletion import remaining_rows, with_heirs
 from commitlake.pipelines.lake.targets.columns import OFFSET, ORIGINS
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.deletion_vectors import VECTORS_PROPERTY, marked_rows
+from commitlake.pipelines.lake.targets.doubts import DoubtMarks
 from commitlake.pipelines.lake.targets.layout import live_bytes
 from commitlake.pipelines.lake.targets.position import schema_hashes
 from commitlake.pipelines.lake.targets.remainders import remainder_messages, typed_remainders
@@ -24,7 +25,8 @@ from commitlake.pipelines.lake.targets.target import (
     row_count,
     with_file_names,
 )
-from commitlake.pipelines.lake.topics.refresh import RefreshRequest, requested_definition
+from commitlake.pipelines.lake.topics.body_errors import with_rows_counted
+from commitlake.pipelines.lake.topics.planning import RefreshRequest, requested_definition
 from commitlake.pipelines.lake.topics.rows import target_rows
 from commitlake.pipelines.lake.topics.upsert import (
     IS_DELETION,
@@ -118,6 +120,9 @@ def _delete(
             kept = kept if others is None else kept.unionByName(others)
         deleted = stored.count() - row_count(_write(change, definition, kept, touched))
         change.remove(touched)
+        marks = DoubtMarks.of(change.target)
+        if marks.body_errors > 0 and not definition.select:
+            change.versions |= with_rows_counted(marks, change, 0, only_appends=False).versions_after(marks)
     if deleted and definition.changes:
         change.versions[HAS_ERASED_ROWS] = 1
     change.commit()

@@ -64,6 +64,8 @@ class LakeTable(OperationResult):
         problem: The causes, and what to do about them.
         complete_ms: It has every message from before this time or, in a change feed, every change that the database
             committed before it. In epoch milliseconds. None if no time can be proved, or the table is not `ok`.
+        body_errors: Its rows that have a `body_error` or, with `select`, the messages with one that it has read. The
+            values that do not fit are NULL. None for a table of a change feed, and until this release has refreshed it.
     """
 
     name: str
@@ -78,6 +80,7 @@ class LakeTable(OperationResult):
     code: str | None = None
     problem: str | None = None
     complete_ms: int | None = None
+    body_errors: int | None = None
 
 
 @dataclass(frozen=True)
@@ -253,6 +256,7 @@ def _inspect_target(store_uri: str, target: Target, table: LakeTable) -> _Inspec
         return None
     if is_feed(target):
         FeedState.of(target)  # raises the error that kept its tables from being listed
+    table = replace(table, body_errors=doubts.DoubtMarks.of(target).total_body_errors(target))
     return _Inspected(_with_contents(table, target, f"Run {rebuild_command(store_uri, table.uri)}"), target)
 
 

@@ -34,12 +34,8 @@ from commitlake.pipelines.lake.targets.resumption import decide, find_membership
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.targets.target import Target, TargetChange, change_target
 from commitlake.pipelines.lake.targets.upkeep import set_deletion_vectors
-from commitlake.pipelines.lake.topics.refresh import (
-    RefreshCounts,
-    RefreshRequest,
-    refresh,
-    requested_definition,
-)
+from commitlake.pipelines.lake.topics.planning import RefreshRequest, requested_definition
+from commitlake.pipelines.lake.topics.refresh import RefreshCounts, refresh
 from commitlake.pipelines.lake.topics.rows import target_rows, topic_messages
 from commitlake.pipelines.lake.topics.upsert import as_changes
 from commitlake.pipelines.reading.query.queues import expect_topic
@@ -111,7 +107,7 @@ def materialize(
         omit_bodies: Set `message.body` and `message.body_text` to NULL in new rows whose columns hold the whole JSON
             body. Changing it needs no rebuild. Default: as before, or off for a new target.
         cancel_reload: Patterns for the tables whose requested reload is withdrawn.
-        accept_gaps: Accept what `tables` has reported so far about a topic's lost messages, an upsert's skipped and
+        accept_gaps: Accept what `tables` has reported so far about a topic's lost messages, skipped and
             reordered changes, or rows that predate a feed. A table is then `ok` until it has a new gap.
 
     Raises:
@@ -390,4 +386,5 @@ def _result(refreshed: Sequence[RefreshCounts], errors: Sequence[StoreError]) ->
         next_offset=min((counts.next_offset for counts in refreshed), default=None),
         failed_targets=len(errors),
         errors=tuple(errors),
+        total_body_errors=sum(counts.total_body_errors for counts in refreshed),
     )

@@ -208,14 +208,21 @@ def test_table_that_needs_a_rebuild_is_stopped(harness, spark, tmp_path):
 
 def test_report_lists_problems_first_and_as_text():
     good = LakeTable(
-        "lake.a", "/lake/a", ("A",), rows=1234, lag_messages=0, lag_seconds=0, proved_ms=START_MS
+        "lake.a",
+        "/lake/a",
+        ("A",),
+        body_errors=4321,
+        rows=1234,
+        lag_messages=0,
+        lag_seconds=0,
+        proved_ms=START_MS,
     )
     bad = LakeTable("lake.b", "/lake/b", ("B", "C"), status="stopped", problem="Column <b> appeared.")
     page = render(Overview("store", START_MS, [lake.lake([good, bad])]))
     assert page.index(">lake.b<") < page.index(">lake.a<")
     assert all(
         text in page
-        for text in ("2 tables, 1 with a problem.", "B, C", "1,234", "Column &lt;b&gt; appeared.")
+        for text in ("2 tables, 1 with a problem.", "B, C", "1,234", ">4,321<", "Column &lt;b&gt; appeared.")
     )
     assert "#sql-" not in page.partition("<section")[2].partition("</section>")[0]
 

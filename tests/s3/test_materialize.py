@@ -7,7 +7,8 @@ import pytest
 
 from commitlake.pipelines.engine.spark_internals.delta_log_stores import CONDITIONAL_LOG_STORE
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
-from commitlake.pipelines.lake.topics.refresh import RefreshRequest, refresh
+from commitlake.pipelines.lake.topics.planning import RefreshRequest
+from commitlake.pipelines.lake.topics.refresh import refresh
 from tests.lake.scenario import Scenario
 from tests.s3.test_commits import WAIT_SECONDS, two_drivers
 

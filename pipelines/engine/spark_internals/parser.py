@@ -12,6 +12,7 @@ from typing import Any
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.column_uses import ColumnUse, column_uses
 from commitlake.pipelines.engine.spark_internals.jvm import is_java, java_causes, java_session, jvm
 from commitlake.pipelines.engine.spark_internals.plan_trees import Node, elements, rewritten, walk
 from commitlake.pipelines.engine.spark_internals.read_only import (
@@ -51,6 +52,11 @@ class ReadOnlySql:
     def kinds(self) -> set[str]:
         """The class names of its plans and expressions, such as `Join`."""
         return {node.kind for node in self._nodes if node.is_tree_node}
+
+    @property
+    def column_uses(self) -> list[ColumnUse]:
+        """Its references to columns. In an expression on its own, each `decides_rows`."""
+        return list(dict.fromkeys(column_uses(self._nodes)))
 
     def rows(self, read_table: TableReader) -> DataFrame:
         """Plan a statement, using `read_table` instead of the catalog for each name that has a database.

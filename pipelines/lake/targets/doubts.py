@@ -31,12 +31,16 @@ class DoubtMarks:
     """What the refreshes of a topic's table have found.
 
     Attributes:
-        skipped_at: The offset of the first message that an upsert could not apply.
+        skipped_at: The offset of the first message whose key, order, deletion or rows are unknown.
         reordered_at: The offset of the first change that has replaced a newer one of its key.
-        accepted_to: The user has accepted both for the messages below this offset.
+        accepted_to: The user has accepted the findings in the messages below this offset.
         outages: The topic's `Outages.changes` at the last refresh.
         ordered_to: No message below this offset has overtaken one that the table has yet to read.
-        body_error_ms: When a refresh last read a new message that it could not decode.
+        body_error_ms: When a refresh last read a new message with a `body_error`.
+        body_errors: Its rows with a `body_error` or, with `select`, the messages with one that it has read. NONE until
+            a release after 0.10 has refreshed it.
+        body_error_at: With `select`, the offset of the first of those messages.
+        emptied_at: The offset from which rows of expired messages may be all NULL because of a single value.
     """
 
     skipped_at: int = NONE
@@ -45,12 +49,21 @@ class DoubtMarks:
     outages: int = NONE
     ordered_to: int = NONE
     body_error_ms: int = NONE
+    body_errors: int = NONE
+    body_error_at: int = NONE
+    emptied_at: int = NONE
 
     @classmethod
     def of(cls, target: Target) -> DoubtMarks:
         # The stored numbers are one higher, so that NONE can replace an offset.
         stored = (target.version.transaction_version(_PREFIX + each.name) for each in fields(cls))
         return cls(*(max(NONE, each - 1) for each in stored))
+
+    def total_body_errors(self, target: Target) -> int | None:
+        """Return `body_errors`, or None if the target has rows that were never counted."""
+        if self.body_errors != NONE:
+            return self.body_errors
+        return None if target.position.has_started else 0
 
     def versions_after(self, earlier: DoubtMarks) -> dict[str, int]:
         """Return the transaction versions that change the earlier marks to these."""
@@ -73,7 +86,7 @@ class DoubtMarks:
         )
 
     def accepting(self, offset: int) -> DoubtMarks:
-        return replace(self, skipped_at=NONE, reordered_at=NONE, accepted_to=offset)
+        return replace(self, skipped_at=NONE, reordered_at=NONE, emptied_at=NONE, accepted_to=offset)
 
 
 def _first(known: int, found: int | None) -> int:
@@ -129,9 +142,16 @@ def topic_table_doubts(
     found = [Doubt(LOST, text) for topic, each in losses.items() for text in _loss_texts(topic, each)]
     if marks.skipped_at != NONE:
         text = (
-            f"The message at store offset {marks.skipped_at} could not be decoded or has a NULL --order-by value, so its "
-            "key may have an outdated row, and so may those of later messages. The topic's typed view has any body_error. "
-            f"If the schema is at fault, correct it and run {rebuild}."
+            f"The message at store offset {marks.skipped_at} has a NULL --order-by value, or a body_error in a value that "
+            "decides its key, order, deletion or rows. Rows may therefore be missing or outdated, also for later messages. "
+            f"The topic's typed view has the body_error. If the schema is at fault, correct it and run {rebuild}."
+        )
+        found.append(Doubt(SKIPPED, text))
+    if marks.emptied_at != NONE:
+        text = (
+            f"An earlier release made all fields NULL if one did not fit. Rows from store offset {marks.emptied_at} on may "
+            "therefore lack values, and their messages have expired. Without --select, such rows have a body_error, and "
+            "their body in message.body."
         )
         found.append(Doubt(SKIPPED, text))
     if marks.reordered_at != NONE:
@@ -140,7 +160,14 @@ def topic_table_doubts(
             f"key, and later ones may have too. If the messages have a version, run {rebuild} with --order-by."
         )
         found.append(Doubt(REORDERED, text))
-    return _with_acceptance(found, store_uri, uri)
+    found = _with_acceptance(found, store_uri, uri)
+    if marks.body_errors == NONE and marks.body_error_ms != NONE:
+        text = (
+            "An earlier release made all fields NULL if one did not fit, and this table has had such a body. Its next "
+            f"refresh repairs that: run {Command.of('materialize', store_uri, '--to', uri)}."
+        )
+        return [Doubt(SKIPPED, text), *found]
+    return found
 
 
 def feed_table_doubts(gaps_ms: Mapping[str, int], store_uri: str, directory: str) -> list[Doubt]:

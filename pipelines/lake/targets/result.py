@@ -44,8 +44,9 @@ class MaterializeResult(OperationResult):
         targets: Targets refreshed, or unregistered.
         written: Rows appended, or in an upsert target inserted or updated.
         deleted: Rows that `delete_where` removed.
-        body_errors: Processed messages whose body could not be decoded.
-        skipped: Rows not applied to an upsert target, because the key or order is NULL or they repeat an expired message.
+        body_errors: Processed messages that have a `body_error`, because a value or the whole body does not fit.
+        skipped: Rows not applied to an upsert target, because the key, order or deletion is unknown or they repeat an
+            expired message.
         next_offset: The physical offset up to which all these targets are complete. None without targets.
         failed_targets: Targets that could not be refreshed. Only `run_cycle` returns this instead of raising.
         errors: The error of each of those.
@@ -53,6 +54,7 @@ class MaterializeResult(OperationResult):
             and each of its stopped tables as a failed one.
         target_errors: By location, the `errors` of whole targets, as opposed to stopped tables.
         changed_uris: The tables of a change feed that had changes or statements to apply.
+        total_body_errors: The sum of these targets' `body_errors` in `tables`, which includes those of earlier runs.
     """
 
     targets: int = 0
@@ -68,6 +70,7 @@ class MaterializeResult(OperationResult):
         default_factory=dict, metadata=PYTHON_ONLY, repr=False, hash=False
     )
     changed_uris: frozenset[str] = field(default=frozenset(), metadata=PYTHON_ONLY, repr=False, compare=False)
+    total_body_errors: int = 0
 
     def as_dict(self) -> dict[str, Any]:
         listed = {} if self.tables is None else {"tables": [each.as_dict() for each in self.tables]}

@@ -278,6 +278,14 @@ class TargetChange:
         stored = with_mapping_of(StructType.fromJson(json.loads(metadata["schemaString"])), columns)
         return self.spark.read.schema(physical_schema(stored)).parquet(*paths).toDF(*columns.names)
 
+    def count_texts(self, column: str) -> int:
+        """Count the rows that have a value in a STRING column after the change. It must not be a partition column."""
+        added = set(self._added)
+        kept = [file for file in self.resulting_files() if file not in added]
+        parts = [self.read(kept)] if kept and column in self.target.rows.columns else []
+        parts += [self.read_added(self._added, StructType().add(column, "string"))] if added else []
+        return sum(rows.where(F.col(column).isNotNull()).count() for rows in parts)
+
     def remove(self, files: Sequence[AddAction]) -> None:
         self._removed += files
 

@@ -10,12 +10,9 @@ from commitlake.pipelines.lake.targets.resumption import decide, expect_accepted
 from commitlake.pipelines.lake.targets.sessions import target_session
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.lake.topics.deleted_keys import as_tombstones, read_tombstones
-from commitlake.pipelines.lake.topics.refresh import (
-    RefreshRequest,
-    find_resumption,
-    requested_definition,
-)
+from commitlake.pipelines.lake.topics.planning import RefreshRequest, find_resumption, requested_definition
 from commitlake.pipelines.lake.topics.rows import target_rows, topic_messages
+from commitlake.pipelines.lake.topics.undecided import skipping_undecided
 from commitlake.pipelines.lake.topics.upsert import (
     IS_DELETION,
     IS_SKIPPED,
@@ -53,13 +50,15 @@ def row_counts(store: OpenStore, uri: str) -> DataFrame:
             remedy=remedy,
         )
     messages = topic_messages(snapshot, spark, definition.topic, log.min_offset, target.position.offset)
-    expected, _ = target_rows(snapshot, messages, definition, target.rows.schema)
+    expected, schema = target_rows(snapshot, messages, definition, target.rows.schema)
     found, identity = target.rows.where(F.col(OFFSET) >= log.min_offset), [OFFSET]
     for hole in holes_of_log(snapshot):  # the target may have the only remaining copy of these messages
         found = found.where((F.col(OFFSET) < hole.from_offset) | (F.col(OFFSET) >= hole.to_offset))
     if definition.upsert_key:
         keys, order_by = key_columns(expected, definition), order_columns(expected, definition)
-        newest = newest_changes(as_changes(expected, definition, log.min_offset), keys, order_by)
+        changes = as_changes(expected, definition, log.min_offset)
+        changes = skipping_undecided(snapshot, changes, messages, definition, schema)
+        newest = newest_changes(changes, keys, order_by)
         expected = newest.where(~F.col(IS_DELETION) & ~F.col(IS_SKIPPED))
         if order_by:  # the deletions and rows of expired messages may be newer than any retained change
             expired = as_tombstones(target.rows.where(F.col(VERSION) < log.min_offset), definition)

@@ -28,18 +28,18 @@ def retyping_notice(uri: str, old: StructType, new: StructType) -> str | None:
 
 
 def unused_warning(uri: str, definition: Definition, body_errors: int, skipped: int) -> str | None:
-    """Describe undecodable bodies and skipped rows together, because such a body usually leaves its key NULL."""
+    """Describe bodies that do not fit and skipped rows together, because such a body can leave its key NULL."""
     rows = plural(skipped, "row")
-    cause = "the key or order is NULL, or the message repeats an expired one"
+    cause = "the key, order or deletion is unknown, or the message repeats an expired one"
     if not body_errors:
         return f"skipped {rows} for {uri}: {cause}" if skipped else None
     if not (definition.select or definition.upsert_key):
         return (
-            f"{uri} has {plural(body_errors, 'more row')} with NULL fields, because the body could not be decoded. The "
-            "column body_error says why, and message.body_text has the body"
+            f"{uri} has {plural(body_errors, 'more row')} with NULL fields, because the body does not fit the schema. "
+            "The column body_error says which fields and why, and message.body_text has the body"
         )
-    effect = f"and the upsert skipped {rows} ({cause})" if skipped else "so their fields were read as NULL"
+    effect = f", and the upsert skipped {rows} ({cause})" if skipped else ""
     return (
-        f"{plural(body_errors, 'body', 'bodies')} for {uri} could not be decoded, {effect}. To see why, query the "
-        "topic's typed view WHERE body_error IS NOT NULL"
+        f"{plural(body_errors, 'body', 'bodies')} for {uri} had values that do not fit the schema. Those were read as "
+        f"NULL{effect}. To see why, query the topic's typed view WHERE body_error IS NOT NULL"
     )

@@ -136,10 +136,9 @@ def target_rows(
     lineage = [OFFSET, DATE, *([VERSION] if definition.upsert_key else [])]
     hidden = [f"{_LINEAGE_SQL[name]} AS {_HIDDEN}{name}" for name in lineage]
     if definition.select:
-        history = read_histories(snapshot).get(definition.topic)
-        view = history[-1].view_name if history else default_view_name(definition.topic)
         messages = with_upstream(messages) if names_upstream(definition.select) else messages
-        shaped = _selected(messages, view, definition.select, hidden)
+        query, view = select_query(snapshot, definition), _view_name(snapshot, definition.topic)
+        shaped = _selected(messages, view, query, hidden)
     else:
         shaped = messages.selectExpr(*hidden, "*")
     own, source = shaped.schema.fields[: len(hidden)], t.StructType(shaped.schema.fields[len(hidden) :])
@@ -175,10 +174,21 @@ def body_field_names(snapshot: Snapshot, definition: Definition) -> dict[str, st
     return {column: name for name, column in column_names(history[-1].fields.names).items()}
 
 
-def _selected(messages: DataFrame, view: str, select: str, hidden: Sequence[str]) -> DataFrame:
-    """Run a query, or a list of expressions, over `messages`. The `hidden` expressions become its first columns."""
+def select_query(snapshot: Snapshot, definition: Definition) -> str:
+    """Return a target's `select` as a query, also if it is a list of expressions."""
+    if _SELECT_KEYWORD.match(definition.select):
+        return definition.select
+    return f"SELECT {definition.select}\nFROM {_view_name(snapshot, definition.topic)}"
+
+
+def _view_name(snapshot: Snapshot, topic: str) -> str:
+    history = read_histories(snapshot).get(topic)
+    return history[-1].view_name if history else default_view_name(topic)
+
+
+def _selected(messages: DataFrame, view: str, query: str, hidden: Sequence[str]) -> DataFrame:
+    """Run a query over `messages`. The `hidden` expressions become its first columns."""
     spark = messages.sparkSession
-    query = select if _SELECT_KEYWORD.match(select) else f"SELECT {select}\nFROM {view}"
     if {name.lower() for name in expect_query(spark, query)} != {view}:
         raise BadInput(f"--select must read the view {view} and nothing else.", code="INVALID_SELECT")
     unsupported = sorted(kind for kind in reads_of_query(spark, query).kinds if _ACROSS_MESSAGES.search(kind))

@@ -91,11 +91,11 @@ def _first_different(
         F.expr(decode_payload_sql(messages.sparkSession, history)).alias("new"),
     )
     # As in the target, the old values are widened and the added fields are NULL.
-    latest = t.StructType().add("fields", history[-1].fields.toNullable())
+    latest = t.StructType().add("fields", history[-1].fields.toNullable()).add("error", "string")
     comparable = decoded.to(
         t.StructType().add("physical_offset", "long").add("old", latest).add("new", latest)
     )
-    # Maps cannot be compared, but their JSON can. The fields of a body that does not fit are NULL.
+    # Maps cannot be compared, but their JSON can.
     differs = F.to_json("old") != F.to_json("new")
     changed = comparable.where(differs).select("physical_offset")
     if remainders is not None:

@@ -7,13 +7,15 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
+from commitlake.pipelines.engine.spark_internals.parser import reads_of_expression
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.targets.remainders import typed_remainders
 from commitlake.pipelines.lake.topics.omitted_bodies import BODY_COLUMNS
 from commitlake.pipelines.storage.body_schemas.decoding import typed_rows
-from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR, MESSAGE
+from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR, MESSAGE, column_names
 from commitlake.pipelines.storage.body_schemas.topic_views import TopicViews
+from commitlake.pipelines.storage.body_schemas.unfit_fields import FieldRead, fields_behind, has_unfit
 from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
@@ -24,6 +26,7 @@ from commitlake.pipelines.storage.rocketmq.names import (
     TIMER_TOPIC,
 )
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.sql_text import quoted_name
 from commitlake.pipelines.storage.views.read import STANDALONE, ViewReader
 from commitlake.pipelines.storage.views.read_only_sql import (
     expect_predicate,
@@ -48,8 +51,9 @@ class Predicate:
         is_by_content: Whether it names only columns that are the same in every record of a message. Otherwise it says
             nothing about a message that has no record in its own topic.
         reads_text: Whether it names `body_text`, which is NULL for a body that is not UTF-8.
-        reads_fields: Whether it names a typed field, which is NULL for a body that does not fit the schema.
+        reads_fields: Whether it names a typed field, which is NULL if it does not fit the schema.
         reads_remainders: Whether the messages to search are remainders, whose bodies have another format.
+        fields: The typed fields that it names.
     """
 
     where: str
@@ -58,6 +62,7 @@ class Predicate:
     reads_text: bool = False
     reads_fields: bool = False
     reads_remainders: bool = False
+    fields: frozenset[FieldRead] = frozenset()
 
     @classmethod
     def parse(cls, snapshot: Snapshot, where: str, topic: str | None) -> Predicate:
@@ -79,8 +84,11 @@ class Predicate:
         reads_fields = topic is not None and not is_predicate_over(
             spark.createDataFrame([], whole.select(MESSAGE, BODY_ERROR).schema), where
         )
+        uses = reads_of_expression(spark, where).column_uses if reads_fields else []
+        fields = fields_behind(uses, (), predicate.history[-1].fields) if predicate.history else set()
         return replace(
             predicate,
+            fields=frozenset(fields),
             is_by_content=is_predicate_over(view_of(_CONTENT_COLUMNS), where),
             reads_text=not is_predicate_over(view_of({*columns.names} - {"body_text"}), where),
             reads_fields=reads_fields,
@@ -121,7 +129,19 @@ class Predicate:
         rows = messages.withColumn("body", F.coalesce("payload", "body"))
         if self.history is None:
             return rows.drop("payload")
-        return (typed_remainders if self.reads_remainders else typed_rows)(rows, self.history, keep=[ROW_ID])
+        typed = (typed_remainders if self.reads_remainders else typed_rows)(rows, self.history, keep=[ROW_ID])
+        # A function of a struct or array could otherwise pass over the NULL of a value that does not fit, and be false.
+        names, hidden = column_names(self.history[-1].fields.names), {}
+        for name in {each.path[0] for each in self.fields}:
+            is_unfit = has_unfit(each for each in self.fields if each.path[0] == name)
+            hidden[names[name]] = F.when(~is_unfit, F.col(quoted_name(names[name])))
+        return typed.withColumns(hidden) if hidden else typed
+
+    def lacks_values(self) -> Column:
+        """Test whether a row of a typed view has NULL in place of something that the predicate may read in its body."""
+        if self.reads_text or not self.fields:
+            return F.col(BODY_ERROR).isNotNull()
+        return has_unfit(self.fields)
 
     def _expect_decided(self, rows: DataFrame) -> None:
         prefix = "" if self.history is None else f"{MESSAGE}."
@@ -132,7 +152,10 @@ class Predicate:
         undecodable = " OR ".join(causes)
         # A timer's cancellation has a placeholder for a body.
         has_body = f"length({prefix}body) > 0 AND {prefix}properties['TIMER_DEL_UNIQKEY'] IS NULL"
-        undecided = rows.where(undecodable).where(has_body).where(F.expr(self.where).isNull())
+        is_unknown = has_unfit(self.fields) if self.reads_fields else F.lit(False)
+        if self.reads_text:
+            is_unknown |= F.col(f"{prefix}body_text").isNull()
+        undecided = rows.where(is_unknown).where(has_body).where(F.expr(self.where).isNull())
         if count := undecided.count():
             raise StoreError(
                 f"--where cannot be evaluated for at least {plural(count, 'message')} whose body cannot be decoded "

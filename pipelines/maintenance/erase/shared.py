@@ -28,7 +28,8 @@ from commitlake.pipelines.maintenance.erase.feed_messages import CANAL_ROWS, spl
 from commitlake.pipelines.maintenance.erase.predicate import ROW_ID, Predicate
 from commitlake.pipelines.maintenance.erase.row_set import RowSet
 from commitlake.pipelines.storage.body_schemas.decoding import typed_rows
-from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR, MESSAGE, column_names
+from commitlake.pipelines.storage.body_schemas.names import MESSAGE, column_names
+from commitlake.pipelines.storage.body_schemas.unfit_fields import FieldRead, has_unfit
 from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory, read_histories
 from commitlake.pipelines.storage.log.redactions import IDENTITY
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED, COMPRESSION_BITS, NEEDS_UNWRAPPING
@@ -209,7 +210,7 @@ def split_messages(
         leads: The arrays whose elements are rows. In each message, the first with several elements is used.
 
     Returns:
-        For each message with such an array or an undecodable body, its remainder as a log row, IS_SHARED, and
+        For each message with such an array, or one that does not fit, its remainder as a log row, IS_SHARED, and
         IS_UNDECIDED: whether it is not shared although the predicate did not select each element by its own content.
     """
     names, paths = column_names(fields.names), list(array_paths(fields))
@@ -220,7 +221,7 @@ def split_messages(
     identity = F.struct(*(F.col(MESSAGE)[name].alias(name) for name in IDENTITY))
     several = (
         rows.withColumns({ROW_ID: identity, _LEAD: lead[_LEAD], _SIZE: lead[_SIZE]})
-        .where(F.col(_SIZE).isNotNull() | F.col(BODY_ERROR).isNotNull())
+        .where(F.col(_SIZE).isNotNull() | has_unfit(FieldRead(path, reads_inside=False) for path in leads))
         .dropDuplicates([ROW_ID])  # a slave may have the same message
         .localCheckpoint()
     )
@@ -250,7 +251,8 @@ def split_messages(
     others = F.array_except(positions, selected)
     remainders = _reduced(several.join(found, ROW_ID, "left"), fields, others, others)
     still = matching(remainders).withColumn("_commitlake_still_matches", F.lit(True))
-    by_element = F.coalesce(by_own_array & ~by_message, F.lit(False))
+    # An element in which the predicate lacks a value may be anybody's.
+    by_element = F.coalesce(by_own_array & ~by_message, F.lit(False)) & ~predicate.lacks_values()
     is_shared = by_element & (F.size(others) > 0) & F.col("_commitlake_still_matches").isNull()
     is_undecided = ~is_shared & ~(by_element & (F.size(others) == 0))
     return remainders.join(still, ROW_ID, "left").select(

@@ -15,6 +15,7 @@ from commitlake.pipelines.formatting import size
 from commitlake.pipelines.reading.query.encoding import column_of
 from commitlake.pipelines.storage.body_schemas.decoding import typed_rows
 from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR, MESSAGE
+from commitlake.pipelines.storage.body_schemas.unfit_fields import is_unreadable
 from commitlake.pipelines.storage.body_schemas.versions import read_histories
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -54,7 +55,7 @@ class TypedField:
 
 @dataclass(frozen=True)
 class TypedBody:
-    """A body as the typed view `view` decodes it. If it cannot, there are no `fields` and `error` says why."""
+    """A body as the typed view `view` decodes it, and its `body_error`. An unreadable body has no `fields`."""
 
     view: str
     fields: Sequence[TypedField] = ()
@@ -101,8 +102,9 @@ def typed_body(snapshot: Snapshot, topic: str, content: bytes, stored_ms: int) -
     except StoreError as missing_jar:
         return TypedBody(view, error=str(missing_jar))
     fields = [field for field in decoded.schema if field.name not in (MESSAGE, BODY_ERROR)]
-    ((error, values),) = decoded.select(BODY_ERROR, F.array(*map(_field_text, fields))).collect()
-    if error is not None:
+    texts = F.when(~is_unreadable(), F.array(*map(_field_text, fields)))
+    ((error, values),) = decoded.select(BODY_ERROR, texts).collect()
+    if values is None:
         return TypedBody(view, error=error)
     return TypedBody(
         view,
@@ -110,6 +112,7 @@ def typed_body(snapshot: Snapshot, topic: str, content: bytes, stored_ms: int) -
             TypedField(field.name, field.dataType.simpleString().partition("<")[0], _shortened(value))
             for field, value in zip(fields, values, strict=True)
         ],
+        error,
     )
 
 

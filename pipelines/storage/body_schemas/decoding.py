@@ -3,13 +3,14 @@
 DataFrames try a faster Java function on JSON bodies first, if their session can load it.
 """
 
+import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.body_schemas.avro_bodies import decode_avro_sql
-from commitlake.pipelines.storage.body_schemas.conversion import bind, failure
+from commitlake.pipelines.storage.body_schemas.conversion import bind, described_sql, failure
 from commitlake.pipelines.storage.body_schemas.framing import (
     REGISTRY_NAMES,
     headers_of,
@@ -32,12 +33,15 @@ from commitlake.pipelines.storage.views.read import BROKER_NAME
 _UNREADABLE = "the compressed body is corrupt or expands beyond maxUnpackedBytes"
 _COMPRESSED_IN_CATALOG = "a registered view cannot decompress this body; use commitlake sql or the Python API"
 _EMPTY = "the body is empty, which does not match the {} schema"
+# The first group matches a literal or a name, which `text_literal` and `quoted_name` write without backslashes.
+_NEEDLESS_SPACE = re.compile(r"('[^']*'|`[^`]*`)|(?<=[,)\]=]) | (?=!?=|->)|(?<=->) ")
 
 
 def decode_sql(history: SchemaHistory, body: str, stored_ms: str = "store_timestamp") -> str:
-    """Return SQL that decodes a body into a struct of `fields` and `error`, exactly one of which is NULL.
+    """Return SQL that decodes a body into a struct of `fields` and `error`.
 
-    The session that analyzes it needs `enable_decoding`.
+    A value that does not fit is NULL, and `error` names its field. `fields` is NULL only if the body cannot be read at all.
+    The session that analyzes the SQL needs `enable_decoding`.
 
     Args:
         body: SQL for the uncompressed bytes.
@@ -50,7 +54,7 @@ def decode_sql(history: SchemaHistory, body: str, stored_ms: str = "store_timest
         )
     else:
         decoded = _decode_framed_sql(history, latest.options.framing, "bytes", stored_ms)
-    return with_times_checked(bind("bytes", body, decoded), latest.fields)
+    return described_sql(with_times_checked(bind("bytes", body, decoded), latest.fields))
 
 
 def decode_payload_sql(
@@ -145,11 +149,12 @@ def typed_view_sql(history: SchemaHistory, messages: str, columns: Sequence[str]
     payload = f"IF(sys_flag & {COMPRESSED} = 0, body, NULL)"
     keep = [BROKER_NAME] if BROKER_NAME in columns else []
     nested = [name for name in columns if name not in keep]
-    return (
+    statement = (
         f"SELECT {', '.join(_select_list(history, nested, payload, _COMPRESSED_IN_CATALOG, keep))} "
         f"FROM (SELECT *, {decode_sql(history, payload)} AS decoded FROM {messages} "
         f"WHERE topic = {text_literal(history[-1].topic)}) AS of_topic"
     )
+    return _NEEDLESS_SPACE.sub(r"\1", statement)  # metastores limit its length
 
 
 def with_body_error(rows: DataFrame, histories: Mapping[str, SchemaHistory], now_ms: int) -> DataFrame:

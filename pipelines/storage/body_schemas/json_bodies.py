@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -13,7 +13,6 @@ from commitlake.pipelines.storage.body_schemas.conversion import (
     convert_sql,
     failure,
     scalar_types,
-    shortened,
 )
 from commitlake.pipelines.storage.body_schemas.json_references import (
     hides_reference_sql,
@@ -21,18 +20,24 @@ from commitlake.pipelines.storage.body_schemas.json_references import (
     resolved_sql,
 )
 from commitlake.pipelines.storage.body_schemas.json_schema import from_json_schema
+from commitlake.pipelines.storage.body_schemas.json_shapes import (
+    has_containers,
+    noted_sql,
+    problems_sql,
+    with_string_signs_sql,
+    without_notes_sql,
+)
 from commitlake.pipelines.storage.body_schemas.json_text import (
     MARK,
     charset_error_sql,
     has_emoji_sql,
-    lone_surrogate_sql,
     marked_sql,
     separated_sql,
     shown_sql,
     syntax_error_sql,
     text_sql,
     unescaped_sql,
-    unmarked_sql,
+    with_half_pairs_sql,
 )
 from commitlake.pipelines.storage.body_schemas.json_values import convert_value, parsed_type
 from commitlake.pipelines.storage.body_schemas.versions import InvalidSchemaError, SchemaVersion
@@ -84,80 +89,73 @@ def decode_json_sql(version: SchemaVersion, body: str, header_error: str) -> str
     `header_error` is SQL for an error that, unless it is NULL, explains a body that is not JSON.
     """
     fields, options = version.fields, version.options
-    schema = text_literal(f"bodies ARRAY<{_ddl(parsed_type(fields))}>, last STRING, corrupt STRING")
-    text, values = "text", "parsed"
+    body_type = _ddl(parsed_type(fields))
+    text, values = "t", "j.parsed"
     if any(isinstance(each, t.StringType) for each in scalar_types(fields)):
         # Parsing such bodies twice is slower than unescaping each string, but keeps a view's SQL short.
         has_emoji = has_emoji_sql("text")
-        text = f"IF({has_emoji}, {separated_sql('text')}, text)"
-        values = f"IF({has_emoji}, from_json({unescaped_sql('parsed')}, {schema}, {_OPTIONS}), parsed)"
-    # Parsing the body as an array's element reveals text after the object, which `from_json` would ignore.
-    document = """concat('{"bodies":[', marked, '],"last":""}')"""
-    is_one_object = (
-        "parsed.last IS NOT NULL AND size(parsed.bodies) = 1 AND get(parsed.bodies, 0) IS NOT NULL"
-    )
-    is_unparsed = f"parsed.corrupt IS NOT NULL OR NOT ({is_one_object})"
+        text = f"IF({has_emoji}, {separated_sql('t')}, t)"
+        values = f"IF({has_emoji}, {_parsed_sql(unescaped_sql(values), body_type)}, {values})"
     unparsed = (
         f"coalesce({header_error}, IF(text IS NULL, {charset_error_sql(body, options.charset)}, NULL), "
-        f"{_shape_error_sql(fields, 'marked')}, {syntax_error_sql('text', options)})"
+        f"{syntax_error_sql('text', options)})"
     )
-    # Spark replaces half of a surrogate pair with a question mark.
-    surrogate = lone_surrogate_sql("text")
-    lost_surrogate = (
-        f"contains(text, concat(chr(92), 'u')) AND {surrogate} != '' AND contains(STRING(parsed), '?')"
-    )
-    converted = convert_sql("r", fields, fields, partial(convert_value, options), shown_sql)
+    is_unparsed, hides_reference = _is_unparsed_sql("j.parsed"), hides_reference_sql(version, "marked")
+    is_nested = has_containers(fields)
     errors = {
-        f"{is_unparsed} OR {hides_reference_sql(version, 'marked')}": (
+        is_unparsed if is_nested else f"{is_unparsed} OR {hides_reference}": (
             f"concat_ws('; ', IF({is_unparsed}, {unparsed}, NULL), {reference_error_sql('marked')})"
         ),
         f"contains(text, '{MARK}')": f"'the body contains {MARK}, which the decoder reserves'",
-        lost_surrogate: f"concat('a string has half of a surrogate pair, which is not a character: ', {surrogate})",
     }
     branches = " ".join(f"WHEN {test} THEN {failure(error)}" for test, error in errors.items())
+    misshapen = f"IF(j.noted = '', array(), {problems_sql('j.noted')})" if is_nested else None
+    converted = convert_sql("r", fields, fields, partial(convert_value, options), shown_sql, misshapen)
     outcome = f"CASE {branches} ELSE {bind('r', f'get({values}.bodies, 0)', converted)} END"
-    parsed = f"from_json({document}, {schema}, {_OPTIONS})"
-    marked = resolved_sql(version, marked_sql(text, options), "text")
-    return bind(
-        "text", text_sql(body, options.charset), bind("marked", marked, bind("parsed", parsed, outcome))
+    parsed = f"struct({_parsed_sql(_document_sql('marked'), body_type)} parsed, '' noted)"
+    if is_nested:
+        again = f"IF({is_unparsed} OR {hides_reference}, {_parsed_again_sql(version, body_type)}, j)"
+        # Spark analyzes the two functions at once. Nested, they would exceed spark.sql.analyzer.maxIterations sooner.
+        outcome = f"aggregate(array(1), {parsed}, (j, b) -> {again}, j -> {outcome})"
+    else:
+        outcome = bind("j", parsed, outcome)
+    marked = resolved_sql(version, bind("t", with_half_pairs_sql("text"), marked_sql(text, options)), "text")
+    return bind("text", text_sql(body, options.charset), bind("marked", marked, outcome))
+
+
+def _parsed_again_sql(version: SchemaVersion, body_type: str) -> str:
+    """Return SQL for a body's `noted_sql` and its other values, or for the first attempt `j` if it is invalid JSON."""
+    as_text = _parsed_sql(_document_sql(with_string_signs_sql("marked")), "STRING")
+    parsed = _parsed_sql(_document_sql(without_notes_sql("noted")), body_type)
+    again = bind("noted", noted_sql(version, "whole.bodies[0]"), f"struct({parsed} parsed, noted noted)")
+    return bind("whole", as_text, f"IF({_is_unparsed_sql('whole')}, j, {again})")
+
+
+def _document_sql(body: str) -> str:
+    """Make a body an array's element. That reveals text after the object, which `from_json` would ignore."""
+    return f"""concat('{{"bodies":[', {body}, '],"last":""}}')"""
+
+
+def _parsed_sql(document: str, body_type: str) -> str:
+    schema = text_literal(f"bodies ARRAY<{body_type}>, last STRING, corrupt STRING")
+    return f"from_json({document}, {schema}, {_OPTIONS})"
+
+
+def _is_unparsed_sql(parsed: str) -> str:
+    is_one_value = (
+        f"{parsed}.last IS NOT NULL AND size({parsed}.bodies) = 1 AND get({parsed}.bodies, 0) IS NOT NULL"
     )
+    return f"{parsed}.corrupt IS NOT NULL OR NOT ({is_one_value})"
 
 
 def _ddl(data_type: t.DataType) -> str:
     """Return a type as DDL, which is shorter than JSON. Metastores limit the length of a view's SQL."""
     if isinstance(data_type, t.StructType):
         return (
-            f"STRUCT<{', '.join(f'{quoted_name(field.name)} {_ddl(field.dataType)}' for field in data_type)}>"
+            f"STRUCT<{','.join(f'{quoted_name(field.name)} {_ddl(field.dataType)}' for field in data_type)}>"
         )
     if isinstance(data_type, t.ArrayType):
         return f"ARRAY<{_ddl(data_type.elementType)}>"
     if isinstance(data_type, t.MapType):
         return f"MAP<{_ddl(data_type.keyType)}, {_ddl(data_type.valueType)}>"
     return data_type.simpleString()
-
-
-def _shape_error_sql(fields: t.StructType, text: str) -> str:
-    """Return SQL that names a field of a JSON object that should be an object or array but is not, or NULL."""
-    if not (problems := list(_shape_problems(fields, "root", ""))):
-        return "NULL"
-    error = f"concat('the field ', problem[0], ': ', {shortened(unmarked_sql('problem[1]'))})"
-    return bind("root", f"try_parse_json({text})", bind("problem", f"coalesce({', '.join(problems)})", error))
-
-
-def _shape_problems(data_type: t.DataType, variant: str, path: str) -> Iterator[str]:
-    if not isinstance(data_type, t.StructType | t.ArrayType | t.MapType):
-        return
-    is_array = isinstance(data_type, t.ArrayType)
-    children = f"try_cast({variant} AS {'ARRAY<VARIANT>' if is_array else 'MAP<STRING, VARIANT>'})"
-    if path:
-        problem = text_literal(f"{path} is not of type {'array' if is_array else 'object'}")
-        yield f"IF({children} IS NULL AND to_json({variant}) != 'null', array({problem}, to_json({variant})), NULL)"
-    if isinstance(data_type, t.StructType):
-        for field in data_type:
-            child = f"try_element_at({children}, {text_literal(field.name)})"
-            yield from _shape_problems(field.dataType, child, f"{path}.{field.name}" if path else field.name)
-        return
-    item_type = data_type.elementType if isinstance(data_type, t.ArrayType) else data_type.valueType
-    if problems := list(_shape_problems(item_type, "x", path)):
-        items = children if is_array else f"map_values({children})"
-        yield f"array_min(transform({items}, x -> coalesce({', '.join(problems)})))"

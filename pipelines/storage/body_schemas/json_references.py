@@ -1,7 +1,7 @@
 """Resolve fastjson's references, in SQL for decoding and in Python for inference.
 
 fastjson writes an object that it has already written as `{"$ref":"$.billing"}`. Such a reference is replaced by the value
-at its path. One that remains, such as `$` or `..` for an enclosing object, is an error wherever a column would hide it.
+at its path. One that remains, such as `$` or `..` for an enclosing object, does not fit wherever a column would hide it.
 Any other `$ref`, such as those of JSON Schema, is data.
 """
 
@@ -16,6 +16,7 @@ from commitlake.pipelines.storage.store.sql_text import quoted_name, text_litera
 
 KEY = "$ref"
 PRODUCER_SETTING = "SerializerFeature.DisableCircularReferenceDetect"
+UNRESOLVED = f"cannot be resolved; serialize with {PRODUCER_SETTING}, or leave out fields that form a cycle"
 _TARGET = r'(?:[$](?:[.\[][^"]*+)?|@|[.][.])'
 # The paths that mean the same to fastjson and to `get_json_object`.
 _STEP = r'[.]([^.\[\]\\"*\s]++)|\[(\d{1,9})\]'
@@ -102,8 +103,19 @@ def hides_reference_sql(version: SchemaVersion, marked: str) -> str:
 def reference_error_sql(marked: str) -> str:
     """Return SQL that describes the first reference in the variable `marked`, or NULL."""
     target = f"get(regexp_extract_all({marked}, {text_literal(_REFERENCE)}, 1), 0)"
-    advice = f"cannot be resolved; serialize with {PRODUCER_SETTING}, or leave out fields that form a cycle"
-    return f"concat({text_literal(f'the fastjson {KEY} to ')}, left({target}, 60), ' {advice}')"
+    return f"concat({text_literal(f'the fastjson {KEY} to ')}, left({target}, 60), ' {UNRESOLVED}')"
+
+
+def is_reference_sql(json: str) -> str:
+    """Return SQL that is true if the text of a JSON object is a reference, and otherwise false or NULL."""
+    target = f"from_json({json}, {text_literal(f'`{KEY}` STRING')}).{quoted_name(KEY)}"
+    return f"{target} RLIKE {text_literal(rf'^{_TARGET}\z')}"
+
+
+def reads_key_as_data(kind: t.DataType, is_inferred: bool) -> bool:
+    """Return whether a type is a struct that declares the field `$ref`."""
+    # Release 0.4 inferred the key as a field, next to those that it left NULL.
+    return isinstance(kind, t.StructType) and KEY in kind.names and (not is_inferred or len(kind) == 1)
 
 
 def _mentions_key(text: str) -> str:
@@ -123,12 +135,10 @@ def _outline(kind: t.DataType, is_inferred: bool) -> str | None:
     """Return the DDL of a type that reads only the references which `kind` would hide, or None if it can hide none."""
     match kind:
         case t.StructType():
-            # Release 0.4 inferred the key as a field, next to those that it left NULL.
-            is_declared = KEY in kind.names and (not is_inferred or len(kind) == 1)
             inner = {
                 each.name: _outline(each.dataType, is_inferred) for each in kind if each.name.lower() != KEY
             }
-            fields = inner if is_declared else inner | {KEY: "STRING"}
+            fields = inner if reads_key_as_data(kind, is_inferred) else inner | {KEY: "STRING"}
             listed = ",".join(f"{quoted_name(name)} {ddl}" for name, ddl in fields.items() if ddl)
             return f"STRUCT<{listed}>" if listed else None
         case t.ArrayType():

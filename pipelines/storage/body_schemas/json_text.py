@@ -9,6 +9,10 @@ from commitlake.pipelines.storage.body_schemas.options import BodyOptions
 from commitlake.pipelines.storage.store.sql_text import text_literal
 
 MARK = "~#n#~"
+# Replaces the backslash of an escape that is half of a surrogate pair. Spark would read the escape as a question mark.
+HALF_PAIR = f"?{MARK}"
+# Precedes the bracket or brace with which a string starts, while its quotes are removed.
+STRING_SIGN = f"<{MARK}"
 
 # Java's regular expressions recurse on long input unless every repetition is possessive. \G makes each match continue where
 # the previous one ended, so that the inside of a string is never mistaken for a token.
@@ -19,8 +23,9 @@ _NEXT_LITERAL = rf"\G((?:{_STRING}|[{{}}\[\],: \t\r\n]++|null)*+)({_LITERAL})(?!
 # fastjson does not quote the keys of a map if they are numbers, booleans or null.
 _KEY = rf"(?>{_LITERAL}|null)(?=\s*+:)"
 _NEXT_UNQUOTED_KEY = rf'\G((?:{_STRING}|[^"{{,]++|[{{,](?!\s*+{_KEY}))*+[{{,]\s*+)({_KEY})'
-_ESCAPED_BACKSLASH_OR_PAIR = r"(?i)\\\\|\\ud[89ab]..\\ud[c-f].."
-_SURROGATE = r"(?i)\\ud[89a-f].."
+_NEXT_HALF_PAIR = (
+    r"(?i)\G((?:[^\\]++|\\ud[89ab]..\\ud[c-f]..|\\(?!ud[89a-f]).)*+)\\(?=(?-i:u)d[89a-f]\p{XDigit}{2})"
+)
 # Emoji, and any other character beyond U+FFFF.
 _EMOJI = r"[\x{10000}-\x{10FFFF}]|\\u[dD][89abAB]"
 # Backslashes that are a string's own text, before what could be taken for the rest of an escape.
@@ -119,7 +124,8 @@ def unescaped_sql(parsed: str) -> str:
 def shown_sql(value: str) -> str:
     """Return SQL that displays a parsed value as the body has it: a string in quotes, and anything else without."""
     is_unquoted = f"startswith({value}, '{MARK}') OR left({value}, 1) IN ('{{', '[')"
-    return f"IF({is_unquoted}, {unmarked_sql(value)}, concat('\"', {value}, '\"'))"
+    shown = f"IF({is_unquoted}, {unmarked_sql(value)}, concat('\"', {value}, '\"'))"
+    return f"replace(replace({shown}, '{STRING_SIGN}'), '{HALF_PAIR}', chr(92))"
 
 
 def syntax_error_sql(text: str, options: BodyOptions) -> str:
@@ -132,10 +138,10 @@ def syntax_error_sql(text: str, options: BodyOptions) -> str:
     return f"IF(startswith({text}, '{{') AND {key} != '', {unquoted}, {error})"
 
 
-def lone_surrogate_sql(text: str) -> str:
-    """Return SQL for the first escape in `text` that is half of a surrogate pair, or an empty string."""
-    unpaired = replaced(text, _ESCAPED_BACKSLASH_OR_PAIR, " ")
-    return f"regexp_extract({unpaired}, {text_literal(_SURROGATE)}, 0)"
+def with_half_pairs_sql(text: str) -> str:
+    """Return SQL that puts HALF_PAIR into each escape that is half of a surrogate pair in the variable `text`."""
+    replaced_text = replaced(text, _NEXT_HALF_PAIR, f"$1{HALF_PAIR}")
+    return f"IF(contains({text}, concat(chr(92), 'u')), {replaced_text}, {text})"
 
 
 def utf8_sign(charset: str) -> str:

@@ -5,7 +5,13 @@ from collections.abc import Iterator
 from pyspark.sql import types as t
 
 from commitlake.pipelines.storage.body_schemas.conversion import ROUNDING_ADVICE, Check, Scalar, Slot
-from commitlake.pipelines.storage.body_schemas.json_text import MARK, matches, replaced, unmarked_sql
+from commitlake.pipelines.storage.body_schemas.json_text import (
+    HALF_PAIR,
+    MARK,
+    matches,
+    replaced,
+    unmarked_sql,
+)
 from commitlake.pipelines.storage.body_schemas.options import BodyOptions, EpochUnit
 
 _FROM_TEXT = (
@@ -16,6 +22,7 @@ _FROM_TEXT = (
     t.DateType,
     t.TimestampType,
     t.TimestampNTZType,
+    t.AnsiIntervalType,
 )
 # The patterns have no backslash or dollar sign, which keeps them short in SQL. (?!.) is the end of the text.
 # Java takes minutes to scale a number with millions of digits, or with such an exponent.
@@ -55,8 +62,7 @@ def convert_value(options: BodyOptions, slot: Slot) -> Scalar:
     name = target.simpleString()
     match target:
         case t.StringType():
-            text = f"IF(contains({raw}, '{MARK}'), {unmarked_sql(raw)}, {raw})"
-            return Scalar(text if target == t.StringType() else f"CAST({text} AS {name})")
+            return _string(slot)
         case t.BooleanType():
             return _typed(slot, f"CASE {raw} WHEN '{MARK}true' THEN true WHEN '{MARK}false' THEN false END")
         case t.IntegralType():
@@ -74,19 +80,28 @@ def convert_value(options: BodyOptions, slot: Slot) -> Scalar:
             return _typed(slot, sql, *_truncation(slot, matches(raw, _BELOW_MICROSECONDS), options))
         case t.TimestampType():
             return _timestamp(slot, options)
+        case t.AnsiIntervalType():
+            return _typed(slot, f"try_cast({raw} AS {name})")
         case t.VariantType():
-            return _typed(slot, f"try_parse_json({unmarked_sql(f'to_json({raw})')})", found=f"to_json({raw})")
+            text = f"to_json({raw})"
+            sql = f"IF(contains({text}, '{HALF_PAIR}'), NULL, try_parse_json({unmarked_sql(text)}))"
+            return _typed(slot, sql, found=text)
     return Scalar(raw)
+
+
+def _string(slot: Slot) -> Scalar:
+    raw = slot.raw
+    text = (
+        f"IF(contains({raw}, '{MARK}'), IF(contains({raw}, '{HALF_PAIR}'), NULL, {unmarked_sql(raw)}), {raw})"
+    )
+    sql = text if slot.target == t.StringType() else f"CAST({text} AS {slot.target.simpleString()})"
+    return Scalar(sql, [Check(slot.is_rejected, "has half of a surrogate pair", raw, is_null=True)])
 
 
 def _typed(slot: Slot, sql: str, *checks: Check, found: str | None = None) -> Scalar:
     """Build the conversion `sql`, which is NULL for a value of another type."""
     problem = f"is not of type {slot.target.simpleString()}"
-    return Scalar(sql, [Check(_is_rejected(slot), problem, found or slot.raw), *checks])
-
-
-def _is_rejected(slot: Slot) -> str:
-    return f"{slot.value} IS NULL AND {slot.raw} IS NOT NULL"
+    return Scalar(sql, [Check(slot.is_rejected, problem, found or slot.raw, is_null=True), *checks])
 
 
 def _unquoted(raw: str, otherwise: str = "NULL") -> str:
@@ -127,9 +142,7 @@ def _decimal(slot: Slot, scale: int, options: BodyOptions) -> Scalar:
     raw, name = slot.raw, slot.target.simpleString()
     typed = _typed(slot, f"try_cast(IF({matches(raw, _DECIMAL)}, replace({raw}, '{MARK}'), NULL) AS {name})")
     checks = [
-        Check(
-            f"{_is_rejected(slot)} AND {matches(raw, '^[-+0-9.]+,')}", "has a comma, which is ambiguous", raw
-        )
+        Check(f"{slot.is_rejected} AND {matches(raw, '^[-+0-9.]+,')}", "has a comma, which is ambiguous", raw)
     ]
     checks += typed.checks
     if not options.allow_rounding:
@@ -159,10 +172,10 @@ def _timestamp(slot: Slot, options: BodyOptions) -> Scalar:
     )
     too_large = f"is outside the years 1 to 9999 as epoch {options.epoch_unit}; see --epoch-unit"
     typed = _typed(slot, sql, *_truncation(slot, is_finer, options), *_clock_changes(slot, zone))
-    is_too_large = f"{_is_rejected(slot)} AND {matches(raw, f'^{MARK}-?[0-9]')}"
+    is_too_large = f"{slot.is_rejected} AND {matches(raw, f'^{MARK}-?[0-9]')}"
     checks = [Check(is_too_large, too_large, raw)]
     if zone is None:
-        is_local = f"{_is_rejected(slot)} AND {matches(raw, LOCAL_TIME)}"
+        is_local = f"{slot.is_rejected} AND {matches(raw, LOCAL_TIME)}"
         checks.append(Check(is_local, "has no UTC offset; record the schema with --time-zone", raw))
     return Scalar(sql, [*checks, *typed.checks])
 

@@ -109,7 +109,7 @@ def _unsigned(slot: Slot, bits: int) -> Scalar:
     number = f"IF({slot.raw} < 0, {slot.raw} + {2**bits}, {slot.raw})"
     # Release 0.2 recorded these fields with a signed type of the same size.
     problem = f"is too large for {slot.target.simpleString()}; record the schema again to widen it"
-    is_too_large = Check(f"{slot.value} IS NULL AND {slot.raw} IS NOT NULL", problem, f"STRING({number})")
+    is_too_large = Check(slot.is_rejected, problem, f"STRING({number})", is_null=True)
     return Scalar(f"try_cast({number} AS {slot.target.simpleString()})", [is_too_large])
 
 
@@ -121,7 +121,7 @@ def _time(slot: Slot, options: BodyOptions) -> Scalar:
     found = f"concat({seconds}, ' s, ', {nanos}, ' ns')"
     is_timestamp = isinstance(slot.target, t.TimestampType)
     too_large = OUT_OF_RANGE if is_timestamp else "is too long for an interval"
-    checks = [Check(f"{slot.value} IS NULL AND {slot.raw} IS NOT NULL", too_large, found)]
+    checks = [Check(slot.is_rejected, too_large, found, is_null=True)]
     if not options.allow_rounding:
         problem = "is more precise than microseconds, which needs --allow-rounding"
         checks.append(Check(f"{nanos} % 1000 != 0", problem, found))

@@ -20,23 +20,22 @@ _TIME_TYPES = (t.TimestampType, t.TimestampNTZType, t.DateType)
 
 
 def with_times_checked(outcome: str, fields: t.StructType) -> str:
-    """Wrap a decoder's SQL so that a time out of range is an error, and the unset time of Go and .NET is NULL."""
+    """Wrap a decoder's SQL so that a time out of range does not fit, and the unset time of Go and .NET is NULL."""
     if not any(isinstance(each, _TIME_TYPES) for each in scalar_types(fields)):
         return outcome
-    checked = convert_sql("o.fields", fields, fields, _check_time)
+    checked = convert_sql("o.fields", fields, fields, _check_time, earlier="o.problems", keeps_types=True)
     return bind("o", outcome, f"IF(o.error IS NULL, {checked}, o)")
 
 
 def _check_time(slot: Slot) -> Scalar:
     if isinstance(slot.target, t.TimestampType):
-        micros = f"unix_micros({slot.value})"
-        fails = f"{micros} < {_FIRST_US} OR {micros} >= {_END_US}"
-        found = f"concat(unix_seconds({slot.value}), ' epoch seconds')"
-        sql = f"IF(unix_micros({slot.raw}) = {_UNSET_US}, NULL, {slot.raw})"
-        return Scalar(sql, [Check(fails, OUT_OF_RANGE, found)])
+        micros = f"unix_micros({slot.raw})"
+        sql = f"IF({micros} < {_FIRST_US} OR {micros} >= {_END_US}, NULL, {slot.raw})"
+        found = f"concat(unix_seconds({slot.raw}), ' epoch seconds')"
+        fails = f"{slot.value} IS NULL AND {micros} != {_UNSET_US}"
+        return Scalar(sql, [Check(fails, OUT_OF_RANGE, found, is_null=True)])
     if isinstance(slot.target, _TIME_TYPES):
         year = f"year({slot.raw})"
-        return Scalar(
-            slot.raw, [Check(f"{year} < 1 OR {year} > 9999", OUT_OF_RANGE, f"concat('year ', {year})")]
-        )
+        sql = f"IF({year} < 1 OR {year} > 9999, NULL, {slot.raw})"
+        return Scalar(sql, [Check(slot.is_rejected, OUT_OF_RANGE, f"concat('year ', {year})", is_null=True)])
     return Scalar(slot.raw)

@@ -11,7 +11,7 @@ from commitlake.pipelines.lake.feeds.operation import materialize_feed
 from commitlake.pipelines.lake.names import keeping_names
 from commitlake.pipelines.lake.targets.result import FailureWarnings, MaterializeResult, closing_error
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
-from commitlake.pipelines.lake.topics.refresh import RefreshRequest
+from commitlake.pipelines.lake.topics.planning import RefreshRequest
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.workflows.backoff import Backoff
 from commitlake.pipelines.workflows.materialize import materialize

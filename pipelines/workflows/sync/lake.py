@@ -18,11 +18,12 @@ from commitlake.pipelines.formatting import listed
 from commitlake.pipelines.lake.feeds.formats.recognition import recognize
 from commitlake.pipelines.lake.feeds.model.feed_state import LOADS_TOPIC
 from commitlake.pipelines.lake.operation import MaterializeResult
+from commitlake.pipelines.lake.targets.doubts import DoubtMarks
 from commitlake.pipelines.lake.targets.feed_directory import open_feed
 from commitlake.pipelines.lake.targets.registry import own_names, own_registrations
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.targets.target import Target
-from commitlake.pipelines.lake.topics.refresh import needs_only_new_messages
+from commitlake.pipelines.lake.topics.planning import needs_only_new_messages
 from commitlake.pipelines.lake.topics.shared_scan import SharedScan
 from commitlake.pipelines.reading.query.lake_references import DATABASE
 from commitlake.pipelines.storage.body_schemas.versions import SchemaVersion, read_histories
@@ -98,10 +99,12 @@ class Lake:
         # The locations of the tables that this process has changed, and the names of those that have one.
         self._changed: set[str] = set()
         self._names: dict[str, str] = {}
-        # By topic, the location chosen for its table, that table's last known position, and the state that it has reached.
+        # By topic, the location chosen for its table, that table's last known position, the state that it has reached,
+        # and its number of body errors.
         self._tables: dict[str, str] = {}
         self._offsets: dict[str, int] = {}
         self._done: dict[str, TopicState] = {}
+        self._body_errors: dict[str, int] = {}
         self._feeds: dict[str, _FeedProgress] = {}
         # The locations that this process has refreshed, and those that it has deleted.
         self._refreshed = frozenset[str]()
@@ -161,6 +164,11 @@ class Lake:
         return [error for changes in sorted(self._feeds) for error in self._feeds[changes].errors]
 
     @property
+    def total_body_errors(self) -> int:
+        """The body errors of the topics' tables, each as of its last refresh."""
+        return sum(self._body_errors.values())
+
+    @property
     def is_refreshing_feed(self) -> bool:
         return any(f"the {changes} feed" in self._steps.uncollected for changes in FEED_FORMATS)
 
@@ -205,6 +213,7 @@ class Lake:
             if target.uri in registered and needs_only_new_messages(snapshot, log, target):
                 candidates[topic] = target
                 self._tables[topic], self._offsets[topic] = target.uri, target.position.offset
+                self._body_errors[topic] = DoubtMarks.of(target).total_body_errors(target) or 0
                 self._may_lack_erasures |= target.erasure_mark.is_unchecked
 
         for topic in states if registered else ():
@@ -324,6 +333,7 @@ class Lake:
     ) -> None:
         if isinstance(outcome, TableGone):
             self._done[topic] = state
+            self._body_errors.pop(topic, None)
             if outcome.deleted_uri is not None:
                 self._retired |= {outcome.deleted_uri}
             return
@@ -331,6 +341,7 @@ class Lake:
         self.note_refreshed([outcome.uri])
         if outcome.result.written or outcome.result.deleted:
             self._changed.add(outcome.uri)
+        self._body_errors[topic] = outcome.result.total_body_errors
         next_offset = outcome.result.next_offset
         self._offsets[topic] = next_offset or 0
         if next_offset is not None and next_offset >= log_end:

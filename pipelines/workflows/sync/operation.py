@@ -71,7 +71,7 @@ class SyncResult(OperationResult):
         lag: Messages that still await archiving.
         written: Rows appended to tables, or inserted or updated in those of a change feed.
         deleted: Rows that change feeds deleted.
-        body_errors: Processed messages whose body could not be decoded.
+        body_errors: Processed messages that have a `body_error`, because a value or the whole body does not fit.
         failed_queues: Upstream queues that could not be archived to their end.
         failed_steps: Tables that could not be refreshed, plus a failed erasure, dispatch or maintenance.
         maintain: The result of the maintenance, if it was due.
@@ -79,6 +79,7 @@ class SyncResult(OperationResult):
         deferred_seconds: With `--every`, how long changes have been waiting for the next rewrite of a large table.
         loaded_tables: With `snapshot`, the tables whose rows were read from the database.
         changed_tables: The names of the tables that the run has changed, such as `lake.orders`. None if there are none.
+        total_body_errors: The sum of its tables' `body_errors` in `tables`, which includes those of earlier runs.
     """
 
     topics: int
@@ -95,6 +96,7 @@ class SyncResult(OperationResult):
     deferred_seconds: float | None = field(default=None, metadata=OMIT_IF_NONE)
     loaded_tables: int | None = field(default=None, metadata=OMIT_IF_NONE | SUMMED)
     changed_tables: tuple[str, ...] | None = field(default=None, metadata=OMIT_IF_NONE)
+    total_body_errors: int = 0
 
 
 def sync(
@@ -323,6 +325,7 @@ class SyncJob:
             deferred_seconds=None if spacing is None else spacing.deferred_seconds or 0.0,
             loaded_tables=None if self._snapshots is None else ended.loaded_tables,
             changed_tables=self._lake.changed_names() or None,
+            total_body_errors=self._lake.total_body_errors,
         )
         if outage is not None or errors:
             self._catch_up = CatchUp()

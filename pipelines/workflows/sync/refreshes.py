@@ -14,7 +14,7 @@ from commitlake.pipelines.lake.targets.feed_directory import open_registered
 from commitlake.pipelines.lake.targets.resumption import DIVERGED, SCHEMA_CHANGED
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.targets.target import Target
-from commitlake.pipelines.lake.topics.refresh import RefreshRequest
+from commitlake.pipelines.lake.topics.planning import RefreshRequest
 from commitlake.pipelines.lake.topics.shared_scan import SharedScan
 from commitlake.pipelines.storage.body_schemas.versions import read_histories
 from commitlake.pipelines.storage.store.context import JobContext

@@ -115,8 +115,8 @@ class Store(StoreTables):
     def topic(self, name: str, *, upstream: bool = False) -> DataFrame:
         """Return a topic's messages with the body's fields as columns, followed by `message` and `body_error`.
 
-        `message` is a struct of the columns of `messages`. If a body does not fit the topic's schema, its fields are
-        NULL and `body_error` says why.
+        `message` is a struct of the columns of `messages`. A value that does not fit the topic's schema is NULL, and
+        `body_error` names its field. All fields are NULL if the body cannot be read at all.
 
         Args:
             upstream: Add `message.upstream`, the origin of an archived message as in `archived_messages`.

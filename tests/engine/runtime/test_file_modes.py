@@ -12,7 +12,7 @@ from commitlake import Store
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.engine.runtime.file_modes import follow_umask, process_umask
 from commitlake.pipelines.lake.operation import materialize_topic
-from commitlake.pipelines.lake.topics.refresh import RefreshRequest
+from commitlake.pipelines.lake.topics.planning import RefreshRequest
 
 TOPS = ("store", "backup", "slave", "table", "lake", "export", "rows")
 

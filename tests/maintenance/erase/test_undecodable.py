@@ -10,8 +10,12 @@ from pyspark.logger import PySparkLogger
 from commitlake import BadInput, Store, StoreError
 from commitlake.pipelines.engine.runtime.query_logs import QUERY_LOGGERS
 from commitlake.pipelines.maintenance.erase.predicate import Predicate
+from commitlake.pipelines.maintenance.erase.shared import split_messages
+from commitlake.pipelines.storage.body_schemas.decoding import typed_rows
+from commitlake.pipelines.storage.body_schemas.versions import read_histories
 from commitlake.pipelines.storage.views.read import ViewReader
 from tests.harness import START_MS
+from tests.lake.scenario import TOPIC, Scenario
 
 pytestmark = pytest.mark.slow
 
@@ -42,18 +46,51 @@ def test_undecodable_bodies_need_a_decision(harness) -> None:
         records = Predicate.parse(snapshot, where, topic).matching_records(messages, "physical_offset")
         return len({*records.collect()})
 
-    for where, topic in (("name = 'alice'", "T"), ("body_text LIKE '%alice%'", None)):
+    for where, topic in (("amount = 1", "T"), ("body_text LIKE '%alice%'", None)):
         with pytest.raises(StoreError, match="at least 2 messages") as raised:
             store.erase(where, "ticket 1", topic=topic)
         assert raised.value.code == "BODIES_NOT_SEARCHED"
     assert store.erasures.count() == 0
 
-    assert matched("coalesce(name = 'alice', contains(message.body, binary('alice')))", "T") == 2
+    assert matched("name = 'alice'", "T") == 2
+    assert matched("coalesce(amount = 1, contains(message.body, binary('alice')))", "T") == 2
     assert matched("name = 'alice' AND body_error IS NULL", "T") == 1
     assert matched("message.tags = 'a'", "T") == 1
     assert matched("topic = 'T' AND body_text LIKE '%alice%'") == 2
     in_bytes = "coalesce(body_text LIKE '%alice%', contains(body, binary('alice')))"
     assert store.erase(in_bytes, "ticket 1", dry_run=True).matched == 4
+
+
+def test_only_the_values_that_a_predicate_reads_must_fit(harness) -> None:
+    orders = Scenario(harness(), "ids ARRAY<INT>, lines ARRAY<STRUCT<who: INT, n: INT>>")
+    lines = [{"who": 1, "n": 1}, {"who": 2, "n": "two"}]
+    orders.append({"ids": [1, "7"], "lines": lines})
+    snapshot = orders.store.snapshot()
+    messages = ViewReader(snapshot).with_payload("messages").localCheckpoint()
+
+    def matched(where: str) -> int | str:
+        try:
+            return (
+                Predicate.parse(snapshot, where, TOPIC).matching_records(messages, "physical_offset").count()
+            )
+        except StoreError as refusal:
+            return refusal.code
+
+    expected = {
+        "exists(lines, x -> x.who = 2)": 1,
+        "exists(lines, x -> x.who = 3)": 0,
+        "exists(lines, x -> x.n = 2)": "BODIES_NOT_SEARCHED",
+        "size(filter(ids, x -> x = 7)) > 0": "BODIES_NOT_SEARCHED",
+        "coalesce(size(filter(ids, x -> x = 7)) > 0, contains(message.body, binary('7')))": 1,
+    }
+    assert {where: matched(where) for where in expected} == expected
+
+    history = read_histories(snapshot)[TOPIC]
+    rows = typed_rows(messages, history).localCheckpoint()
+    for field, is_shared in (("who", True), ("n", False)):
+        predicate = Predicate.parse(snapshot, f"exists(lines, x -> x.{field} = 1)", TOPIC)
+        (split,) = split_messages(rows, history[-1].fields, [("lines",)], predicate).collect()
+        assert (split.is_shared, split.is_undecided) == (is_shared, not is_shared)
 
 
 def test_invalid_predicate_is_not_logged(store, monkeypatch) -> None:

@@ -64,7 +64,6 @@ def compare_decoders(messages, history):
 def decode(spark, history, bodies, stored_ms=1000):
     """Return the fields of each body as a tuple, or its error."""
     decoded = typed(spark, history, bodies, stored_ms).collect()
-    assert all(value is None for row in decoded if row.body_error for value in row[:-1])
     return [row.body_error or row[:-1] for row in decoded]
 
 

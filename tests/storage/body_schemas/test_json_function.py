@@ -168,7 +168,7 @@ def test_quoted_numbers_are_read_only_unchanged(spark):
     }
     history = history_of(spark, "json", "n BIGINT, x DOUBLE", quoted_numbers=True)
     rows = compare_decoders(messages_of(spark, [json.dumps(dict([each])) for each in expected]), history)
-    values = [json.loads(row.sql).get("fields") for row in rows]
+    values = [json.loads(row.sql)["fields"] or None for row in rows]
     assert values == [value and {name: value} for (name, _), value in expected.items()]
     assert [row.java is None for row in rows] == [value is None for value in values]
 

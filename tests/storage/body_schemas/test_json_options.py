@@ -41,7 +41,7 @@ def test_errors_name_the_cause_and_the_value(spark):
         '{"stock": "{}"}': 'the field stock is not of type object: "{}"',
         '{"stock": {"a": 1, "a": 2}}': "the field stock has the same key twice",
         '{"stock": {1001: 2}}': "unquoted key 1001, as fastjson writes it, which needs --unquoted-keys",
-        '{"name": "cut \\ud83d"}': "surrogate pair, which is not a character: \\ud83d",
+        '{"name": "cut \\ud83d"}': 'the field name has half of a surrogate pair: "cut \\ud83d"',
         '{"id": 1}\n{"id": 2}': "not a JSON object",
         '{"id": 1}]}': "not a JSON object",
         json.dumps({"id": f"{MARK}1"}): "reserves",

@@ -69,9 +69,12 @@ def test_only_a_recorded_schema_reads_references_as_data(spark):
     (recorded,) = history_of(spark, "json", "a STRUCT<city: STRING>, b STRUCT<city: STRING, `$ref`: STRING>")
     copied, cyclic = body(a={"city": "Ulm"}, b=ref("$.a")), body(b=ref("$"))
     as_data = {copied: {"a": {"city": "Ulm"}, "b": ref("$.a")}, cyclic: {"b": ref("$")}}
-    assert_decodes(spark, [recorded], as_data | {body(b={}, a=ref("$.b")): "$ref to $.b"})
+    assert_decodes(spark, [recorded], as_data | {body(b={}, a=ref("$.b")): '"$.b"'})
     # Release 0.4 inferred such schemas.
-    resolved = {copied: {"a": {"city": "Ulm"}, "b": {"city": "Ulm"}}, cyclic: "$ref to $ cannot"}
+    resolved = {
+        copied: {"a": {"city": "Ulm"}, "b": {"city": "Ulm"}},
+        cyclic: "the field b is a fastjson $ref",
+    }
     assert_decodes(spark, [recorded.as_inferred(0)], resolved)
 
 

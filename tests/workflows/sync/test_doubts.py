@@ -45,7 +45,7 @@ def test_accepted_loss_hides_no_later_one():
 def test_upsert_with_an_undecodable_update_is_inexact(harness):
     orders = Scenario(harness(), "id INT, amount INT")
     orders.append({"id": 1, "amount": 1}, {"id": 1, "amount": 2**40})
-    orders.materialize("--upsert-key", "id")
+    orders.materialize("--upsert-key", "id", "--delete-where", "amount = 0")
     assert verdict(orders.api) == "TARGET_CHANGE_SKIPPED"
     orders.record("id INT, amount BIGINT")
     orders.materialize()
@@ -96,20 +96,25 @@ def test_outage_and_loss_make_an_upsert_inexact(cluster, spark, store, tmp_path)
 
 
 @pytest.mark.slow
-def test_stray_text_does_not_retype_an_established_column(cluster, spark, store, tmp_path):
+def test_stray_text_costs_only_its_own_value(cluster, spark, store, tmp_path):
     api, lake = Store(spark, store.uri), tmp_path / "lake"
     cluster.create("Orders", brokers="a")
 
-    def sync(*amounts):
-        cluster.a.add("Orders", 0, *(json.dumps({"amount": each}) for each in amounts))
-        api.sync(cluster.address, to=lake)
+    def sync(*orders):
+        cluster.a.add(
+            "Orders", 0, *(json.dumps({"amount": amount, "postcode": code}) for amount, code in orders)
+        )
+        result = api.sync(cluster.address, to=lake)
+        return result.body_errors, result.total_body_errors
 
-    sync(*range(200))
-    sync("n/a")
-    assert query(lake / "Orders", "amount", "amount DESC NULLS LAST LIMIT 2") == [(199,), (198,)]
-    assert query(lake / "Orders", "count(body_error)", "1") == [(1,)]
+    assert sync(*((1, 10_000 + n) for n in range(200))) == (0, 0)
+    assert [sync((5_000, "SW1A 1AA")), sync()] == [(1, 1), (0, 1)]
+    error = 'the field postcode is not of type bigint: "SW1A 1AA"'
+    totals = "sum(amount), count(postcode), max(postcode), count(body_error), max(body_error)"
+    assert query(lake / "Orders", totals, "1") == [(5_200, 200, 10_199, 1, error)]
+    assert [each.body_errors for each in api.tables().tables] == [1]
     (version,) = read_histories(api.snapshot())["Orders"]
-    assert (version.established, verdict(api)) == ({("amount",)}, "ok")
+    assert (version.established, verdict(api)) == ({("postcode",)}, "ok")
     assert [key[0] for key in samples(api.metrics().text) if "body_error" in key[0]] == [
         "target_last_body_error_timestamp_seconds"
     ]
