@@ -160,7 +160,7 @@ def _schema_errors(format: str) -> Iterator[None]:
 
 
 def _unusable(format: str, reason: str) -> InvalidSchemaError:
-    if "spark.sql.analyzer.maxIterations" in reason:
+    if "spark.sql.analyzer.maxIterations" in reason or "FAILED_TO_PARSE_TOO_COMPLEX" in reason:
         reason = "its arrays and maps are nested too deeply. Declare an inner one as STRING (JSON) or bytes (Protobuf)."
     return InvalidSchemaError(
         f"Spark cannot use this {format} schema: {with_period(_SPARK_ADVICE.sub('', reason).strip())}"
