@@ -38,6 +38,8 @@ from commitlake.schemas.validations import VALIDATIONS
 
 # `dispatch --rebuild` recreates these tables from the log.
 DERIVED = (CONSUME_QUEUE, MESSAGE_INDEX, PARKED, CLAIMS)
+# Jobs append to these without a transaction version, and no message depends on them.
+RUN_RECORDS = (JOB_RUNS, VALIDATIONS)
 
 TABLES = (
     COMMITLOG,
@@ -105,6 +107,7 @@ __all__ = [
     "REJECTED_MESSAGES",
     "REMAINDERS",
     "REPLICAS",
+    "RUN_RECORDS",
     "STORE_SETTINGS",
     "SUBSCRIPTIONS",
     "SUBSCRIPTION_GROUPS",

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from commitlake.pipelines.engine.spark_internals.delta_files import DataFile, LogDamage, TableFiles
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.storage.provisioning.create import deleted_tables, recorded_generation
 from commitlake.pipelines.storage.store.foreign_changes import ForeignChange, blocking_change
 from commitlake.pipelines.storage.store.store import StoreTables
@@ -152,3 +153,18 @@ def _damage_of(store: StoreTables, table: Table) -> DamagedTable | None:
     data = files.damaged_data()
     checksums = sorted({*files.short_checksums()} - {file.name for file in data})
     return DamagedTable(table, data=data, checksums=checksums) if data or checksums else None
+
+
+def last_intact_version(store: StoreTables, damaged: DamagedTable) -> DeltaSnapshot | None:
+    """Return the latest earlier version in which the damaged partitions are intact, or None."""
+    table = damaged.table
+    files = TableFiles(store.spark, store.path(table))
+    partitions = [file.partition for file in damaged.data]
+    for version in reversed(range(max(files.newest, 0))):
+        found = store.delta(table).at_version(version)
+        if found is None:
+            return None
+        exists = any(file.partition in partitions for file in found.all_files())
+        if exists and not any(file.partition in partitions for file in files.damaged_data(found)):
+            return found
+    return None

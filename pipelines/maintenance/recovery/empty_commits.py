@@ -13,7 +13,7 @@ from commitlake.pipelines.storage.store.foreign_changes import is_own_applicatio
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.times import system_time_ms
-from commitlake.schemas import COMMITLOG, Table
+from commitlake.schemas import COMMITLOG, RUN_RECORDS, Table
 
 # The token of the commit that stands for a lost one.
 LOST_COMMIT = "lost commit"
@@ -42,8 +42,11 @@ def builds_on_lost_commit(
 
 
 def can_give_up(store: StoreTables, table: Table, files: TableFiles, version: int) -> bool:
-    """Return whether a commit is empty, and the table is consistent without it. Earlier commits must be readable."""
-    if version == 0 or not files.is_empty_commit(version):
+    """Return whether a commit is empty or only recorded a run, and the table is consistent without it.
+
+    Earlier commits must be readable.
+    """
+    if version == 0 or not (files.is_empty_commit(version) or table in RUN_RECORDS):
         return False
     later = [action for each in files.commits if each > version for action in files.actions(each) or ()]
     if not later:

@@ -13,7 +13,6 @@ from typing import Any
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.engine.spark_internals.delta_files import DataFile, TableFiles
 from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
@@ -27,6 +26,7 @@ from commitlake.pipelines.maintenance.recovery.damaged import (
     REBUILT,
     DamagedTable,
     damaged_tables,
+    last_intact_version,
 )
 from commitlake.pipelines.maintenance.recovery.discard import (
     LostFiles,
@@ -38,15 +38,14 @@ from commitlake.pipelines.maintenance.recovery.foreign_changes import (
     accept_foreign_change,
     undo_foreign_change,
 )
-from commitlake.pipelines.maintenance.validate.caches import plan_bounds
+from commitlake.pipelines.maintenance.validate.damaged_bounds import begin_bounds, repair_bounds
 from commitlake.pipelines.maintenance.validate.expectations import VIOLATIONS_KEPT, Finding
 from commitlake.pipelines.maintenance.validate.invariant import Invariant
 from commitlake.pipelines.maintenance.validate.repair import rewind_to_log
 from commitlake.pipelines.storage.provisioning.create import make_tables, recreate_tables
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.epochs import LOG_BEGINS
-from commitlake.pipelines.storage.store.holes import holes_of_log, lost_ends
+from commitlake.pipelines.storage.store.holes import holes_of_log
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.row_filter import RowFilter, equal_to
@@ -63,10 +62,10 @@ from commitlake.schemas import (
     PROGRESS,
     QUEUE_BOUNDS,
     REJECTED_MESSAGES,
+    RUN_RECORDS,
     TABLES,
     Table,
 )
-from commitlake.schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_TOPIC
 
 SUITE = "files"
 FILES = Invariant("files", "every file in a Delta log exists with its recorded size", "critical")
@@ -126,12 +125,12 @@ def repair_files(
     others = [each for each in damaged if each.table not in (*DERIVED, PROGRESS, QUEUE_BOUNDS)]
     if any(each.log or each.is_gone for each in others) or (bounds is not None and bounds.log):
         return
-    if bounds is not None and _log_of(damaged) is not None and _last_intact_version(store, bounds) is None:
+    if bounds is not None and _log_of(damaged) is not None and last_intact_version(store, bounds) is None:
         # Rebuilding the bounds needs a readable log, so it has to wait for --cut-damaged.
         recreate_tables(store, [table for table in TABLES if table != QUEUE_BOUNDS])
     else:
         if bounds is not None:
-            _repair_bounds(context, bounds, all(each.table != CONSUMER_OFFSETS for each in damaged))
+            repair_bounds(context, bounds, all(each.table != CONSUMER_OFFSETS for each in damaged))
         make_tables(store)
     if any(each.table == PROGRESS and each.data for each in damaged):
         context.commit(lambda snapshot: Plan((snapshot.replace(PROGRESS, []),)))
@@ -165,7 +164,7 @@ def discard_damaged_data(
         for line in _loss(store, log, damaged):
             context.info(line)
         if _bounds_of(damaged) is not None:
-            _begin_bounds(context, _lost_files(store, log, damaged))
+            begin_bounds(context, _lost_files(store, log, damaged))
         discard_log_files(store, log, _queues_are_whole(damaged), now_ms)
         context.wrote = True
         dispatch(rebuild=True)
@@ -248,8 +247,8 @@ def _repair_log(context: JobContext, store: StoreTables, damaged: DamagedTable) 
             repaired += 1
             continue
         actions = files.commit_from_checksums(each.version)
-        if actions is None and damaged.table == COMMITLOG:  # its appends only add files
-            actions = files.append_from_data_files(each.version, COMMITLOG.statistics)
+        if actions is None and damaged.table in (COMMITLOG, *RUN_RECORDS):  # their appends only add files
+            actions = files.append_from_data_files(each.version, damaged.table.statistics)
         is_lost = actions is None and can_give_up(store, damaged.table, files, each.version)
         if is_lost:
             actions = placeholder(each.version)
@@ -269,7 +268,7 @@ def _repair_log(context: JobContext, store: StoreTables, damaged: DamagedTable) 
                 if damaged.table == COMMITLOG
                 else "its changes are lost"
             )
-            context.warn(f"{name}: {each.name} was empty and cannot be reconstructed, so {lost}.")
+            context.warn(f"{name}: {each.name} {each.wrong} and cannot be reconstructed, so {lost}.")
         else:
             context.info(f"{name}: {each.name} was reconstructed from the table's other files")
         context.wrote = True
@@ -314,103 +313,6 @@ def _quarantine_table(context: JobContext, store: StoreTables, damaged: DamagedT
     context.wrote = True
 
 
-def _repair_bounds(context: JobContext, damaged: DamagedTable, offsets_are_whole: bool) -> None:
-    """Repair the damaged table of queue start and end offsets, by reverting it or else recomputing it from the log.
-
-    An earlier version suffices, because readers add the appends made since.
-
-    Args:
-        offsets_are_whole: Whether `consumer_offsets` is readable.
-    """
-    store = context.store
-    before = _last_intact_version(store, damaged)
-    if before is not None:
-        rows = before.read(store.spark).select(*QUEUE_BOUNDS.names)
-    elif offsets_are_whole:
-        rows = _bounds_from_consumer_offsets(store.snapshot(), store.snapshot().read(COMMITLOG))
-    else:
-        rows = frame_of(store.spark, [], QUEUE_BOUNDS.columns)
-    _expect_no_expiry_since(store.snapshot(), rows)
-    recreate_tables(store, [QUEUE_BOUNDS])  # in case the table was deleted
-    context.commit(
-        lambda snapshot: Plan((snapshot.replace(QUEUE_BOUNDS, _with_lost_ends(snapshot, rows).coalesce(1)),))
-    )
-    if before is None:
-        context.commit(lambda snapshot: plan_bounds(snapshot, store.settings))
-        context.info("queue_bounds: recomputed from the log")
-    else:
-        context.info("queue_bounds: restored from an earlier version; later appends are read from the log")
-
-
-def _begin_bounds(context: JobContext, lost: LostFiles) -> None:
-    """Start rebuilding `queue_bounds`, the table of queue offsets, when the commit log is damaged too.
-
-    This step restores the queues without readable records. The others are added when the damaged log files are discarded.
-    """
-    _expect_not_after(lost.log_offsets.min_offset, LOG_BEGINS)
-    rows = _bounds_from_consumer_offsets(lost.snapshot, lost.left)
-    recreate_tables(context.store, [QUEUE_BOUNDS])
-    context.commit(
-        lambda snapshot: Plan((snapshot.replace(QUEUE_BOUNDS, _with_lost_ends(snapshot, rows).coalesce(1)),))
-    )
-    context.info("queue_bounds: recomputed from the log and the metadata of its lost records")
-
-
-def _bounds_from_consumer_offsets(snapshot: Snapshot, log: DataFrame) -> DataFrame:
-    """Recover the end offsets of empty queues from consumer offsets, so that consumed offsets are not assigned again.
-
-    Args:
-        log: The readable rows of the commit log.
-    """
-    read = snapshot.read(CONSUMER_OFFSETS).where(F.col("next_offset") > 0)
-    read_to = read.groupBy("topic", "queue_id").agg(F.max("next_offset").alias("end"))
-    of_log = log.select("topic", "queue_id").distinct()
-    return read_to.join(of_log, ["topic", "queue_id"], "left_anti").select(
-        "topic",
-        "queue_id",
-        F.col("end").alias("min_offset"),
-        F.col("end").alias("next_offset"),
-        F.lit(-1).cast("long").alias("append_seq"),
-    )
-
-
-def _with_lost_ends(snapshot: Snapshot, bounds: DataFrame) -> DataFrame:
-    """Raise the log and queue end offsets past all lost records, so that their offsets are not assigned again."""
-    if not holes_of_log(snapshot):
-        return bounds
-    latest = bounds.agg(F.max("append_seq").alias("as_of"))
-    both = bounds.join(lost_ends(snapshot), ["topic", "queue_id"], "full").crossJoin(latest)
-    return both.select(
-        "topic",
-        "queue_id",
-        F.coalesce("min_offset", "lost_end").alias("min_offset"),
-        F.greatest("next_offset", "lost_end").alias("next_offset"),
-        F.coalesce("as_of", F.lit(-1)).alias("append_seq"),
-    )
-
-
-def _expect_no_expiry_since(snapshot: Snapshot, bounds: DataFrame) -> None:
-    """Raise StoreError if an earlier version of the queue offsets is too old to restore.
-
-    If retention has deleted messages written after that version, their offsets would be assigned again.
-    """
-    ends = bounds.where((F.col("topic") == LOG_TOPIC) & (F.col("queue_id") == LOG_BOUNDS_QUEUE)).first()
-    first = snapshot.read(COMMITLOG).agg(F.min("physical_offset")).collect()[0][0]
-    # This includes an imported log that starts after byte 0, whose earlier messages expired on the broker.
-    begins = LOG_BEGINS if ends is None else ends.next_offset
-    _expect_not_after(first or 0, begins)
-
-
-def _expect_not_after(first: int, begins: int) -> None:
-    """Raise StoreError if queue offsets cannot be rebuilt because the log from byte `begins` to `first` has expired."""
-    if first > begins:
-        raise StoreError(
-            "queue_bounds cannot be rebuilt: messages newer than its last intact version have expired, so their queues' "
-            "end offsets are unknown. Restore the table from a backup.",
-            code="BACKUP_REQUIRED",
-        )
-
-
 def _discard_damaged(store: StoreTables, damaged: DamagedTable, is_dry_run: bool) -> str:
     """Make a table readable by dropping damaged files, reverting it or recreating it. Returns a description of the loss."""
     table, names = damaged.table, [file.name for file in damaged.data]
@@ -424,7 +326,7 @@ def _discard_damaged(store: StoreTables, damaged: DamagedTable, is_dry_run: bool
             application = None if table.numbered_by == "nothing" else app_id(table)
             _remove_files(store, table, names, application)
         return f"{table.name}: {', '.join(names)} {will} removed; the table's other rows are kept"
-    before = _last_intact_version(store, damaged)
+    before = last_intact_version(store, damaged)
     if before is None and table.numbered_by == "group":
         groups = sorted({_group_of(file) for file in damaged.data})
         if not is_dry_run:
@@ -474,21 +376,6 @@ def _restore(store: StoreTables, damaged: DamagedTable, before: DeltaSnapshot) -
 
 def _replaced(snapshot: Snapshot, table: Table, rows: DataFrame, where: RowFilter, key: str) -> Plan:
     return Plan((snapshot.replace(table, rows.coalesce(1), where, key=key),))
-
-
-def _last_intact_version(store: StoreTables, damaged: DamagedTable) -> DeltaSnapshot | None:
-    """Return the latest earlier version in which the damaged partitions are intact, or None."""
-    table = damaged.table
-    files = TableFiles(store.spark, store.path(table))
-    partitions = [file.partition for file in damaged.data]
-    for version in reversed(range(max(files.newest, 0))):
-        found = store.delta(table).at_version(version)
-        if found is None:
-            return None
-        exists = any(file.partition in partitions for file in found.all_files())
-        if exists and not any(file.partition in partitions for file in files.damaged_data(found)):
-            return found
-    return None
 
 
 def damage_summary(damaged: Sequence[DamagedTable]) -> str:

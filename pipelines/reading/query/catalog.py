@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.spark_internals.files import length_of
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput, describe_failure
 from commitlake.pipelines.reading.query.cluster import ClusterSpec, open_stores
 from commitlake.pipelines.storage.body_schemas.decoding import typed_view_sql
 from commitlake.pipelines.storage.body_schemas.jars import enable_decoding
@@ -55,7 +55,7 @@ def register(
     expect_database_name(database)
     stores = open_stores(context, cluster)
     for store in stores.values():
-        _add_log_constraints(store)
+        _add_log_constraints(context, store)
     if cluster is None:
         _register_store(context.store, database)
     else:
@@ -87,15 +87,23 @@ def broker_databases(database: str, brokers: Iterable[str]) -> dict[str, str]:
     return names
 
 
-def _add_log_constraints(store: StoreTables) -> None:
+def _add_log_constraints(context: JobContext, store: StoreTables) -> None:
     """Make a log of an earlier release refuse an INSERT now, rather than from its next append on."""
     constraints = COMMITLOG.constraint_properties
     if constraints.keys() <= store.delta(COMMITLOG).newest().properties.keys():
         return
     if length_of(store.spark, store.path_of(BACKUP_FILE)) is not None:
         return  # a commit would keep the next backup from continuing this one
-    store.expect_can_commit()
-    set_properties(store.spark, store.uri, store.path(COMMITLOG), constraints)
+    try:
+        store.expect_can_commit()
+        set_properties(store.spark, store.uri, store.path(COMMITLOG), constraints)
+    except Exception as failure:  # registering needs only read access
+        if context.is_interruption(failure):
+            raise
+        context.warn(
+            f"The log of {store.uri} will refuse an INSERT only after its next append, because this job cannot write to "
+            f"it: {describe_failure(failure)}"
+        )
 
 
 def _register_cluster(spark: SparkSession, stores: dict[str, StoreTables], database: str) -> None:

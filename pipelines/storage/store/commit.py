@@ -37,18 +37,15 @@ from commitlake.schemas import (
     CONSUMER_OFFSETS,
     DERIVED,
     FAILURES,
-    JOB_RUNS,
     PROGRESS,
     QUEUE_BOUNDS,
-    VALIDATIONS,
+    RUN_RECORDS,
 )
 
 log = logging.getLogger(__name__)
 
 # A service commits to these in every cycle. Compare-and-swap orders those commits, never a later read of another table.
 _STEADY_TABLES = (COMMITLOG, CONSUMER_OFFSETS, FAILURES, PROGRESS, QUEUE_BOUNDS, *DERIVED)
-# A job that only reads also appends to these, which leaves the store's format as it is.
-_RECORDS_OF_RUNS = (JOB_RUNS, VALIDATIONS)
 
 
 @dataclass
@@ -154,8 +151,8 @@ def _is_unmodified_import(snapshot: Snapshot) -> bool:
 
 def _write(store: StoreTables, writes: Sequence[Write], committed: CommitResult) -> None:
     """Perform the writes concurrently. A failure is raised after all of them have finished."""
-    if all(write.table in _RECORDS_OF_RUNS for write in writes):
-        store.expect_can_commit()
+    if all(write.table in RUN_RECORDS for write in writes):
+        store.expect_can_commit()  # a job that only reads leaves the store's format as it is
     else:
         store.expect_writable()
     if all(write.only_compacts for write in writes):

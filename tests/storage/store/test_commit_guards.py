@@ -1,5 +1,6 @@
 """No commit takes a version whose commit file was lost, so a repair can still restore that commit."""
 
+import json
 from pathlib import Path
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 from commitlake.pipelines.engine.spark_internals.delta_commits import commit_file
 from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.flushing import hadoop_checksum
 from commitlake.pipelines.maintenance.maintain.upkeep import compact_table, vacuum
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
@@ -77,3 +79,26 @@ def test_lost_compaction_is_restored_as_a_compaction(harness):
     assert "another tool" not in running.run("validate", START_MS, "--repair").stderr
     assert not store.delta(CUTS).update().last_commit.changes_rows
     assert (store.snapshot().file_count(CUTS), len(store.snapshot().rows(CUTS))) == (1, 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("has_data_file", "rows"), [(True, 2), (False, 1)])
+def test_lost_record_of_a_run_never_blocks_its_table(harness, has_data_file, rows):
+    running = harness()
+    store = running.store
+    for _ in range(2):
+        append(store, JOB_RUNS)
+    last = store.delta(JOB_RUNS).update().last_commit
+    lost = lose_last_commit(store, JOB_RUNS)
+    # As for a table of more than 50 files.
+    checksum = json.loads(lost.with_suffix(".crc").read_text())
+    del checksum["allFiles"]
+    lost.with_suffix(".crc").write_text(json.dumps(checksum))
+    hadoop_checksum(lost.with_suffix(".crc")).unlink(missing_ok=True)
+    if not has_data_file:
+        (name,) = (action["add"]["path"] for action in last.actions if "add" in action)
+        Path(store.path(JOB_RUNS), name).unlink()
+
+    running.job("validate", START_MS, "--repair", "--suite", "settings")
+    append(store, JOB_RUNS)
+    assert store.job_runs.count() == rows + 1

@@ -8,6 +8,7 @@ from deltalake import DeltaTable, write_deltalake
 from deltalake.exceptions import DeltaError
 
 from commitlake.pipelines.engine.spark_internals.delta_commits import DeltaCommit
+from commitlake.pipelines.storage.store import commit_safety
 from commitlake.pipelines.storage.store.foreign_changes import ForeignChange, first_foreign_change
 from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.table_commit import set_properties
@@ -98,6 +99,18 @@ def test_registered_log_of_a_release_refuses_an_insert(spark, commitlake, unpack
         assert pl.read_delta("store/commitlog").height == spark.table("released.commitlog").count()
     finally:
         spark.sql("DROP DATABASE IF EXISTS released CASCADE")
+
+
+@pytest.mark.slow
+def test_earlier_store_is_registered_without_write_access(store, commitlake, monkeypatch):
+    unset = dict.fromkeys(COMMITLOG.constraint_properties)
+    set_properties(store.spark, store.uri, store.path(COMMITLOG), unset)
+    monkeypatch.setattr(commit_safety, "unsafe_commit_reason", lambda spark, uri: "it is read-only")
+    try:
+        run = commitlake("register", "--store", store.uri, "--database", "read_only")
+        assert (run.exit_status, "after its next append" in run.stderr) == (0, True)
+    finally:
+        store.spark.sql("DROP DATABASE IF EXISTS read_only CASCADE")
 
 
 @pytest.mark.slow
