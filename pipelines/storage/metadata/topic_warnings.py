@@ -8,6 +8,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.formatting import listed, plural
 from commitlake.pipelines.storage.metadata.deleted_groups import deleted_groups
+from commitlake.pipelines.storage.metadata.new_subscriptions import new_subscriptions
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, Topics, read_topics
 from commitlake.pipelines.storage.rocketmq.names import (
     HALF_TOPIC,
@@ -21,7 +22,7 @@ from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_o
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import read_view
-from commitlake.schemas import CONSUMER_OFFSETS, SUBSCRIPTIONS
+from commitlake.schemas import CONSUMER_OFFSETS
 
 MAX_QUEUES_LISTED = 20
 # For each view of pending messages: the noun for its rows, and the system topics that hold them.
@@ -178,10 +179,9 @@ def read_backlogs(snapshot: Snapshot, topics: set[str]) -> dict[str, TopicBacklo
     for row in snapshot.rows(CONSUMER_OFFSETS):
         if row.topic in stored and row.group not in deleted:
             readers[row.topic].setdefault((row.group, row.client_id), {})[row.queue_id] = row.next_offset
-    started = {(group, topic) for topic, clients in readers.items() for group, _ in clients}
-    for row in snapshot.rows(SUBSCRIPTIONS):
-        if row.topic in stored and row.group not in deleted and (row.group, row.topic) not in started:
-            readers[row.topic][row.group, ""] = {}
+    for group, topic in new_subscriptions(snapshot):
+        if topic in stored:
+            readers[topic][group, ""] = {}
     return {topic: _backlog(ends, readers[topic]) for topic, ends in stored.items()}
 
 
