@@ -32,7 +32,7 @@ def is_undecided(snapshot: Snapshot, definition: Definition, schema: t.StructTyp
     spark, history = snapshot.store.spark, read_histories(snapshot).get(definition.topic)
     columns = named_columns(schema, "--upsert-key", definition.upsert_key)
     columns += named_columns(schema, "--order-by", definition.order_by)
-    paths = [(name.lower(),) for name in columns]
+    paths: list[tuple[str, ...]] = [(name.lower(),) for name in columns]
     if definition.delete_where:
         uses = reads_of_expression(spark, definition.delete_where).column_uses
         paths += [each.path for each in uses]
