@@ -20,6 +20,7 @@ from commitlake.pipelines.engine.spark_internals import (
     read_only,
     sessions,
 )
+from commitlake.pipelines.engine.spark_internals.column_uses import ColumnUse
 from commitlake.pipelines.errors import BadInput
 
 pytestmark = pytest.mark.quick
@@ -149,6 +150,18 @@ def test_parser_reads_of_query(spark):
 
 def parsed(spark, expression):
     return jvm.java_session(spark).sessionState().sqlParser().parseExpression(expression)
+
+
+def test_column_uses_column_uses(spark):
+    """Uses the unresolved attributes, aliases, functions and filters of Catalyst's parser."""
+    query = "SELECT A.b AS c, explode(items) AS item, upper(d) FROM t WHERE e > 0"
+    assert set(parser.reads_of_query(spark, query).column_uses) == {
+        ColumnUse(("a", "b"), ("c",), is_plain=True),
+        ColumnUse(("items",), ("item",), is_plain=True, decides_rows=True),
+        ColumnUse(("d",)),
+        ColumnUse(("e",), decides_rows=True),
+        ColumnUse((), ("t",), is_plain=True),
+    }
 
 
 def test_plan_trees_walk(spark):

@@ -370,6 +370,13 @@ def test_sessions_delta_version(spark):
     assert sessions.delta_version.__wrapped__(spark) == version("delta-spark")
 
 
+def test_sessions_java_installation(spark):
+    """Uses the JVM's system properties."""
+    major, home = sessions.java_installation(spark)
+    assert major >= 25
+    assert f'JAVA_VERSION="{major}' in Path(home, "release").read_text()
+
+
 def test_sessions_cloned(spark):
     """Uses SparkSession.cloneSession in Java."""
     spark.conf.set("spark.sql.session.timeZone", "UTC")
