@@ -22,7 +22,7 @@ CYCLE = CycleResult(dispatch=DispatchResult(1, 2, 100), deliver=DeliverResult(1,
 @pytest.mark.parametrize(
     ("earlier", "later", "total"),
     [
-        (PutResult(2, 1, 3, None, 10, "A"), PutResult(4, 7, 2, 10, 30, "B"), PutResult(6, 1, 3, 10, 30, "B")),
+        (PutResult(2, 1, 3, None, 10, "A"), PutResult(4, 7, 2, 10, 30, "B"), PutResult(6, 1, 5, 10, 30, "B")),
         (ReplicateResult(1, 5, 3), ReplicateResult(2, 9, None), ReplicateResult(3, 9, 3)),
         (PublishResult(1, 0, 2, 1), PublishResult(1, 0, 2, 0), PublishResult(2, 0, 4, 0)),
         (PublishResult(1, 0, 2, 0, 3), PublishResult(0, 0, 2, 0, 3), PublishResult(1, 0, 2, 0, 3)),
