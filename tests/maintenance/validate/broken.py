@@ -157,8 +157,8 @@ def break_state(store: StoreTables) -> None:
         ("g", "orders", 2, "", 0, 0, START_MS),
     )
     add(store, IN_FLIGHT, ("g", "orders", 3, 4_000, 1, START_MS))
-    add(store, STORE_SETTINGS, ("maxMesageSize", "1"))
     add(store, TOPICS, *[tuple(row) for row in store.topics.where("topic = 'orders'").collect()])
+    add(store, STORE_SETTINGS, ("maxMesageSize", "1"))  # last, because no job can commit after it
 
 
 def add_short_append(store: StoreTables) -> None:
