@@ -137,30 +137,19 @@ class Predicate:
             hidden[names[name]] = F.when(~is_unfit, F.col(quoted_name(names[name])))
         return typed.withColumns(hidden) if hidden else typed
 
-    def lacks_values(self) -> Column:
-        """Test whether a row of a typed view has NULL in place of something that the predicate may read in its body."""
-        if self.reads_text or not self.fields:
-            return F.col(BODY_ERROR).isNotNull()
-        return has_unfit(self.fields)
-
     def _expect_decided(self, rows: DataFrame) -> None:
         prefix = "" if self.history is None else f"{MESSAGE}."
-        causes = [
-            *([f"{BODY_ERROR} IS NOT NULL"] if self.reads_fields else []),
-            *([f"{prefix}body_text IS NULL"] if self.reads_text else []),
-        ]
-        undecodable = " OR ".join(causes)
-        # A timer's cancellation has a placeholder for a body.
-        has_body = f"length({prefix}body) > 0 AND {prefix}properties['TIMER_DEL_UNIQKEY'] IS NULL"
-        is_unknown = has_unfit(self.fields) if self.reads_fields else F.lit(False)
+        is_unknown = has_unfit(self.fields)
         if self.reads_text:
             is_unknown |= F.col(f"{prefix}body_text").isNull()
+        # A timer's cancellation has a placeholder for a body.
+        has_body = f"length({prefix}body) > 0 AND {prefix}properties['TIMER_DEL_UNIQKEY'] IS NULL"
         undecided = rows.where(is_unknown).where(has_body).where(F.expr(self.where).isNull())
         if count := undecided.count():
             raise StoreError(
-                f"--where cannot be evaluated for at least {plural(count, 'message')} whose body cannot be decoded "
-                f"({undecodable}). Nothing was erased. To search the bytes of such bodies, write the predicate as "
-                f"`coalesce(CONDITION, contains({prefix}body, binary('TEXT')))`, or to keep them as "
+                f"--where cannot be evaluated for at least {plural(count, 'message')}, because a value that it reads "
+                "does not fit the schema or is not text. Nothing was erased. To search the bytes of such bodies, write "
+                f"the predicate as `coalesce(CONDITION, contains({prefix}body, binary('TEXT')))`, or to keep them as "
                 "`coalesce(CONDITION, false)`.",
                 code="BODIES_NOT_SEARCHED",
             )

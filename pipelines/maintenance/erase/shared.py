@@ -28,7 +28,7 @@ from commitlake.pipelines.maintenance.erase.feed_messages import CANAL_ROWS, spl
 from commitlake.pipelines.maintenance.erase.predicate import ROW_ID, Predicate
 from commitlake.pipelines.maintenance.erase.row_set import RowSet
 from commitlake.pipelines.storage.body_schemas.decoding import typed_rows
-from commitlake.pipelines.storage.body_schemas.names import MESSAGE, column_names
+from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR, MESSAGE, column_names
 from commitlake.pipelines.storage.body_schemas.unfit_fields import FieldRead, has_unfit
 from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory, read_histories
 from commitlake.pipelines.storage.log.redactions import IDENTITY
@@ -251,8 +251,8 @@ def split_messages(
     others = F.array_except(positions, selected)
     remainders = _reduced(several.join(found, ROW_ID, "left"), fields, others, others)
     still = matching(remainders).withColumn("_commitlake_still_matches", F.lit(True))
-    # An element in which the predicate lacks a value may be anybody's.
-    by_element = F.coalesce(by_own_array & ~by_message, F.lit(False)) & ~predicate.lacks_values()
+    # A remainder has no `body_error`, so later erasures and rebuilds would trust the NULL of a value that does not fit.
+    by_element = F.coalesce(by_own_array & ~by_message, F.lit(False)) & F.col(BODY_ERROR).isNull()
     is_shared = by_element & (F.size(others) > 0) & F.col("_commitlake_still_matches").isNull()
     is_undecided = ~is_shared & ~(by_element & (F.size(others) == 0))
     return remainders.join(still, ROW_ID, "left").select(

@@ -10,9 +10,6 @@ from pyspark.logger import PySparkLogger
 from commitlake import BadInput, Store, StoreError
 from commitlake.pipelines.engine.runtime.query_logs import QUERY_LOGGERS
 from commitlake.pipelines.maintenance.erase.predicate import Predicate
-from commitlake.pipelines.maintenance.erase.shared import split_messages
-from commitlake.pipelines.storage.body_schemas.decoding import typed_rows
-from commitlake.pipelines.storage.body_schemas.versions import read_histories
 from commitlake.pipelines.storage.views.read import ViewReader
 from tests.harness import START_MS
 from tests.lake.scenario import TOPIC, Scenario
@@ -85,12 +82,25 @@ def test_only_the_values_that_a_predicate_reads_must_fit(harness) -> None:
     }
     assert {where: matched(where) for where in expected} == expected
 
-    history = read_histories(snapshot)[TOPIC]
-    rows = typed_rows(messages, history).localCheckpoint()
-    for field, is_shared in (("who", True), ("n", False)):
-        predicate = Predicate.parse(snapshot, f"exists(lines, x -> x.{field} = 1)", TOPIC)
-        (split,) = split_messages(rows, history[-1].fields, [("lines",)], predicate).collect()
-        assert (split.is_shared, split.is_undecided) == (is_shared, not is_shared)
+
+def test_message_with_a_bad_value_is_not_split(harness) -> None:
+    orders = Scenario(harness(), "lines ARRAY<STRUCT<who: INT, n: INT>>")
+    orders.put(
+        {"lines": [{"who": 1, "n": 1}, {"who": 2, "n": "two"}]},
+        {"lines": [{"who": 1, "n": 3}, {"who": 2, "n": 4}]},
+        {"lines": [{"who": 3, "n": "five"}]},
+    )
+    orders.materialize("--select", "inline(lines)")
+    where = "exists(lines, x -> x.who = {})".format
+    with pytest.raises(StoreError) as raised:
+        orders.api.erase(where(1), "ticket 1", topic=TOPIC)
+    assert raised.value.code == "ERASURE_COVERS_OTHERS"
+
+    orders.api.erase(where(1), "ticket 1", topic=TOPIC, whole_messages=True)
+    assert orders.values("who", "n") == [(2, 4), (3, None)]
+    orders.api.erase(where(3), "ticket 2", topic=TOPIC)  # it has nobody else's row
+    orders.materialize("--rebuild")
+    assert orders.values("who", "n") == [(2, 4)]
 
 
 def test_invalid_predicate_is_not_logged(store, monkeypatch) -> None:
