@@ -214,6 +214,23 @@ def test_released_unique_topics_holds_and_doubts_continue(commitlake: Commitlake
     assert len(list_kept(Path("kept"))) == 2
     assert differing_tables(case) == ["lake/canal/shop/orders", "lake/canal/shop/people"]
 
+    def recorded(part: str) -> dict:
+        (step,) = (each for each in case["follow_up"] if part in each["command"])
+        return step
+
+    # That release made a whole row NULL for one bad value, so the first refresh repairs two tables. It skipped the second
+    # change of `stock`'s id 1, whose amount is too large, and would skip id 3, whose time has no zone.
+    recorded("--to stock --take-over")["result"] |= {"written": 3, "skipped": 0}
+    recorded("from lake.stock")["result"]["rows"] = 3
+    recorded("from lake.stock")["rows"] = [
+        {"id": 1, "amount": None},
+        {"id": 2, "amount": 2},
+        {"id": 3, "amount": 3},
+    ]
+    recorded("tables --store")["result"]["problems"] = 0
+    # The last row of `Events`, whose amount is text, is written again with the two new ones.
+    recorded("--to lake/Events --take-over")["result"]["written"] = 3
+
     assert_feeds_catch_up(commitlake, case)
 
 
