@@ -122,7 +122,7 @@ def _delete(
         change.remove(touched)
         marks = DoubtMarks.of(change.target)
         if marks.body_errors > 0 and not definition.select:
-            change.versions |= with_rows_counted(marks, change, 0, only_appends=False).versions_after(marks)
+            change.versions |= with_rows_counted(marks, change, 0).versions_after(marks)
     if deleted and definition.changes:
         change.versions[HAS_ERASED_ROWS] = 1
     change.commit()

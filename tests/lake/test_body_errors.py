@@ -1,11 +1,14 @@
 """A value that does not fit costs a table only that value, decides nothing, and is counted."""
 
 import pytest
+from deltalake import DeltaTable
 from pyspark.sql import functions as F
 
+from commitlake import BadInput
 from commitlake.pipelines.lake.targets.doubts import DoubtMarks
-from commitlake.pipelines.lake.targets.target import change_target
+from commitlake.pipelines.lake.targets.target import TargetChange, change_target
 from tests.harness import START_MS
+from tests.lake.marking import has_written_vectors, marking_small_tables
 from tests.lake.scenario import DAY_MS, TOPIC, Scenario, expire_segments
 
 pytestmark = pytest.mark.slow
@@ -31,7 +34,9 @@ def test_upsert_applies_a_row_with_another_bad_value(harness, marking):
     orders.append(
         {"id": 0, "v": 2, "zip": 2}, {"id": 1, "v": 2, "gone": True, "zip": "x"}, {"id": 3, "v": 2, "zip": []}
     )
-    result = orders.materialize()
+    with marking_small_tables(True):
+        result = orders.materialize()
+    assert has_written_vectors(orders.harness.directory) == (marking == "--deletion-vectors")
     assert [result[name] for name in ("body_errors", "total_body_errors", "skipped")] == [2, 2, 0]
     rows = orders.target.rows.where("id < 4").select("id", "v", "zip").collect()
     assert sorted(rows) == [(0, 2, 2), (2, 1, None), (3, 2, None)]
@@ -64,6 +69,50 @@ def test_bad_value_decides_no_key_order_deletion_or_row(harness):
         "lake.projected": ("ok", 4),
     }
     assert orders.api.validate(suite=["targets"]).broken == 0
+
+
+def test_deletion_depends_only_on_the_fields_of_items_that_it_reads(harness):
+    orders = Scenario(harness(), "id INT, lines ARRAY<STRUCT<`the qty`: INT, price: INT>>")
+    (selected,) = targets(orders, "selected")
+    orders.append(*({"id": key, "lines": []} for key in range(4)))
+    orders.append(
+        {"id": 0, "lines": [{"the qty": -1, "price": "x"}]},
+        {"id": 1, "lines": [{"the qty": 1, "price": "x"}]},
+        {"id": 2, "lines": [{"the qty": "x", "price": 1}]},
+        {"id": 3, "lines": ["x"]},
+    )
+    for target, column, select in (
+        (orders, "lines", ()),
+        (selected, "items", ("--select", "id, lines AS items")),
+    ):
+        where = f"exists({column}, x -> x.the_qty < 0)"
+        assert target.materialize(*select, "--upsert-key", "id", "--delete-where", where)["skipped"] == 2
+        assert target.state("id", column) == {1: [{"the_qty": 1, "price": None}], 2: [], 3: []}
+
+
+def test_count_reads_only_the_changed_files(harness, monkeypatch):
+    orders = Scenario(harness(), "id INT, zip INT")
+    orders.append({"id": 1, "zip": "x"}, {"id": 2, "zip": "x"})
+    orders.materialize("--upsert-key", "id", "--partition-by", "id")
+    counted, count_texts, read = [], TargetChange.count_texts, TargetChange.read
+
+    def recording(change, *arguments):
+        with monkeypatch.context() as patch:
+            patch.setattr(change, "read", lambda files: counted.extend(files) or read(change, files))
+            return count_texts(change, *arguments)
+
+    def refresh(*bodies, **columns):
+        counted.clear()
+        orders.append(*bodies, **columns)
+        return orders.materialize()["total_body_errors"], [file.name.partition("/")[0] for file in counted]
+
+    monkeypatch.setattr(TargetChange, "count_texts", recording)
+    assert refresh({}, topic="Other") == (2, [])
+    assert refresh({"id": 3, "zip": 3}, {"id": 4, "zip": "x"}) == (3, [])
+    assert refresh({"id": 1, "zip": 1}) == (2, ["id=1"])
+
+    DeltaTable(orders.to).delete("id = 2")
+    assert orders.materialize("--rebuild")["total_body_errors"] == 2
 
 
 def test_count_follows_appends_schemas_and_erasures(harness):
@@ -123,4 +172,24 @@ def test_tables_of_earlier_releases_are_repaired(harness):
     assert statuses(orders)["lake.target"] == (SKIPPED, 1)
     orders.materialize("--accept-gaps")
     assert statuses(orders)["lake.target"] == ("ok", 1)
-    assert current.error("--rebuild", "--delete-where", "zip IS NULL") == "TARGET_HAS_EXPIRED_ROWS"
+
+
+def test_advice_keeps_expired_rows_and_later_deletions(harness):
+    orders = Scenario(harness(mappedFileSizeCommitLog="4096"), SCHEMA)
+    orders.put({"id": 1, "v": 1}, {"id": 2, "v": "x"}, {"id": 3, "v": 1}, {"id": 4})
+    orders.materialize("--upsert-key", "id")
+    later = START_MS + 9 * DAY_MS
+    orders.api.send("Other", "x" * 3_900, force_clock=True, now_ms=later)
+    orders.materialize()
+    orders.api.dispatch()
+    assert expire_segments(orders.harness, later, hours=72) == 1
+
+    with pytest.raises(BadInput) as raised:
+        orders.api.materialize(to=orders.to, rebuild=True, delete_where="v IS NULL OR gone")
+    assert raised.value.code == "TARGET_HAS_EXPIRED_ROWS"
+    orders.materialize("--rebuild", "--delete-where", str(raised.value).split("`")[-2])
+    assert orders.values("id") == [1, 2, 3]
+    orders.put({"id": 1, "v": 2, "gone": True, "zip": "x"}, now=later)
+    orders.materialize()
+    assert orders.values("id") == [2, 3]
+    assert statuses(orders) == {"lake.target": ("ok", 1)}

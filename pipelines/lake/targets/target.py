@@ -278,13 +278,25 @@ class TargetChange:
         stored = with_mapping_of(StructType.fromJson(json.loads(metadata["schemaString"])), columns)
         return self.spark.read.schema(physical_schema(stored)).parquet(*paths).toDF(*columns.names)
 
-    def count_texts(self, column: str) -> int:
-        """Count the rows that have a value in a STRING column after the change. It must not be a partition column."""
-        added = set(self._added)
-        kept = [file for file in self.resulting_files() if file not in added]
-        parts = [self.read(kept)] if kept and column in self.target.rows.columns else []
-        parts += [self.read_added(self._added, StructType().add(column, "string"))] if added else []
-        return sum(rows.where(F.col(column).isNotNull()).count() for rows in parts)
+    def count_texts(self, column: str, before: int | None = None) -> int:
+        """Count the rows that have a value in a STRING column after the change. It must not be a partition column.
+
+        Args:
+            before: The count before the change. With it, only the files that the change touches are read.
+        """
+        has_text, added = F.col(column).isNotNull(), set(self._added)
+
+        def stored(files: Sequence[AddAction]) -> int:
+            may_have_texts = files and before != 0 and column in self.target.rows.columns
+            return self.read(files).where(has_text).count() if may_have_texts else 0
+
+        if before is None:
+            count = stored([file for file in self.resulting_files() if file not in added])
+        else:
+            count = before - stored(self._removed) + stored(self._marked)
+        if added:
+            count += self.read_added(self._added, StructType().add(column, "string")).where(has_text).count()
+        return count
 
     def remove(self, files: Sequence[AddAction]) -> None:
         self._removed += files

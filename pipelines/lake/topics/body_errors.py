@@ -53,12 +53,22 @@ def count_body_errors(
     return BodyErrors(count, errors.join(known, OFFSET, "left_anti").count(), first, undecided)
 
 
-def with_rows_counted(marks: DoubtMarks, change: TargetChange, added: int, only_appends: bool) -> DoubtMarks:
-    """Update the total of a target without `select`, after a change has read `added` messages with an error."""
+def with_rows_counted(
+    marks: DoubtMarks,
+    change: TargetChange,
+    added: int,
+    *,
+    only_appends: bool = False,
+    is_rebuild: bool = False,
+) -> DoubtMarks:
+    """Update the total of a target without `select`, after a change has read `added` messages with an error.
+
+    A rebuild counts the whole table, because the total may include rows that another tool has deleted.
+    """
     known = marks.total_body_errors(change.target)
     if known is not None and (only_appends or not (known or added)):
         return replace(marks, body_errors=known + added)
-    return replace(marks, body_errors=change.count_texts(BODY_ERROR))
+    return replace(marks, body_errors=change.count_texts(BODY_ERROR, None if is_rebuild else known))
 
 
 def with_messages_counted(

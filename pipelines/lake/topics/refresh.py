@@ -306,7 +306,10 @@ def _with_body_errors(
     if plan.definition.select:
         return with_messages_counted(marks, plan.snapshot, target, range(log_start, plan.start), found)
     only_appends = plan.decision.action == "continue" and not plan.definition.upsert_key
-    return with_rows_counted(replace(marks, body_error_at=NONE), change, found.count, only_appends)
+    marks = replace(marks, body_error_at=NONE)
+    return with_rows_counted(
+        marks, change, found.count, only_appends=only_appends, is_rebuild=plan.is_rebuild
+    )
 
 
 def _warn_of_lost_rows(context: JobContext, plan: RefreshPlan, target: Target) -> None:

@@ -18,7 +18,13 @@ from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.topics.body_errors import errors_of
 from commitlake.pipelines.lake.topics.rows import select_query
 from commitlake.pipelines.lake.topics.upsert import IS_SKIPPED
-from commitlake.pipelines.storage.body_schemas.unfit_fields import fields_behind, has_unfit
+from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR
+from commitlake.pipelines.storage.body_schemas.unfit_fields import (
+    FieldRead,
+    columns_behind,
+    fields_behind,
+    has_unfit,
+)
 from commitlake.pipelines.storage.body_schemas.versions import read_histories
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.sql_text import quoted_name
@@ -32,12 +38,14 @@ def is_undecided(snapshot: Snapshot, definition: Definition, schema: t.StructTyp
     spark, history = snapshot.store.spark, read_histories(snapshot).get(definition.topic)
     columns = named_columns(schema, "--upsert-key", definition.upsert_key)
     columns += named_columns(schema, "--order-by", definition.order_by)
-    paths: list[tuple[str, ...]] = [(name.lower(),) for name in columns]
+    reads = {FieldRead((name.lower(),)) for name in columns}
     if definition.delete_where:
-        uses = reads_of_expression(spark, definition.delete_where).column_uses
-        paths += [each.path for each in uses]
+        reads |= columns_behind(reads_of_expression(spark, definition.delete_where).column_uses)
     uses = reads_of_query(spark, select_query(snapshot, definition)).column_uses if definition.select else []
-    outputs = {_before_renaming(path, schema) for path in paths}
+    outputs = set()
+    for read in reads:
+        path = _before_renaming(read.path, schema)
+        outputs.add(FieldRead(path, read.reads_inside or len(path) < len(read.path)))
     return has_unfit(fields_behind(uses, outputs, history[-1].fields if history else _WITHOUT_SCHEMA))
 
 
@@ -75,9 +83,13 @@ def expect_decided_deletions(
     doubtful = expired.where(is_undecided(snapshot, definition, schema)).where(
         F.expr(definition.delete_where)
     )
-    if count := doubtful.count():
+    count, last = doubtful.agg(F.count("*"), F.max(OFFSET)).collect()[0]
+    if count:
+        # The predicate is stored. Without the offset, it would also ignore later deletions that have any bad value.
+        keeping = f"({definition.delete_where}) AND ({BODY_ERROR} IS NULL OR {OFFSET} > {last})"
         raise BadInput(
             f"--delete-where matches {plural(count, 'row')} of expired messages in {uri}, but reads a value that is NULL "
-            "in them only because it did not fit the schema. To keep those rows, add `AND body_error IS NULL`.",
+            f"in them only because it did not fit the schema. To keep all rows with a {BODY_ERROR} up to the last of "
+            f"them, write the predicate as `{keeping}`.",
             code="TARGET_HAS_EXPIRED_ROWS",
         )

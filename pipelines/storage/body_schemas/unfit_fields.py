@@ -30,23 +30,25 @@ class FieldRead:
 
 
 def fields_behind(
-    uses: Sequence[ColumnUse], outputs: Collection[tuple[str, ...]], fields: t.StructType
+    uses: Sequence[ColumnUse], outputs: Collection[FieldRead], fields: t.StructType
 ) -> set[FieldRead]:
-    """Return the fields that decide which rows a query of a typed view has, and the values of some of its columns.
+    """Return the `columns_behind` a query of a typed view that are fields of the body, spelled as in `body_error`."""
+    return {field for each in columns_behind(uses, outputs) for field in _in_body(each, fields)}
 
-    It may include more fields than necessary, but never fewer.
+
+def columns_behind(uses: Sequence[ColumnUse], outputs: Collection[FieldRead] = ()) -> set[FieldRead]:
+    """Return the columns that decide which rows a query or predicate selects, and the values of some of its columns.
+
+    It may include more columns than necessary, such as aliases, but never fewer.
 
     Args:
-        outputs: The paths of those columns, in lowercase.
+        outputs: The columns whose values matter, in lowercase.
     """
-    reads = [FieldRead(path) for path in outputs]
-    reads += [FieldRead(each.path, not each.is_plain) for each in uses if each.decides_rows]
+    reads = [*outputs, *(FieldRead(each.path, not each.is_plain) for each in uses if each.decides_rows)]
     # Spark generates the name of an expression without an alias, so it may be any of the outputs.
     reads += [FieldRead(each.path) for each in uses if outputs and not (each.names or each.is_plain)]
     definitions = frozenset(each for each in uses if each.names or (each.is_plain and each.path))
-    return {
-        field for read in reads for each in _origins(read, definitions) for field in _in_body(each, fields)
-    }
+    return {each for read in reads for each in _origins(read, definitions)}
 
 
 def _origins(read: FieldRead, definitions: frozenset[ColumnUse]) -> Iterator[FieldRead]:

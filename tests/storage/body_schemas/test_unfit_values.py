@@ -133,7 +133,9 @@ def test_fields_behind_a_column(spark):
     }
 
     def behind(query):
-        reads = fields_behind(reads_of_query(spark, f"SELECT {query}").column_uses, [("k",)], fields)
+        reads = fields_behind(
+            reads_of_query(spark, f"SELECT {query}").column_uses, [FieldRead(("k",))], fields
+        )
         return {".".join(each.path) + ("" if each.reads_inside else "[]") for each in reads}
 
     assert {query: " ".join(sorted(behind(query))) for query in expected} == expected
