@@ -4,6 +4,7 @@ After each step, it checks that:
 
 - Each log has exactly the model's records, so an upstream message is archived once or counted as lost.
 - Each target has exactly the model's rows. The model derives retained messages anew, so a refresh must equal a rebuild.
+- A value that does not fit is NULL and counted. If it decides a deletion, the upsert skips its message and is `inexact`.
 - A feed reports each table that differs from the database, and none unless messages were lost.
 - Each order is in its key's queue, also after a redrive. A change of the queues warns if it moves a key with unread
   messages.

@@ -9,9 +9,9 @@ from pathlib import Path
 
 from tests.combined import files
 from tests.combined.messages import SEGMENT_BYTES, body_of, number_of
-from tests.combined.rows import columns_of, event_fields, fields_of
+from tests.combined.rows import columns_of, event_fields, order_fields
 from tests.combined.system import Report
-from tests.model.deployment import EVENTS, ORDERS, SEGMENT_RECORDS, Deployment, Replica
+from tests.model.deployment import EVENTS, ORDERS, SEGMENT_RECORDS, Change, Deployment, Replica, Target
 from tests.model.events import EVENTS_TABLE, widened_types
 from tests.model.feed import DATABASE, TABLES, VISITS, Feed, changes_in
 from tests.model.operations import Publish
@@ -90,14 +90,16 @@ def targets(model: Deployment, directory: Path, earlier: Deployment | None = Non
         stored = files.read_table(directory / path)
         if name == EVENTS_TABLE:
             stored = list(map(_widened, stored))
-        found, expected, most = (
+        optional = [_order_row(target, *row) for row in target.rows if row[1] in target.optional]
+        found, expected, most, optional = (
             Counter(
                 _text({column: row[column] for column in row if not column.startswith(ignored)})
                 for row in rows
             )
-            for rows in (stored, expected, allowed.get((name, path), []))
+            for rows in (stored, expected, allowed.get((name, path), []), optional)
         )
         most |= expected
+        expected -= optional
         if not expected <= found <= most:
             missing, extra = sorted((expected - found).elements()), sorted((found - most).elements())
             yield f"{path} target", f"lacks {missing}, and should not have {extra}"
@@ -114,8 +116,24 @@ def _expected_rows(model: Deployment) -> dict[tuple[str, str], list[dict[str, ob
         elif name == EVENTS_TABLE:
             tables[name, name] = [_widened(event_fields(event)) for _, event in target.rows]
         else:
-            tables[name, name] = [{"number": change.number, **fields_of(change)} for _, change in target.rows]
+            tables[name, name] = [_order_row(target, *row) for row in target.rows]
     return tables
+
+
+def _order_row(target: Target, index: int, change: Change) -> dict[str, object]:
+    nulls = dict.fromkeys(target.bad_values.null_fields(index, change))
+    return {"number": change.number, **order_fields(change), **nulls}
+
+
+def bad_values(model: Deployment, directory: Path) -> Violations:
+    """A table of orders counts the messages with a bad value, and is `inexact` if and only if it has skipped one."""
+    for name in (name for name, target in model.targets.items() if target.topic == ORDERS):
+        expected = model.targets[name].bad_values
+        if (count := files.doubt_mark(directory / name, "body_errors")) not in expected.counts:
+            yield f"body errors of {name}", f"{count}, expected {expected.counts}"
+        is_inexact = files.doubt_mark(directory / name, "skipped_at") >= 0
+        if is_inexact != bool(expected.skipped) and not (is_inexact and expected.has_erased_skip):
+            yield f"skipped messages of {name}", f"{is_inexact}, expected {sorted(expected.skipped)}"
 
 
 def _widened(event: dict[str, object]) -> dict[str, object]:

@@ -36,6 +36,11 @@ def column_types(table: Path) -> dict[str, object]:
     return {each["name"]: each["type"] for each in json.loads(DeltaTable(table).schema().to_json())["fields"]}
 
 
+def doubt_mark(table: Path, name: str) -> int:
+    """Return what a target has recorded about its gaps or body errors, or -1."""
+    return (DeltaTable(table).transaction_version(f"commitlake.doubts.{name}") or 0) - 1
+
+
 def erasure_states(store: Path) -> dict[int, set[str]]:
     """Return, by day of request, the states that a store reports for an erasure's rows."""
     states = defaultdict(set)

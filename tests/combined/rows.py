@@ -10,7 +10,7 @@ def buyer(person: int) -> str:
 
 
 def fields_of(change: Change) -> dict[str, object]:
-    """Return a change as an item of a body, which is also its row in a target."""
+    """Return the fields that every kind of change has."""
     return {
         "id": change.key,
         "buyer": buyer(change.person),
@@ -19,6 +19,11 @@ def fields_of(change: Change) -> dict[str, object]:
         "is_deletion": change.is_deletion,
         **{f"extra{index}": index + change.number for index in range(change.extras)},
     }
+
+
+def order_fields(change: Change) -> dict[str, object]:
+    """Return a change as an item of an order, which is also its row in a target."""
+    return {**fields_of(change), "quantity": change.quantity}
 
 
 def event_fields(event: Event) -> dict[str, object]:

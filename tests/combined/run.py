@@ -77,5 +77,6 @@ def _run_step(system: System, model: Deployment, step: Operation) -> dict[str, s
     violations |= checks.atomic_state(model, directory)
     violations |= checks.outcome(model, directory, step, expected, report)
     violations |= checks.feed_problems(model, report)
+    violations |= checks.bad_values(model, directory)
     violations |= checks.inferred_types(model, directory)
     return violations

@@ -25,7 +25,7 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG
 from tests.brokers.remoting.fake_cluster import FakeCluster
 from tests.combined import files
-from tests.combined.messages import SEGMENT_BYTES, SELECT, body_of, ddl_of, listener
+from tests.combined.messages import DELETE_WHERE, SEGMENT_BYTES, SELECT, body_of, ddl_of, listener
 from tests.combined.rows import buyer
 from tests.combined.upstream import Upstream
 from tests.histories import SHORT, cut_everything
@@ -287,7 +287,7 @@ class System:
 
     def upsert(self, step: Refresh) -> None:
         self._materialize(
-            step.name, rebuild=step.rebuild, upsert_key="id", delete_where="is_deletion", **self._marking
+            step.name, rebuild=step.rebuild, upsert_key="id", delete_where=DELETE_WHERE, **self._marking
         )
 
     def feed(self, step: steps.RefreshFeed) -> None:

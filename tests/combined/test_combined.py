@@ -46,6 +46,7 @@ SHORT_RUNS = {
         1,
         "put maintain! upsert erase put upsert expire_topic! erase put upsert expire_topic",
     ),
+    "bad_values": (812, "put put upsert append erase upsert retention change_schema upsert append"),
     "changing_queues": (
         2,
         "put consume put resize! put delete_group! consume resize consume redrive archive publish replicate promote "

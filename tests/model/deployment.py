@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
+from tests.model.bad_values import BadValues
+
 ORDERS, BINLOG, GROUP = "orders", "binlog", "billing"
 # The cluster's topics that `sync` follows, in the order in which a round appends them.
 SYNCED = CDC, EVENTS = "cdc", "events"
@@ -19,6 +21,7 @@ QUEUES = 2
 GRACE_DAYS = 7
 FIRST_MASTER = "store-0000"
 LOST_ROWS = "a target drops rows of lost messages"
+UNSPLIT_ROWS = "an erasure takes other people's rows of a message with a bad value"
 
 
 @dataclass(frozen=True, order=True)
@@ -28,6 +31,7 @@ class Change:
     Attributes:
         number: The number of its message.
         extras: How many of the schema's added fields the producer filled in.
+        quantity: Only in orders. Unlike `amount`, the upsert target reads it to decide on a deletion.
     """
 
     number: int
@@ -35,6 +39,7 @@ class Change:
     amount: int = 1
     is_deletion: bool = False
     extras: int = 0
+    quantity: int = field(default=1, kw_only=True)
 
     @property
     def person(self) -> int | None:
@@ -53,13 +58,20 @@ class Change:
 
 @dataclass(frozen=True)
 class Schema:
-    """A version of the body schema: the digits of an amount, and the number of added fields."""
+    """A version of the body schema: the digits of an amount and a quantity, and the number of added fields."""
 
     digits: int = 4
     extras: int = 0
 
+    def unfit_fields(self, change: Change) -> set[str]:
+        return {name for name in ("amount", "quantity") if getattr(change, name) >= 10**self.digits}
+
     def fits(self, changes: Iterable[Change]) -> bool:
-        return all(change.amount < 10**self.digits for change in changes)
+        return not any(map(self.unfit_fields, changes))
+
+    def decides(self, changes: Iterable[Change]) -> bool:
+        """Return whether an upsert can tell a message's deletions. Otherwise it skips the whole message."""
+        return not any("quantity" in self.unfit_fields(change) for change in changes)
 
 
 @dataclass(frozen=True)
@@ -111,7 +123,7 @@ class Erasure:
     Attributes:
         changes: All their changes up to that day, wherever they are.
         messages: The numbers of the messages that a log still had, whose later copies can therefore be recognized.
-        schema: The schema of that day. A body that does not fit it cannot be split, and has no rows in a target.
+        schema: The schema of that day. A body that does not fit it cannot be split.
     """
 
     day: int
@@ -263,6 +275,7 @@ class Target:
         schema: The schema as of that refresh.
         rows: Each with the position of its record.
         erased_through: The day of the last erasure that it has applied.
+        optional: Changes that a message replaced before it was erased whole. Only a replay must bring them back.
     """
 
     topic: ClassVar[str] = ORDERS
@@ -272,6 +285,8 @@ class Target:
     schema: Schema = Schema()
     rows: list[tuple[int, Change]] = field(default_factory=list)
     erased_through: int = 0
+    optional: set[Change] = field(default_factory=set)
+    bad_values: BadValues = field(default_factory=BadValues)
 
     def position_in(self, store: Replica) -> int:
         return common_length(self.log, store.log)
@@ -292,13 +307,16 @@ class Target:
         """Keep the rows of expired messages and derive all others anew, so a refresh and a rebuild are the same."""
         start = store.orders_start
         self.rows = [(index, change) for index, change in self.rows if index < start]
-        for index, record in list(enumerate(store.log))[start:]:
-            is_repeat = (
-                self.is_upsert and record.route
-            )  # it keeps the place of its original, so it changes nothing
-            if record.topic == ORDERS and not is_repeat and schema.fits(record.changes):
+        orders = {index: each for index, each in store.retained() if index >= start and each.topic == ORDERS}
+        for index, record in orders.items():
+            if self.is_upsert and record.is_erased and index < self.position_in(store):
+                lost = {change.key for change in self.log[index].remaining if change not in record.remainder}
+                self.optional |= {change for _, change in self.rows if change.key in lost}
+            # A repeat keeps the place of its original, so it changes nothing.
+            if not self.is_upsert or (not record.route and schema.decides(record.remaining)):
                 for change in record.remaining:
                     self._apply(index, change)
+        self.bad_values.read(orders, start, schema, self.is_upsert)
         self.owner, self.log, self.schema = store.name, list(store.log), schema
 
     def _apply(self, index: int, change: Change) -> None:
@@ -307,8 +325,16 @@ class Target:
         if not (self.is_upsert and change.is_deletion):
             self.rows.append((index, change))
 
-    def erase(self, erasure: Erasure) -> None:
-        self.rows = [(index, change) for index, change in self.rows if change not in erasure.changes]
+    def erase(self, erasure: Erasure, store: Replica) -> None:
+        """Delete people's rows, and all rows of an order that has no remainder which fits the target's columns."""
+        position = self.position_in(store)
+        for index, change in list(self.rows):
+            record = store.log[index] if index < position else self.log[index]
+            is_reached = self.topic == ORDERS and (index >= store.start or index >= position)
+            after = erasure.applied_to(record) if is_reached else record
+            is_lost = after is not record and not (after.remainder and self.schema.fits(after.remainder))
+            if change in erasure.changes or is_lost:
+                self.rows.remove((index, change))
         self.erased_through = max(self.erased_through, erasure.day)
 
     def apply_missed_erasures(self, store: Replica) -> bool:
@@ -323,6 +349,8 @@ class Target:
                 is_erased = record.is_erased and change not in record.remainder
             if not is_erased:
                 kept.append((index, change))
+            if record.remainder:  # its rows are derived again from that
+                self.bad_values.schemas[index] = self.schema
         self.rows, self.erased_through = kept, max((each.day for each in store.erasures), default=0)
         return is_unsplit
 
@@ -423,7 +451,9 @@ class Deployment:
         for erasure in [each for each in erasures if each not in store.erasures]:
             store.erasures.append(erasure)
             for target in self.targets_of(store).values():
-                target.erase(erasure)
+                others = sum(change not in erasure.changes for _, change in target.rows)
+                target.erase(erasure, store)
+                self.note(UNSPLIT_ROWS, len(target.rows) < others)
             store.log[store.start :] = map(erasure.applied_to, store.log[store.start :])
             store.truncated = list(map(erasure.applied_to, store.truncated))
 

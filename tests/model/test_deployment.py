@@ -79,7 +79,26 @@ def test_wider_schema_applies_to_retained_messages_only(model):
         steps.ChangeSchema(Schema(digits=5)),
         APPEND,
     )
-    assert rows(model, "append") == [(3, 3)]
+    target = model.targets["append"]
+    assert [target.bad_values.null_fields(*row) for row in target.rows] == [{"amount"}] * 3 + [set()]
+
+
+def test_upsert_skips_only_a_message_whose_deletions_are_unknown(model):
+    changes = Change(3, 0, 10_000), Change(4, 1, 10_000, is_deletion=True), Change(5, 2, quantity=10_000)
+    run(model, put(0, 0, 1, 2), steps.Put(tuple((each,) for each in changes)), UPSERT)
+    found = model.targets["upsert"].bad_values
+    assert (rows(model, "upsert"), found.skipped, found.counts) == ([(2, 2), (3, 0)], {5}, range(3, 4))
+    run(model, steps.ChangeSchema(Schema(digits=5)), UPSERT)
+    assert (rows(model, "upsert"), found.skipped, found.counts) == ([(3, 0), (5, 2)], set(), range(1))
+
+
+def test_message_with_a_bad_value_is_erased_whole(model):
+    run(model, put(0, 1), steps.Put(((Change(1, 0), Change(1, 1, 10_000)),)), APPEND, UPSERT, steps.Erase(0))
+    assert (rows(model, "append"), rows(model, "upsert")) == ([(0, 1)], [])
+    run(model, UPSERT)
+    assert model.targets["upsert"].optional == {Change(0, 1)}
+    run(model, steps.RefreshUpsert(rebuild=True))
+    assert (rows(model, "upsert"), model.targets["upsert"].optional) == ([(0, 1)], set())
 
 
 def test_other_peoples_changes_survive_an_erasure_and_a_rebuild(model):

@@ -25,12 +25,13 @@ Message = tuple[Change, ...]
 
 
 def new_messages(model: Deployment, chance: Random, count: int) -> tuple[Message, ...]:
-    """Invent messages. Some hold several people's changes, and some have an amount that needs a wider schema."""
+    """Invent messages. Some hold several people's changes, and some have a value that needs a wider schema."""
     first, schema = model.next_number, model.schemas[-1]
 
     def change(number: int, key: int) -> Change:
         amount = 10**schema.digits if chance.random() < 0.1 else chance.randrange(1_000)
-        return Change(number, key, amount, chance.random() < 0.2, schema.extras)
+        amount, quantity = (1, amount) if (number + key) % 2 else (amount, 1)
+        return Change(number, key, amount, chance.random() < 0.2, schema.extras, quantity=quantity)
 
     return tuple(
         tuple(change(number, key) for key in chance.sample(range(KEYS), chance.choice((1, 1, 2))))

@@ -12,7 +12,7 @@ MAX_DIGITS = 38
 
 @dataclass(frozen=True)
 class ChangeSchema(Operation):
-    """The amount is widened, a field is added, or both."""
+    """The amount and quantity are widened, a field is added, or both."""
 
     name, writes, can_be_killed = "change_schema", {"schemas"}, False
     schema: Schema
@@ -40,7 +40,12 @@ def refresh(model: Deployment, name: str, is_rebuild: bool) -> None:
     model.note(LOST_ROWS, any(index >= position for index, _ in target.rows))
     target.refresh(store, model.schemas[-1])
     older = [store.log[index] for index, _ in target.rows if store.orders_start <= index < position]
+    nulls = [index for index, change in target.rows if target.bad_values.null_fields(index, change)]
+    model.note(f"the {name} target has a row with a bad value", nulls)
+    model.note("a row of an expired message keeps its NULL", any(at < store.orders_start for at in nulls))
+    model.note("an upsert skips a message", target.bad_values.skipped)
     if is_rebuild:
+        target.optional -= {change for at, change in target.rows if at >= store.orders_start}
         model.note(
             f"a rebuild of the {name} target keeps rows of an erased message",
             any(each.is_erased for each in older),
@@ -49,9 +54,13 @@ def refresh(model: Deployment, name: str, is_rebuild: bool) -> None:
             "a rebuild keeps rows of expired messages", any(at < store.orders_start for at, _ in target.rows)
         )
     else:
-        added = [each for each in older if not earlier.fits(each.changes)]
-        model.note(f"a wider schema adds rows to the {name} target", added)
-        model.note("a wider schema adds rows of an erased message", any(each.is_erased for each in added))
+        fixed = [
+            each for each in older if not earlier.fits(each.changes) and target.schema.fits(each.remaining)
+        ]
+        added = [each for each in fixed if target.is_upsert and not earlier.decides(each.changes)]
+        model.note(f"a wider schema fills in values of the {name} target", len(fixed) > len(added))
+        model.note("a wider schema adds rows to the upsert target", added)
+        model.note("a wider schema changes rows of an erased message", any(each.is_erased for each in fixed))
     if target.is_upsert:
         _note_stale_copies(model, target, store.orders_start if is_rebuild else position)
 
@@ -70,7 +79,7 @@ def _note_stale_copies(model: Deployment, target: Target, start: int) -> None:
             and copy.topic == ORDERS
             and index >= start
             and is_last
-            and target.schema.fits(copy.changes)
+            and target.schema.decides(copy.changes)
         ):
             continue
         if copy.is_erased:
