@@ -270,7 +270,7 @@ def test_lost_commit_file_blocks_writes(store: StoreTables) -> None:
     for file in log_files(store, f"{version:020d}.json"):
         file.unlink()
     forget_logs(store.spark)
-    with pytest.raises(StoreError, match=rf"consumer_offsets: _delta_log/{version:020d}\.json is missing"):
+    with pytest.raises(StoreError, match=rf"consumer_offsets/_delta_log/{version:020d}\.json is missing"):
         record(store, "one", ["T"], 5)
     assert store.snapshot().version(CONSUMER_OFFSETS) == version - 1
 

@@ -370,9 +370,9 @@ def test_sessions_delta_version(spark):
     assert sessions.delta_version.__wrapped__(spark) == version("delta-spark")
 
 
-def test_sessions_java_installation(spark):
+def test_sessions.java_installation.__wrapped__(spark):
     """Uses the JVM's system properties."""
-    major, home = sessions.java_installation(spark)
+    major, home = sessions.java_installation.__wrapped__(spark)
     assert major >= 25
     assert f'JAVA_VERSION="{major}' in Path(home, "release").read_text()
 
