@@ -101,4 +101,4 @@ def test_lost_record_of_a_run_never_blocks_its_table(harness, has_data_file, row
 
     running.job("validate", START_MS, "--repair", "--suite", "settings")
     append(store, JOB_RUNS)
-    assert store.job_runs.count() == rows + 1
+    assert store.job_runs.where("job = 'put'").count() == rows + 1

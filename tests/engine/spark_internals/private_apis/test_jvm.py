@@ -370,7 +370,7 @@ def test_sessions_delta_version(spark):
     assert sessions.delta_version.__wrapped__(spark) == version("delta-spark")
 
 
-def test_sessions.java_installation.__wrapped__(spark):
+def test_sessions_java_installation(spark):
     """Uses the JVM's system properties."""
     major, home = sessions.java_installation.__wrapped__(spark)
     assert major >= 25
