@@ -35,8 +35,8 @@ def unused_warning(uri: str, definition: Definition, body_errors: int, skipped: 
         return f"skipped {rows} for {uri}: {cause}" if skipped else None
     if not (definition.select or definition.upsert_key):
         return (
-            f"{uri} has {plural(body_errors, 'more row')} with NULL fields, because the body does not fit the schema. "
-            "The column body_error says which fields and why, and message.body_text has the body"
+            f"{uri} has {plural(body_errors, 'new row')} with NULL fields, because the body does not fit the schema. "
+            "Its column body_error says which fields and why, and its column message.body_text has the body"
         )
     effect = f", and the upsert skipped {rows} ({cause})" if skipped else ""
     return (

@@ -134,10 +134,10 @@ def _expect_expired_rows_fit(target: Target, definition: Definition, problems: l
         forget = Command.of("topics", target.owner or "", "delete-body-schema", definition.topic)
         raise BadInput(
             f"{target.uri} has rows of messages that have expired from the log, and they do not fit the body schema of "
-            f"topic {definition.topic}: {'; '.join(problems)}. Record a schema that keeps these columns and types. If "
-            f"`sync` writes the table, {forget} lets it infer such a schema for JSON. Or "
-            "move the directory away, where it is no longer updated or erased, and `sync` or `materialize --topic` "
-            "starts a new table from the retained messages.",
+            f"topic {definition.topic}: {'; '.join(problems)}. To keep those rows, run {forget}, and record a schema "
+            "with the table's columns and types; `sync` infers one for JSON. To get a table of only the retained messages "
+            "instead, move the directory away, and run `sync` or `materialize --topic`. The moved table is no longer "
+            "updated or erased.",
             code="TARGET_HAS_EXPIRED_ROWS",
         )
     if problems:

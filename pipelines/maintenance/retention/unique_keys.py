@@ -39,9 +39,14 @@ class HeldKeys:
             return f"{reason} from the time when a cancelled message was due"
         shorter = format_window(retention_ms) if retention_ms else OFF
         shorten = Command(("topics", "update", self.topic, "--unique-for", shorter))
+        remedy = (
+            f"shorten the window with {shorten}, and run `maintain` again"
+            if retention_ms
+            else f"end the deduplication with {shorten}, run `maintain` again, and then set the window again"
+        )
         return (
             f"{reason}. Without them, a rerun would put its messages again, so prefer to add disk space. If no older "
-            f"input can be put again, shorten the window with {shorten}, and run `maintain` again"
+            f"input can be put again, {remedy}"
         )
 
 

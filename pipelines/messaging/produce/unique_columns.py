@@ -64,7 +64,8 @@ def with_uniqueness(
     is_repeat = np.array([unique.refused[row] is Verdict.REPEAT for row in rows], np.int64)
     place = F.col("place_of_verdict")
     conflict = F.format_string(
-        "topic %s is unique, and already has the unique_key %s with another body, tag or due time",
+        "topic %s is unique, and already has the unique_key %s with another body, tag or due time; to replace a "
+        "scheduled message, first `cancel` it",
         "topic",
         quoted(own_unique_key(source)),
     )

@@ -165,7 +165,8 @@ def next_version(
         raise BadInput(
             f"The schema is incompatible with version {latest.version} of topic {latest.topic}: {'; '.join(changes)}. "
             "A new version may only add optional fields and widen numbers, and must give existing messages the same "
-            f"values. To start over, run {Command.of('topics', store_uri, 'delete-body-schema', latest.topic)}.",
+            f"values. To start over, run {Command.of('topics', store_uri, 'delete-body-schema', latest.topic)}. "
+            "If a materialized table has rows of expired messages, they must still fit the new schema.",
             code="BODY_SCHEMA_INCOMPATIBLE",
         )
     from_ms = max(proposed.from_timestamp, latest.from_timestamp)

@@ -35,7 +35,7 @@ def test_table_continues_after_its_messages_expire(cluster, spark, new_store, tm
     padding = {"n": 1, "pad": "x" * 2500}
     send(cluster, "Orders", padding | {"n": ODD, "amount": 2.5, "old code": "A-1"}, padding, "hello")
     said = sync(hours=0)
-    assert ("'old code' is old_code" in said, "1 more row with NULL fields" in said) == (True, True)
+    assert ("'old code' is old_code" in said, "1 new row with NULL fields" in said) == (True, True)
     assert "the tables have caught up" in said
     columns = {each.name: each.metadata for each in DeltaTable(table).schema().fields}
     assert columns["old_code"]["comment"] == "The field 'old code'"
