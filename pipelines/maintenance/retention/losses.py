@@ -19,7 +19,14 @@ from commitlake.pipelines.storage.store.floors import in_deleted_queue
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import ViewReader
 from commitlake.pipelines.storage.views.retries import SURVEYED_QUEUES_SQL, UNREAD_SURVEYED_SQL
-from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, FAILURES, SUBSCRIPTION_GROUPS, SUBSCRIPTIONS
+from commitlake.schemas import (
+    COMMITLOG,
+    CONSUMER_OFFSETS,
+    FAILURES,
+    QUEUE_BOUNDS,
+    SUBSCRIPTION_GROUPS,
+    SUBSCRIPTIONS,
+)
 
 NOUNS = {
     "unread": ("unread message", "unread messages"),
@@ -42,7 +49,9 @@ def losses_where(snapshot: Snapshot, expires: Column) -> GroupLosses:
     Unread messages are counted like consumer lag, before any subscription filter. Erased messages, those that have expired
     already and redriven dead letters do not count.
     """
-    reader = ViewReader(snapshot)
+    # Retention has already moved the queues' starts past these rows, and a queue without an offset is read from its start.
+    bounds = snapshot.read(QUEUE_BOUNDS).withColumn("min_offset", F.lit(0).cast("long"))
+    reader = ViewReader(snapshot, {QUEUE_BOUNDS.name: bounds})
     has_retries, has_dead_letters = _has_failed_messages(reader, expires)
     parts = [
         each.select("group", "kind", "messages")

@@ -119,6 +119,15 @@ def test_subscription_keeps_its_messages_before_the_first_read(harness):
 
 
 @pytest.mark.slow
+def test_losses_of_a_group_that_has_not_started_are_reported(harness):
+    one = old_segments(harness, *[LARGE] * 3)
+    one.job("subscribe", START_MS, "--group", "new", "--topic", "T")
+    for options in (["--dry-run"], []):
+        losses = one.job("maintain", FOUR, "--retention-hours", 72, *options).result["group_losses"]
+        assert losses == {"new": {"unread": 3, "retries": 0, "dead_letters": 0}}
+
+
+@pytest.mark.slow
 def test_imported_group_is_awaited_within_the_limit_until_it_is_deleted(harness):
     one = old_segments(harness, *[LARGE] * 3)
     write_offsets(one.store, ("imported", "", 2), ("broadcast", "client", 0), ("CID_RMQ_SYS_TRANS", "", 0))
