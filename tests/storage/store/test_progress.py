@@ -275,7 +275,7 @@ def test_older_progress_is_verified_by_rows_and_upgraded(
     old = store.spark.createDataFrame(
         [("consume_queue", 1), ("deliver", 1), ("parked", 2)], "follower string, append_seq long"
     )
-    old.write.format("delta").save(store.path(PROGRESS))
+    old.write.save(store.path(PROGRESS), "delta", txnAppId=PROGRESS.name, txnVersion=0)
     for checksum in Path(store.path(PROGRESS)).rglob("*.crc"):
         checksum.unlink()  # then Delta is asked for the rows
     # Rows, or a row of progress, of appends that the log does not have.
