@@ -41,7 +41,7 @@ def test_reader_examples_return_rows(demo: Path) -> None:
 
 @pytest.mark.nightly
 def test_notebook_runs(demo: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}:/usr/bin:/bin")
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
     notebook = nbformat.read(PROJECT / "docs" / "tour.ipynb", as_version=4)
     for cell in notebook.cells:
         cell.source = cell.source.replace("../demo/", f"{demo}/").replace("../tests/", f"{PROJECT}/tests/")
