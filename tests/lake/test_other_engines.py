@@ -7,6 +7,7 @@ import pytest
 
 from commitlake.pipelines.engine.spark_internals import delta_transaction
 from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.lake.targets import target
 from commitlake.pipelines.maintenance.maintain.targets import maintain_targets
@@ -196,6 +197,7 @@ def test_duplicates_of_an_unnoticed_lost_commit_can_be_repaired(harness, monkeyp
     orders = lose_an_insert(harness)
     with monkeypatch.context() as as_released:
         as_released.setattr(target.TableLog, "has_lost_commit", lambda log, version: False)
+        as_released.setattr(DeltaSnapshot, "has_stale_checksum", False)
         for key, name in ((3, "a"), (4, "a"), (2, "b")):
             upsert_in_a_new_session(orders, key, name)
     assert orders.values("id").count(2) > 1
