@@ -11,6 +11,7 @@ from commitlake.pipelines.lake.catalog import LakeCatalog, feed_sources
 from commitlake.pipelines.lake.feeds.operation import materialize_feed
 from commitlake.pipelines.lake.feeds.request import split_list
 from commitlake.pipelines.lake.names import keeping_names, record_names, unregister_target
+from commitlake.pipelines.lake.targets.compaction import set_deletion_vectors
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_directory import open_feed
 from commitlake.pipelines.lake.targets.locations import (
@@ -33,7 +34,6 @@ from commitlake.pipelines.lake.targets.result import describe_rows
 from commitlake.pipelines.lake.targets.resumption import decide, find_membership
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.targets.target import Target, TargetChange, change_target
-from commitlake.pipelines.lake.targets.upkeep import set_deletion_vectors
 from commitlake.pipelines.lake.topics.planning import RefreshRequest, requested_definition
 from commitlake.pipelines.lake.topics.refresh import RefreshCounts, refresh
 from commitlake.pipelines.lake.topics.rows import target_rows, topic_messages

@@ -15,12 +15,12 @@ from commitlake.pipelines.maintenance.maintain.checkpoint_interval import (
     fit_checkpoint_interval,
 )
 from commitlake.pipelines.maintenance.maintain.checkpoints import write_checkpoint
+from commitlake.pipelines.maintenance.maintain.compact_and_vacuum import thin_history
 from commitlake.pipelines.maintenance.maintain.history import HistoryCut, cut_history
 from commitlake.pipelines.maintenance.maintain.history_length import can_shorten, fit_history
 from commitlake.pipelines.maintenance.maintain.old_checkpoints import is_thinning_due
 from commitlake.pipelines.maintenance.maintain.targets import maintain_targets
 from commitlake.pipelines.maintenance.maintain.tiers import MERGED_TABLES, merge_small_files
-from commitlake.pipelines.maintenance.maintain.upkeep import thin_history
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.history import (
     SHORT_HISTORY_SECONDS,
@@ -32,7 +32,7 @@ from commitlake.pipelines.storage.store.role import master_of, settings_now
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.written_tables import WrittenTables
 from commitlake.pipelines.times import system_time_ms
-from commitlake.pipelines.workflows import upkeep
+from commitlake.pipelines.workflows import daily_maintenance
 from commitlake.pipelines.workflows.step_reports import reporting_backoff, step_failure
 from commitlake.pipelines.workflows.steps import Steps
 from commitlake.schemas import COMMITLOG, Table
@@ -200,7 +200,7 @@ class Housekeeping:
         grown = [kept for kept in tables if kept.table.name in MERGED_TABLES and kept.path in written]
         if not grown:
             return
-        with upkeep.unless_maintaining(self._context.store) as is_free:
+        with daily_maintenance.unless_maintaining(self._context.store) as is_free:
             for kept in grown if is_free else ():
                 merged = merge_small_files(kept.store, kept.table, self._is_stopped)
                 if self._maintains and kept.path == self._context.store.path(COMMITLOG):

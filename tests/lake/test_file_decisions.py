@@ -3,6 +3,7 @@
 import json
 
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
+from commitlake.pipelines.lake.targets.compaction import CLEANUP_INTERVAL_MS
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.deletion_vectors import (
     ended_vector_files,
@@ -22,7 +23,6 @@ from commitlake.pipelines.lake.targets.replaced import (
     release_expensive,
     release_expired,
 )
-from commitlake.pipelines.lake.targets.upkeep import CLEANUP_INTERVAL_MS
 
 KB, MB, GB = 10**3, 10**6, 10**9
 NOW_MS = 1000 * HOUR_MS

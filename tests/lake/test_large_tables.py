@@ -10,7 +10,7 @@ import pytest
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.lake.feeds.comparison import compare_feed
 from commitlake.pipelines.lake.feeds.writing.tables import before_round
-from commitlake.pipelines.lake.targets import cleanup, layout, replaced, rewriting, upkeep
+from commitlake.pipelines.lake.targets import cleanup, compaction, layout, replaced, rewriting
 from commitlake.pipelines.lake.targets.deletion_vectors import marked_rows, vector_file
 from commitlake.pipelines.lake.targets.replaced import Replaced
 from commitlake.pipelines.lake.targets.target import Target
@@ -98,8 +98,8 @@ def no_budget(monkeypatch):
     monkeypatch.setattr(replaced, "MIN_KEPT_MS", 0)
     monkeypatch.setattr(replaced, "_RESERVE_BYTES", -1)
     monkeypatch.setattr(cleanup, "allowed_bytes", lambda table_bytes: 0)
-    monkeypatch.setattr(upkeep, "CLEANUP_INTERVAL_MS", 1)
-    monkeypatch.setattr(upkeep, "CHEAP_BYTES", 0)
+    monkeypatch.setattr(compaction, "CLEANUP_INTERVAL_MS", 1)
+    monkeypatch.setattr(compaction, "CHEAP_BYTES", 0)
 
 
 def test_recent_change_rewrites_one_file_and_maintenance_keeps_that(harness):

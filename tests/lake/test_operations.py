@@ -16,7 +16,7 @@ from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import START_MS, StoreHarness
 from tests.lake.scenario import DAY_MS, TOPIC, Scenario, expire_messages, expire_segments
-from tests.maintenance.maintain.test_upkeep import aged
+from tests.maintenance.maintain.test_compact_and_vacuum import aged
 from tests.replication.replicate.failures import fail_over
 from tests.replication.replicate.test_replicate import slave_of
 from tests.rows_read import rows_read

@@ -8,7 +8,7 @@ import pytest
 from commitlake.pipelines.lake.feeds.operation import materialize_feed
 from commitlake.pipelines.lake.operation import refresh_registered
 from commitlake.pipelines.lake.status import target_statuses
-from commitlake.pipelines.lake.targets import cleanup, replaced, spacing, upkeep
+from commitlake.pipelines.lake.targets import cleanup, compaction, replaced, spacing
 from commitlake.pipelines.lake.targets.replaced import Replaced, allowed_bytes
 from commitlake.pipelines.lake.targets.spacing import Rewrite, RewriteSpacing, intervals
 from tests.lake.feeds.messages import Feed, canal_ddl, created, person
@@ -131,7 +131,7 @@ def test_spacing_continues_in_the_next_process(harness, monkeypatch):
 @pytest.mark.slow
 def test_next_process_makes_up_for_a_missed_cleanup_before_it_rewrites(harness, monkeypatch):
     orders = Scenario(harness(), "id INT, status STRING")
-    monkeypatch.setattr(upkeep, "delete_replaced_files", lambda _: 0)  # as if killed after each commit
+    monkeypatch.setattr(compaction, "delete_replaced_files", lambda _: 0)  # as if killed after each commit
     for status in ("new", "paid"):
         orders.append({"id": 1, "status": status})
         orders.materialize("--upsert-key", "id")

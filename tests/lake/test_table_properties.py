@@ -8,8 +8,8 @@ import pytest
 
 from commitlake.pipelines.lake.targets import cleanup, replaced, target
 from commitlake.pipelines.lake.targets.change_data import changed_rows
+from commitlake.pipelines.maintenance.maintain.compact_and_vacuum import vacuum
 from commitlake.pipelines.maintenance.maintain.targets import _TARGET, TargetDirectory
-from commitlake.pipelines.maintenance.maintain.upkeep import vacuum
 from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.table_commit import set_properties
 from tests.lake.marking import expected_rows, marked_table, set_statuses

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from commitlake.pipelines.maintenance.maintain.upkeep import compact_table
+from commitlake.pipelines.maintenance.maintain.compact_and_vacuum import compact_table
 from commitlake.schemas import COMMITLOG
 from tests.harness import START_MS
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from commitlake import Producer
-from commitlake.pipelines.maintenance.maintain import upkeep
+from commitlake.pipelines.maintenance.maintain import compact_and_vacuum
 from commitlake.pipelines.maintenance.recovery.backup import Backup
 from commitlake.pipelines.maintenance.recovery.damaged import damaged_tables
 from commitlake.pipelines.storage.store import backup_switch, table_commit
@@ -71,7 +71,7 @@ def test_compaction_and_checkpoint_survive_before_their_writer_flushes(
         commit(store, lambda at, number=number: Plan((at.append(CUTS, [(number, 0)]),)))
     monkeypatch.setattr(table_commit, "flush_files", lambda *_, **__: None)
     with watched_disk(store.spark, Path(store.uri)) as disk:
-        assert upkeep.compact_table(store, CUTS) == 2
+        assert compact_and_vacuum.compact_table(store, CUTS) == 2
         store.delta(CUTS).update().write_checkpoint()
         cuts = [disk.cut(tmp_path / "all"), disk.cut(tmp_path / "checksums", is_checksum)]
     # Nothing has flushed the checkpoint, so the store continues although a cut can reach it.

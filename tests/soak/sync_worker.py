@@ -20,7 +20,7 @@ from py4j.finalizer import ThreadSafeFinalizer
 
 from commitlake.jobs.launch import cli
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.lake.targets import cleanup, replaced, spacing, upkeep
+from commitlake.pipelines.lake.targets import cleanup, compaction, replaced, spacing
 from commitlake.pipelines.workflows import housekeeping
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
 from tests.soak.crashes import around_commits, kill_worker
@@ -97,7 +97,7 @@ def main(scale: int, files: int, arguments: list[str]) -> None:
             for each in (cleanup, spacing)
         ),
         (replaced, "_RESERVE_BYTES", replaced._RESERVE_BYTES // scale),
-        (upkeep, "CHEAP_BYTES", upkeep.CHEAP_BYTES // scale),
+        (compaction, "CHEAP_BYTES", compaction.CHEAP_BYTES // scale),
         (housekeeping, "APPENDS_PER_TARGET_COMPACTION", files),
     ]
     with ExitStack() as patches, around_commits(rounds.at_commit):

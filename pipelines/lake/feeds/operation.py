@@ -40,6 +40,7 @@ from commitlake.pipelines.lake.feeds.results import RefreshTotals, feed_result
 from commitlake.pipelines.lake.feeds.rounds import FeedRound
 from commitlake.pipelines.lake.feeds.source_times import record_source_times
 from commitlake.pipelines.lake.feeds.survey import surveyed
+from commitlake.pipelines.lake.targets.compaction import after_refresh, set_deletion_vectors
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.feed_directory import (
     FEED_PROPERTY,
@@ -66,7 +67,6 @@ from commitlake.pipelines.lake.targets.resumption import (
 from commitlake.pipelines.lake.targets.sessions import target_session
 from commitlake.pipelines.lake.targets.spacing import RewriteSpacing
 from commitlake.pipelines.lake.targets.target import APP_PREFIX, Target, TargetChange, change_target
-from commitlake.pipelines.lake.targets.upkeep import after_refresh, set_deletion_vectors
 from commitlake.pipelines.storage.log.redactions import last_redaction
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets

@@ -18,6 +18,7 @@ from commitlake.pipelines.engine.runtime.query_size import QuerySize, in_one_tas
 from commitlake.pipelines.engine.spark_internals.sessions import moved
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.lake.targets.columns import OFFSET
+from commitlake.pipelines.lake.targets.compaction import after_refresh
 from commitlake.pipelines.lake.targets.definition import Definition
 from commitlake.pipelines.lake.targets.doubts import NONE, DoubtMarks, topic_table_doubts
 from commitlake.pipelines.lake.targets.registry import masters_targets
@@ -26,7 +27,6 @@ from commitlake.pipelines.lake.targets.resumption import (
 )
 from commitlake.pipelines.lake.targets.sessions import size_of_range
 from commitlake.pipelines.lake.targets.target import Target, TargetChange, change_target, row_count
-from commitlake.pipelines.lake.targets.upkeep import after_refresh
 from commitlake.pipelines.lake.topics.body_errors import (
     BodyErrors,
     count_body_errors,

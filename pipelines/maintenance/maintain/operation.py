@@ -9,19 +9,19 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.maintenance.erase.journal import plan_label_truncated
 from commitlake.pipelines.maintenance.erase.operation import resume_erasures
 from commitlake.pipelines.maintenance.maintain.checkpoint_interval import fit_checkpoint_interval
-from commitlake.pipelines.maintenance.maintain.compact_log import compact_log
-from commitlake.pipelines.maintenance.maintain.history import cut_history
-from commitlake.pipelines.maintenance.maintain.history_length import fit_history
-from commitlake.pipelines.maintenance.maintain.lease import maintenance_lease, sole_maintenance
-from commitlake.pipelines.maintenance.maintain.purge import Purge, segment_bytes_below
-from commitlake.pipelines.maintenance.maintain.targets import maintain_targets
-from commitlake.pipelines.maintenance.maintain.upkeep import (
+from commitlake.pipelines.maintenance.maintain.compact_and_vacuum import (
     checkpoint,
     compact_table,
     expire_history,
     small_files,
     vacuum,
 )
+from commitlake.pipelines.maintenance.maintain.compact_log import compact_log
+from commitlake.pipelines.maintenance.maintain.history import cut_history
+from commitlake.pipelines.maintenance.maintain.history_length import fit_history
+from commitlake.pipelines.maintenance.maintain.lease import maintenance_lease, sole_maintenance
+from commitlake.pipelines.maintenance.maintain.purge import Purge, segment_bytes_below
+from commitlake.pipelines.maintenance.maintain.targets import maintain_targets
 from commitlake.pipelines.maintenance.retention.expire import expire, would_expire
 from commitlake.pipelines.maintenance.retention.losses import GroupLosses, added_losses
 from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, Retention, is_delete_hour

@@ -10,6 +10,7 @@ from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnap
 from commitlake.pipelines.errors import describe_failure
 from commitlake.pipelines.lake.status import target_statuses
 from commitlake.pipelines.lake.targets.cleanup import delete_replaced_files
+from commitlake.pipelines.lake.targets.compaction import compact
 from commitlake.pipelines.lake.targets.deletion_vectors import (
     ENDING_PROPERTY,
     VECTORS_PROPERTY,
@@ -25,9 +26,8 @@ from commitlake.pipelines.lake.targets.layout import Layout
 from commitlake.pipelines.lake.targets.resumption import rebuild_command
 from commitlake.pipelines.lake.targets.sessions import target_session
 from commitlake.pipelines.lake.targets.target import Target, change_target, intact_target
-from commitlake.pipelines.lake.targets.upkeep import compact
 from commitlake.pipelines.lake.topics.deleted_keys import has_exposed_tombstones, secure_tombstones
-from commitlake.pipelines.maintenance.maintain.upkeep import (
+from commitlake.pipelines.maintenance.maintain.compact_and_vacuum import (
     checkpoint,
     compact_table,
     expire_history,

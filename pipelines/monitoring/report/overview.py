@@ -7,13 +7,13 @@ from commitlake.pipelines.engine.spark_internals.delta_log import is_delta_table
 from commitlake.pipelines.lake.listing import LakeTable, list_tables
 from commitlake.pipelines.lake.status import target_statuses
 from commitlake.pipelines.monitoring.report import (
+    administration,
     failures,
     lake,
     log,
     readers,
     replicas,
     targets,
-    upkeep,
     waiting,
 )
 from commitlake.pipelines.monitoring.report.parts import Advice, Section
@@ -62,10 +62,10 @@ def overview(snapshot: Snapshot, now_ms: int, pause: Callable[[], object] | None
         *waiting.queries(now_ms),
         failures.DEAD_LETTERS, failures.NEWEST_DEAD_LETTERS, failures.SEND_BACKS,
         failures.RETRIES, failures.REASONS, failures.REJECTED,
-        upkeep.SEGMENTS, upkeep.JOBS, upkeep.RUNS, upkeep.GIVEN_SETTINGS,
+        administration.SEGMENTS, administration.JOBS, administration.RUNS, administration.GIVEN_SETTINGS,
     ]  # fmt: skip
     if _is_validated(snapshot):
-        queries += [upkeep.NEWEST_VALIDATION, upkeep.VALIDATION_HISTORY]
+        queries += [administration.NEWEST_VALIDATION, administration.VALIDATION_HISTORY]
     if not (snapshot.is_empty(REPLICAS) and snapshot.is_empty(EPOCHS)):
         queries += [replicas.REPLICAS, replicas.EPOCHS]
     if statuses := target_statuses(snapshot):
@@ -93,16 +93,16 @@ def sections(
         failures.failures(found, now_ms),
         waiting.transactions(found, now_ms),
     ]
-    ordered.append(upkeep.retention(found, now_ms))
-    if upkeep.NEWEST_VALIDATION.name in found:
-        ordered.append(upkeep.quality(found, now_ms))
+    ordered.append(administration.retention(found, now_ms))
+    if administration.NEWEST_VALIDATION.name in found:
+        ordered.append(administration.quality(found, now_ms))
     if tables:
         ordered.append(lake.lake(tables))
     if targets.NAME in found:
         ordered.append(targets.targets(found, now_ms))
     if replicas.REPLICAS.name in found:
         ordered.append(replicas.replicas(found, now_ms))
-    return [*ordered, upkeep.job_runs(found, now_ms), upkeep.settings(found, now_ms)]
+    return [*ordered, administration.job_runs(found, now_ms), administration.settings(found, now_ms)]
 
 
 def _is_validated(snapshot: Snapshot) -> bool:

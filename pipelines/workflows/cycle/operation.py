@@ -14,7 +14,7 @@ from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.inputs.requests import RequestSource
 from commitlake.pipelines.messaging.transaction.state_source import CHECK_TIMEOUT_SECONDS, Checkers
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.workflows import upkeep
+from commitlake.pipelines.workflows import daily_maintenance
 from commitlake.pipelines.workflows.cycle.consumers_file import ConsumersFile
 from commitlake.pipelines.workflows.cycle.grown_topics import last_dispatched_append, topics_grown_since
 from commitlake.pipelines.workflows.cycle.rounds import Cycle
@@ -123,9 +123,9 @@ def run_single_cycle(
     with housekeeping.running():
         result = cycle.run(cycle_context or context)
         make_active(context.spark)
-        if upkeep.is_due_in_cycle(context.store.snapshot(), context.now_ms):
+        if daily_maintenance.is_due_in_cycle(context.store.snapshot(), context.now_ms):
             note_large_read(context.spark)
-            step = partial(upkeep.maintain_and_record, context, "run_cycle")
+            step = partial(daily_maintenance.maintain_and_record, context, "run_cycle")
             result = replace(result, maintain=backoff.attempt("the maintenance", step))
         elif result.dispatch.queue_entries:  # the log has grown
             housekeeping.finish()

@@ -42,7 +42,7 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.result import COMBINE, NESTED, OMIT_IF_NONE, SUMMED, OperationResult
 from commitlake.pipelines.storage.store.role import expect_master
 from commitlake.pipelines.workflows.cycle.deferral import Deferral
-from commitlake.pipelines.workflows.cycle.held_timers import HeldTimers
+from commitlake.pipelines.workflows.cycle.waiting_timers import WaitingTimers
 from commitlake.schemas import COMMITLOG, Table
 
 # Limit of `until_quiet`. A message with several delay levels advances one level per round, so rounds soon append nothing
@@ -133,7 +133,7 @@ class Cycle:
     Attributes:
         spacing: Limits how often large tables are rewritten.
         deferral: With it, the cycle leaves dispatch and the checkpoint of its deliveries to the service.
-        held_timers: Tracks the timers that wait for the inbox's backlog.
+        waiting_timers: Tracks the timers that wait for the inbox's backlog.
     """
 
     messages: DataFrame | InputPaths | None = None
@@ -154,7 +154,7 @@ class Cycle:
     mode: CycleMode = CycleMode.STANDALONE
     spacing: RewriteSpacing | None = None
     deferral: Deferral | None = None
-    held_timers: HeldTimers = field(default_factory=HeldTimers)
+    waiting_timers: WaitingTimers = field(default_factory=WaitingTimers)
     _failures: FailureWarnings = field(default_factory=FailureWarnings)
 
     def run(self, context: JobContext) -> CycleResult:
@@ -233,7 +233,7 @@ class Cycle:
                 later_steps = transaction_steps()
                 later_steps.pop("check_transactions", None)
                 result = result.followed_by(run_round(later_steps))
-        self.held_timers.note(context, result.deliver.held_due_ms)
+        self.waiting_timers.note(context, result.deliver.held_due_ms)
         has_checks = self.checker is not None or self.outcomes is not None
         if self.inbox is not None and not has_checks and self.mode is not CycleMode.SERVICE_REPEATING:
             warn_of_missing_checker(context)

@@ -25,7 +25,7 @@ from commitlake.pipelines.storage.dispatch.operation import (
 )
 from commitlake.pipelines.storage.store.change_signal import begin_cycle
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.workflows import upkeep
+from commitlake.pipelines.workflows import daily_maintenance
 from commitlake.pipelines.workflows.cycle.checks import TransactionChecks
 from commitlake.pipelines.workflows.cycle.consumers_file import ConsumersFile
 from commitlake.pipelines.workflows.cycle.deferral import Deferral
@@ -179,7 +179,7 @@ class QueueService(RepeatingJob[CycleResult]):
             self._groups.successes(),
             self._groups.statistics(),
             self._cycle.inbox,
-            self._cycle.held_timers.due_ms,
+            self._cycle.waiting_timers.due_ms,
         )
 
     def _run_cycle_and_polls(self) -> CycleResult:
@@ -272,13 +272,13 @@ class QueueService(RepeatingJob[CycleResult]):
         snapshot, unmerged = self._own.store.snapshot(), list(self._unmerged.values())
         may_maintain = self.maintains and time.monotonic() >= self._maintains_at
         is_due = {
-            _MAINTENANCE: may_maintain and upkeep.is_due_in_cycle(snapshot, context.now_ms),
+            _MAINTENANCE: may_maintain and daily_maintenance.is_due_in_cycle(snapshot, context.now_ms),
             _COMPACTION: bool(unmerged),
         }
         for name in (name for name in is_due if not is_due[name]):
             steps.backoff.record(name, None)  # another job may have done the work of a step that has failed
         if is_due[_MAINTENANCE] and steps.can_start(_MAINTENANCE):
-            step = partial(upkeep.maintain_and_record, context, "run_cycle")
+            step = partial(daily_maintenance.maintain_and_record, context, "run_cycle")
             steps.start(_MAINTENANCE, step, self._apply_maintenance)
         elif is_due[_COMPACTION] and steps.can_start(_COMPACTION):
             compact = partial(merge_runs, context, unmerged)

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.workflows import upkeep
+from commitlake.pipelines.workflows import daily_maintenance
 from commitlake.pipelines.workflows.sync.refreshes import Refresher
 
 
@@ -18,12 +18,12 @@ class Maintained:
     """
 
     released: frozenset[str]
-    dispatched: upkeep.Dispatched
+    dispatched: daily_maintenance.Dispatched
     result: MaintainResult | None
 
 
 def maintain(context: JobContext, refresher: Refresher, left_out: Collection[str]) -> Maintained:
     """Run the daily maintenance. `left_out` has the topics that are no longer synced."""
     # Retention waits for these two, and for the idle tables that the round has refreshed.
-    released, dispatched = refresher.release_left_out(left_out), upkeep.dispatch(context)
-    return Maintained(released, dispatched, upkeep.maintain_and_record(context, "sync"))
+    released, dispatched = refresher.release_left_out(left_out), daily_maintenance.dispatch(context)
+    return Maintained(released, dispatched, daily_maintenance.maintain_and_record(context, "sync"))

@@ -34,6 +34,7 @@ from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, PYTHON_ONLY,
 from commitlake.pipelines.storage.store.store import StoreTables, absolute
 from commitlake.pipelines.times import system_time_ms
 from commitlake.pipelines.workflows.backoff import Backoff
+from commitlake.pipelines.workflows.daily_maintenance import Dispatched, dispatch, is_maintenance_due
 from commitlake.pipelines.workflows.housekeeping import housekeeping_afterwards
 from commitlake.pipelines.workflows.snapshots.operation import DEFAULT_CONNECTIONS, Snapshots, parse_sources
 from commitlake.pipelines.workflows.snapshots.step import STEP_NAME, SnapshotResult
@@ -44,7 +45,6 @@ from commitlake.pipelines.workflows.sync.lake import Lake
 from commitlake.pipelines.workflows.sync.maintenance import Maintained, maintain
 from commitlake.pipelines.workflows.sync.naming import update_catalog
 from commitlake.pipelines.workflows.sync.refreshes import RefreshOptions
-from commitlake.pipelines.workflows.upkeep import Dispatched, dispatch, is_maintenance_due
 from commitlake.pipelines.workflows.verify.schedule import Verified, Verifier, parse_period
 from commitlake.pipelines.workflows.verify.waiting import STALLED
 from commitlake.schemas import Table

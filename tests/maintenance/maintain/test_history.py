@@ -18,9 +18,9 @@ from commitlake.pipelines.engine.spark_internals.delta_log import HISTORY_PROPER
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.maintenance.maintain import history, tiers
+from commitlake.pipelines.maintenance.maintain.compact_and_vacuum import vacuum
 from commitlake.pipelines.maintenance.maintain.history import cut_history, expired_commits, first_checkpoint
 from commitlake.pipelines.maintenance.maintain.purge import Purge
-from commitlake.pipelines.maintenance.maintain.upkeep import vacuum
 from commitlake.pipelines.replication.replicate.master_settings import adopted
 from commitlake.pipelines.storage.rocketmq.settings import Settings, setting_violation
 from commitlake.pipelines.storage.store.commit import commit

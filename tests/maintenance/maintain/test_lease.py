@@ -16,7 +16,7 @@ from commitlake.pipelines.maintenance.maintain.lease import (
 )
 from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
 from commitlake.pipelines.storage.store.leases import LOCK_MS, MAX_CLOCK_SKEW_MS, RENEWALS, renew
-from commitlake.pipelines.workflows import upkeep
+from commitlake.pipelines.workflows import daily_maintenance
 from tests.harness import START_MS
 
 DAY_MS = 86_400_000
@@ -26,7 +26,7 @@ NEXT_DAY_MS = START_MS + DAY_MS
 @pytest.fixture
 def due(harness, monkeypatch):
     """A store whose maintenance is due on the next day. It reports seven compacted files."""
-    monkeypatch.setattr(upkeep, "maintain_as_scheduled", lambda _: MaintainResult(0, 0, 7, 0))
+    monkeypatch.setattr(daily_maintenance, "maintain_as_scheduled", lambda _: MaintainResult(0, 0, 7, 0))
     store = harness()
     store.append({})
     return store
@@ -58,9 +58,12 @@ def test_scheduled_run_waits_for_another(store, monkeypatch):
 
 
 def test_running_job_merges_no_files_during_a_maintenance(store):
-    with maintenance_lease(Run("maintain", store.uri)), upkeep.unless_maintaining(store) as is_free:
+    with (
+        maintenance_lease(Run("maintain", store.uri)),
+        daily_maintenance.unless_maintaining(store) as is_free,
+    ):
         assert not is_free
-    with upkeep.unless_maintaining(store) as is_free:
+    with daily_maintenance.unless_maintaining(store) as is_free:
         assert is_free
 
 
@@ -83,7 +86,9 @@ def test_small_cycle_of_a_large_store_maintains_it(due, monkeypatch):
 @pytest.mark.slow
 def test_clock_that_is_ahead_starts_no_maintenance(due):
     now_ms = time.time_ns() // 1_000_000
-    assert [upkeep.is_due_in_cycle(due.store.snapshot(), now_ms + days * DAY_MS) for days in (0, 2)] == [
+    assert [
+        daily_maintenance.is_due_in_cycle(due.store.snapshot(), now_ms + days * DAY_MS) for days in (0, 2)
+    ] == [
         True,
         False,
     ]
@@ -91,7 +96,7 @@ def test_clock_that_is_ahead_starts_no_maintenance(due):
 
 @pytest.mark.slow
 def test_failed_maintenance_keeps_the_result_of_the_cycle(due, monkeypatch):
-    monkeypatch.setattr(upkeep, "maintain_as_scheduled", lambda _: 1 / 0)
+    monkeypatch.setattr(daily_maintenance, "maintain_as_scheduled", lambda _: 1 / 0)
     with pytest.raises(PartialFailureError) as raised:
         Store(due.store.spark, due.store.uri).run_cycle(now_ms=NEXT_DAY_MS)
     assert raised.value.result.dispatch.queue_entries == 1

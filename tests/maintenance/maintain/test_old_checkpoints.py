@@ -9,8 +9,12 @@ import pytest
 from commitlake.pipelines.engine.spark_internals.delta_commits import checkpoint_file, commit_file
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.maintenance.maintain.compact_and_vacuum import (
+    checkpoint,
+    expire_history,
+    thin_history,
+)
 from commitlake.pipelines.maintenance.maintain.old_checkpoints import old_checksums, redundant_checkpoints
-from commitlake.pipelines.maintenance.maintain.upkeep import checkpoint, expire_history, thin_history
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import progress_write

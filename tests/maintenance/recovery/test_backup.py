@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from commitlake.pipelines.errors import BadInput, StoreError
-from commitlake.pipelines.maintenance.maintain.upkeep import checkpoint
+from commitlake.pipelines.maintenance.maintain.compact_and_vacuum import checkpoint
 from commitlake.pipelines.maintenance.recovery import backup as module
 from commitlake.pipelines.maintenance.recovery.backup import Backup
 from commitlake.pipelines.storage.dispatch.follow import plan_dispatch

@@ -10,7 +10,7 @@ import pytest
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
-from commitlake.pipelines.maintenance.maintain.upkeep import compact_table
+from commitlake.pipelines.maintenance.maintain.compact_and_vacuum import compact_table
 from commitlake.pipelines.maintenance.recovery.damaged import damaged_tables
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.store import StoreTables

@@ -8,7 +8,7 @@ import pytest
 
 from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
 from commitlake.pipelines.flushing import hadoop_checksum
-from commitlake.pipelines.maintenance.maintain.upkeep import compact_table
+from commitlake.pipelines.maintenance.maintain.compact_and_vacuum import compact_table
 from commitlake.pipelines.maintenance.recovery.damaged import damaged_tables
 from commitlake.pipelines.maintenance.recovery.empty_commits import builds_on_lost_commit
 from commitlake.pipelines.storage.store.commit import commit

@@ -8,8 +8,8 @@ import pytest
 from commitlake.api.method import OperationMethod
 from commitlake.pipelines.messaging.delay.checkpoint import DeferredCheckpoint
 from commitlake.pipelines.messaging.inbox import operation
-from commitlake.pipelines.workflows.cycle.held_timers import HeldTimers
 from commitlake.pipelines.workflows.cycle.rounds import Cycle, CycleMode
+from commitlake.pipelines.workflows.cycle.waiting_timers import WaitingTimers
 from tests.harness import START_MS
 from tests.messaging.inbox.drains import DrainingStore, drop
 from tests.stored import log_records
@@ -43,7 +43,7 @@ def test_backlog_holds_back_only_timers(spark, opened, inbox, monkeypatch):
     deferral = SimpleNamespace(checkpoint=DeferredCheckpoint(), on_append=lambda: None, dispatched_to=0)
     for _ in range(3):
         delivered = store.cycle(replace(cycle, deferral=deferral), now_ms=START_MS + 20_000).deliver.delivered
-        seen.append((delivered, cycle.held_timers.due_ms))
+        seen.append((delivered, cycle.waiting_timers.due_ms))
     assert seen == [(2, START_MS + 8_000), (0, START_MS + 8_000), (1, None)]
     assert store.deliver(now_ms=START_MS + 30_000).delivered == 0
     bodies = [bytes(row.body) for row in log_records(store) if row.topic == "T"]
@@ -51,7 +51,7 @@ def test_backlog_holds_back_only_timers(spark, opened, inbox, monkeypatch):
 
 
 def test_log_says_when_timers_start_and_stop_waiting():
-    held, lines = HeldTimers(), []
+    held, lines = WaitingTimers(), []
     for second, due_ms in [(0, None), (10, 5_000), (69, 5_000), (70, 5_000), (71, None), (72, None)]:
         held.note(SimpleNamespace(now_ms=second * 1_000, info=lambda _: lines.append(second)), due_ms)  # noqa: B023
     assert lines == [10, 70, 71]

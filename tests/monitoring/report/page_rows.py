@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from commitlake.pipelines.monitoring.report import failures, log, readers, replicas, upkeep, waiting
+from commitlake.pipelines.monitoring.report import administration, failures, log, readers, replicas, waiting
 from commitlake.pipelines.monitoring.report.queries import ReportRows
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 
@@ -121,8 +121,8 @@ def found(rows: dict[str, list[dict[str, Any]]]) -> dict[str, ReportRows]:
         *waiting.queries(NOW),
         failures.DEAD_LETTERS, failures.RETRIES, failures.REASONS, failures.REJECTED,
         failures.NEWEST_DEAD_LETTERS, failures.SEND_BACKS,
-        upkeep.SEGMENTS, upkeep.JOBS, upkeep.RUNS, upkeep.GIVEN_SETTINGS,
-        upkeep.NEWEST_VALIDATION, upkeep.VALIDATION_HISTORY, replicas.REPLICAS, replicas.EPOCHS,
+        administration.SEGMENTS, administration.JOBS, administration.RUNS, administration.GIVEN_SETTINGS,
+        administration.NEWEST_VALIDATION, administration.VALIDATION_HISTORY, replicas.REPLICAS, replicas.EPOCHS,
         log.throughput(ReportRows(log.LOG, rows["log"])),
     ]  # fmt: skip
     return {query.name: ReportRows(query, rows.get(query.name, [])) for query in asked}

@@ -14,7 +14,7 @@ from pyspark.sql import types as T
 
 from commitlake.jobs.launch.live_page import LivePage
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.monitoring.report import failures, upkeep
+from commitlake.pipelines.monitoring.report import administration, failures
 from commitlake.pipelines.monitoring.report.overview import Overview, overview
 from commitlake.pipelines.monitoring.report.queries import run_queries
 from commitlake.pipelines.reading.query.out_file import write_text
@@ -195,8 +195,10 @@ def test_latest_and_earlier_validations_are_shown(sample_store, monkeypatch):
     rows.write.format("delta").mode("overwrite").option("overwriteSchema", "true").save(
         sample_store.path(table)
     )
-    found = run_queries(sample_store.snapshot(), [upkeep.NEWEST_VALIDATION, upkeep.VALIDATION_HISTORY])
-    quality = upkeep.quality(found, NOW)
+    found = run_queries(
+        sample_store.snapshot(), [administration.NEWEST_VALIDATION, administration.VALIDATION_HISTORY]
+    )
+    quality = administration.quality(found, NOW)
     newest, before = quality.tables
     assert [(row["expectation"], row["broken"], len(row["complaints"])) for row in newest.rows] == [
         ("sizes", 7, 5),

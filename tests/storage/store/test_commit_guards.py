@@ -9,7 +9,7 @@ from commitlake.pipelines.engine.spark_internals.delta_commits import commit_fil
 from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.flushing import hadoop_checksum
-from commitlake.pipelines.maintenance.maintain.upkeep import compact_table, vacuum
+from commitlake.pipelines.maintenance.maintain.compact_and_vacuum import compact_table, vacuum
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.sql_text import delta_table

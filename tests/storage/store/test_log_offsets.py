@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from commitlake.pipelines.errors import CommitConflictError, StoreError
-from commitlake.pipelines.maintenance.maintain.upkeep import compact_table
+from commitlake.pipelines.maintenance.maintain.compact_and_vacuum import compact_table
 from commitlake.pipelines.maintenance.validate.caches import plan_bounds
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.log_offsets import (

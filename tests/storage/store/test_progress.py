@@ -8,7 +8,7 @@ import pytest
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import StoreError, TableMissingError
-from commitlake.pipelines.maintenance.maintain.upkeep import compact_table
+from commitlake.pipelines.maintenance.maintain.compact_and_vacuum import compact_table
 from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
 from commitlake.pipelines.storage.dispatch.runs import plan_merge
 from commitlake.pipelines.storage.provisioning.create import make_tables

@@ -19,7 +19,7 @@ from commitlake.pipelines.messaging.consume.push.delivery import PushDelivery
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription, plan_subscribe
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.leases import read_locks
-from commitlake.pipelines.workflows import backoff, upkeep
+from commitlake.pipelines.workflows import backoff, daily_maintenance
 from commitlake.pipelines.workflows.cycle import groups
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
 from tests.workflows.cycle.queue import Project, running
@@ -470,7 +470,7 @@ def test_maintenance_runs_once_when_it_is_due(harness, monkeypatch):
     at_four = 20_000 * 86_400_000 + 4 * 3_600_000
     store.put(at_four - 1, {"topic": "T"})
     monkeypatch.setattr(
-        upkeep, "maintain_as_scheduled", lambda _: runs.append(1) or MaintainResult(0, 0, 7, 0)
+        daily_maintenance, "maintain_as_scheduled", lambda _: runs.append(1) or MaintainResult(0, 0, 7, 0)
     )
     results = [
         store.job("run_cycle", at_four + hours * 3_600_000, "--maintain").result for hours in (2, 3, 24)
@@ -481,9 +481,9 @@ def test_maintenance_runs_once_when_it_is_due(harness, monkeypatch):
 
 def test_library_maintains_with_the_settings_for_large_data(queue, monkeypatch):
     name, used = "spark.sql.shuffle.partitions", []
-    monkeypatch.setattr(upkeep, "is_maintenance_due", lambda *_: True)
+    monkeypatch.setattr(daily_maintenance, "is_maintenance_due", lambda *_: True)
     monkeypatch.setattr(
-        upkeep,
+        daily_maintenance,
         "maintain_as_scheduled",
         lambda run: used.append(run.spark.conf.get(name)) or MaintainResult(0, 0, 0, 0),
     )

@@ -12,7 +12,7 @@ from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.lake.feeds import rounds
 from commitlake.pipelines.lake.topics import shared_scan
 from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
-from commitlake.pipelines.workflows import steps, upkeep
+from commitlake.pipelines.workflows import daily_maintenance, steps
 from commitlake.pipelines.workflows.backoff import Backoff
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
 from commitlake.pipelines.workflows.snapshots.operation import Snapshots
@@ -94,7 +94,7 @@ def test_slow_feed_and_maintenance_continue_during_later_rounds(cluster, job, tm
     monkeypatch.setattr(steps, "PATIENCE_SECONDS", 0.2)
     monkeypatch.setattr(rounds, "write_table", lambda *arguments: released.wait() and write_table(*arguments))
     monkeypatch.setattr(operation, "is_maintenance_due", lambda *_: next(due, False))
-    monkeypatch.setattr(upkeep, "maintain_and_record", lambda *_: released.wait() and maintained)
+    monkeypatch.setattr(daily_maintenance, "maintain_and_record", lambda *_: released.wait() and maintained)
     with job.repeating(1):
         try:
             for number in (1, 2):

@@ -12,6 +12,7 @@ from commitlake.pipelines.storage.body_schemas.shapes import summarize
 from commitlake.pipelines.storage.body_schemas.widening import widen
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.workflows.backoff import Pause
+from commitlake.pipelines.workflows.daily_maintenance import last_maintenance_hour
 from commitlake.pipelines.workflows.sync.decision import (
     Keep,
     KeysAreData,
@@ -21,7 +22,6 @@ from commitlake.pipelines.workflows.sync.decision import (
     json_outcome,
 )
 from commitlake.pipelines.workflows.sync.directories import choose_directory
-from commitlake.pipelines.workflows.upkeep import last_maintenance_hour
 from tests.workflows.sync.lakes import HEARTBEAT, canal
 
 

@@ -15,7 +15,7 @@ from commitlake.pipelines.lake.status import backlogs, target_statuses
 from commitlake.pipelines.maintenance.maintain import tiers
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.workflows import backoff, upkeep
+from commitlake.pipelines.workflows import backoff, daily_maintenance
 from commitlake.pipelines.workflows.sync.operation import SyncJob
 from commitlake.schemas import COMMITLOG, JOB_RUNS
 from tests.monitoring.metrics.test_metrics import samples
@@ -163,7 +163,10 @@ def test_maintenance_and_types_of_expired_rows(cluster, spark, new_store, tmp_pa
     send(cluster, "Orders", '{"id": "A-2", "more": "none"}')
     assert sync_at(3) is None
     assert query(lake / "Orders") == [("1", '{"unit price":2}'), ("A-2", "none")]
-    assert [upkeep.is_maintenance_due(store.snapshot(), at_four + hours * HOUR_MS) for hours in (23, 24)] == [
+    assert [
+        daily_maintenance.is_maintenance_due(store.snapshot(), at_four + hours * HOUR_MS)
+        for hours in (23, 24)
+    ] == [
         False,
         True,
     ]

@@ -12,8 +12,8 @@ from unittest.mock import patch
 import pytest
 
 from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
-from commitlake.pipelines.maintenance.maintain import upkeep
-from commitlake.pipelines.maintenance.maintain.upkeep import (
+from commitlake.pipelines.maintenance.maintain import compact_and_vacuum
+from commitlake.pipelines.maintenance.maintain.compact_and_vacuum import (
     MIN_COMMITS_PER_CHECKPOINT,
     VACUUM_RETENTION_HOURS,
     checkpoint,
@@ -120,11 +120,11 @@ def test_vacuum_skips_a_table_that_has_only_current_files(store: StoreTables) ->
     append(store, {})
     log, later_ms = store.delta(COMMITLOG), int((time.time() + 10 * DAY) * 1_000)
     version = log.update().version
-    with patch.object(upkeep, "cloned", side_effect=AssertionError("VACUUM has run")):
+    with patch.object(compact_and_vacuum, "cloned", side_effect=AssertionError("VACUUM has run")):
         assert vacuum(store, COMMITLOG, dry_run=False, now_ms=later_ms) == 0
     (leftover := Path(log.path, "left-by-a-killed-run.parquet")).write_bytes(b"x")
     aged(store, 10, leftover)
-    with patch.object(upkeep, "under_lock", side_effect=AssertionError("writers must wait")):
+    with patch.object(compact_and_vacuum, "under_lock", side_effect=AssertionError("writers must wait")):
         assert vacuum(store, COMMITLOG, dry_run=False, now_ms=later_ms) == 1
     assert log.update().version == version, "a commit would need the lock"
 

@@ -6,7 +6,7 @@ from commitlake.pipelines.storage.store.context import JobContext
 REPORT_INTERVAL_MS = 60_000
 
 
-class HeldTimers:
+class WaitingTimers:
     """Logs when timers start and stop waiting, and once a minute in between.
 
     Attributes:
