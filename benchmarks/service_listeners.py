@@ -93,7 +93,7 @@ def main() -> None:
 
     import commitlake
     from commitlake.jobs.launch.session import session
-    from commitlake.pipelines.messaging.consume.push.delivery import PushDelivery
+    from commitlake.pipelines.messaging.consume.push.push_delivery import PushDelivery
 
     # As `run_cycle --every` starts it.
     settings = {"spark.scheduler.mode": "FAIR", "spark.commitlake.listeners": "1"}

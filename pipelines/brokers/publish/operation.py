@@ -16,7 +16,7 @@ from commitlake.pipelines.brokers.remoting.errors import raise_if_partial
 from commitlake.pipelines.errors import BadInput, as_sentence
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.options import conflict, expect_number
-from commitlake.pipelines.messaging.consume.tasks.delivery import speculation_warning
+from commitlake.pipelines.messaging.consume.tasks.task_delivery import speculation_warning
 from commitlake.pipelines.reading.query.predicate_warnings import warn_of_misses
 from commitlake.pipelines.storage.rocketmq.names import SEND_FORBIDDEN, topic_name_violation
 from commitlake.pipelines.storage.rocketmq.published import digest

@@ -24,7 +24,7 @@ from commitlake.pipelines.messaging.consume.options import (
     StartOptions,
     SubscriptionOptions,
 )
-from commitlake.pipelines.messaging.consume.push.delivery import PushDelivery
+from commitlake.pipelines.messaging.consume.push.push_delivery import PushDelivery
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.assignment import assign_queues, retry_topics_of
 from commitlake.pipelines.messaging.consume.queues.held import HeldQueues

@@ -7,13 +7,13 @@ from functools import partial
 
 from commitlake.pipelines.errors import BadInput, Command, StoreError, TableMissingError
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
+from commitlake.pipelines.messaging.consume.batch_outcome import ConsumeCounts
 from commitlake.pipelines.messaging.consume.consumer import Consumer
 from commitlake.pipelines.messaging.consume.delivery import Delivery
 from commitlake.pipelines.messaging.consume.fetching.tail import LogTail
 from commitlake.pipelines.messaging.consume.offsets.shared import SharedCommits
 from commitlake.pipelines.messaging.consume.options import conflict
-from commitlake.pipelines.messaging.consume.outcomes import ConsumeCounts
-from commitlake.pipelines.messaging.consume.push.delivery import JobSchedule, PushDelivery
+from commitlake.pipelines.messaging.consume.push.push_delivery import JobSchedule, PushDelivery
 from commitlake.pipelines.messaging.consume.queues.assignment import assign_queues
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.messaging.consume.run import PollLimits, Tally
@@ -21,7 +21,7 @@ from commitlake.pipelines.messaging.consume.statistics import CallStatistics
 from commitlake.pipelines.messaging.consume.subscriptions.classes import find_class_filter
 from commitlake.pipelines.messaging.consume.subscriptions.joining import new_subscription
 from commitlake.pipelines.messaging.consume.subscriptions.stored import CLASS, Selection, read_subscriptions
-from commitlake.pipelines.messaging.consume.tasks.delivery import TaskDelivery
+from commitlake.pipelines.messaging.consume.tasks.task_delivery import TaskDelivery
 from commitlake.pipelines.messaging.retry.send_back import group_config
 from commitlake.pipelines.reading.query.queues import expect_topic
 from commitlake.pipelines.storage.metadata.groups import read_groups

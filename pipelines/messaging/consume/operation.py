@@ -12,7 +12,7 @@ from commitlake.pipelines.messaging.consume.consumer import Consumer
 from commitlake.pipelines.messaging.consume.options import QueueConfig, Rooms, conflict
 from commitlake.pipelines.messaging.consume.result import ConsumeResult as ConsumeResult
 from commitlake.pipelines.messaging.consume.run import PollLimits
-from commitlake.pipelines.messaging.consume.tasks.delivery import TaskDelivery
+from commitlake.pipelines.messaging.consume.tasks.task_delivery import TaskDelivery
 from commitlake.pipelines.reading.query.queues import deliver_hint, dispatch_hint
 from commitlake.pipelines.storage.store.context import JobContext
 

@@ -3,7 +3,7 @@
 from collections import Counter
 from dataclasses import dataclass, field
 
-from commitlake.pipelines.messaging.consume.outcomes import ERRORS_LISTED, ConsumeCounts
+from commitlake.pipelines.messaging.consume.batch_outcome import ERRORS_LISTED, ConsumeCounts
 from commitlake.pipelines.messaging.retry.send_back import SENT_BACK_COUNTS
 from commitlake.pipelines.storage.store.result import COMBINE, OMIT_IF_NONE, SUMMED, OperationResult
 

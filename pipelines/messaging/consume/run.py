@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
+from commitlake.pipelines.messaging.consume.batch_outcome import BatchOutcome, ConsumeCounts
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.fetching.tail import LogTail
 from commitlake.pipelines.messaging.consume.flow import Flow
 from commitlake.pipelines.messaging.consume.listeners.failure_log import WINDOW_SECONDS, FailureLog
 from commitlake.pipelines.messaging.consume.options import CallOptions, RunLimits
-from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome, ConsumeCounts
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.held import HeldQueues
 from commitlake.pipelines.messaging.consume.result import ConsumeResult

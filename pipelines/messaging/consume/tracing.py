@@ -7,8 +7,8 @@ import pyarrow.compute as pc
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import describe_failure
+from commitlake.pipelines.messaging.consume.batch_outcome import BatchOutcome
 from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS, FetchBatch
-from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome
 from commitlake.pipelines.messaging.consume.status import RETRY_LATER
 from commitlake.pipelines.messaging.produce.put_traces import put_traces
 from commitlake.pipelines.messaging.produce.trace import traces_of_consumption

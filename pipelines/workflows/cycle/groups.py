@@ -13,11 +13,11 @@ from commitlake.pipelines.engine.runtime.task_slots import listener_slots
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
+from commitlake.pipelines.messaging.consume.batch_outcome import ConsumeCounts
 from commitlake.pipelines.messaging.consume.fetching.tail import CycleTail, LogTail
 from commitlake.pipelines.messaging.consume.long_running import LongRunningConsumer, snapshot_for_polls
 from commitlake.pipelines.messaging.consume.offsets.shared import SharedCommits
-from commitlake.pipelines.messaging.consume.outcomes import ConsumeCounts
-from commitlake.pipelines.messaging.consume.push.delivery import PushDelivery
+from commitlake.pipelines.messaging.consume.push.push_delivery import PushDelivery
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.messaging.consume.run import PollLimits
 from commitlake.pipelines.messaging.consume.statistics import CallStatistics

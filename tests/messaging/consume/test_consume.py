@@ -10,8 +10,8 @@ from pyspark.sql import Row
 
 from commitlake.pipelines.messaging.consume import run as consumer_run
 from commitlake.pipelines.messaging.consume.fetching import pacing
-from commitlake.pipelines.messaging.consume.listeners.delivery import ListenerDelivery
-from commitlake.pipelines.messaging.consume.tasks import reader as task_reader
+from commitlake.pipelines.messaging.consume.listeners.batch_job import ListenerDelivery
+from commitlake.pipelines.messaging.consume.tasks import task_reader
 from commitlake.schemas import CONSUMER_OFFSETS
 from tests.harness import SCHEDULE, START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pyarrow as pa
 import pytest
 
+from commitlake.pipelines.messaging.consume.batch_outcome import FAILED
 from commitlake.pipelines.messaging.consume.listeners import failure_log
-from commitlake.pipelines.messaging.consume.outcomes import FAILED
 from commitlake.pipelines.messaging.retry.send_back import DEAD_LETTER, RETRY
 
 pytestmark = pytest.mark.quick

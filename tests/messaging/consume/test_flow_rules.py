@@ -20,7 +20,7 @@ from commitlake.pipelines.engine.plugins.journal import NOT_CALLED
 from commitlake.pipelines.engine.plugins.rate_limit import RateLimit, admit, gap_seconds
 from commitlake.pipelines.messaging.consume import flow, status
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
-from commitlake.pipelines.messaging.consume.outcomes import FAILED
+from commitlake.pipelines.messaging.consume.batch_outcome import FAILED
 from commitlake.pipelines.messaging.consume.retries.delays import with_own_delays
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 from commitlake.pipelines.workflows.cycle.consumers_file import ConsumersFile

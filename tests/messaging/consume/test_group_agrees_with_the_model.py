@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 import pytest
 
-from commitlake.pipelines.messaging.consume import allocate, reader
+from commitlake.pipelines.messaging.consume import allocate, client_reader
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.delay.deliver import plan_deliver
 from commitlake.pipelines.messaging.retry.send_back import plan_send_back
@@ -257,7 +257,7 @@ def overtaken(meanwhile: Callable[[str], None]) -> Iterator[set[str]]:
     seen = set[str]()
 
     def after_others(moment: str) -> Any:
-        owner = reader if moment == FAILURES else OffsetTracker
+        owner = client_reader if moment == FAILURES else OffsetTracker
         own = getattr(owner, moment)
 
         def overtaken_reader(*arguments: Any, **options: Any) -> Any:

@@ -19,12 +19,12 @@ from commitlake.pipelines.engine.plugins.isolation import IsolatedCode
 from commitlake.pipelines.engine.plugins.signatures import find_slot
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume import ConsumeStatus, Message
+from commitlake.pipelines.messaging.consume.batch_outcome import BatchOutcome
 from commitlake.pipelines.messaging.consume.fetching.batches import QueueRange
 from commitlake.pipelines.messaging.consume.listeners.calls import CONTEXT, Listener
 from commitlake.pipelines.messaging.consume.listeners.plan import MessageSource
 from commitlake.pipelines.messaging.consume.listeners.task import ListenerTask
 from commitlake.pipelines.messaging.consume.options import CallOptions
-from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome
 from commitlake.pipelines.messaging.consume.queues import QUEUE_COLUMNS
 from commitlake.pipelines.storage.log.message import STORED
 from tests.engine.plugins.test_isolation import own_process  # noqa: F401

@@ -9,7 +9,7 @@ import pytest
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.consume import run as consumer_run
 from commitlake.pipelines.messaging.consume.options import CallOptions, RunLimits, StartOptions
-from commitlake.pipelines.messaging.consume.tasks.delivery import speculation_warning
+from commitlake.pipelines.messaging.consume.tasks.task_delivery import speculation_warning
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 
 pytestmark = pytest.mark.quick

@@ -13,7 +13,7 @@ from commitlake.pipelines.messaging.consume import allocate
 from commitlake.pipelines.messaging.consume.offsets import absent_clients
 from commitlake.pipelines.messaging.consume.offsets.committed import read_offsets
 from commitlake.pipelines.messaging.consume.options import ClientOptions
-from commitlake.pipelines.messaging.consume.push.delivery import PushDelivery
+from commitlake.pipelines.messaging.consume.push.push_delivery import PushDelivery
 from commitlake.pipelines.messaging.consume.queues import rebalancing
 from commitlake.pipelines.messaging.consume.queues.instances import (
     blocking_holders,

@@ -3,8 +3,8 @@
 import pytest
 
 from commitlake import BadInput, Store
+from commitlake.pipelines.messaging.consume.batch_outcome import ConsumeCounts
 from commitlake.pipelines.messaging.consume.offsets.committed import read_offsets
-from commitlake.pipelines.messaging.consume.outcomes import ConsumeCounts
 from tests.harness import START_MS
 from tests.messaging.consume.listeners import Listeners
 from tests.paths import PROJECT

@@ -13,12 +13,12 @@ from pyspark.sql import DataFrame
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.messaging.consume import ConsumeStatus, Message
 from commitlake.pipelines.messaging.consume import run as consumer_run
+from commitlake.pipelines.messaging.consume.batch_outcome import BatchOutcome
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch
-from commitlake.pipelines.messaging.consume.listeners.delivery import ListenerDelivery
+from commitlake.pipelines.messaging.consume.listeners.batch_job import ListenerDelivery
 from commitlake.pipelines.messaging.consume.operation import ConsumeResult, consume
-from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome
-from commitlake.pipelines.messaging.consume.tasks import reader as task_reader
+from commitlake.pipelines.messaging.consume.tasks import task_reader
 from commitlake.schemas import CONSUMER_OFFSETS
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.test_consume import fill, offsets

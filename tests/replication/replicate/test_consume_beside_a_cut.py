@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.messaging.consume.listeners.delivery import ListenerDelivery
+from commitlake.pipelines.messaging.consume.listeners.batch_job import ListenerDelivery
 from commitlake.pipelines.messaging.produce import put
 from commitlake.pipelines.replication.replicate import truncate
 from commitlake.pipelines.storage.store import commit

@@ -6,7 +6,7 @@ import pytest
 
 from commitlake import BadInput, Producer, Store, TransactionState
 from commitlake.pipelines.engine.runtime.task_slots import has_one_slot
-from commitlake.pipelines.messaging.consume.push.delivery import PushDelivery
+from commitlake.pipelines.messaging.consume.push.push_delivery import PushDelivery
 from commitlake.pipelines.reading.query.queues import is_up_to_date
 from commitlake.pipelines.workflows.cycle import checks, groups
 from commitlake.pipelines.workflows.cycle.rounds import Cycle

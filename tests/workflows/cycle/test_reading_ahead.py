@@ -12,8 +12,8 @@ from commitlake import Producer, Store
 from commitlake.pipelines.messaging.consume import long_running
 from commitlake.pipelines.messaging.consume.fetching import pacing, tail
 from commitlake.pipelines.messaging.consume.offsets.committed import read_offsets
-from commitlake.pipelines.messaging.consume.push import reader
-from commitlake.pipelines.messaging.consume.retries import failures
+from commitlake.pipelines.messaging.consume.push import buffered_reader
+from commitlake.pipelines.messaging.consume.retries import send_back_failures
 from commitlake.pipelines.messaging.delay.deliver import FOLLOWER
 from commitlake.pipelines.reading.query.kinds import QueryKind, QueryRequest
 from commitlake.pipelines.reading.query.queues import is_up_to_date, read_queues
@@ -60,7 +60,7 @@ def queries(monkeypatch):
         monkeypatch.setattr(owner, name, lambda *arguments: made.append(kind) or original(*arguments))
 
     counted(tail, "_pull", "shared")
-    counted(reader.BufferedReader, "_read_log", "own")
+    counted(buffered_reader.BufferedReader, "_read_log", "own")
     return made
 
 
@@ -103,7 +103,10 @@ def test_failure_waits_only_while_its_retry_stays_on_time(
 ):
     row = {"is_suspended": False, "failed_ms": 50_000, "delay_level": 0, "reconsume_times": 0} | failure
     levels_ms = [1_000, 5_000, 10_000, 30_000]
-    assert failures.may_wait([row], levels_ms, 50_000 + age_ms, seconds_since_last, next_in_seconds) is waits
+    assert (
+        send_back_failures.may_wait([row], levels_ms, 50_000 + age_ms, seconds_since_last, next_in_seconds)
+        is waits
+    )
 
 
 @pytest.mark.slow
@@ -218,7 +221,7 @@ def test_unconfirmed_messages_stay_hidden(queue, project, inbox):
 
 @pytest.mark.slow
 def test_failures_share_a_send_back_and_hold_the_offset(queue, project, inbox, monkeypatch):
-    monkeypatch.setattr(failures, "SEND_BACK_SECONDS", 3600)
+    monkeypatch.setattr(send_back_failures, "SEND_BACK_SECONDS", 3600)
     with running(queue, project.with_groups(g={}), inbox=inbox) as service:
         service.settle()
         send(service, inbox, "fails in g")

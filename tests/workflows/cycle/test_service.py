@@ -14,8 +14,8 @@ from commitlake.pipelines.messaging.consume.fetching import batches as fetch
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.offsets.committed import read_offsets
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
-from commitlake.pipelines.messaging.consume.push import buffer, reader
-from commitlake.pipelines.messaging.consume.push.delivery import PushDelivery
+from commitlake.pipelines.messaging.consume.push import buffer, buffered_reader
+from commitlake.pipelines.messaging.consume.push.push_delivery import PushDelivery
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription, plan_subscribe
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.leases import read_locks
@@ -225,7 +225,7 @@ def test_failing_group_is_paused_and_releases_its_queues(queue, project, capsys)
 
 @pytest.mark.slow
 def test_failed_send_back_holds_only_its_queue(queue, project, monkeypatch):
-    monkeypatch.setattr(reader, "SEND_BACK_SECONDS", 0)
+    monkeypatch.setattr(buffered_reader, "SEND_BACK_SECONDS", 0)
     put(queue, "fails in g")
     put(queue, *"abc", queue_id=1)
     queue.change_settings({"brokerPermission": 4})
@@ -239,7 +239,7 @@ def test_failed_send_back_holds_only_its_queue(queue, project, monkeypatch):
         run_until(lambda: service.failure)
         assert service.failure.code == "SEND_BACK_NOT_PERMITTED"
         with monkeypatch.context() as later:
-            later.setattr(reader, "SEND_BACK_SECONDS", 3600)
+            later.setattr(buffered_reader, "SEND_BACK_SECONDS", 3600)
             queue.change_settings({"brokerPermission": 6})
             put(queue, "held")
             put(queue, "d", queue_id=1)
@@ -333,13 +333,15 @@ def test_backlog_is_pulled_in_bounded_parts_and_keeps_its_order(queue, project, 
         (buffer, "MIN_MESSAGES", 20),
         (buffer, "BUFFERED_SECONDS", 0),
         (fetch, "BLOCK_ENTRIES", 3),
-        (reader, "BLOCK_ENTRIES", 3),
-        (reader, "_MIN_BLOCKS", 1),
-        (reader, "_TASK_BYTES", 100),
+        (buffered_reader, "BLOCK_ENTRIES", 3),
+        (buffered_reader, "_MIN_BLOCKS", 1),
+        (buffered_reader, "_TASK_BYTES", 100),
     ):
         monkeypatch.setattr(module, name, value)
-    pulled, split = [], reader._by_queue
-    monkeypatch.setattr(reader, "_by_queue", lambda rows: pulled.append(rows.num_rows) or split(rows))
+    pulled, split = [], buffered_reader._by_queue
+    monkeypatch.setattr(
+        buffered_reader, "_by_queue", lambda rows: pulled.append(rows.num_rows) or split(rows)
+    )
     bodies = [str(number) for number in range(90)]
     put(queue, *bodies)
     assert queue.run_cycle(consumers=project.with_groups(g={}).file).consumers["g"].filtered == 0

@@ -12,9 +12,9 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.plugins.names import describe_exception
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.messaging.consume.batch_outcome import FAILED, BatchOutcome
 from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS, FetchBatch
 from commitlake.pipelines.messaging.consume.listeners.holds import RequestedHold, requested_hold
-from commitlake.pipelines.messaging.consume.outcomes import FAILED, BatchOutcome
 from commitlake.pipelines.messaging.consume.statistics import CallDurations
 from commitlake.pipelines.messaging.consume.status import RETRY_LATER, ConsumeStatus
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection

@@ -11,7 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.messaging.consume.outcomes import LISTED_ERROR_CHARS
+from commitlake.pipelines.messaging.consume.batch_outcome import LISTED_ERROR_CHARS
 from commitlake.pipelines.messaging.consume.status import RETRY_LATER
 from commitlake.pipelines.messaging.retry.send_back import DEAD_LETTER, DROPPED, RETRY
 from commitlake.pipelines.storage.log.park import UNKNOWN_LEVEL_MS

@@ -15,11 +15,11 @@ from pyspark import TaskContext
 from commitlake.pipelines.engine.plugins.isolation import IsolatedCode
 from commitlake.pipelines.engine.plugins.journal import NOT_CALLED
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.messaging.consume.batch_outcome import BatchOutcome
 from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS
+from commitlake.pipelines.messaging.consume.listeners.finished_calls import MAX_ERROR_CHARS, FinishedCalls
 from commitlake.pipelines.messaging.consume.listeners.plan import CallPlan, MessageSource
-from commitlake.pipelines.messaging.consume.listeners.results import MAX_ERROR_CHARS, FinishedCalls
 from commitlake.pipelines.messaging.consume.options import CallOptions
-from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome
 
 
 @dataclass(frozen=True)

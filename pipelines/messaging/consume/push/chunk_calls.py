@@ -13,13 +13,13 @@ from commitlake.pipelines.engine.plugins.call_runner import Bind, CallFailure
 from commitlake.pipelines.engine.plugins.journal import NOT_CALLED, RUNNING
 from commitlake.pipelines.engine.plugins.supervisor import ChildProcess
 from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.messaging.consume.client_reader import invalid_result
 from commitlake.pipelines.messaging.consume.listeners.calls import bind_refusal
+from commitlake.pipelines.messaging.consume.listeners.finished_calls import FinishedCalls
 from commitlake.pipelines.messaging.consume.listeners.plan import CallPlan, MessageSource
-from commitlake.pipelines.messaging.consume.listeners.results import FinishedCalls
 from commitlake.pipelines.messaging.consume.push.pool import MessagePool
 from commitlake.pipelines.messaging.consume.push.suspects import is_fatal
 from commitlake.pipelines.messaging.consume.push.work import Chunk, ChunkReport
-from commitlake.pipelines.messaging.consume.reader import invalid_result
 from commitlake.pipelines.messaging.consume.run import Tally
 
 # The messages whose calls have not started after this long return to their buffers, so that other queues are served.

@@ -17,7 +17,7 @@ from commitlake.pipelines.engine.plugins.child import Load
 from commitlake.pipelines.engine.plugins.journal import NOT_CALLED
 from commitlake.pipelines.engine.plugins.supervisor import ChildProcess, Process, SeriesRun
 from commitlake.pipelines.errors import describe_failure
-from commitlake.pipelines.messaging.consume.listeners.delivery import MESSAGES_PER_TASK
+from commitlake.pipelines.messaging.consume.listeners.batch_job import MESSAGES_PER_TASK
 from commitlake.pipelines.messaging.consume.push.call_gate import GATE
 from commitlake.pipelines.messaging.consume.push.chunk_calls import SERIES_SECONDS, ChunkCalls
 from commitlake.pipelines.messaging.consume.push.listener import ListenerFacts, NamedListener

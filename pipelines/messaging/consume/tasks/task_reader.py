@@ -9,6 +9,12 @@ import numpy as np
 from commitlake.pipelines.engine.plugins.call_runner import STOP_CHECK_SECONDS
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.messaging.consume.batch_outcome import BatchOutcome, uncommitted
+from commitlake.pipelines.messaging.consume.client_reader import (
+    ClientReader,
+    invalid_result,
+    lost_queue_warning,
+)
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.fetching.batches import (
     FetchBatch,
@@ -16,12 +22,10 @@ from commitlake.pipelines.messaging.consume.fetching.batches import (
     next_ranges,
 )
 from commitlake.pipelines.messaging.consume.flow import first_in_line
-from commitlake.pipelines.messaging.consume.listeners.delivery import ListenerDelivery
+from commitlake.pipelines.messaging.consume.listeners.batch_job import ListenerDelivery
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
-from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome, uncommitted
 from commitlake.pipelines.messaging.consume.push.call_gate import GATE
 from commitlake.pipelines.messaging.consume.queues import Queue
-from commitlake.pipelines.messaging.consume.reader import ClientReader, invalid_result, lost_queue_warning
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
 from commitlake.pipelines.messaging.consume.tracing import trace_deliveries
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter

@@ -11,6 +11,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.messaging.consume.batch_outcome import (
+    ERRORS_LISTED,
+    BatchOutcome,
+)
 from commitlake.pipelines.messaging.consume.fetching.batches import (
     Extent,
     FetchBatch,
@@ -21,13 +25,9 @@ from commitlake.pipelines.messaging.consume.fetching.batches import (
 )
 from commitlake.pipelines.messaging.consume.fetching.class_filtering import apply_class_filter
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
-from commitlake.pipelines.messaging.consume.outcomes import (
-    ERRORS_LISTED,
-    BatchOutcome,
-)
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.retries.delays import with_own_delays
-from commitlake.pipelines.messaging.consume.retries.failures import send_back_failures
+from commitlake.pipelines.messaging.consume.retries.send_back_failures import send_back_failures
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
 from commitlake.pipelines.reading.query.holds import read_hold_end_ms

@@ -11,10 +11,10 @@ import pyarrow.compute as pc
 
 from commitlake.pipelines.engine.plugins.call_runner import Bind, CallFailure
 from commitlake.pipelines.engine.plugins.journal import CallResults
+from commitlake.pipelines.messaging.consume.batch_outcome import FAILED, BatchOutcome
 from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS
 from commitlake.pipelines.messaging.consume.listeners.calls import ListenerOutcome
 from commitlake.pipelines.messaging.consume.listeners.plan import CallPlan
-from commitlake.pipelines.messaging.consume.outcomes import FAILED, BatchOutcome
 from commitlake.pipelines.messaging.consume.statistics import CallDurations
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 

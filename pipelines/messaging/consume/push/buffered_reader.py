@@ -14,6 +14,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.messaging.consume.batch_outcome import FAILED, BatchOutcome
+from commitlake.pipelines.messaging.consume.client_reader import ClientReader, lost_queue_warning
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.fetching.batches import (
     BLOCK_ENTRIES,
@@ -25,18 +27,16 @@ from commitlake.pipelines.messaging.consume.fetching.batches import (
     next_ranges,
 )
 from commitlake.pipelines.messaging.consume.fetching.tail import PulledRange
-from commitlake.pipelines.messaging.consume.listeners.delivery import message_rows
+from commitlake.pipelines.messaging.consume.listeners.batch_job import message_rows
 from commitlake.pipelines.messaging.consume.offsets.committed import Offset, read_offsets, tries_of
 from commitlake.pipelines.messaging.consume.offsets.position import ClientQueues
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.offsets.truncations import KnownTruncations
-from commitlake.pipelines.messaging.consume.outcomes import FAILED, BatchOutcome
 from commitlake.pipelines.messaging.consume.push.buffer import Progress, QueueBuffer
 from commitlake.pipelines.messaging.consume.push.pool import MessagePool
 from commitlake.pipelines.messaging.consume.push.work import BufferedQueue, Pulled, Vacancy
 from commitlake.pipelines.messaging.consume.queues import Queue
-from commitlake.pipelines.messaging.consume.reader import ClientReader, lost_queue_warning
-from commitlake.pipelines.messaging.consume.retries.failures import SEND_BACK_SECONDS, may_wait
+from commitlake.pipelines.messaging.consume.retries.send_back_failures import SEND_BACK_SECONDS, may_wait
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription, read_subscriptions
 from commitlake.pipelines.messaging.consume.tracing import trace_deliveries

@@ -24,11 +24,11 @@ from commitlake.pipelines.messaging.consume.delivery import Delivery
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import CallOptions, RunLimits
+from commitlake.pipelines.messaging.consume.push.buffered_reader import BufferedReader
 from commitlake.pipelines.messaging.consume.push.death_watch import DeathWatch
 from commitlake.pipelines.messaging.consume.push.listener import NamedListener, bind_hook
 from commitlake.pipelines.messaging.consume.push.pool import MessagePool
 from commitlake.pipelines.messaging.consume.push.processes import GroupProcesses, Launcher
-from commitlake.pipelines.messaging.consume.push.reader import BufferedReader
 from commitlake.pipelines.messaging.consume.push.suspects import stop_error
 from commitlake.pipelines.messaging.consume.push.work import CallSettings
 from commitlake.pipelines.messaging.consume.queues import Queue

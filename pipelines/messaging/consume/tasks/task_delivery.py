@@ -6,13 +6,13 @@ from typing import Any
 
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.delivery import Delivery
-from commitlake.pipelines.messaging.consume.listeners.delivery import ListenerDelivery, LoadedListener
+from commitlake.pipelines.messaging.consume.listeners.batch_job import ListenerDelivery, LoadedListener
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import CallOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription
-from commitlake.pipelines.messaging.consume.tasks.reader import TaskReader
+from commitlake.pipelines.messaging.consume.tasks.task_reader import TaskReader
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets

@@ -6,8 +6,8 @@ import pytest
 
 from commitlake.pipelines.engine.plugins.journal import REPORTED, CallResults
 from commitlake.pipelines.messaging.consume.listeners.calls import ListenerOutcome
+from commitlake.pipelines.messaging.consume.listeners.finished_calls import FinishedCalls
 from commitlake.pipelines.messaging.consume.listeners.plan import CallPlan, MessageSource
-from commitlake.pipelines.messaging.consume.listeners.results import FinishedCalls
 from commitlake.pipelines.messaging.consume.options import CallOptions
 
 pytestmark = pytest.mark.quick

@@ -18,6 +18,7 @@ from commitlake.pipelines.engine.plugins.signatures import Slot, find_slot
 from commitlake.pipelines.engine.runtime.query_size import has_one_partition, note_large_read
 from commitlake.pipelines.engine.spark_internals.arrow import row_limited_batches
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.messaging.consume.batch_outcome import BatchOutcome
 from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch
 from commitlake.pipelines.messaging.consume.fetching.pacing import OVERRUN_SECONDS
 from commitlake.pipelines.messaging.consume.flow import Flow, callers_for, task_limits
@@ -27,7 +28,6 @@ from commitlake.pipelines.messaging.consume.listeners.plan import MessageSource
 from commitlake.pipelines.messaging.consume.listeners.task import ListenerTask
 from commitlake.pipelines.messaging.consume.offsets.committed import BlockingMessages, tries_of
 from commitlake.pipelines.messaging.consume.options import CallOptions, conflict
-from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome
 from commitlake.pipelines.messaging.consume.queues import QUEUE_COLUMNS, Queue
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
 from commitlake.pipelines.storage.log.message_columns import message_columns
