@@ -17,8 +17,8 @@ from commitlake.jobs.launch.command_line import print_result
 from commitlake.jobs.launch.examples import EXAMPLES
 from commitlake.pipelines.engine.runtime.resources import SAMPLE
 from commitlake.pipelines.engine.runtime.sample import prepare_demo_directory
+from commitlake.pipelines.storage.rocketmq.imported import IMPORT_PREFIX
 from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC, TIMER_TOPIC
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from tests.conftest import run_job
 from tests.lake.marking import scan
 from tests.prerequisites import needs_jdk

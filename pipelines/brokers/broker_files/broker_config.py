@@ -5,15 +5,8 @@ An import maps the files to these tables:
 - `topics.json`, `subscriptionGroup.json`: `topics` and `subscription_groups`
 - `consumerOffset.json`, `lmqConsumerOffset.json`: `consumer_offsets`, in clustering mode
 - `consumerFilter.json`: `subscriptions`
-- the progress of the broker's delay, timer and transaction services: these rows of `floors`
-
-      schedule:LEVEL       next queue offset of that 1-based delay level (`delayOffset.json`)
-      timer:read_time_ms   next slot that the timer reads, in epoch milliseconds (`timercheck`)
-      timer:log_position   flushed bytes of the timer log
-      timer:queue_offset   next queue offset of rmq_sys_wheel_timer
-      half, op             next queue offsets of the transaction check (group CID_RMQ_SYS_TRANS)
-      dispatch             physical offset up to which the consume queues cover the log
-      export               end of the range written by export_store, whose due times are trusted
+- the progress of the broker's delay, timer and transaction services (`delayOffset.json`, `timercheck` and the offsets of
+  CID_RMQ_SYS_TRANS): `floors`
 """
 
 import json
@@ -30,19 +23,17 @@ from commitlake.pipelines.errors import BadInput, capitalized, describe_parse_fa
 from commitlake.pipelines.storage.metadata.groups import QueueOfGroup, SubscriptionGroupConfig
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, queue_count_violation
 from commitlake.pipelines.storage.rocketmq.fastjson import parse_fastjson
+from commitlake.pipelines.storage.rocketmq.imported import SCHEDULE_PREFIX, Watermark
 from commitlake.pipelines.storage.rocketmq.names import (
     HALF_TOPIC,
     LIGHT_PREFIX,
     OP_TOPIC,
-    SCHEDULE_TOPIC,
-    TIMER_TOPIC,
     TRANSACTION_GROUP,
     group_name_violation,
     is_system_topic,
     topic_name_violation,
 )
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX, LONG_MAX, Settings
-from commitlake.pipelines.storage.store.floors import OF_AN_EXPORT
 from commitlake.schemas import SUBSCRIPTION_GROUPS, TOPICS, Table
 
 CONFIG = "config"
@@ -158,11 +149,11 @@ class BrokerConfig:
         floors.update(_timer_floors(directory, note.get("timer") or []))
         if note:
             # An interrupted export may have written beyond the end of the last completed one.
-            floors[OF_AN_EXPORT] = max(note.get("end_offset", 0), note.get("under_way_to", 0))
+            floors[Watermark.EXPORT] = max(note.get("end_offset", 0), note.get("under_way_to", 0))
         # The broker's own file wins, because it has the subscriptions made after the export.
         filters = _load(directory, "consumerFilter.json", _subscriptions) or []
         noted = [(group, topic, "TAG", tags, 0) for group, topic, tags in note.get("subscriptions") or []]
-        for follower, topic in (("half", HALF_TOPIC), ("op", OP_TOPIC)):
+        for follower, topic in ((Watermark.HALF, HALF_TOPIC), (Watermark.OP, OP_TOPIC)):
             if (TRANSACTION_GROUP, topic, 0) in offsets:
                 floors[follower] = offsets[TRANSACTION_GROUP, topic, 0]
         return cls(
@@ -172,22 +163,6 @@ class BrokerConfig:
             [*filters, *(one for one in noted if one[:2] not in {one[:2] for one in filters})],
             floors,
         )
-
-
-def floor_queue(follower: str) -> tuple[str, int] | None:
-    """Return the (topic, queue id) that a broker's delay, timer or transaction progress refers to, if any.
-
-    `follower` is the name of that progress value in the `floors` table of import watermarks.
-
-    >>> floor_queue("schedule:3")
-    ('SCHEDULE_TOPIC_XXXX', 2)
-    """
-    kind, _, level = follower.partition(":")
-    if kind == "schedule":
-        return SCHEDULE_TOPIC, int(level) - 1
-    return {"half": (HALF_TOPIC, 0), "op": (OP_TOPIC, 0), "timer:queue_offset": (TIMER_TOPIC, 0)}.get(
-        follower
-    )
 
 
 def _load[Parsed](directory: BrokerDirectory, name: str, parse: Callable[[Any], Parsed]) -> Parsed | None:
@@ -324,7 +299,7 @@ def _text(value: Any) -> str:
 
 def _delay_floors(content: Any) -> dict[str, int]:
     return {
-        f"schedule:{_number(level, INT_MAX)}": _number(offset)
+        f"{SCHEDULE_PREFIX}{_number(level, INT_MAX)}": _number(offset)
         for level, offset in (content["offsetTable"] or {}).items()
     }
 
@@ -344,8 +319,8 @@ def _timer_floors(directory: BrokerDirectory, exported: Sequence[int]) -> dict[s
             f"{CONFIG}/timercheck has {len(content)} bytes; expected 24 or more. Restore the file, or move it away.",
             code="BROKER_CONFIG_CORRUPT",
         )
-    names = ("timer:read_time_ms", "timer:log_position", "timer:queue_offset")
-    floors = dict(zip(names, struct.unpack_from(">qqq", content), strict=True))
+    names = (Watermark.TIMER_SLOT_MS, Watermark.TIMER_LOG, Watermark.TIMER_OFFSET)
+    floors: dict[str, int] = dict(zip(names, struct.unpack_from(">qqq", content), strict=True))
     if len(exported) == 2 and floors[names[0]] == exported[0]:
         floors[names[0]] = exported[1]
     return floors

@@ -9,7 +9,7 @@ from pyspark.sql import DataFrame, Row, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.pandas.types import from_arrow_schema
 
-from commitlake.pipelines.brokers.broker_files.broker_config import BrokerConfig, floor_queue
+from commitlake.pipelines.brokers.broker_files.broker_config import BrokerConfig
 from commitlake.pipelines.brokers.broker_files.broker_log import BrokerLog
 from commitlake.pipelines.brokers.broker_files.chain import RecordChecks
 from commitlake.pipelines.brokers.broker_files.columns import SCHEMA_WITH_DUE_TIMES, LogColumns
@@ -31,9 +31,9 @@ from commitlake.pipelines.storage.metadata.topics import (
     may_move_keys,
     read_topics,
 )
+from commitlake.pipelines.storage.rocketmq.imported import IMPORT_PREFIX, Watermark, watermark_queue
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.commit import CommitResult
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX, LOG_END_WATERMARK
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, bounds_write, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.role import settings_now
@@ -82,7 +82,7 @@ class BrokerStore:
         """The broker's progress in delivering scheduled messages and checking transactions, capped at the queue ends."""
         ends = self.log.queue_ends()
         return {
-            name: min(position, ends.get(queue, position)) if (queue := floor_queue(name)) else position
+            name: min(position, ends.get(queue, position)) if (queue := watermark_queue(name)) else position
             for name, position in self.config.floors.items()
         }
 
@@ -119,7 +119,8 @@ def plan_broker_state(snapshot: Snapshot, broker: BrokerStore) -> Plan:
     topics = config.topics
     if topics is None and snapshot.transaction_version(TOPICS) < 0:
         topics = {one.topic: one for one in first_topics(snapshot.store.settings)}
-    floors = {**broker.floors, "dispatch": broker.log.queues_end, LOG_END_WATERMARK: broker.log.end.offset}
+    ends = {Watermark.DISPATCH: broker.log.queues_end, Watermark.LOG_END: broker.log.end.offset}
+    floors = [{"follower": str(name), "position": at} for name, at in (broker.floors | ends).items()]
     writes = (
         *_merged(
             snapshot, TOPICS, [asdict(one) for one in _with_queue_changes(snapshot, topics or {}, broker.log)]
@@ -130,9 +131,7 @@ def plan_broker_state(snapshot: Snapshot, broker: BrokerStore) -> Plan:
             SUBSCRIPTIONS,
             [dict(zip(SUBSCRIPTIONS.names, one, strict=True)) for one in config.subscriptions],
         ),
-        *_merged(
-            snapshot, FLOORS, [{"follower": name, "position": position} for name, position in floors.items()]
-        ),
+        *_merged(snapshot, FLOORS, floors),
         *_first_bounds(snapshot, broker.log),
     )
     return Plan(writes, concurrent_writes=len(writes))

@@ -44,8 +44,8 @@ from commitlake.pipelines.maintenance.recovery.backup import REFER_TO_LOG
 from commitlake.pipelines.storage.log.one_row import is_same_record, last_row
 from commitlake.pipelines.storage.log.redactions import last_redaction, may_have_redactions
 from commitlake.pipelines.storage.log.whole_import import expect_exportable
+from commitlake.pipelines.storage.rocketmq.imported import deleted_topics
 from commitlake.pipelines.storage.rocketmq.redaction import is_redacted
-from commitlake.pipelines.storage.store.floors import deleted_topics
 from commitlake.pipelines.storage.store.holes import holes_of_log, lost_at
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.store import StoreTables

@@ -19,11 +19,11 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.delay.deliver import is_too_far, log_time_ms
 from commitlake.pipelines.storage.dispatch.entries import consume_queue_entries
 from commitlake.pipelines.storage.metadata.topics import read_topics
+from commitlake.pipelines.storage.rocketmq.imported import has_imports, in_deleted_queue
 from commitlake.pipelines.storage.rocketmq.names import LIGHT_PREFIX
 from commitlake.pipelines.storage.rocketmq.record import FIXED_BYTES
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX, LONG_MAX
 from commitlake.pipelines.storage.rocketmq.times import clamp_time
-from commitlake.pipelines.storage.store.floors import in_deleted_queue, read_floors
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets
 from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -156,7 +156,7 @@ def queue_entries(snapshot: Snapshot, now_ms: int) -> DataFrame:
     if followed < snapshot.transaction_version(COMMITLOG):
         waiting = snapshot.read_after(COMMITLOG, followed).where(~in_deleted_queue(snapshot))
         entries = entries.unionByName(consume_queue_entries(waiting, snapshot.store.settings.delay_levels_ms))
-    if not read_floors(snapshot):
+    if not has_imports(snapshot):
         return entries
     is_far = is_too_far(snapshot, log_time_ms(snapshot, now_ms))
     stored_ms = clamp_time(F.col("store_timestamp")).alias("stored_ms")

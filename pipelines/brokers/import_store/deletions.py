@@ -14,11 +14,11 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.brokers.broker_files.import_log import BrokerStore
 from commitlake.pipelines.storage.metadata.group_offsets import plan_restart_offsets
 from commitlake.pipelines.storage.metadata.topics import read_topics
-from commitlake.pipelines.storage.store.floors import (
+from commitlake.pipelines.storage.rocketmq.imported import (
     DELETED_PREFIX,
     deleted_topics,
     in_deleted_queue,
-    read_floors,
+    read_watermarks,
 )
 from commitlake.pipelines.storage.store.log_offsets import (
     LogOffsets,
@@ -52,13 +52,13 @@ def plan_record_deletions(snapshot: Snapshot, deleted: Mapping[str, int]) -> Pla
         else (DELETED_PREFIX,)
     )
     added = {prefix + topic: offset for topic, offset in changed.items() for prefix in prefixes}
-    writes = (_floors_write(snapshot, {**read_floors(snapshot), **added}),) if added else ()
+    writes = (_floors_write(snapshot, {**read_watermarks(snapshot), **added}),) if added else ()
     return Plan(writes, {"topics": changed})
 
 
 def plan_reset_queues(snapshot: Snapshot, broker: BrokerStore, now_ms: int) -> Plan:
     """Plan to reset the queue and consumer offsets of newly deleted topics. The next dispatch rebuilds the queues."""
-    floors = read_floors(snapshot)
+    floors = read_watermarks(snapshot)
     markers = {name for name in floors if name.startswith(RESETTING_PREFIX)}
     if not markers:
         return Plan()

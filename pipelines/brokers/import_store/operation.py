@@ -36,9 +36,9 @@ from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.provisioning.change_settings import setting_text
 from commitlake.pipelines.storage.provisioning.create import make_store, make_table
 from commitlake.pipelines.storage.rocketmq.broker_conf import usable_settings
+from commitlake.pipelines.storage.rocketmq.imported import deleted_topics
 from commitlake.pipelines.storage.rocketmq.settings import RECOVERY_SETTINGS, Settings
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.floors import deleted_topics
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, SUMMED, OperationResult
 from commitlake.pipelines.storage.store.role import SLAVE, expect_master, is_mirror, without_role

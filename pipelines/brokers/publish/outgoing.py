@@ -19,7 +19,6 @@ from commitlake.pipelines.storage.rocketmq.published import (
 )
 from commitlake.pipelines.storage.rocketmq.record import property_pair
 from commitlake.pipelines.storage.rocketmq.upstream import is_archived
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.storage.store.log_id import shared_log_id
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
@@ -109,7 +108,7 @@ def outgoing_rows(
         property_value(properties, PUBLISHED_BY),
         F.lit(f"{marks.of_store} {marks.of_cluster}"),
         F.when((target == F.col("topic")) | has_failed_in(target), resend_word(marks.log_id)),
-        source_word(F.coalesce("own_key", message_id()), F.col("append_id").startswith(IMPORT_PREFIX)),
+        source_word(F.coalesce("own_key", message_id())),
     )
     published_by = F.concat(F.lit(PUBLISHED_BY + NAME_END), words, F.lit(PROPERTY_END))
     return log.select(

@@ -28,9 +28,9 @@ from commitlake.pipelines.messaging.consume.subscriptions.joining import join
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
 from commitlake.pipelines.reading.query.queues import awaiting_dispatch
 from commitlake.pipelines.storage.dispatch.operation import dispatch
+from commitlake.pipelines.storage.rocketmq.imported import is_from_broker
 from commitlake.pipelines.storage.rocketmq.upstream import is_archived
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.storage.store.progress import expect_intact
 from commitlake.schemas import CONSUME_QUEUE
 
@@ -108,7 +108,6 @@ def _relay_queues(
     )
     # Consumers of the cluster's topic already have the messages that were archived from it.
     is_there = is_archived() if target == subscription.topic else marks.is_echo(F.col("properties"))
-    is_from_broker = is_archived() | F.col("append_id").startswith(IMPORT_PREFIX)
     layout = Layout(spread)
     if spread != Spread.queue and target != subscription.topic:
         name = f"{subscription.group} {subscription.topic}"
@@ -140,7 +139,7 @@ def _relay_queues(
         }
         unsent = rows.where(offset >= _looked_up(ahead, sequence)) if ahead else rows
         progress = publisher.send(
-            outgoing_rows(unsent, F.lit(target), sequence, marks, is_from_broker), batch.largest_size, width
+            outgoing_rows(unsent, F.lit(target), sequence, marks, is_from_broker()), batch.largest_size, width
         )
         stops: dict[Queue, dict[int, int | None]] = {each.queue: {} for each in ranges}
         for (topic, number), sent in progress.items():

@@ -14,11 +14,11 @@ from commitlake.pipelines.storage.body_schemas.names import MESSAGE
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.log.append_ids import INBOX_PREFIX
 from commitlake.pipelines.storage.log.redactions import IDENTITY
+from commitlake.pipelines.storage.rocketmq.imported import IS_IMPORTED_SQL
 from commitlake.pipelines.storage.rocketmq.properties import stored_property
 from commitlake.pipelines.storage.rocketmq.published import PUBLISHED_BY
 from commitlake.pipelines.storage.rocketmq.redaction import has_content, is_erased
 from commitlake.pipelines.storage.rocketmq.upstream import upstream_queue
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.messages import BODY_TEXT_SQL, MESSAGES
@@ -67,7 +67,7 @@ def source_queue() -> Column:
     A message from the gateway has its sender's address. Canal sends to its queues in parallel, as to a broker's.
     """
     is_received = f"startswith(append_id, '{INBOX_PREFIX}') AND born_host != store_host"
-    chosen = F.expr(f"IF(startswith(append_id, '{IMPORT_PREFIX}') OR {is_received}, string(queue_id), '')")
+    chosen = F.expr(f"IF({IS_IMPORTED_SQL} OR {is_received}, string(queue_id), '')")
     return F.coalesce(upstream_queue(), chosen)
 
 

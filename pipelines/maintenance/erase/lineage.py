@@ -16,6 +16,7 @@ from commitlake.pipelines.maintenance.erase.records import is_bookkeeping
 from commitlake.pipelines.maintenance.erase.row_set import RowSet
 from commitlake.pipelines.storage.log.redactions import IDENTITY
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
+from commitlake.pipelines.storage.rocketmq.imported import is_from_broker, is_imported
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id, message_id_sql
 from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC, TRACE_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import NAME_END, PROPERTY_END, stored_property
@@ -28,8 +29,7 @@ from commitlake.pipelines.storage.rocketmq.published import (
 )
 from commitlake.pipelines.storage.rocketmq.queue_slots import slots_taken
 from commitlake.pipelines.storage.rocketmq.redaction import has_content, is_erased
-from commitlake.pipelines.storage.rocketmq.upstream import is_archived, upstream_message_id
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
+from commitlake.pipelines.storage.rocketmq.upstream import upstream_message_id
 from commitlake.pipelines.storage.views.bodies import is_compressed
 from commitlake.pipelines.storage.views.traces import traced_ids_sql
 
@@ -57,14 +57,14 @@ def _description() -> list[Column]:
     has_own_key = _origin_id().isNull() & ~_is_batch_member()
     stored = (
         F.when(has_own_key, _key_link("key")),
-        F.when(_is_from_a_broker() | unique_key.isNull() | unique_key.rlike(GENERATED_KEY), traced),
+        F.when(is_from_broker() | unique_key.isNull() | unique_key.rlike(GENERATED_KEY), traced),
         # A later retry names either id as its ORIGIN_MESSAGE_ID.
-        F.when(_is_imported(), _link("id", message_id())),
+        F.when(is_imported(), _link("id", message_id())),
         _upstream_link("retry", upstream_message_id()),
         _upstream_link("original", _origin_id()),
         record_name(),
         origin_name(),
-        F.when(_is_from_a_broker(), _link("id", F.when(has_own_key, unique_key).otherwise(_origin_id()))),
+        F.when(is_from_broker(), _link("id", F.when(has_own_key, unique_key).otherwise(_origin_id()))),
     )
     seeks = (
         *_shared_links(),
@@ -141,7 +141,7 @@ def _with_link(log: DataFrame, links: DataFrame) -> DataFrame:
     """Identify the log rows that have one of the `links`. A row appears once per matching link."""
     topic, log = F.col("topic"), log.where(~is_bookkeeping())
     may_be_linked = (
-        F.col("origin_offset").isNotNull() | _is_from_a_broker() | topic.isin(TIMER_TOPIC, TRACE_TOPIC)
+        F.col("origin_offset").isNotNull() | is_from_broker() | topic.isin(TIMER_TOPIC, TRACE_TOPIC)
     )
     parsed = log.where(may_be_linked).select("*", *_parsed_properties(only_for_links=True))
     messages = parsed.select(*IDENTITY, F.explode_outer(_own_links()).alias("link"))
@@ -204,8 +204,8 @@ def _shared_links() -> list[Column]:
     return [
         _link("offset", F.coalesce("origin_offset", "physical_offset")),
         F.when(is_timer, _link("timer", due_ms, cancellable)),
-        *(F.when(_is_imported(), link) for link in imported),
-        *(F.when(_is_from_a_broker(), link) for link in from_a_broker),
+        *(F.when(is_imported(), link) for link in imported),
+        *(F.when(is_from_broker(), link) for link in from_a_broker),
     ]
 
 
@@ -223,14 +223,14 @@ def _upstream_link(kind: str, message_id: Column) -> Column:
     """
     unique_key = _property("UNIQ_KEY")
     return F.when(
-        _is_from_a_broker(),
+        is_from_broker(),
         _link(kind, message_id, F.coalesce(unique_key, F.col("born_timestamp").cast("string"))),
     )
 
 
 def _key_link(kind: str) -> Column:
     """Link a broker's records of one send. The born timestamp tells apart sends that share a unique key."""
-    return F.when(_is_from_a_broker(), _link(kind, _property("UNIQ_KEY"), F.col("born_timestamp")))
+    return F.when(is_from_broker(), _link(kind, _property("UNIQ_KEY"), F.col("born_timestamp")))
 
 
 def _origin_id() -> Column:
@@ -252,21 +252,12 @@ def _link(kind: str, *values: Column) -> Column:
 @per_application
 def _parsed_properties(only_for_links: bool = False) -> list[Column]:
     """Return the columns that the links read. `only_for_links` leaves them null in rows that only an offset links."""
-    is_needed = _is_from_a_broker() | (F.col("topic") == TIMER_TOPIC) if only_for_links else F.lit(True)
+    is_needed = is_from_broker() | (F.col("topic") == TIMER_TOPIC) if only_for_links else F.lit(True)
     return [
         *(F.when(is_needed, stored_property(name)).alias(f"_commitlake_{name}") for name in _PROPERTIES),
-        F.coalesce(F.when(_is_from_a_broker(), source_records()), F.array()).alias(_SOURCES),
+        F.coalesce(F.when(is_from_broker(), source_records()), F.array()).alias(_SOURCES),
     ]
 
 
 def _property(name: str) -> Column:
     return F.col(f"_commitlake_{name}")
-
-
-def _is_imported() -> Column:
-    return F.col("append_id").startswith(IMPORT_PREFIX)
-
-
-@per_application
-def _is_from_a_broker() -> Column:
-    return _is_imported() | is_archived()

@@ -10,9 +10,9 @@ from commitlake.pipelines.lake.targets.registry import all_registrations, own_re
 from commitlake.pipelines.maintenance.erase.predicate import Predicate
 from commitlake.pipelines.storage.log.append_ids import INBOX_PREFIX, TRACE_PREFIX
 from commitlake.pipelines.storage.log.ingestions import BATCH
+from commitlake.pipelines.storage.rocketmq.imported import IMPORT_PREFIX, is_imported
 from commitlake.pipelines.storage.rocketmq.upstream import is_archived
 from commitlake.pipelines.storage.store.epochs import read_epochs
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.storage.store.row_filter import starts_with
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, INGESTIONS, PUBLISH_POSITIONS, REMAINDERS
@@ -33,7 +33,7 @@ def out_of_reach(snapshot: Snapshot, records: DataFrame) -> Iterator[str]:
         yield f"the inputs of the puts that stored them: {named}"
     if named := _names(_with_unnamed_inputs(journal, records)):
         yield f"whatever else was put under these batch ids, such as a file that was put again: {named}"
-    if not records.where(F.col("append_id").startswith(IMPORT_PREFIX)).isEmpty():
+    if not records.where(is_imported()).isEmpty():
         yield "the broker directory that they were imported from"
     if not records.where(is_archived()).isEmpty():
         yield "the cluster that they were archived from"

@@ -16,9 +16,9 @@ from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.engine.spark_internals.delta_files import DataFile, rows_of_files
 from commitlake.pipelines.maintenance.recovery.damaged import DamagedTable
 from commitlake.pipelines.maintenance.recovery.truncation import plan_save_cut_rows, with_deletes_allowed
+from commitlake.pipelines.storage.rocketmq.imported import in_deleted_queue
 from commitlake.pipelines.storage.rocketmq.queue_slots import has_queue_slot, next_in_queue
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.floors import in_deleted_queue
 from commitlake.pipelines.storage.store.holes import in_ranges, joined
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, Queue, bounds_of, bounds_write
 from commitlake.pipelines.storage.store.plan import Plan

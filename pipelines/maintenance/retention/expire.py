@@ -37,9 +37,9 @@ from commitlake.pipelines.storage.dispatch.runs import file_groups, joined_runs
 from commitlake.pipelines.storage.log.archive_positions import archive_checkpoint_writes
 from commitlake.pipelines.storage.log.copies import MAX_COPIES_PER_APPEND
 from commitlake.pipelines.storage.log.ingestions import checkpoint_writes
+from commitlake.pipelines.storage.rocketmq.imported import in_deleted_queue
 from commitlake.pipelines.storage.store.commit_in_parts import commit_in_parts
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.floors import in_deleted_queue
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, Queue, bounds_write, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
 from commitlake.pipelines.storage.store.planned import expect_last_append_intact

@@ -20,7 +20,7 @@ from commitlake.pipelines.messaging.delay.deliver import (
     with_settled_flag,
 )
 from commitlake.pipelines.messaging.delay.imported import roll_times
-from commitlake.pipelines.messaging.transaction.halves import ROLL, halves, has_imports, settled_before_import
+from commitlake.pipelines.messaging.transaction.halves import ROLL, halves, settled_before_import
 from commitlake.pipelines.storage.log.claims import (
     SETTLE,
     Span,
@@ -33,6 +33,7 @@ from commitlake.pipelines.storage.log.copies import CopyPlan, copies_of, plan_co
 from commitlake.pipelines.storage.log.park import parked_rows
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.metadata.unique_windows import unique_windows
+from commitlake.pipelines.storage.rocketmq.imported import has_imports
 from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import LONGEST, without
 from commitlake.pipelines.storage.rocketmq.record import property_pair

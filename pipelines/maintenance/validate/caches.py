@@ -9,10 +9,9 @@ from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.maintenance.validate.invariant import Invariant, InvariantCheck, check, violation
 from commitlake.pipelines.maintenance.validate.records import log_for_offsets
 from commitlake.pipelines.maintenance.validate.scope import Scope
-from commitlake.pipelines.messaging.transaction.halves import has_imports
 from commitlake.pipelines.storage.log.pending_truncation import pending_truncation
+from commitlake.pipelines.storage.rocketmq.imported import has_imports, in_deleted_queue
 from commitlake.pipelines.storage.rocketmq.settings import Settings
-from commitlake.pipelines.storage.store.floors import in_deleted_queue
 from commitlake.pipelines.storage.store.holes import holes_of_log, lost_ends
 from commitlake.pipelines.storage.store.log_offsets import (
     LogOffsets,

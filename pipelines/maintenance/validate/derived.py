@@ -18,8 +18,8 @@ from commitlake.pipelines.maintenance.validate.scope import Scope
 from commitlake.pipelines.storage.dispatch.entries import consume_queue_entries, message_index_entries
 from commitlake.pipelines.storage.log.claims import claims_of
 from commitlake.pipelines.storage.log.park import HAS_DUE_TIME, parked_messages
+from commitlake.pipelines.storage.rocketmq.imported import in_deleted_queue
 from commitlake.pipelines.storage.rocketmq.settings import Settings
-from commitlake.pipelines.storage.store.floors import in_deleted_queue
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append
 from commitlake.pipelines.storage.store.row_filter import EVERY_ROW, RowFilter, between

@@ -21,11 +21,11 @@ from commitlake.pipelines.maintenance.validate.invariant import (
 from commitlake.pipelines.maintenance.validate.scope import Scope
 from commitlake.pipelines.storage.log.claims import MARK, SETTLE, in_spans, spans_of
 from commitlake.pipelines.storage.log.park import HAS_DUE_TIME, is_parking_topic, level_delay_ms
+from commitlake.pipelines.storage.rocketmq.imported import is_imported
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.rocketmq.times import clamp_time
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.storage.store.holes import is_in_a_hole
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.row_filter import one_of
@@ -72,7 +72,7 @@ def waiting_records(snapshot: Snapshot, scope: Scope) -> InvariantCheck | Passed
     # A timer record without TIMER_OUT_MS stalls a broker's timer. Once imported, it is simply never due.
     is_slotless = (
         (F.col("topic") == TIMER_TOPIC)
-        & F.col("append_id").startswith(IMPORT_PREFIX)
+        & is_imported()
         & property_value(F.col("properties"), "TIMER_OUT_MS").isNull()
     )
     return check(
@@ -221,6 +221,5 @@ def _is_too_far(settings: Settings) -> Column:
     """
     delay = level_delay_ms(F.try_add("source.queue_id", F.lit(1)), settings.delay_levels_ms)
     is_scheduled = F.col("source.topic") == SCHEDULE_TOPIC
-    is_imported = F.col("source.append_id").startswith(IMPORT_PREFIX)
     stored = clamp_time(F.col("store_timestamp"))
-    return is_scheduled & is_imported & (F.col("source.due_ms") > stored + delay)
+    return is_scheduled & is_imported("source.append_id") & (F.col("source.due_ms") > stored + delay)

@@ -15,10 +15,10 @@ from commitlake.pipelines.maintenance.validate.scope import Scope
 from commitlake.pipelines.storage.dispatch.entries import consume_queue_entries, has_queue_entry
 from commitlake.pipelines.storage.log.copies import record_bytes
 from commitlake.pipelines.storage.rocketmq.flags import BORN_HOST_IPV6, INNER_BATCH, STORE_HOST_IPV6
+from commitlake.pipelines.storage.rocketmq.imported import in_deleted_queue
 from commitlake.pipelines.storage.rocketmq.queue_slots import next_in_queue
 from commitlake.pipelines.storage.rocketmq.record import BLANK_BYTES, ENTRY_HEADER_BYTES, body_crc, is_ipv6
 from commitlake.pipelines.storage.rocketmq.settings import Settings
-from commitlake.pipelines.storage.store.floors import in_deleted_queue
 from commitlake.pipelines.storage.store.holes import is_in_a_hole, touches_a_hole
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append

@@ -14,8 +14,8 @@ from commitlake.pipelines.maintenance.validate.invariant import (
     check,
     violation,
 )
+from commitlake.pipelines.storage.rocketmq.imported import in_deleted_queue
 from commitlake.pipelines.storage.rocketmq.settings import Settings, setting_violation
-from commitlake.pipelines.storage.store.floors import in_deleted_queue
 from commitlake.pipelines.storage.store.log_offsets import bounds_of, read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import (

@@ -35,11 +35,11 @@ from commitlake.pipelines.storage.log.park import (
     target_queue,
 )
 from commitlake.pipelines.storage.rocketmq.cancel_bounds import bound_sql
+from commitlake.pipelines.storage.rocketmq.imported import IMPORT_PREFIX, Watermark, has_imports, is_imported
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, REVIVE_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import LONGEST, NAME_END, property_value, without
 from commitlake.pipelines.storage.rocketmq.record import property_pair
 from commitlake.pipelines.storage.rocketmq.times import FARTHEST_MS, clamp_time
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX, OF_AN_EXPORT, read_floors
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import ClockProgress, seen_by, seen_write
@@ -221,7 +221,7 @@ def log_time_ms(snapshot: Snapshot, now_ms: int) -> int:
 
 
 def _may_be_too_far(snapshot: Snapshot, log_ms: int, since: ClockProgress) -> bool:
-    return bool(read_floors(snapshot)) and snapshot.may_have(COMMITLOG, _newly_imported(log_ms, since))
+    return has_imports(snapshot) and snapshot.may_have(COMMITLOG, _newly_imported(log_ms, since))
 
 
 def _too_far(snapshot: Snapshot, log_ms: int, since: ClockProgress) -> DataFrame:
@@ -253,9 +253,7 @@ def is_too_far(snapshot: Snapshot, log_ms: int) -> Column:
     is_scheduled = (F.col("topic") == SCHEDULE_TOPIC) & (F.col("due_ms") > log_ms)
     delay = level_delay_ms(F.try_add("queue_id", F.lit(1)), levels_ms)
     is_further = F.col("due_ms") > min(log_ms, FARTHEST_MS) + delay
-    is_of_a_broker = F.col("append_id").startswith(IMPORT_PREFIX) & (
-        F.col("physical_offset") >= read_floors(snapshot).get(OF_AN_EXPORT, 0)
-    )
+    is_of_a_broker = is_imported() & (F.col("physical_offset") >= Watermark.EXPORT.read(snapshot))
     return is_scheduled & is_of_a_broker & is_further
 
 
@@ -271,7 +269,7 @@ def _delivery_order(chunk: pa.Table) -> pa.Table:
 
 def _only_claims_settle(snapshot: Snapshot, chunk: pa.Table, is_whole: bool) -> bool:
     """Return whether the checks for timer cancellations and for an imported broker's deliveries can be skipped."""
-    if read_floors(snapshot) or chunk.column("cancels").null_count < chunk.num_rows:
+    if has_imports(snapshot) or chunk.column("cancels").null_count < chunk.num_rows:
         return False
     return is_whole or _cancels_in_time_of(snapshot, chunk).isEmpty()
 
@@ -300,12 +298,9 @@ def with_settled_flag(snapshot: Snapshot, chunk: pa.Table, is_whole: bool) -> Da
         bounds = cancels.groupBy("due_ms", F.col("cancels").alias("named")).agg(F.max("sent").alias("bound"))
         rows = rows.join(bounds, ["due_ms", "named"], "left")
         settled = settled | is_cancel | F.coalesce(F.col("sent") < F.col("bound"), F.lit(False))
-    floors = read_floors(snapshot)
-    if not floors:
+    if not has_imports(snapshot):
         return rows.withColumn("is_settled", settled)
-    delivered = settled_by_import(snapshot, rows, chunk, floors).select(
-        "source_offset", F.lit(True).alias("is_back")
-    )
+    delivered = settled_by_import(snapshot, rows, chunk).select("source_offset", F.lit(True).alias("is_back"))
     return rows.join(delivered, "source_offset", "left").withColumn(
         "is_settled", settled | F.coalesce("is_back", F.lit(False))
     )

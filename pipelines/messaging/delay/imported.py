@@ -1,31 +1,27 @@
 """Find the scheduled messages that a broker delivered or cancelled before the import, so that they are not repeated."""
 
-from collections.abc import Mapping
-
 import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.dispatch.entries import message_index_entries
-from commitlake.pipelines.storage.log.claims import (
-    at_offsets,
-    spans_of,
-    spans_of_offsets,
+from commitlake.pipelines.storage.log.claims import at_offsets, spans_of, spans_of_offsets
+from commitlake.pipelines.storage.rocketmq.imported import (
+    Watermark,
+    is_imported,
+    read_watermarks,
+    watermark_queue,
 )
-from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC
+from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value
-from commitlake.pipelines.storage.rocketmq.times import clamp_time
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.waiting import RETURNED_BY_BROKER, RETURNED_COLUMNS, is_returned_sql
 from commitlake.schemas import COMMITLOG, MESSAGE_INDEX
 
 
-def settled_by_import(
-    snapshot: Snapshot, rows: DataFrame, chunk: pa.Table, floors: Mapping[str, int]
-) -> DataFrame:
+def settled_by_import(snapshot: Snapshot, rows: DataFrame, chunk: pa.Table) -> DataFrame:
     """Return the offsets of scheduled messages that the broker delivered, rescheduled or cancelled before the import.
 
     Args:
@@ -33,43 +29,40 @@ def settled_by_import(
     """
     spans = spans_of_offsets(chunk.column("source_offset").to_numpy())
     properties = F.col("properties")
-    is_imported = F.col("append_id").startswith(IMPORT_PREFIX)
     log = snapshot.read(COMMITLOG, at_offsets(spans))
-    imported = log.where(is_imported).select(
+    imported = log.where(is_imported()).select(
         F.col("physical_offset").alias("source_offset"),
-        "queue_id",
-        "queue_offset",
+        _is_below_watermark(snapshot).alias("is_below"),
         property_value(properties, "REAL_TOPIC").alias("real_topic"),
         property_value(properties, "UNIQ_KEY").alias("unique_key"),
         "born_timestamp",
         roll_times().alias("roll_times"),
     )
     of_import = rows.select("source_offset", "due_ms", "kind").join(imported, "source_offset")
-    below = F.lit(False)
-    for follower, position in floors.items():
-        if follower.startswith("schedule:"):
-            level = F.col("queue_id") == int(follower.removeprefix("schedule:")) - 1
-            below = below | ((F.col("kind") == "schedule") & level & (F.col("queue_offset") < position))
-    slot = clamp_time(F.col("due_ms")) - snapshot.store.settings["timerPrecisionMs"]
-    below = below | (
-        (F.col("kind") == "timer")
-        & (F.col("queue_offset") < floors.get("timer:queue_offset", 0))
-        & (slot < floors.get("timer:read_time_ms", 0))
-    )
-    beyond = of_import.where(~below)
-    settled = (
-        of_import.where(below).select("source_offset").unionByName(_delivered_by_broker(snapshot, beyond))
-    )
+    below, beyond = of_import.where("is_below").select("source_offset"), of_import.where("NOT is_below")
+    settled = below.unionByName(_delivered_by_broker(snapshot, beyond))
     slots = chunk.filter(pc.equal(chunk.column("kind"), "timer")).column("due_ms")
     if len(slots):
         times = pc.min_max(slots).as_py()
         timed = snapshot.read(COMMITLOG).where(
-            is_imported
+            is_imported()
             & (F.col("topic") == TIMER_TOPIC)
             & F.col("due_ms").between(times["min"], times["max"])
         )
         settled = settled.unionByName(_settled_in_the_timer(timed, beyond.where(F.col("kind") == "timer")))
     return settled.distinct()
+
+
+def _is_below_watermark(snapshot: Snapshot) -> Column:
+    """Match the delayed and timed messages that the broker had processed."""
+    topic, offset = F.col("topic"), F.col("queue_offset")
+    slot = property_value(F.col("properties"), "TIMER_OUT_MS").try_cast("long")
+    is_slot_read = F.coalesce(slot < Watermark.TIMER_SLOT_MS.read(snapshot), F.lit(True))
+    below = (topic == TIMER_TOPIC) & (offset < Watermark.TIMER_OFFSET.read(snapshot)) & is_slot_read
+    for name, position in read_watermarks(snapshot).items():
+        if (queue := watermark_queue(name)) and queue[0] == SCHEDULE_TOPIC:
+            below |= (topic == SCHEDULE_TOPIC) & (F.col("queue_id") == queue[1]) & (offset < position)
+    return below
 
 
 def roll_times() -> Column:

@@ -19,11 +19,11 @@ from commitlake.pipelines.storage.log.copies import MAX_COPIES_PER_APPEND, copie
 from commitlake.pipelines.storage.log.park import parked_rows
 from commitlake.pipelines.storage.metadata.group_offsets import plan_advance_offsets
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_make_topics
+from commitlake.pipelines.storage.rocketmq.imported import in_deleted_queue, is_imported
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX, REVIVE_GROUP, REVIVE_PREFIX, TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import LONGEST, property_value, without
 from commitlake.pipelines.storage.rocketmq.queue_slots import has_queue_slot
 from commitlake.pipelines.storage.rocketmq.record import property_pair, with_host_bits
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX, in_deleted_queue
 from commitlake.pipelines.storage.store.log_offsets import Queue, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -184,9 +184,7 @@ def _with_sources(snapshot: Snapshot, held: DataFrame) -> DataFrame:
         }
     )
     # A broker persists the revive group's offset only periodically, so its log may have retries beyond that offset.
-    by_broker = log.where(
-        topic.startswith(RETRY_PREFIX) & F.col("append_id").startswith(IMPORT_PREFIX)
-    ).select(
+    by_broker = log.where(topic.startswith(RETRY_PREFIX) & is_imported()).select(
         topic.alias("revived_topic"),
         _property("UNIQ_KEY").alias("revived_key"),
         F.col("store_timestamp").alias("revived_ms"),

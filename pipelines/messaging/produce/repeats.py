@@ -18,7 +18,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.messaging.produce.cancellations import WIDEST_SLOT_MS
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
 from commitlake.pipelines.messaging.produce.unique_columns import content_of
-from commitlake.pipelines.messaging.transaction.halves import has_imports, settled_before_import
+from commitlake.pipelines.messaging.transaction.halves import settled_before_import
 from commitlake.pipelines.messaging.unique.holders import (
     find_records,
     holders_among,
@@ -37,6 +37,7 @@ from commitlake.pipelines.storage.log.count import CARRIED_ROW
 from commitlake.pipelines.storage.log.offset_columns import input_row
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.metadata.unique_windows import Windows, unique_windows
+from commitlake.pipelines.storage.rocketmq.imported import has_imports
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG

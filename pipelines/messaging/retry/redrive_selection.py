@@ -12,6 +12,7 @@ from commitlake.pipelines.messaging.retry.failures import oversized_failures
 from commitlake.pipelines.messaging.retry.redrive import GROUP_SEPARATOR, claim_without_group
 from commitlake.pipelines.storage.log.park import is_parking_topic
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
+from commitlake.pipelines.storage.rocketmq.imported import MARKED_OFFSETS_SQL, has_imports, is_imported
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id_sql
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
@@ -24,7 +25,6 @@ from commitlake.pipelines.storage.rocketmq.names import (
 )
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX, read_floors
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import messages_of, read_view
@@ -162,7 +162,7 @@ def _with_pop_group(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
     topics = {topic for topic, _ in read_unverified_log_offsets(snapshot).next_queue_offsets}
     may_be_pop = any(topic.startswith(RETRY_PREFIX) and re.search("[_+]", topic) for topic in topics)
     # An imported log can also have messages of queues that the broker had deleted.
-    if not may_be_pop and not read_floors(snapshot):
+    if not may_be_pop and not has_imports(snapshot):
         return rows.withColumn("pop_group", F.lit(None).cast("string"))
     spark = snapshot.store.spark
     pop_topics = spark.sql(
@@ -253,16 +253,12 @@ def ended_discards(snapshot: Snapshot) -> DataFrame:
     """
     key, topic = ["unique_key", "born_timestamp"], F.col("topic")
     log = snapshot.read(COMMITLOG).withColumn("unique_key", property_value(F.col("properties"), "UNIQ_KEY"))
-    marks = (
-        log.where(topic == OP_TOPIC)
-        .select(F.explode(F.split(F.col("body").cast("string"), ",")).alias("mark"))
-        .select(F.col("mark").try_cast("long").alias("queue_offset"))
-    )
+    marks = log.where(topic == OP_TOPIC).select(F.explode(F.expr(MARKED_OFFSETS_SQL)).alias("queue_offset"))
     marked = log.where(topic == HALF_TOPIC).join(marks, "queue_offset", "left_semi")
     committed = log.where(F.col("sys_flag").bitwiseAND(TRANSACTION_BITS) == COMMITTED)
     ends = marked.select(*key, F.lit(False).alias("is_committed")).union(committed.select(*key, F.lit(True)))
     return (
-        log.where((topic == DISCARD_TOPIC) & F.col("append_id").startswith(IMPORT_PREFIX))
+        log.where((topic == DISCARD_TOPIC) & is_imported())
         .select(*key, F.col("physical_offset").alias("source_offset"))
         .join(ends, key)
         .groupBy("source_offset")

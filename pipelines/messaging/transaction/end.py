@@ -24,7 +24,6 @@ from commitlake.pipelines.messaging.transaction.halves import (
     COMMIT,
     ROLLBACK,
     halves,
-    has_imports,
     settled_before_import,
     settling_claims,
 )
@@ -44,6 +43,7 @@ from commitlake.pipelines.storage.rocketmq.flags import (
     STORE_HOST_IPV6,
     TRANSACTION_BITS,
 )
+from commitlake.pipelines.storage.rocketmq.imported import has_imports
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, OP_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.redaction import is_redacted

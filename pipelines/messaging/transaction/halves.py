@@ -12,8 +12,8 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.storage.log.claims import SETTLE, Span, claims_taken
 from commitlake.pipelines.storage.log.park import parked_rows
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
+from commitlake.pipelines.storage.rocketmq.imported import MARKED_OFFSETS_SQL, Watermark, is_imported
 from commitlake.pipelines.storage.rocketmq.names import OP_TOPIC
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX, read_floors
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
@@ -50,12 +50,8 @@ def settled_before_import(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
         rows: Half messages with `source_offset`, `queue_offset` and `append_id`.
     """
     # Several requests may refer to the same half message.
-    imported = (
-        rows.where(F.col("append_id").startswith(IMPORT_PREFIX))
-        .select("source_offset", "queue_offset")
-        .distinct()
-    )
-    log = snapshot.read(COMMITLOG).where(F.col("append_id").startswith(IMPORT_PREFIX))
+    imported = rows.where(is_imported()).select("source_offset", "queue_offset").distinct()
+    log = snapshot.read(COMMITLOG).where(is_imported())
     committed = (
         log.where(F.col("sys_flag").bitwiseAND(TRANSACTION_BITS) == COMMITTED)
         .select(
@@ -63,20 +59,10 @@ def settled_before_import(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
         )
         .distinct()
     )
-    marks = log.where(F.col("topic") == OP_TOPIC).select(
-        F.explode(F.split(F.col("body").cast("string"), ",")).alias("mark")
-    )
-    marked = marks.select(
-        F.col("mark").try_cast("long").alias("queue_offset"), F.lit(True).alias("is_marked")
-    ).distinct()
-    floor = read_floors(snapshot).get("half", 0)
-    found = imported.join(committed, "source_offset", "left").join(
-        marked.where(F.col("queue_offset").isNotNull()), "queue_offset", "left"
-    )
+    marks = log.where(F.col("topic") == OP_TOPIC).selectExpr(f"explode({MARKED_OFFSETS_SQL}) AS queue_offset")
+    marked = marks.dropna().distinct().withColumn("is_marked", F.lit(True))
+    floor = Watermark.HALF.read(snapshot)
+    found = imported.join(committed, "source_offset", "left").join(marked, "queue_offset", "left")
     is_settled = F.col("is_committed") | F.col("is_marked") | (F.col("queue_offset") < floor)
     settled_as = F.when(F.col("is_committed"), COMMIT).otherwise(ROLLBACK)
     return found.where(is_settled).select("source_offset", settled_as.alias("settled_as"))
-
-
-def has_imports(snapshot: Snapshot) -> bool:
-    return bool(read_floors(snapshot))

@@ -15,9 +15,10 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.transaction.batch_locks import locked_ranges
 from commitlake.pipelines.messaging.transaction.check_failures import CheckFailure
-from commitlake.pipelines.messaging.transaction.halves import halves, has_imports, settled_before_import
+from commitlake.pipelines.messaging.transaction.halves import halves, settled_before_import
 from commitlake.pipelines.storage.log.claims import SETTLE, at_offsets, spans_of, unclaimed
 from commitlake.pipelines.storage.log.park import immunity_seconds, is_parked
+from commitlake.pipelines.storage.rocketmq.imported import has_imports
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets

@@ -17,12 +17,12 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import moment, plural
 from commitlake.pipelines.maintenance.recovery.damaged import damaged_tables
 from commitlake.pipelines.monitoring.doctor.check import Check, CheckFunction, bad, ok, warn
+from commitlake.pipelines.storage.rocketmq.imported import has_imports
 from commitlake.pipelines.storage.store.commit_safety import (
     REMEDY,
     declares_single_writer,
     unsafe_commit_reason,
 )
-from commitlake.pipelines.storage.store.floors import read_floors
 from commitlake.pipelines.storage.store.history import HISTORY_SETTING, kept_seconds
 from commitlake.pipelines.storage.store.lock import LOCK_FILE
 from commitlake.pipelines.storage.store.progress import last_derived_append
@@ -162,7 +162,7 @@ def retention(store: StoreTables) -> Check:
     if "fileReservedTime" not in store.settings.given:
         return ok("retention", f"{subject} keeps all messages")
     found = f"{subject} keeps messages for {store.settings['fileReservedTime']} hours (fileReservedTime)"
-    if not read_floors(snapshot):
+    if not has_imports(snapshot):
         return ok("retention", found)
     return warn(
         "retention",

@@ -25,12 +25,12 @@ from commitlake.pipelines.reading.query.scheduled import summarize_scheduled
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.log.archive_positions import read_archive_positions, read_losses
 from commitlake.pipelines.storage.metadata.topics import read_topics
+from commitlake.pipelines.storage.rocketmq.imported import deleted_topics
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
     HALF_TOPIC,
     RETRY_PREFIX,
 )
-from commitlake.pipelines.storage.store.floors import deleted_topics
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.progress import followed_by, followed_rows
 from commitlake.pipelines.storage.store.replicas import read_slaves

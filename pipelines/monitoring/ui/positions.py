@@ -1,4 +1,4 @@
-"""Read the offsets of consumer groups and of an imported broker, which determine the state of a message."""
+"""Read the offsets of consumer groups, which determine the state of a message."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -8,7 +8,6 @@ from commitlake.pipelines.messaging.consume.offsets.retry_positions import Retry
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX, dead_letter_topic
-from commitlake.pipelines.storage.store.floors import read_floors
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import CONSUMER_OFFSETS
 
@@ -20,14 +19,12 @@ class ReadPositions:
     Attributes:
         offsets: By topic and group, then by queue id: the next offset to read. In broadcasting mode, the slowest client's.
         pop_groups: The group of each possible POP retry topic.
-        floors: The import watermarks.
         delay_levels_ms: The delay of each level, starting at level 1.
         retries: By retry topic and queue id: the position of each original topic.
     """
 
     offsets: Mapping[str, Mapping[str, Mapping[int, int]]] = field(default_factory=dict)
     pop_groups: Mapping[str, str] = field(default_factory=dict)
-    floors: Mapping[str, int] = field(default_factory=dict)
     delay_levels_ms: Sequence[int] = ()
     retries: Mapping[tuple[str, int], RetryPositions] = field(default_factory=dict)
 
@@ -51,4 +48,4 @@ class ReadPositions:
         }
         levels_ms = snapshot.store.settings.delay_levels_ms
         retries = retry_positions(snapshot.rows(CONSUMER_OFFSETS))
-        return cls(offsets, pop_groups, read_floors(snapshot), levels_ms, retries)
+        return cls(offsets, pop_groups, levels_ms, retries)

@@ -8,6 +8,7 @@ from typing import Any, Self
 from pyspark.sql import Row
 
 from commitlake.pipelines.storage.rocketmq.cancel_bounds import bound_of
+from commitlake.pipelines.storage.rocketmq.imported import is_import_id
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
     HALF_TOPIC,
@@ -21,7 +22,6 @@ from commitlake.pipelines.storage.rocketmq.names import (
 from commitlake.pipelines.storage.rocketmq.properties import NAME_END, PROPERTY_END
 from commitlake.pipelines.storage.rocketmq.redaction import ERASED_MARK, EXPIRED_MARK, ROCKETMQ_BITS
 from commitlake.pipelines.storage.rocketmq.upstream import ARCHIVE_WORD
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.storage.views.histories import CANCELS
 
 DELAY_TOPICS = (SCHEDULE_TOPIC, TIMER_TOPIC)
@@ -121,7 +121,7 @@ class LogRecord:
 
     @property
     def is_imported(self) -> bool:
-        return self.append_id.startswith(IMPORT_PREFIX)
+        return is_import_id(self.append_id)
 
     @cached_property
     def upstream(self) -> UpstreamPosition | None:

@@ -12,11 +12,15 @@ from commitlake.pipelines.monitoring.ui.positions import ReadPositions
 from commitlake.pipelines.monitoring.ui.records import RECORD_COLUMNS, LogRecord
 from commitlake.pipelines.monitoring.ui.states import with_statuses
 from commitlake.pipelines.reading.query.lookup import rows_with_key, rows_with_keys
+from commitlake.pipelines.storage.rocketmq.imported import (
+    MARKED_OFFSETS_SQL,
+    has_imports,
+    is_from_broker,
+    is_imported,
+)
 from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC, HALF_TOPIC, OP_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.redaction import is_erased
-from commitlake.pipelines.storage.rocketmq.upstream import is_archived
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.histories import CANCELS
 from commitlake.schemas import ARCHIVE_POSITIONS, COMMITLOG, FAILURES
@@ -78,7 +82,7 @@ def _written_by_brokers(
     snapshot: Snapshot, positions: ReadPositions, records: Sequence[LogRecord]
 ) -> list[LogRecord]:
     """Find the imported and archived records that have the unique key of one of `records`."""
-    has_broker_rows = bool(positions.floors) or not snapshot.is_empty(ARCHIVE_POSITIONS)
+    has_broker_rows = has_imports(snapshot) or not snapshot.is_empty(ARCHIVE_POSITIONS)
     keys = {
         record.unique_key
         for record in records
@@ -92,7 +96,7 @@ def _written_by_brokers(
     else:
         wanted = frame_of(snapshot.store.spark, [(key,) for key in sorted(keys)], "key string")
         rows = rows_with_keys(snapshot, wanted, None)
-    return newest_records(rows.where(_is_imported() | is_archived()), positions)
+    return newest_records(rows.where(is_from_broker()), positions)
 
 
 def _is_related(records: Sequence[LogRecord]) -> Column:
@@ -107,7 +111,7 @@ def _is_related(records: Sequence[LogRecord]) -> Column:
     if erased := [record.born_timestamp for record in keyless if record.is_erased]:
         related |= is_erased() & is_among("born_timestamp", erased)
     if halves := [record.physical_offset for record in keyless if record.topic == HALF_TOPIC]:
-        related |= _is_imported() & is_among("prepared_transaction_offset", halves)
+        related |= is_imported() & is_among("prepared_transaction_offset", halves)
     return related
 
 
@@ -124,13 +128,12 @@ def _broker_markers(
     ]
     if not halves:
         return []
-    listed = F.transform(F.split(F.col("body").cast("string"), ","), lambda word: word.try_cast("long"))
     wanted = F.array(*(F.lit(record.queue_offset).cast("long") for record in halves))
     is_later = F.col("physical_offset") > min(record.physical_offset for record in halves)
     markers = (
         snapshot.read(COMMITLOG)
-        .where((F.col("topic") == OP_TOPIC) & _is_imported() & is_later)
-        .select(*RECORD_COLUMNS, F.array_intersect(listed, wanted).alias("ends"))
+        .where((F.col("topic") == OP_TOPIC) & is_imported() & is_later)
+        .select(*RECORD_COLUMNS, F.array_intersect(F.expr(MARKED_OFFSETS_SQL), wanted).alias("ends"))
         .where(F.size("ends") > 0)
     )
     return [
@@ -148,7 +151,3 @@ def _failures(snapshot: Snapshot, origins: Collection[int]) -> list[Row]:
 
 def _in_timer_slots(records: Iterable[LogRecord]) -> Column:
     return (F.col("topic") == TIMER_TOPIC) & is_among("due_ms", (record.due_ms for record in records))
-
-
-def _is_imported() -> Column:
-    return F.col("append_id").startswith(IMPORT_PREFIX)

@@ -4,7 +4,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.reading.query.lookup import messages_at_offsets, rows_with_key
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
+from commitlake.pipelines.storage.rocketmq.imported import is_imported
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.answer import LookupResult
 from commitlake.pipelines.storage.views.read import as_messages
@@ -25,7 +25,7 @@ def copies_of(snapshot: Snapshot, messages: DataFrame) -> LookupResult:
 def with_imported_history(snapshot: Snapshot, messages: DataFrame) -> DataFrame:
     """Add the retries and deliveries that a RocketMQ broker wrote for these messages, matching them by unique key."""
     first = messages_at_offsets(snapshot, _origins(messages)).where(
-        F.col("append_id").startswith(IMPORT_PREFIX) & F.col("unique_key").isNotNull()
+        is_imported() & F.col("unique_key").isNotNull()
     )
     for row in first.select("unique_key").distinct().collect():
         messages = messages.unionByName(imported_with_unique_key(snapshot, row.unique_key))
@@ -34,8 +34,9 @@ def with_imported_history(snapshot: Snapshot, messages: DataFrame) -> DataFrame:
 
 def imported_with_unique_key(snapshot: Snapshot, unique_key: str) -> DataFrame:
     """Find the records that a RocketMQ broker wrote for one message. Only their unique key links them."""
-    is_imported = F.col("append_id").startswith(IMPORT_PREFIX)
-    return rows_with_key(snapshot, unique_key, None).where(is_imported & (F.col("unique_key") == unique_key))
+    return rows_with_key(snapshot, unique_key, None).where(
+        is_imported() & (F.col("unique_key") == unique_key)
+    )
 
 
 def _origins(messages: DataFrame) -> list[int]:

@@ -14,7 +14,7 @@ from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.log.claims import SETTLE
 from commitlake.pipelines.storage.log.park import is_parking_topic, parked_messages
 from commitlake.pipelines.storage.metadata.topics import read_topics
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
+from commitlake.pipelines.storage.rocketmq.imported import is_imported
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_unverified_log_offsets
 from commitlake.pipelines.storage.store.progress import expect_intact, followed_rows, last_derived_append
 from commitlake.pipelines.storage.store.role import is_mirror, is_slave, settings_now
@@ -146,7 +146,7 @@ def scheduled_since_dispatch(snapshot: Snapshot) -> int:
     if followed is None:
         return 0
     appended = snapshot.read_after(COMMITLOG, followed)
-    scheduled = parked_messages(appended.where(~F.col("append_id").startswith(IMPORT_PREFIX))).where(
+    scheduled = parked_messages(appended.where(~is_imported())).where(
         (F.col("kind") != "half") & F.col("cancels").isNull()
     )
     settled = appended.where(F.col("claim") == SETTLE).select(F.col("source_offset").alias("physical_offset"))

@@ -7,8 +7,8 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.reading.query.lookup import rows_with_keys
+from commitlake.pipelines.storage.rocketmq.imported import is_imported
 from commitlake.pipelines.storage.rocketmq.names import OP_TOPIC, TIMER_TOPIC
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import ViewReader
 from commitlake.pipelines.storage.views.states import MESSAGE_STATES
@@ -37,7 +37,7 @@ def states_of_keys(snapshot: Snapshot, topic: str, unique_keys: Sequence[str]) -
         F.col("physical_offset").isin(*origins)
         | F.col("origin_offset").isin(*origins)
         | ((F.col("topic") == TIMER_TOPIC) & F.col("due_ms").isin(*slots))  # cancellations
-        | ((F.col("topic") == OP_TOPIC) & F.col("append_id").startswith(IMPORT_PREFIX))
+        | ((F.col("topic") == OP_TOPIC) & is_imported())
     )
     views = ViewReader(snapshot, {COMMITLOG.name: snapshot.read(COMMITLOG).where(is_related)})
     is_wanted = (F.col("topic") == topic) & F.col("unique_key").isin(*unique_keys)

@@ -9,8 +9,8 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.log.park import is_parking_topic
+from commitlake.pipelines.storage.rocketmq.imported import deleted_topics
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
-from commitlake.pipelines.storage.store.floors import deleted_topics
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.messages import MESSAGES

@@ -24,10 +24,10 @@ from commitlake.pipelines.storage.log.copies import record_bytes
 from commitlake.pipelines.storage.log.one_row import last_row
 from commitlake.pipelines.storage.log.redactions import last_redaction, may_have_redactions
 from commitlake.pipelines.storage.rocketmq.flags import INNER_BATCH
+from commitlake.pipelines.storage.rocketmq.imported import in_deleted_queue, is_imported
 from commitlake.pipelines.storage.rocketmq.queue_slots import has_queue_slot
 from commitlake.pipelines.storage.rocketmq.record import body_crc
 from commitlake.pipelines.storage.rocketmq.times import LAST_MS
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX, in_deleted_queue
 from commitlake.pipelines.storage.store.holes import holes_of_log
 from commitlake.pipelines.storage.store.log_offsets import (
     LogOffsets,
@@ -218,7 +218,7 @@ def survey(part: DataFrame, is_deleted: Column) -> BatchSummary | None:
                 "clock"
             ),
             F.bool_or(F.col("sys_flag").bitwiseAND(INNER_BATCH) != 0).alias("has_batches"),
-            F.bool_or(F.col("append_id").startswith(IMPORT_PREFIX)).alias("has_imports"),
+            F.bool_or(is_imported()).alias("has_imports"),
         )
         .collect()
     )
@@ -422,8 +422,7 @@ def copied_rows(part: DataFrame, append_seq: int) -> DataFrame:
         F.col("sys_flag"), F.col("topic"), F.octet_length("body"), F.octet_length("properties")
     )
     is_whole = F.coalesce((size == parts) & (crc == body_crc(F.col("body"))), F.lit(False))
-    is_imported = F.coalesce(F.col("append_id").startswith(IMPORT_PREFIX), F.lit(False))
-    checked: Column = F.when(is_whole | is_imported, crc).otherwise(
+    checked: Column = F.when(is_whole | is_imported(), crc).otherwise(
         F.raise_error(F.format_string(f"{CORRUPT_RECORD} %d.", F.col("physical_offset"))).cast("int")
     )
     own = append_columns(append_seq, "")

@@ -8,8 +8,8 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.storage.rocketmq.imported import in_deleted_queue
 from commitlake.pipelines.storage.store.epochs import Epochs, read_epochs
-from commitlake.pipelines.storage.store.floors import in_deleted_queue
 from commitlake.pipelines.storage.store.lock import is_inside, is_same_directory
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, Queue, bounds_of, read_log_offsets
 from commitlake.pipelines.storage.store.role import is_slave, master_of, settings_now

@@ -23,10 +23,10 @@ from commitlake.pipelines.maintenance.recovery.truncation import commit_log_dele
 from commitlake.pipelines.replication.replicate.master import Master
 from commitlake.pipelines.storage.log.one_row import diverging_record, last_row
 from commitlake.pipelines.storage.log.pending_truncation import pending_truncation
+from commitlake.pipelines.storage.rocketmq.imported import in_deleted_queue
 from commitlake.pipelines.storage.rocketmq.queue_slots import has_queue_slot
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.epochs import epochs_before, read_epochs
-from commitlake.pipelines.storage.store.floors import in_deleted_queue
 from commitlake.pipelines.storage.store.holes import ends_in_holes, holes_before
 from commitlake.pipelines.storage.store.log_offsets import (
     LogOffsets,

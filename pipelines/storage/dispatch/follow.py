@@ -28,7 +28,7 @@ from commitlake.pipelines.storage.dispatch.layout import (
 )
 from commitlake.pipelines.storage.log.claims import claims_of
 from commitlake.pipelines.storage.log.park import is_parked, parked_messages
-from commitlake.pipelines.storage.store.floors import in_deleted_queue
+from commitlake.pipelines.storage.rocketmq.imported import in_deleted_queue
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, PlannedContents, Write
 from commitlake.pipelines.storage.store.progress import (

@@ -11,7 +11,7 @@ from pyspark.sql import Column
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
+from commitlake.pipelines.storage.rocketmq.imported import IMPORT_PREFIX
 from commitlake.pipelines.storage.store.row_filter import RowFilter, starts_with
 
 # Prefix of the batch ids of trace messages. The rest of the id names the traced batch.

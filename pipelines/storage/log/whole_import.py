@@ -9,7 +9,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.storage.log.one_row import last_row
-from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX, LOG_END_WATERMARK, read_floors
+from commitlake.pipelines.storage.rocketmq.imported import Watermark, is_import_id, is_imported
 from commitlake.pipelines.storage.store.holes import lost_at
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
@@ -21,7 +21,7 @@ def can_import(snapshot: Snapshot, end: int) -> bool:
         return False
     # Inspect the last row, not the last append: retention, truncation and fencing commit without adding rows.
     last = last_row(snapshot, end)
-    return last is None or bool(last.append_id.startswith(IMPORT_PREFIX))
+    return last is None or is_import_id(last.append_id)
 
 
 def expect_whole_import(snapshot: Snapshot, end: int) -> None:
@@ -30,7 +30,7 @@ def expect_whole_import(snapshot: Snapshot, end: int) -> None:
     `end` is the log end offset.
     Earlier releases allowed appends after an incomplete import. Such a store cannot resume it and is not blocked.
     """
-    needed = read_floors(snapshot).get(LOG_END_WATERMARK, 0)
+    needed = Watermark.LOG_END.read(snapshot)
     if needed > end and can_import(snapshot, end):
         raise BadInput(
             f"{_describe_import(end, needed)}, so consumer groups would skip messages appended now. Run `commitlake "
@@ -45,7 +45,7 @@ def expect_exportable(snapshot: Snapshot, end: int) -> None:
 
     The import is incomplete if the store's log end offset, `end`, is below that of the imported broker.
     """
-    needed = read_floors(snapshot).get(LOG_END_WATERMARK, 0)
+    needed = Watermark.LOG_END.read(snapshot)
     if needed <= end:
         return
     if can_import(snapshot, end):
@@ -53,7 +53,7 @@ def expect_exportable(snapshot: Snapshot, end: int) -> None:
             f"{_describe_import(end, needed)}. Nothing was written. Run `commitlake import_store` again first.",
             code="IMPORT_INCOMPLETE",
         )
-    own = snapshot.read(COMMITLOG).where(~F.col("append_id").startswith(IMPORT_PREFIX))
+    own = snapshot.read(COMMITLOG).where(~is_imported())
     (since,) = own.agg(F.min("physical_offset")).collect()[0]
     raise StoreError(
         f"{_describe_import(end, needed)} and cannot resume, because the log no longer ends with imported messages. "

@@ -17,6 +17,7 @@ from pyspark.sql import Column
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.jvm import per_application
+from commitlake.pipelines.storage.rocketmq.imported import is_from_broker
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id
 from commitlake.pipelines.storage.rocketmq.names import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from commitlake.pipelines.storage.rocketmq.properties import (
@@ -25,7 +26,7 @@ from commitlake.pipelines.storage.rocketmq.properties import (
     property_value,
     stored_property,
 )
-from commitlake.pipelines.storage.rocketmq.upstream import is_archived, upstream_message_id
+from commitlake.pipelines.storage.rocketmq.upstream import upstream_message_id
 
 PUBLISHED_BY = "COMMITLAKE_PUBLISHED_BY"
 RECORD_PREFIX = "#"
@@ -66,7 +67,7 @@ def _origin() -> Column:
     return F.concat(F.hex(offset), F.lit("."), F.hex(F.xxhash64("born_timestamp", kept)))
 
 
-def source_word(unique_key: Column, is_imported: Column) -> Column:
+def source_word(unique_key: Column) -> Column:
     """Return the word that describes a log row which is sent with this unique key."""
     failed = F.coalesce(stored_property("ORIGIN_MESSAGE_ID"), stored_property("DLQ_ORIGIN_MESSAGE_ID"))
     first_id = F.coalesce(
@@ -74,7 +75,7 @@ def source_word(unique_key: Column, is_imported: Column) -> Column:
         upstream_message_id(),
         message_id(),
     )
-    upstream_id = F.when(is_imported | is_archived(), first_id).otherwise("")
+    upstream_id = F.when(is_from_broker(), first_id).otherwise("")
     fields = F.concat_ws(".", record_name(), _origin(), F.col("born_timestamp").cast("string"), upstream_id)
     return F.concat(fields, key_check(unique_key))
 

@@ -11,9 +11,9 @@ from typing import Any
 from commitlake.pipelines.engine.spark_internals.delta_commits import CommitInfo
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.errors import CommitConflictError, TableMissingError, is_missing_file
+from commitlake.pipelines.storage.rocketmq.imported import Watermark, read_watermarks
 from commitlake.pipelines.storage.store.change_signal import signal_change
 from commitlake.pipelines.storage.store.commit_guards import expect_no_lost_commit
-from commitlake.pipelines.storage.store.floors import LOG_END_WATERMARK, read_floors
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.old_files import REDACTION_APP_ID
@@ -145,7 +145,7 @@ def _plan_and_write(
 
 
 def _is_unmodified_import(snapshot: Snapshot) -> bool:
-    imported_to = read_floors(snapshot).get(LOG_END_WATERMARK)
+    imported_to = read_watermarks(snapshot).get(Watermark.LOG_END)
     return imported_to is not None and imported_to == read_unverified_log_offsets(snapshot).next_offset
 
 

@@ -12,10 +12,10 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.storage.rocketmq.imported import has_imports, in_deleted_queue
 from commitlake.pipelines.storage.rocketmq.queue_slots import has_queue_slot, next_in_queue
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.rocketmq.times import LAST_MS
-from commitlake.pipelines.storage.store.floors import in_deleted_queue, read_floors
 from commitlake.pipelines.storage.store.holes import holes_of_log
 from commitlake.pipelines.storage.store.plan import Write
 from commitlake.pipelines.storage.store.planned import (
@@ -137,7 +137,7 @@ def has_expired_since_bounds(snapshot: Snapshot) -> bool:
         return min(segments, default=0) >= ends
     # The first segments of an imported log may have been empty.
     segment_bytes = snapshot.store.settings.segment_bytes
-    return first >= ends - ends % segment_bytes + segment_bytes and not read_floors(snapshot)
+    return first >= ends - ends % segment_bytes + segment_bytes and not has_imports(snapshot)
 
 
 def expect_nothing_expired_since_bounds(snapshot: Snapshot) -> None:

@@ -5,6 +5,14 @@ not, so they are linked by their unique key, body checksum and topic.
 """
 
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
+from commitlake.pipelines.storage.rocketmq.imported import (
+    DELETED_PREFIX,
+    IS_FROM_BROKER_SQL,
+    IS_IMPORTED_SQL,
+    MARKED_OFFSETS_SQL,
+    SCHEDULE_WATERMARK_SQL,
+    Watermark,
+)
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
     HALF_TOPIC,
@@ -29,8 +37,6 @@ CANCELS = "TIMER_DEL_UNIQKEY"
 
 # Delta treats IN as the range from its lowest to its highest value, which would include most topics.
 _IS_HELD = "(" + " OR ".join(f"topic = '{topic}'" for topic in HOLDING_TOPICS) + ")"
-_IS_IMPORTED = "startswith(append_id, 'import:')"
-_IS_FROM_BROKER = f"({_IS_IMPORTED} OR {IS_ARCHIVED_SQL})"
 _IS_MESSAGE = f"topic <> '{OP_TOPIC}' AND (topic <> '{TIMER_TOPIC}' OR {property_sql(CANCELS)} IS NULL)"
 _TARGET = f"coalesce(IF({_IS_HELD}, {property_sql('REAL_TOPIC')}, NULL), topic)"
 _LABELS = f"""named_struct('unique_key', {property_sql("UNIQ_KEY")}, 'keys', {property_sql("KEYS")},
@@ -45,7 +51,7 @@ _EVENT = {
     "properties": f"IF({_IS_HELD} OR startswith(topic, '{RETRY_PREFIX}'), properties, NULL)",
     "has_content": HAS_CONTENT_SQL,
     "is_erased": f"sys_flag BETWEEN {ERASED_MARK} AND {ERASED_MARK | ROCKETMQ_BITS}",
-    "is_imported": _IS_IMPORTED,
+    "is_imported": IS_IMPORTED_SQL,
     "is_archived": IS_ARCHIVED_SQL,
     "is_finished": "false",  # below an import watermark, or in a topic that the broker has deleted
     "is_marked": "false",  # a broker's marker has ended its transaction
@@ -74,12 +80,12 @@ def _floor(name: str) -> str:
     return f"coalesce(try_element_at(floors, {name}), 0)"
 
 
-_IS_FINISHED = f"""{_IS_IMPORTED} AND CASE topic
-        WHEN '{TIMER_TOPIC}' THEN queue_offset < {_floor("'timer:queue_offset'")}
-            AND coalesce(try_cast({property_sql("TIMER_OUT_MS")} AS BIGINT) < {_floor("'timer:read_time_ms'")}, true)
-        WHEN '{SCHEDULE_TOPIC}' THEN queue_offset < {_floor("concat('schedule:', CAST(queue_id AS BIGINT) + 1)")}
-        WHEN '{HALF_TOPIC}' THEN queue_offset < {_floor("'half'")}
-        ELSE physical_offset < {_floor("concat('deleted:', topic)")} END"""
+_IS_FINISHED = f"""{IS_IMPORTED_SQL} AND CASE topic
+        WHEN '{TIMER_TOPIC}' THEN queue_offset < {_floor(f"'{Watermark.TIMER_OFFSET}'")}
+            AND coalesce(try_cast({property_sql("TIMER_OUT_MS")} AS BIGINT) < {_floor(f"'{Watermark.TIMER_SLOT_MS}'")}, true)
+        WHEN '{SCHEDULE_TOPIC}' THEN queue_offset < {_floor(SCHEDULE_WATERMARK_SQL)}
+        WHEN '{HALF_TOPIC}' THEN queue_offset < {_floor(f"'{Watermark.HALF}'")}
+        ELSE physical_offset < {_floor(f"concat('{DELETED_PREFIX}', topic)")} END"""
 _FAILED_OFFSET = f"try_cast(conv(right({property_sql('ORIGIN_MESSAGE_ID')}, 15), 16, 10) AS BIGINT)"
 
 
@@ -121,14 +127,13 @@ def _linked_sql(event: dict[str, str]) -> str:
                         SELECT *, (SELECT map_from_entries(collect_list(struct(follower, position)))
                                    FROM {{floors}} AS floor) AS floors
                         FROM {{commitlog}} AS log
-                        WHERE (origin_offset IS NOT NULL OR {_IS_FROM_BROKER}) AND {_IS_MESSAGE}
+                        WHERE (origin_offset IS NOT NULL OR {IS_FROM_BROKER_SQL}) AND {_IS_MESSAGE}
                           AND (origin_offset IS NULL OR origin_offset < (SELECT min(segment) FROM {{commitlog}} AS kept))
                     ) AS log
                     LEFT JOIN (
-                        SELECT DISTINCT try_cast(mark AS BIGINT) AS marked
-                        FROM {{commitlog}} AS log LATERAL VIEW explode(split(CAST(body AS STRING), ',')) AS mark
-                        WHERE topic = '{OP_TOPIC}' AND {_IS_IMPORTED}
-                    ) AS marker ON marked = IF(topic = '{HALF_TOPIC}' AND {_IS_IMPORTED}, queue_offset, NULL)
+                        SELECT DISTINCT marked FROM {{commitlog}} AS log LATERAL VIEW explode({MARKED_OFFSETS_SQL}) AS marked
+                        WHERE topic = '{OP_TOPIC}' AND {IS_IMPORTED_SQL}
+                    ) AS marker ON marked = IF(topic = '{HALF_TOPIC}' AND {IS_IMPORTED_SQL}, queue_offset, NULL)
                 ) AS unowned
                 LEFT JOIN ({POP_RETRY_TOPICS_SQL}) AS pop ON pop_topic = topic
             ) AS log
@@ -155,7 +160,7 @@ def histories_sql(rejected_by: str) -> str:
     SELECT physical_offset, {topic} AS topic, store_timestamp, properties, physical_offset AS root,
            {_struct(event)} AS event
     FROM {{commitlog}} AS log
-    WHERE origin_offset IS NULL AND NOT {_IS_FROM_BROKER} AND {condition}"""
+    WHERE origin_offset IS NULL AND NOT {IS_FROM_BROKER_SQL} AND {condition}"""
 
     return f"""
 SELECT first_offset AS physical_offset, home AS topic, first_ms AS store_timestamp, labels, min(root) AS origin,

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, COMPRESSED, TRANSACTION_BITS
+from commitlake.pipelines.storage.rocketmq.imported import IS_IMPORTED_SQL
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id_sql
 from commitlake.pipelines.storage.rocketmq.redaction import HAS_CONTENT_SQL
 from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
@@ -119,16 +120,15 @@ WHERE {condition}
 
 
 # Inference needs a shuffle, so imported rows get their own branch, which file statistics prune if there are none.
-_IS_IMPORTED = "append_id LIKE 'import:%'"
-_IS_ORIGINAL = f"NOT {_IS_IMPORTED} AND origin_offset IS NULL"
-_IS_MADE_HERE = f"NOT {_IS_IMPORTED} AND origin_offset IS NOT NULL"
+_IS_ORIGINAL = f"NOT {IS_IMPORTED_SQL} AND origin_offset IS NULL"
+_IS_MADE_HERE = f"NOT {IS_IMPORTED_SQL} AND origin_offset IS NOT NULL"
 
 MESSAGE_LINEAGE = View(
     "message_lineage",
     "Each log row with its origin_offset, which a message shares with its deliveries, retries and other re-appends. "
     "The origin of imported messages is inferred.",
     f"""
-WITH imported AS ({_lineage(_INFERRED, _IS_IMPORTED)}),
+WITH imported AS ({_lineage(_INFERRED, IS_IMPORTED_SQL)}),
 first_of_imported AS (
     SELECT physical_offset AS copy_offset, origin_offset AS first_offset
     FROM imported

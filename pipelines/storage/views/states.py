@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from commitlake.pipelines.storage.rocketmq.cancel_bounds import bound_sql
+from commitlake.pipelines.storage.rocketmq.imported import IS_IMPORTED_SQL
 from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC, HALF_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
 from commitlake.pipelines.storage.views.histories import CANCELS, histories_sql
@@ -197,7 +198,7 @@ facts AS (
                    'is_bare', is_imported AND NOT contains(name, '+'))) AS cancellations
         FROM (
             SELECT due_ms AS slot, {property_sql(CANCELS)} AS name, {bound_sql(property_sql("UNIQ_KEY"))} AS bound,
-                   startswith(append_id, 'import:') AS is_imported
+                   {IS_IMPORTED_SQL} AS is_imported
             FROM {{commitlog}} AS log
             WHERE topic = '{TIMER_TOPIC}' AND contains(properties, '{CANCELS}')
         ) AS request

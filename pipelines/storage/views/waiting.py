@@ -2,6 +2,12 @@
 
 from commitlake.pipelines.storage.rocketmq.cancel_bounds import bound_sql
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
+from commitlake.pipelines.storage.rocketmq.imported import (
+    IS_IMPORTED_SQL,
+    MARKED_OFFSETS_SQL,
+    SCHEDULE_WATERMARK_SQL,
+    Watermark,
+)
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, OP_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.setting_parsers import UNIT_MS
 from commitlake.pipelines.storage.rocketmq.settings import DEFAULT_DELAY_LEVELS
@@ -28,7 +34,7 @@ _ROLL_TIMES = f"try_cast({property_sql('TIMER_ROLL_TIMES')} AS INT)"
 
 # Filter and columns for the rows of `log` that may be a broker's delivery of a scheduled message. Only imported rows with
 # the same UNIQ_KEY qualify: a later local append, or a match in KEYS, is a different message.
-RETURNED_BY_BROKER = "startswith(append_id, 'import:') AND due_ms IS NULL"
+RETURNED_BY_BROKER = f"{IS_IMPORTED_SQL} AND due_ms IS NULL"
 RETURNED_COLUMNS = (
     "topic AS back_topic",
     f"{_UNIQUE_KEY} AS back_key",
@@ -93,41 +99,37 @@ LEFT ANTI JOIN (
 LEFT ANTI JOIN (
     SELECT {_CANCELS} AS cancels, due_ms AS slot
     FROM {{commitlog}} AS log
-    WHERE startswith(append_id, 'import:') AND topic = '{TIMER_TOPIC}' AND {_CANCELS} IS NOT NULL
+    WHERE {IS_IMPORTED_SQL} AND topic = '{TIMER_TOPIC}' AND {_CANCELS} IS NOT NULL
 ) AS bare_cancel
-    ON parked.topic = '{TIMER_TOPIC}' AND startswith(parked.append_id, 'import:')
+    ON parked.topic = '{TIMER_TOPIC}' AND {IS_IMPORTED_SQL}
    AND bare_cancel.slot = parked.due_ms AND bare_cancel.cancels = properties['UNIQ_KEY']
 LEFT ANTI JOIN (
     SELECT {", ".join(RETURNED_COLUMNS)}
     FROM {{commitlog}} AS log
     WHERE {RETURNED_BY_BROKER}
 ) AS back
-    ON startswith(parked.append_id, 'import:')
+    ON {IS_IMPORTED_SQL}
    AND {is_returned_sql("properties['REAL_TOPIC']", "properties['UNIQ_KEY']", "parked.physical_offset", "parked.due_ms")}
 LEFT ANTI JOIN (
     SELECT due_ms AS slot, {_REAL_TOPIC} AS rolled_topic, {_UNIQUE_KEY} AS rolled_key, physical_offset AS rolled_offset,
            born_timestamp AS rolled_born, {_ROLL_TIMES} AS roll_times
     FROM {{commitlog}} AS log
-    WHERE startswith(append_id, 'import:') AND topic = '{TIMER_TOPIC}' AND {_ROLL_TIMES} > 0
+    WHERE {IS_IMPORTED_SQL} AND topic = '{TIMER_TOPIC}' AND {_ROLL_TIMES} > 0
 ) AS rolled
-    ON parked.topic = '{TIMER_TOPIC}' AND startswith(parked.append_id, 'import:')
+    ON parked.topic = '{TIMER_TOPIC}' AND {IS_IMPORTED_SQL}
    AND rolled.slot = parked.due_ms AND rolled.rolled_born = parked.born_timestamp
    AND rolled.rolled_topic = properties['REAL_TOPIC'] AND rolled.rolled_key = properties['UNIQ_KEY']
    AND rolled.rolled_offset > parked.physical_offset
    AND rolled.roll_times > coalesce(try_cast(properties['TIMER_ROLL_TIMES'] AS INT), 0)
 LEFT JOIN {{floors}} AS level
-    ON parked.topic = '{SCHEDULE_TOPIC}' AND level.follower = concat('schedule:', CAST(parked.queue_id AS BIGINT) + 1)
+    ON parked.topic = '{SCHEDULE_TOPIC}' AND {IS_IMPORTED_SQL} AND level.follower = {SCHEDULE_WATERMARK_SQL}
 WHERE parked.topic IN ('{SCHEDULE_TOPIC}', '{TIMER_TOPIC}')
   AND due_ms IS NOT NULL
   AND coalesce(properties['REAL_TOPIC'], '') <> '{HALF_TOPIC}'
   AND (parked.topic = '{SCHEDULE_TOPIC}' OR properties['TIMER_DEL_UNIQKEY'] IS NULL)
   AND queue_offset >= coalesce(level.position, 0)
-  AND NOT (
-      parked.topic = '{TIMER_TOPIC}'
-      AND queue_offset <
-          coalesce((SELECT max(position) FROM {{floors}} AS floor WHERE follower = 'timer:queue_offset'), 0)
-      AND try_cast(properties['TIMER_OUT_MS'] AS BIGINT) <
-          coalesce((SELECT max(position) FROM {{floors}} AS floor WHERE follower = 'timer:read_time_ms'), 0))
+  AND NOT (parked.topic = '{TIMER_TOPIC}' AND {IS_IMPORTED_SQL} AND queue_offset < {Watermark.TIMER_OFFSET.sql}
+           AND try_cast(properties['TIMER_OUT_MS'] AS BIGINT) < {Watermark.TIMER_SLOT_MS.sql})
 """,
 )
 
@@ -151,13 +153,11 @@ LEFT ANTI JOIN (
 ) AS committed
     ON committed.prepared_transaction_offset = half.physical_offset
 LEFT ANTI JOIN (
-    SELECT try_cast(mark AS BIGINT) AS queue_offset
-    FROM {{commitlog}} AS log LATERAL VIEW explode(split(CAST(body AS STRING), ',')) AS mark
-    WHERE topic = '{OP_TOPIC}'
+    SELECT explode({MARKED_OFFSETS_SQL}) AS queue_offset FROM {{commitlog}} AS log WHERE topic = '{OP_TOPIC}'
 ) AS marked
     ON marked.queue_offset = half.queue_offset
 WHERE half.topic = '{HALF_TOPIC}'
   AND due_ms IS NOT NULL
-  AND half.queue_offset >= coalesce((SELECT max(position) FROM {{floors}} AS floor WHERE follower = 'half'), 0)
+  AND NOT ({IS_IMPORTED_SQL} AND half.queue_offset < {Watermark.HALF.sql})
 """,
 )

@@ -70,11 +70,7 @@ def log_of(spark, *rows, stored_ms=1):
 
 def is_recognized(spark, sent, erased):
     unique_key = stored_property("UNIQ_KEY")
-    key, word = (
-        log_of(spark, sent)
-        .select(unique_key, source_word(unique_key, F.col("append_id") == IMPORTED["append_id"]))
-        .first()
-    )
+    key, word = log_of(spark, sent).select(unique_key, source_word(unique_key)).first()
     copy = archived(5_000, "1" * 32, born_timestamp=2, properties=raw(UNIQ_KEY=key, **{PUBLISHED_BY: word}))
     links = described(log_of(spark, erased, stored_ms=2)).select(F.explode("links").alias("link"))
     return not offsets_with_link(log_of(spark, copy), links).isEmpty()

@@ -418,3 +418,19 @@ def test_large_delivery_is_split_in_order(
     assert [read_properties(row.properties)["UNIQ_KEY"] for row in delivered] == [f"k{n}" for n in range(due)]
     assert len({row.append_seq for row in delivered}) == appends
     assert store.deliver(START_MS + 60_000)["delivered"] == 0
+
+
+@pytest.mark.slow
+def test_import_watermarks_do_not_hide_local_messages(harness: Callable[..., StoreHarness]) -> None:
+    """If the imported files lacked a queue, its offsets start again below the broker's watermark."""
+    store = harness()
+    store.write_floors(**{"schedule:1": 7, "half": 7, "timer:queue_offset": 7, "timer:read_time_ms": 2**62})
+    store.put(
+        START_MS,
+        {"topic": "T", "unique_key": "level", "delay_level": 1},
+        {"topic": "T", "unique_key": "timed", "delay_ms": 5_000},
+        {"topic": "T", "unique_key": "half", "transaction": True, "producer_group": "pg"},
+    )
+    assert sorted(row.unique_key for row in store.store.scheduled_messages.collect()) == ["level", "timed"]
+    assert [row.unique_key for row in store.store.half_messages.collect()] == ["half"]
+    assert store.deliver(START_MS + 60_000)["delivered"] == 2

@@ -31,8 +31,8 @@ from commitlake.pipelines.storage.log.claims import (
     spans_of_offsets,
 )
 from commitlake.pipelines.storage.log.redactions import after_redactions
+from commitlake.pipelines.storage.rocketmq.imported import in_deleted_queue
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
-from commitlake.pipelines.storage.store.floors import in_deleted_queue
 from commitlake.pipelines.storage.store.progress import followed_rows, undispatched
 from commitlake.pipelines.storage.store.row_filter import RowFilter, between, one_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot

@@ -24,11 +24,11 @@ from commitlake.pipelines.messaging.retry.send_back import GROUP_CLAIM_PREFIX, c
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.log.message_columns import message_columns
 from commitlake.pipelines.storage.log.redactions import last_redaction
+from commitlake.pipelines.storage.rocketmq.imported import deleted_topics
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.direct_reads import MAX_DIRECT_FILES
-from commitlake.pipelines.storage.store.floors import deleted_topics
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.retries import retry_origin_sql

@@ -23,7 +23,7 @@ from commitlake.pipelines.messaging.consume.subscriptions.stored import read_sub
 from commitlake.pipelines.messaging.retry.send_back import claim_prefix
 from commitlake.pipelines.storage.log.claims import claims_taken
 from commitlake.pipelines.storage.metadata.topics import read_topics
-from commitlake.pipelines.storage.store.floors import read_floors
+from commitlake.pipelines.storage.rocketmq.imported import has_imports
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.role import is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -313,7 +313,7 @@ def _offset_writes(
         not in (repositioned if is_position_row(row) else changed.get(row.client_id, ()))
     ]
     # An import writes all groups without their transaction versions, so an append could duplicate its rows.
-    is_first = not replaced and not read_floors(snapshot)
+    is_first = not replaced and not has_imports(snapshot)
     return (keyed_write(snapshot, CONSUMER_OFFSETS, unchanged + new, group, topics, is_first),)
 
 

@@ -19,8 +19,8 @@ from commitlake.pipelines.messaging.consume.subscriptions.stored import Selectio
 from commitlake.pipelines.reading.query.holds import is_hold, read_hold_end_ms
 from commitlake.pipelines.reading.query.queues import QueueState, can_read_ahead, read_queues
 from commitlake.pipelines.reading.query.replicas import expect_follows
+from commitlake.pipelines.storage.rocketmq.imported import Watermark
 from commitlake.pipelines.storage.rocketmq.names import retry_topic
-from commitlake.pipelines.storage.store.floors import read_floors
 from commitlake.pipelines.storage.store.holes import lost_in_queue
 from commitlake.pipelines.storage.store.leases import MAX_CLOCK_SKEW_MS
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
@@ -186,5 +186,5 @@ def clamped_to_end(snapshot: Snapshot, queue: Queue, offset: int) -> int:
     """
     log_offsets = read_log_offsets(snapshot)
     end = log_offsets.next_of(*queue)
-    is_beyond = offset > end and read_floors(snapshot).get("dispatch", 0) <= log_offsets.next_offset
+    is_beyond = offset > end and Watermark.DISPATCH.read(snapshot) <= log_offsets.next_offset
     return end if is_beyond else offset

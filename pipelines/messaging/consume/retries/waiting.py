@@ -29,10 +29,10 @@ from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.dispatch.operation import dispatch
 from commitlake.pipelines.storage.log.claims import SETTLE, unclaimed
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
+from commitlake.pipelines.storage.rocketmq.imported import has_imports, in_deleted_queue
 from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC, TIMER_TOPIC, retry_topic
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.floors import in_deleted_queue, read_floors
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import followed_rows, seen_by, undispatched
@@ -219,7 +219,7 @@ def _waiting_rows(
         parts.append(_queued(snapshot, group, names, committed))
     has_delayed = any(name in (SCHEDULE_TOPIC, TIMER_TOPIC) for name, _ in log_offsets.next_queue_offsets)
     # A send-back creates the retry topic first, but a broker may have been imported without its topics.
-    if has_delayed and (queues or read_floors(snapshot)):
+    if has_delayed and (queues or has_imports(snapshot)):
         parts.append(_delayed(snapshot, group, names))
     return reduce(DataFrame.unionByName, parts) if parts else None
 
