@@ -89,10 +89,10 @@ def test_commands_accept_extreme_record_values(
 
     failed: list[str] = []
 
-    def run(*arguments: object, may_be_broken: bool = False) -> JobRun:
+    def run(*arguments: object, exit_status: int = 0) -> JobRun:
         name, *others = arguments
         done = commitlake(name, "--store", store.uri, *others)
-        if done.exit_status not in ((0, 3) if may_be_broken else (0,)):
+        if done.exit_status != exit_status:
             failed.append(f"{' '.join(map(str, arguments))}: {done.exit_status} {done.stderr[:400]}")
         return done
 
@@ -128,7 +128,7 @@ def test_commands_accept_extreme_record_values(
     run("query", "by-offset", "--offset", records[7].physical_offset, "--output", "json")
     run("query", "by-key", "--topic", "orders", "--key", "k5", "--output", "json")
     run("query", "topic-status", "--topic", "orders")
-    run("validate", may_be_broken=True)
+    run("validate", exit_status=3)
     run("deliver", "--now", START_MS + 10_000)
     outcomes = tmp_path / "outcomes.jsonl"
     outcomes.write_text("")
@@ -146,7 +146,7 @@ def test_commands_accept_extreme_record_values(
     )
     run("deliver", "--now", START_MS + 20_000)
     run("dispatch")
-    run("validate", may_be_broken=True)
+    run("validate", exit_status=3)
     put = tmp_path / "put.jsonl"
     put.write_text('{"topic": "orders", "body": "b"}\n')
     run("put_messages", "--input", put)

@@ -186,14 +186,21 @@ def test_plain_copy_of_a_store_is_rejected_as_destination(filled: StoreHarness, 
     assert "is not empty and holds no backup" in run.stderr
 
 
-@pytest.mark.parametrize("to", ["store1/inside", "", "full"])
-def test_foreign_directory_is_rejected(store: StoreTables, commitlake: Backed, to: str) -> None:
+@pytest.mark.parametrize(
+    ("to", "code"),
+    [
+        ("store1/inside", "BACKUP_OVERLAPS_STORE"),
+        ("", "BACKUP_OVERLAPS_STORE"),
+        ("full", "BACKUP_DESTINATION_NOT_EMPTY"),
+    ],
+)
+def test_foreign_directory_is_rejected(store: StoreTables, commitlake: Backed, to: str, code: str) -> None:
     directory = Path(store.uri).parent / to
     (directory.parent / "full").mkdir(exist_ok=True)
     (directory.parent / "full" / "mine.txt").write_text("x")
     run = commitlake("backup", "--store", store.uri, "--to", directory)
     assert run.exit_status == 2
-    assert run.result["error_code"] in ("BACKUP_OVERLAPS_STORE", "BACKUP_DESTINATION_NOT_EMPTY")
+    assert run.result["error_code"] == code
 
 
 def test_backup_of_another_store_is_not_overwritten(store: StoreTables, tmp_path: Path) -> None:

@@ -18,14 +18,23 @@ from tests.harness import START_MS, StoreHarness
 @pytest.mark.parametrize("text", [
     '{"topic":"T","body":"1"}{"topic":"T","body":"2"}\n',
     '{"topic":"T","body":"1"}\r{"topic":"T","body":"2"}\r',
-    '{"topic":"T","body":"1"} trailing\n',
 ])  # fmt: skip
-def test_trailing_text_after_a_json_object_is_not_dropped(
+def test_objects_without_a_newline_between_them_are_all_put(
     harness: Callable[..., StoreHarness], text: str
 ) -> None:
     one = harness()
     done = one.put_text("a.jsonl", text)
-    assert done.exit_status == 2 or len(one.rows()) == 2, (done, one.bodies())
+    assert (done.exit_status, one.bodies()) == (0, ["1", "2"]), done
+
+
+@pytest.mark.parametrize("text", [
+    '{"topic":"T","body":"1"} trailing\n',
+    '{"topic":"T","body":"1"}{"topic":"T","body":"2"}\n{"topic":"T","body":"3"}\n',
+])  # fmt: skip
+def test_text_after_the_object_of_a_line_is_rejected(harness: Callable[..., StoreHarness], text: str) -> None:
+    one = harness()
+    done = one.put_text("a.jsonl", text)
+    assert (done.exit_status, done.result["error_code"], one.rows()) == (2, "INVALID_ROWS", []), done
 
 
 def test_concurrent_puts_of_different_content_under_one_batch_id(
@@ -46,7 +55,8 @@ def test_concurrent_puts_of_different_content_under_one_batch_id(
     with mock.patch.object(committing, "under_lock", other_first):
         done = one.run("put_messages", START_MS + 1, "--input", x, "--batch-id", "orders")
     assert others[0].exit_status == 0
-    assert done.exit_status == 2 or {"x1", "x2"} <= set(one.bodies()), (done, one.bodies())
+    assert (done.exit_status, done.result["error_code"]) == (2, "BATCH_ID_REUSED"), done
+    assert one.bodies() == ["b", "y1", "y2"]
 
 
 def test_unclosed_quote_does_not_swallow_rows(harness: Callable[..., StoreHarness]) -> None:
@@ -74,27 +84,20 @@ def test_file_name_with_a_colon_is_rejected(harness: Callable[..., StoreHarness]
     assert one.bodies() == ["a", "b", "b"]
 
 
-def test_negative_clock_parks_nothing_forever(harness: Callable[..., StoreHarness]) -> None:
-    one = harness()
-    path = one.input({"topic": "T", "body": "plain"}, {"topic": "T", "body": "timed", "delay_ms": 1000})
-    done = one.run("put_messages", -5, "--input", path)
-    parked = [(bytes(row.body), row.topic, row.due_ms) for row in one.rows() if row.topic != "T"]
-    assert done.exit_status == 2 or (b"plain", "rmq_sys_wheel_timer", None) not in parked, parked
-
-
-@pytest.mark.parametrize("now", [10**18, 2**63])
+@pytest.mark.parametrize("now", [-5, -(10**12), 10**18, 2**63])
 def test_out_of_range_clock_is_rejected(harness: Callable[..., StoreHarness], now: int) -> None:
     one = harness()
     done = one.run("put_messages", now, "--input", one.input({"topic": "T", "body": "b"}))
-    assert done.exit_status == 2, done
+    assert (done.exit_status, done.result["error_code"], one.rows()) == (2, "INVALID_TIME", []), done
 
 
-@pytest.mark.parametrize("more", [[], ["--split-batches"]])
-def test_batch_larger_than_a_segment(harness: Callable[..., StoreHarness], more: list[str]) -> None:
+def test_batch_larger_than_a_segment_is_put_only_if_split(harness: Callable[..., StoreHarness]) -> None:
     one = harness(mappedFileSizeCommitLog="1000")
     path = one.input(*[{"topic": "T", "body": "b" * 300, "batch": "k"} for _ in range(4)])
-    done = one.run("put_messages", START_MS, "--input", path, *more)
-    assert done.exit_status in (0, 2), done
+    refused = one.job("put_messages", START_MS, "--input", path, exit_status=2)
+    assert (refused.result["error_code"], one.rows()) == ("INVALID_ROWS", [])
+    one.job("put_messages", START_MS, "--input", path, "--split-batches")
+    assert one.bodies() == ["b" * 300] * 4
 
 
 def test_unwritable_result_path_is_reported(

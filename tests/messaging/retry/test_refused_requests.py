@@ -9,14 +9,14 @@ import pytest
 from tests.harness import START_MS, StoreHarness
 
 
-def test_malformed_requests_are_rejected(harness: Callable[..., StoreHarness]) -> None:
+def test_requests_on_one_line_are_all_executed(harness: Callable[..., StoreHarness]) -> None:
     one = harness()
     one.put(START_MS, {"topic": "T"}, {"topic": "T"})
     a, b = (row.physical_offset for row in one.rows())
     path = one.directory / "req.jsonl"
     path.write_text(f'{{"physical_offset":{a}}}{{"physical_offset":{b}}}\n')
-    done = one.run("send_back", START_MS, "--group", "g", "--input", path)
-    assert done.exit_status == 2 or done.result["sent_back"] == 2, done
+    assert one.job("send_back", START_MS, "--group", "g", "--input", path).result["sent_back"] == 2
+    assert [row.source_offset for row in one.rows()[2:]] == [a, b]
 
 
 @pytest.mark.slow

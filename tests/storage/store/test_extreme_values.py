@@ -80,7 +80,8 @@ def test_readers_accept_extreme_log_values(harness: Callable[..., StoreHarness])
     one.job("query", START_MS + 10_000, "by-time", "--topic", "T", "--queue-id", 0, "--timestamp", START_MS)
     one.job("report", START_MS + 10_000, "--out", one.directory / "report.html")
     found = one.commitlake("validate", "--store", one.store.uri, "--now", START_MS + 10_000, "--quiet")
-    assert found.exit_status in (0, 3), found.stderr
+    # Every check runs to its end, and finds that such rows break the invariants.
+    assert (found.exit_status, found.result["status"]) == (3, "ok"), found.stderr
 
 
 NUMBERS = st.one_of(
