@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
-from itertools import chain
+from itertools import chain, count
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -214,8 +214,8 @@ def store_template(spark: SparkSession, made_once: MadeOnce) -> Callable[..., Pa
             assert created.exit_status == 0, created
 
     def template(**settings: str) -> Path:
-        digest = hashlib.sha256(repr(sorted(settings.items())).encode()).hexdigest()
-        return made_once(f"template-{digest[:16]}", lambda directory: make(directory, **settings)) / "store"
+        name = f"template-{digest_of(sorted(settings.items()))}"
+        return made_once(name, lambda directory: make(directory, **settings)) / "store"
 
     return template
 
@@ -225,12 +225,10 @@ def new_store(
     spark: SparkSession, store_template: Callable[..., Path], tmp_path: Path
 ) -> Callable[..., StoreTables]:
     """Return a function that creates an empty store with the given settings."""
-    count = 0
+    numbers = count(1)
 
     def fresh(**settings: str) -> StoreTables:
-        nonlocal count
-        count += 1
-        directory = tmp_path / f"store{count}"
+        directory = tmp_path / f"store{next(numbers)}"
         shutil.copytree(store_template(**settings), directory)
         return StoreTables(spark, str(directory))
 
@@ -382,6 +380,45 @@ def harness(
     monkeypatch.setattr("commitlake.jobs.launch.job.record_run", lambda *_: None)
 
     return lambda **settings: StoreHarness(commitlake, new_store(**settings), tmp_path)
+
+
+@pytest.fixture
+def prepared(
+    spark: SparkSession,
+    commitlake: Callable[..., JobRun],
+    harness: Callable[..., Any],
+    store_template: Callable[..., Path],
+    made_once: MadeOnce,
+    tmp_path: Path,
+) -> Callable[..., Any]:
+    """`prepared(fill, *arguments, **settings)` returns a StoreHarness over its own copy of a shared store.
+
+    `fill(harness, *arguments)` fills a new store with these settings, once per run. It must be a module's function whose
+    effect depends only on its arguments, so call `prepared` before patching anything. Files that `fill` leaves beside the
+    store are copied too.
+    """
+    from tests.harness import StoreHarness
+
+    numbers = count(1)
+
+    def open_store(directory: Path) -> StoreHarness:
+        return StoreHarness(commitlake, StoreTables(spark, str(directory / "store")), directory)
+
+    def copy(fill: Callable[..., object], *arguments: object, **settings: str) -> StoreHarness:
+        assert fill.__qualname__.isidentifier(), f"{fill.__qualname__} may depend on more than its arguments"
+
+        def make(directory: Path) -> None:
+            shutil.copytree(store_template(**settings), directory / "store")
+            fill(open_store(directory), *arguments)
+
+        name = f"{fill.__name__}-{digest_of(fill.__module__, arguments, sorted(settings.items()))}"
+        return open_store(shutil.copytree(made_once(name, make), tmp_path / f"prepared{next(numbers)}"))
+
+    return copy
+
+
+def digest_of(*values: object) -> str:
+    return hashlib.sha256(repr(values).encode()).hexdigest()[:16]
 
 
 def write_jsonl(path: Path, rows: list[dict[str, Any]]) -> Path:
