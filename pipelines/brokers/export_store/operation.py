@@ -9,7 +9,7 @@ from enum import StrEnum
 from commitlake.pipelines.brokers.export_store.export import Export
 from commitlake.pipelines.brokers.export_store.rows import MessageSelection, write_rows
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.messaging.consume.offsets.retry_positions import retry_positions
+from commitlake.pipelines.storage.encodings.retry_positions import retry_positions
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.metadata.unique_windows import format_window, unique_windows
 from commitlake.pipelines.storage.rocketmq.names import LIGHT_PREFIX

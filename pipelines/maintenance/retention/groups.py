@@ -9,13 +9,13 @@ from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.errors import Command
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.maintenance.retention.losses import unread_by_segment
+from commitlake.pipelines.storage.encodings.retry_positions import IS_POSITION_SQL
 from commitlake.pipelines.storage.metadata.deleted_groups import deleted_groups
 from commitlake.pipelines.storage.metadata.new_subscriptions import new_subscriptions
 from commitlake.pipelines.storage.rocketmq.names import RESERVED_GROUP_PREFIX, RETRY_PREFIX
 from commitlake.pipelines.storage.store.role import is_mirror, master_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import ViewReader
-from commitlake.pipelines.storage.views.retries import IS_POSITION_SQL
 from commitlake.schemas import CONSUMER_OFFSETS, SUBSCRIPTIONS
 
 _GROUPS_NAMED = 5

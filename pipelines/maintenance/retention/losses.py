@@ -8,6 +8,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
+from commitlake.pipelines.storage.encodings.retry_positions import SURVEYED_QUEUES_SQL
 from commitlake.pipelines.storage.rocketmq.imported import in_deleted_queue
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
@@ -18,7 +19,7 @@ from commitlake.pipelines.storage.rocketmq.queue_slots import next_in_queue
 from commitlake.pipelines.storage.rocketmq.redaction import is_erased, is_expired_early
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import ViewReader
-from commitlake.pipelines.storage.views.retries import SURVEYED_QUEUES_SQL, UNREAD_SURVEYED_SQL
+from commitlake.pipelines.storage.views.retries import UNREAD_SURVEYED_SQL
 from commitlake.schemas import (
     COMMITLOG,
     CONSUMER_OFFSETS,

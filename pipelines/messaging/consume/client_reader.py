@@ -205,7 +205,8 @@ class ClientReader:
             return
         for queue, offsets in suspended.items():
             waits = self._position.in_flight.get(queue, ())
-            if any(offset in offsets and tries >= group.retry_max_times for offset, tries, _ in waits):
+            failures = [wait for wait in waits if wait.queue_offset in offsets and not wait.holds_group]
+            if any(wait.attempts >= group.retry_max_times for wait in failures):
                 self._run.context.warn_once(
                     f"Queue {queue[1]} of {queue[0]} is still blocked after {group.retry_max_times} retries. Group "
                     f"{group.group} retries forever, because the store has no record that its limit was set. To apply "

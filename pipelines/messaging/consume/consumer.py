@@ -352,7 +352,7 @@ class Consumer:
                 f"Group {group} is held until {format_time(until_ms)}, because its listener has raised RetryLater."
             )
         self._flow.note_holds(
-            {queue: max(due for _, _, due in waits) for queue, waits in holds.items()}, until_ms
+            {queue: max(wait.due_ms for wait in waits) for queue, waits in holds.items()}, until_ms
         )
 
     def _share_of_rate(self, run: ConsumerRun, snapshot: Snapshot, selections: Sequence[Selection]) -> float:

@@ -9,8 +9,7 @@ message can time out while it waits for its turn. The put therefore leases the b
    without the lease then conflicts.
 3. Executors start no local transaction after the lease's expiry time, and other jobs honour it for a minute longer.
 
-A lease is a row of `queue_locks` with the group CID_RMQ_SYS_TRANS and the batch id as its topic. It follows the system clock
-even with `--now`, because it shows whether a process is alive.
+A lease in `queue_locks` follows the system clock even with `--now`, because it shows whether a process is alive.
 """
 
 import logging
@@ -26,6 +25,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.process import process_of
 from commitlake.pipelines.errors import describe_failure
+from commitlake.pipelines.storage.encodings.lease_names import batch_lock_name, leased_batch
 from commitlake.pipelines.storage.log.append_ids import is_put_by, near_batches
 from commitlake.pipelines.storage.provisioning.create import make_table
 from commitlake.pipelines.storage.rocketmq.names import TRANSACTION_GROUP
@@ -104,11 +104,11 @@ def locked_ranges(snapshot: Snapshot, run_id: str, ended_before: BatchLeases | N
 def _read_leases(snapshot: Snapshot) -> dict[str, QueueLock]:
     if not snapshot.store.has_table(QUEUE_LOCKS):
         return {}
-    return {batch: lock for (batch, _), lock in read_locks(snapshot, TRANSACTION_GROUP).items()}
+    return {leased_batch(name): lock for name, lock in read_locks(snapshot, TRANSACTION_GROUP).items()}
 
 
 def _plan_leases(snapshot: Snapshot, leases: BatchLeases, **result: bool) -> Plan:
-    locks = {(batch, 0): lock for batch, lock in leases.items()}
+    locks = {batch_lock_name(batch): lock for batch, lock in leases.items()}
     return plan_locks(snapshot, TRANSACTION_GROUP, locks, result)
 
 

@@ -17,12 +17,12 @@ from commitlake.pipelines.lake.status import backlogs, target_statuses
 from commitlake.pipelines.lake.targets import doubts
 from commitlake.pipelines.maintenance.erase.journal import COMPLETE, read_erasures
 from commitlake.pipelines.maintenance.retention.policy import retention_waits
-from commitlake.pipelines.messaging.consume.offsets.retry_positions import is_position_row
 from commitlake.pipelines.messaging.transaction.check_failures import count_failing
 from commitlake.pipelines.reading.query.holds import GroupState, held_offsets, stopped_groups
 from commitlake.pipelines.reading.query.queues import coverage_if_behind, read_queues
 from commitlake.pipelines.reading.query.scheduled import summarize_scheduled
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
+from commitlake.pipelines.storage.encodings.retry_positions import is_position_row
 from commitlake.pipelines.storage.log.archive_positions import read_archive_positions, read_losses
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.imported import deleted_topics

@@ -7,12 +7,11 @@ from dataclasses import dataclass
 from pyspark.sql import Row
 
 from commitlake.pipelines.formatting import moment
-from commitlake.pipelines.reading.query.holds import PAUSED, GroupState, hold_end_ms, is_hold, stopped_groups
-from commitlake.pipelines.storage.metadata.topics import read_topics
+from commitlake.pipelines.reading.query.holds import PAUSED, GroupState, held_queues, stopped_groups
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX
 from commitlake.pipelines.storage.store.role import master_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.schemas import CONSUMER_OFFSETS, IN_FLIGHT
+from commitlake.schemas import CONSUMER_OFFSETS
 
 
 @dataclass(frozen=True)
@@ -35,17 +34,12 @@ def read_stops(snapshot: Snapshot, now_ms: int) -> dict[str, GroupStop]:
     stopped = stopped_groups(snapshot, now_ms)
     if not stopped:
         return {}
-    store_uri, topics = master_of(snapshot) or snapshot.store.uri, read_topics(snapshot)
-    held: dict[str, set[tuple[str, int]]] = {}
-    for row in snapshot.rows(IN_FLIGHT):
-        is_active = is_hold(row.tries) and hold_end_ms([row.due_ms], now_ms) is not None
-        if is_active and (row.topic in topics or row.topic.startswith(RETRY_PREFIX)):
-            held.setdefault(row.group, set()).add((row.topic, row.queue_id))
+    uri = master_of(snapshot) or snapshot.store.uri
     offsets: dict[str, list[Row]] = {}
     for row in snapshot.rows(CONSUMER_OFFSETS):
         offsets.setdefault(row.group, []).append(row)
     return {
-        group: describe_stop(store_uri, group, state, held.get(group, ()), offsets.get(group, ()))
+        group: describe_stop(uri, group, state, held_queues(snapshot, group, now_ms), offsets.get(group, ()))
         for group, state in stopped.items()
     }
 
@@ -54,7 +48,7 @@ def describe_stop(
     store_uri: str,
     group: str,
     state: GroupState,
-    held_queues: Iterable[tuple[str, int]] = (),
+    queues: Iterable[tuple[str, int]] = (),
     offsets: Sequence[Row] = (),
 ) -> GroupStop:
     """Word a group's pause or hold. `offsets` are the group's rows of `consumer_offsets`."""
@@ -69,7 +63,7 @@ def describe_stop(
         return GroupStop(label, "To end the pause, run:", [resume])
     advice = "Its listener has raised RetryLater. The hold ends by itself."
     resets = []
-    for topic, queue_id in sorted(held_queues):
+    for topic, queue_id in sorted(queues):
         rows = [row for row in offsets if (row.topic, row.queue_id) == (topic, queue_id)]
         # Broadcasting clients, and the topics in a retry queue, have several positions. A reset would move some.
         if len(rows) != 1 or topic.startswith(RETRY_PREFIX):

@@ -4,7 +4,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Self
 
-from commitlake.pipelines.messaging.consume.offsets.retry_positions import RetryPositions, retry_positions
+from commitlake.pipelines.storage.encodings.retry_positions import (
+    RetryPositions,
+    retry_positions,
+    slowest_offsets,
+)
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX, dead_letter_topic
@@ -35,9 +39,8 @@ class ReadPositions:
         A consumer appends a retry before it commits its offset. Newer offsets would show a failed message as consumed.
         """
         offsets: dict[str, dict[str, dict[int, int]]] = {}
-        for row in snapshot.rows(CONSUMER_OFFSETS):
-            queues = offsets.setdefault(row.topic, {}).setdefault(row.group, {})
-            queues[row.queue_id] = min(row.next_offset, queues.get(row.queue_id, row.next_offset))
+        for (group, topic, queue_id), offset in slowest_offsets(snapshot.rows(CONSUMER_OFFSETS)).items():
+            offsets.setdefault(topic, {}).setdefault(group, {})[queue_id] = offset
         groups, topics = read_groups(snapshot), read_topics(snapshot)
         # The rule of POP_RETRY_TOPICS_SQL: a group named `a_b` owns `%RETRY%a_b`, even if group `a` reads topic `b`.
         pop_groups = {

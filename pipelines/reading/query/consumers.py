@@ -5,17 +5,19 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.reading.query.holds import GroupState, stopped_groups
+from commitlake.pipelines.storage.encodings.retry_positions import IS_CLIENT_SQL
+from commitlake.pipelines.storage.encodings.waits import ATTEMPTS_SQL
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.metadata.new_subscriptions import new_subscriptions
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.names import retry_topic
 from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
-from commitlake.pipelines.storage.store.consumer_leases import queue_holders
+from commitlake.pipelines.storage.store.leases import queue_holders
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.groups import ERASED_IN_QUEUES_SQL, LAG_SQL
 from commitlake.pipelines.storage.views.read import ViewReader
-from commitlake.pipelines.storage.views.retries import IS_POSITION_SQL, RETRY_BACKLOG_SQL
+from commitlake.pipelines.storage.views.retries import RETRY_BACKLOG_SQL
 from commitlake.pipelines.storage.views.topics import QUEUE_ENDS
 from commitlake.pipelines.times import system_time_ms
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, ERASURES, IN_FLIGHT, SUBSCRIPTIONS
@@ -58,7 +60,7 @@ def consumer_status(snapshot: Snapshot, group: str, now_ms: int | None = None) -
         .groupBy(*queue)
         .agg(
             F.min("queue_offset").alias("waits_at"),
-            F.abs(F.min_by("tries", "queue_offset")).alias("tries"),
+            F.min_by(F.expr(ATTEMPTS_SQL), "queue_offset").cast("int").alias("tries"),
             F.min_by("due_ms", "queue_offset").alias("due_ms"),
         )
     )
@@ -76,7 +78,7 @@ def consumer_status(snapshot: Snapshot, group: str, now_ms: int | None = None) -
     holders = frame_of(snapshot.store.spark, [(*key, name) for key, name in leased.items()], _HOLDERS)
     lag = F.expr(LAG_SQL) + F.coalesce("unread_surveyed", F.lit(0))
     return (
-        offsets.where(f"{IS_POSITION_SQL} IS NOT TRUE")
+        offsets.where(IS_CLIENT_SQL)
         .unionByName(unstarted, allowMissingColumns=True)
         .join(ends, queue, "left")
         .withColumn("next_offset", F.expr("coalesce(next_offset, IF(starts_at_end, max_offset, min_offset))"))

@@ -1,6 +1,6 @@
 """Find out which consumer groups are paused by an operator, or held by a listener that has raised `RetryLater`.
 
-A hold is a row of `in_flight` whose `tries` is not positive. It stays until the group has passed its message.
+A hold is a row of `in_flight` that stays until the group has passed its message.
 """
 
 from collections.abc import Iterable
@@ -8,6 +8,8 @@ from dataclasses import dataclass
 
 from pyspark.sql import Row
 
+from commitlake.pipelines.storage.encodings.retry_positions import slowest_offsets
+from commitlake.pipelines.storage.encodings.waits import Wait
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.limits import MAX_HOLD_MS
@@ -17,11 +19,6 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import CONSUMER_OFFSETS, IN_FLIGHT
 
 ACTIVE, HELD, PAUSED = "active", "held", "paused"
-
-
-def is_hold(tries: int) -> bool:
-    """Return whether a row of `in_flight` is a hold."""
-    return tries <= 0
 
 
 def hold_end_ms(due_times_ms: Iterable[int], now_ms: int) -> int | None:
@@ -39,7 +36,7 @@ def hold_end_ms(due_times_ms: Iterable[int], now_ms: int) -> int | None:
 
 def _read_holds(snapshot: Snapshot, **partition: str) -> list[Row]:
     """Read the holds, except those on deleted topics. A group reads its retry topics even without a configuration."""
-    holds = [row for row in snapshot.rows(IN_FLIGHT, **partition) if is_hold(row.tries)]
+    holds = [row for row in snapshot.rows(IN_FLIGHT, **partition) if Wait.of(row).holds_group]
     topics = read_topics(snapshot) if holds else {}
     return [row for row in holds if row.topic in topics or row.topic.startswith(RETRY_PREFIX)]
 
@@ -71,6 +68,12 @@ def stopped_groups(snapshot: Snapshot, now_ms: int) -> dict[str, GroupState]:
     return states
 
 
+def held_queues(snapshot: Snapshot, group: str, now_ms: int) -> set[tuple[str, int]]:
+    """Return the queues whose messages hold a group now."""
+    holds = _read_holds(snapshot, group=group)
+    return {(row.topic, row.queue_id) for row in holds if hold_end_ms([row.due_ms], now_ms) is not None}
+
+
 def held_offsets(snapshot: Snapshot) -> dict[tuple[str, str, int], int]:
     """Return the first message that has held its group and is not passed yet, by group, topic and queue id.
 
@@ -80,11 +83,7 @@ def held_offsets(snapshot: Snapshot) -> dict[tuple[str, str, int], int]:
     if not holds:
         return {}
     enabled = {group for group, config in read_groups(snapshot).items() if config.consume_enable}
-    # Sorted so that the lowest offset remains.
-    slowest = {
-        (row.group, row.topic, row.queue_id): row.next_offset
-        for row in sorted(snapshot.rows(CONSUMER_OFFSETS), key=lambda row: -row.next_offset)
-    }
+    slowest = slowest_offsets(snapshot.rows(CONSUMER_OFFSETS))
     return {
         key: row.queue_offset
         for row in sorted(holds, key=lambda row: -row.queue_offset)

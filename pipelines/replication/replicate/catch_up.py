@@ -8,14 +8,14 @@ from commitlake.pipelines.replication.replicate.acks import replica_id_of
 from commitlake.pipelines.replication.replicate.follow import acknowledge, copy_master
 from commitlake.pipelines.replication.replicate.join import expect_joins
 from commitlake.pipelines.replication.replicate.master import Master
+from commitlake.pipelines.storage.encodings.retry_positions import IS_POSITION_SQL
 from commitlake.pipelines.storage.rocketmq.names import RESERVED_GROUP_PREFIX
-from commitlake.pipelines.storage.store.consumer_leases import running_groups
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.leases import running_groups
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.role import follows, promotion_refusal, settings_now
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
-from commitlake.pipelines.storage.views.retries import IS_POSITION_SQL
 from commitlake.schemas import CONSUMER_OFFSETS
 
 

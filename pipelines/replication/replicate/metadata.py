@@ -14,8 +14,8 @@ from typing import Any
 from pyspark.sql import Row
 
 from commitlake.pipelines.messaging.consume.offsets.committed import keyed_write
-from commitlake.pipelines.messaging.consume.offsets.retry_positions import is_position_row
 from commitlake.pipelines.replication.replicate.master import Master
+from commitlake.pipelines.storage.encodings.retry_positions import is_position_row
 from commitlake.pipelines.storage.store.epochs import read_epochs
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, Write

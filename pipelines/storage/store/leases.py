@@ -7,12 +7,15 @@ A lease is honoured for a minute after it expires, to allow for clock skew. It i
 local-mode driver on this machine whose Python and JVM have both exited.
 """
 
+from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path, is_not_found, write_bytes
 from commitlake.pipelines.engine.spark_internals.jvm import Py4JJavaError
 from commitlake.pipelines.engine.spark_internals.process import is_gone
+from commitlake.pipelines.storage.encodings.lease_names import GroupInstance, LeasedQueue, instances_in
+from commitlake.pipelines.storage.rocketmq.names import TRANSACTION_GROUP
 from commitlake.pipelines.storage.store.old_files import delete_in_bulk
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import OpenStore, Snapshot
@@ -48,7 +51,7 @@ class QueueLock:
         return not -MAX_CLOCK_SKEW_MS <= self.expires_ms - now_ms <= LOCK_MS + MAX_CLOCK_SKEW_MS
 
 
-# By topic and queue id.
+# By the names of `encodings/lease_names.py`.
 Locks = Mapping[tuple[str, int], QueueLock]
 
 
@@ -84,6 +87,38 @@ def is_held(store: OpenStore, lock: QueueLock, now_ms: int) -> bool:
         return True
     renewed = renewed_until(store, lock.holder)
     return renewed is not None and not replace(lock, expires_ms=renewed).has_ended(now_ms)
+
+
+def holder_names(locks: Locks) -> dict[str, str]:
+    """Name each holder of some leases by its client, or by its run id if it has no entry."""
+    return {lock.holder: lock.holder for lock in locks.values()} | {
+        instance.run: instance.client for instance in instances_in(locks)
+    }
+
+
+def running_groups(snapshot: Snapshot, now_ms: int) -> list[str]:
+    """List the consumer groups that have a valid lease."""
+    if not snapshot.store.has_table(QUEUE_LOCKS):
+        return []
+    groups = {row.group for row in snapshot.rows(QUEUE_LOCKS)} - {TRANSACTION_GROUP}
+    return [group for group in sorted(groups) if queue_holders(snapshot, group, now_ms)]
+
+
+def queue_holders(snapshot: Snapshot, group: str, now_ms: int) -> dict[tuple[str, str, int], str]:
+    """Name the holders of a group's valid leases, by broadcasting client (or empty text), topic and queue id.
+
+    A retry queue is leased per original topic, so it can have several holders. Commas separate them.
+    """
+    if not snapshot.store.has_table(QUEUE_LOCKS):
+        return {}
+    locks = read_locks(snapshot, group)
+    valid = {lock for lock in {*locks.values()} if is_held(snapshot.store, lock, now_ms)}
+    names, holders = holder_names(locks), defaultdict(set)
+    for name, lock in locks.items():
+        if lock in valid and GroupInstance.of(name) is None:
+            queue = LeasedQueue.of(name)
+            holders[queue.client_id, queue.topic, queue.queue_id].add(names[lock.holder])
+    return {queue: ", ".join(sorted(each)) for queue, each in holders.items()}
 
 
 def renew(store: StoreTables, holder: str, until_ms: int) -> None:

@@ -1,12 +1,11 @@
 """The view `consumer_progress`: the lag of each consumer group."""
 
+from commitlake.pipelines.storage.encodings.retry_positions import SLOWEST_SQL, SURVEYED_TO_SQL
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, PLAIN, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.names import DEAD_LETTER_PREFIX, FIRST_GROUPS, RETRY_PREFIX
 from commitlake.pipelines.storage.rocketmq.redaction import ERASED_MARK, ROCKETMQ_BITS
 from commitlake.pipelines.storage.views.retries import (
-    IS_POSITION_SQL,
     POP_RETRY_TOPICS_SQL,
-    SURVEYED_ID,
     UNREAD_SURVEYED_SQL,
 )
 from commitlake.pipelines.storage.views.topics import QUEUE_ENDS, SLOTS_SQL
@@ -65,8 +64,7 @@ def consumer_progress_sql(queue_ends: str) -> str:
     """
     return f"""
 WITH committed AS (
-    SELECT `group`, topic, queue_id, min(next_offset) FILTER (WHERE {IS_POSITION_SQL} IS NOT TRUE) AS next_offset,
-           max(next_offset) FILTER (WHERE {IS_POSITION_SQL} AND client_id = '{SURVEYED_ID}') AS surveyed_to
+    SELECT `group`, topic, queue_id, {SLOWEST_SQL} AS next_offset, {SURVEYED_TO_SQL} AS surveyed_to
     FROM {{consumer_offsets}} AS offset
     GROUP BY `group`, topic, queue_id
 ),

@@ -6,6 +6,7 @@ has enableRetryTopicV2, and their retries have no RETRY_TOPIC property.
 
 from collections.abc import Mapping
 
+from commitlake.pipelines.storage.encodings.retry_positions import SURVEYED_QUEUES_SQL
 from commitlake.pipelines.storage.rocketmq.names import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from commitlake.pipelines.storage.rocketmq.redaction import HAS_CONTENT_SQL
 from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
@@ -15,14 +16,6 @@ from commitlake.schemas import COMMITLOG
 
 # The outcome, in `failures`, of a message that is too large to append again. The source row is the dead letter.
 OVERSIZED = "oversized"
-
-# Values of `client_id` in a group's offsets for `%RETRY%group`, while some topic has unread retries there. Below the offset
-# of SURVEYED_ID, only the topics that have a row are unread, each from its own offset.
-SURVEYED_ID, TOPIC_ID_PREFIX = "topic", "topic:"
-IS_POSITION_SQL = (
-    f"(topic = concat('{RETRY_PREFIX}', `group`) "
-    f"AND (client_id = '{SURVEYED_ID}' OR startswith(client_id, '{TOPIC_ID_PREFIX}')))"
-)
 
 
 def original_topic_sql(group: str) -> str:
@@ -52,30 +45,19 @@ def retry_origin_sql(group: str) -> str:
     return f"transform(array(map({pairs})), properties -> coalesce({original_topic_sql(group)}, topic))[0]"
 
 
-# The retry queues that have a position per topic, each with its ordinary offset and the offset of SURVEYED_ID.
-SURVEYED_QUEUES_SQL = f"""
-    SELECT topic AS surveyed_topic, queue_id AS surveyed_queue_id,
-           max(IF(client_id = '', next_offset, 0)) AS lowest_offset,
-           max(IF(client_id IN ('', '{SURVEYED_ID}'), next_offset, 0)) AS surveyed_to,
-           collect_list(IF(startswith(client_id, '{TOPIC_ID_PREFIX}'), struct(client_id, next_offset), NULL)) AS behind
-    FROM {{consumer_offsets}} AS offsets
-    WHERE topic = concat('{RETRY_PREFIX}', `group`)
-    GROUP BY topic, queue_id
-    HAVING count_if(client_id = '{SURVEYED_ID}') > 0
-"""
 _RETRY_GROUP = f"substring(topic, {len(RETRY_PREFIX) + 1})"
 # The unread retries below `surveyed_to`. The join lets Spark skip the log if no queue has positions.
 UNREAD_SURVEYED_SQL = f"""
     SELECT retry.*
     FROM (
-        SELECT log.*, concat('{TOPIC_ID_PREFIX}', {retry_origin_sql(_RETRY_GROUP)}) AS position_id
+        SELECT log.*, {retry_origin_sql(_RETRY_GROUP)} AS retry_origin
         FROM {{commitlog}} AS log
         WHERE startswith(topic, '{RETRY_PREFIX}') AND {HAS_CONTENT_SQL}
     ) AS retry
     LEFT SEMI JOIN ({SURVEYED_QUEUES_SQL}) AS surveyed
         ON surveyed_topic = topic AND surveyed_queue_id = queue_id
        AND queue_offset >= lowest_offset AND queue_offset < surveyed_to
-       AND exists(behind, one -> one.client_id = position_id AND one.next_offset <= queue_offset)
+       AND exists(behind, one -> one.origin = retry_origin AND one.next_offset <= queue_offset)
 """
 # For each queue of SURVEYED_QUEUES_SQL, `unread_surveyed` counts the rows of UNREAD_SURVEYED_SQL.
 RETRY_BACKLOG_SQL = f"""

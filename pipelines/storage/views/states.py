@@ -6,12 +6,13 @@ The message browser and `cancel` evaluate the same view, over the records of a f
 from dataclasses import dataclass
 from enum import StrEnum
 
+from commitlake.pipelines.storage.encodings.retry_positions import BEHIND_SQL, SLOWEST_SQL, SURVEYED_TO_SQL
+from commitlake.pipelines.storage.encodings.waits import ATTEMPTS_SQL
 from commitlake.pipelines.storage.rocketmq.cancel_bounds import bound_sql
 from commitlake.pipelines.storage.rocketmq.imported import IS_IMPORTED_SQL
 from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC, HALF_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
 from commitlake.pipelines.storage.views.histories import CANCELS, histories_sql
-from commitlake.pipelines.storage.views.retries import IS_POSITION_SQL, SURVEYED_ID, TOPIC_ID_PREFIX
 from commitlake.pipelines.storage.views.view import View
 from commitlake.pipelines.storage.views.waiting import DELAY_LEVELS_SQL, FINAL_DUE_MS_SQL, property_sql
 
@@ -104,11 +105,11 @@ _RULES = (
     _Rule(State.FILTERED, """NOT has_failed AND (array_contains(latest.rejected_by, concat(`group`, ' ', latest.topic))
         OR NOT coalesce(array_contains(selected_tags, labels.tags), selected_tags IS NULL))""",
         f"concat('because the group selects only ', {_ascii('“')}, expression, {_ascii('”')})"),
-    _retrying(f"tries <> 0 AND {_IS_UNREAD}", f"{_FAILED} + abs(CAST(tries AS BIGINT))", "paused_to_ms",
+    _retrying(f"failed_in_place > 0 AND {_IS_UNREAD}", f"{_FAILED} + failed_in_place", "paused_to_ms",
         ", blocking its queue"),
     _Rule(State.REDRIVEN, f"{_IS_UNREAD} AND latest.purpose = 'redrive'", "'not consumed yet'", due_ms="paused_to_ms"),
-    _Rule(State.WAITING, f"{_IS_UNREAD} AND latest.owner IS NULL", "IF(tries = 0, 'held by its listener', NULL)",
-        due_ms="paused_to_ms"),
+    _Rule(State.WAITING, f"{_IS_UNREAD} AND latest.owner IS NULL",
+        "IF(failed_in_place = 0, 'held by its listener', NULL)", due_ms="paused_to_ms"),
     _Rule(State.UNKNOWN, "latest.is_archived AND position IS NULL", "'retried on the upstream broker'", "NULL"),
     _retrying(_IS_UNREAD, _FAILED, "paused_to_ms"),
     _Rule(State.UNKNOWN, """NOT has_failed
@@ -132,7 +133,7 @@ _IS_REDRIVEN = (
 _IS_DEAD = "it.kind = 'dead' AND it.owner = `group`"
 _IS_READABLE = "it.kind = 'queued' AND NOT it.is_finished AND (it.owner = `group` OR array_contains(it.readers, `group`))"
 # In a group's retry queue, each topic has a position of its own.
-_OWN_POSITION = _last(f"it.client_id = concat('{TOPIC_ID_PREFIX}', latest.retried_topic)", "behind")
+_OWN_POSITION = _last("it.origin = latest.retried_topic", "behind")
 
 
 def message_states_sql(rejected_by: str = "CAST(NULL AS ARRAY<STRING>)") -> str:
@@ -167,15 +168,13 @@ in_group AS (
         it -> IF(it.owner IS NULL, coalesce(it.readers, array()), array(it.owner)))))) AS `group`
 ),
 facts AS (
-    SELECT in_group.*, expression_type, expression, selected_tags, cancellations, tries, paused_to_ms,
+    SELECT in_group.*, expression_type, expression, selected_tags, cancellations, failed_in_place, paused_to_ms,
            greatest(committed, least(surveyed_to, {_OWN_POSITION}.next_offset)) AS position,
            split(trim({DELAY_LEVELS_SQL}), ' ') AS delay_levels, map('TIMING-LIST', held.levels) AS properties
     FROM in_group
     LEFT JOIN (
         SELECT `group` AS reader, topic AS read_topic, queue_id AS read_queue,
-               min(next_offset) FILTER (WHERE {IS_POSITION_SQL} IS NOT TRUE) AS committed,
-               max(next_offset) FILTER (WHERE {IS_POSITION_SQL} AND client_id = '{SURVEYED_ID}') AS surveyed_to,
-               collect_list(struct(client_id, next_offset)) FILTER (WHERE {IS_POSITION_SQL}) AS behind
+               {SLOWEST_SQL} AS committed, {SURVEYED_TO_SQL} AS surveyed_to, {BEHIND_SQL} AS behind
         FROM {{consumer_offsets}} AS offsets
         GROUP BY `group`, topic, queue_id
     ) AS offsets ON reader = `group` AND read_topic = latest.topic AND read_queue = latest.queue_id
@@ -186,8 +185,8 @@ facts AS (
         FROM {{subscriptions}} AS subscription
     ) AS subscription ON subscriber = `group` AND subscribed = latest.topic AND latest.owner IS NULL
     LEFT JOIN (
-        SELECT `group` AS paused, topic AS paused_topic, queue_id AS paused_queue, queue_offset AS paused_offset, tries,
-               due_ms AS paused_to_ms
+        SELECT `group` AS paused, topic AS paused_topic, queue_id AS paused_queue, queue_offset AS paused_offset,
+               {ATTEMPTS_SQL} AS failed_in_place, due_ms AS paused_to_ms
         FROM {{in_flight}} AS flight
     ) AS pause
         ON paused = `group` AND paused_topic = latest.topic AND paused_queue = latest.queue_id

@@ -12,6 +12,7 @@ from commitlake.pipelines.messaging.consume.offsets.committed import (
     read_offsets,
 )
 from commitlake.pipelines.messaging.consume.queues import Queue
+from commitlake.pipelines.storage.encodings.waits import Wait
 from commitlake.pipelines.storage.metadata.group_offsets import plan_advance_offsets
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
@@ -60,10 +61,12 @@ def test_reset_clears_suspension_only_in_its_queues(store: StoreTables) -> None:
     commit(store, lambda at: plan_commit(at, "g", "", come, START_MS))
     commit(
         store,
-        lambda at: plan_in_flight(at, "g", {FIRST: ((4, 1, START_MS),), SECOND: ((4, 2, START_MS),)}, come),
+        lambda at: plan_in_flight(
+            at, "g", {FIRST: (Wait(4, 1, START_MS),), SECOND: (Wait(4, 2, START_MS),)}, come
+        ),
     )
     commit(store, lambda at: plan_reset(at, "g", {FIRST: 0}, START_MS))
-    assert read_in_flight(store.snapshot(), "g") == {SECOND: ((4, 2, START_MS),)}
+    assert read_in_flight(store.snapshot(), "g") == {SECOND: (Wait(4, 2, START_MS),)}
     assert read_offsets(store.snapshot(), "g") == {FIRST: Offset(0, 1), SECOND: Offset(4)}
     # The run that read it before does not move it.
     late = commit(store, lambda at: plan_commit(at, "g", "", [OffsetAdvance(FIRST, 9)], START_MS)).result
@@ -108,7 +111,7 @@ def test_commit_changes_only_its_queue(store: StoreTables) -> None:
 
 def test_suspension_is_changed_by_the_reading_run(store: StoreTables) -> None:
     come = [OffsetAdvance(queue, 4) for queue in (FIRST, SECOND, OTHER)]
-    waits = dict.fromkeys((FIRST, SECOND, OTHER), ((4, 1, START_MS), (5, 1, START_MS)))
+    waits = dict.fromkeys((FIRST, SECOND, OTHER), (Wait(4, 1, START_MS), Wait(5, 1, START_MS)))
     commit(store, lambda at: plan_commit(at, "g", "", come, START_MS))
     for group in ("g", "h"):
         commit(store, lambda at, group=group: plan_in_flight(at, group, waits, come))
@@ -117,7 +120,7 @@ def test_suspension_is_changed_by_the_reading_run(store: StoreTables) -> None:
     commit(
         store,
         lambda at: plan_in_flight(
-            at, "g", {FIRST: ((0, 1, START_MS),)}, [OffsetAdvance(FIRST, 0, generation=1)]
+            at, "g", {FIRST: (Wait(0, 1, START_MS),)}, [OffsetAdvance(FIRST, 0, generation=1)]
         ),
     )
 
@@ -125,6 +128,6 @@ def test_suspension_is_changed_by_the_reading_run(store: StoreTables) -> None:
     changes = dict.fromkeys([FIRST, SECOND], ())
     assert plan_in_flight(store.snapshot(), "g", changes, by_others) == Plan()
     own = [OffsetAdvance(FIRST, 6, generation=1), OffsetAdvance(SECOND, 6, was=4, is_exclusive=True)]
-    commit(store, lambda at: plan_in_flight(at, "g", {FIRST: (), SECOND: ((5, 2, START_MS),)}, own))
-    assert read_in_flight(store.snapshot(), "g") == {SECOND: ((5, 2, START_MS),), OTHER: waits[OTHER]}
+    commit(store, lambda at: plan_in_flight(at, "g", {FIRST: (), SECOND: (Wait(5, 2, START_MS),)}, own))
+    assert read_in_flight(store.snapshot(), "g") == {SECOND: (Wait(5, 2, START_MS),), OTHER: waits[OTHER]}
     assert read_in_flight(store.snapshot(), "h") == waits

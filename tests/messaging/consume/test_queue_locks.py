@@ -28,6 +28,7 @@ from commitlake.pipelines.messaging.consume.operation import consume
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues import held as held_queues
 from commitlake.pipelines.messaging.consume.queues.locks import plan_lock, plan_unlock
+from commitlake.pipelines.storage.encodings.waits import Wait
 from commitlake.pipelines.storage.store import lease_renewal
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.leases import (
@@ -158,9 +159,9 @@ def test_run_that_lost_its_queue_cannot_suspend_it(store: StoreTables) -> None:
         OffsetAdvance(SECOND, 1, was=1, is_exclusive=True),
         OffsetAdvance(FIRST, 2, was=0, is_exclusive=True),
     )
-    waits = {FIRST: ((2, 1, START_MS),), SECOND: ((1, 1, START_MS),)}
+    waits = {FIRST: (Wait(2, 1, START_MS),), SECOND: (Wait(1, 1, START_MS),)}
     commit(store, lambda at: plan_in_flight(at, "g", waits, [mine, lost]))
-    assert read_in_flight(store.snapshot(), "g") == {SECOND: ((1, 1, START_MS),)}
+    assert read_in_flight(store.snapshot(), "g") == {SECOND: (Wait(1, 1, START_MS),)}
 
 
 def test_broker_names_are_not_interpreted_as_sql(store: StoreTables) -> None:
@@ -168,7 +169,7 @@ def test_broker_names_are_not_interpreted_as_sql(store: StoreTables) -> None:
 
     def plan_all(at: Snapshot, group: str, offset: int) -> Plan:
         locks = plan_lock(at, group, [(topics[0], offset)], MINE, lambda _: True)
-        waits = plan_in_flight(at, group, {(topics[0], 0): ((0, offset, START_MS),)}, [])
+        waits = plan_in_flight(at, group, {(topics[0], 0): (Wait(0, offset, START_MS),)}, [])
         offsets = plan_commit(
             at, group, "", [OffsetAdvance((topic, 0), offset) for topic in topics[:offset]], 1
         )
@@ -180,7 +181,7 @@ def test_broker_names_are_not_interpreted_as_sql(store: StoreTables) -> None:
     for group, offset in (("g", 2), (name, 3)):
         found = {queue: each.next_offset for queue, each in read_offsets(at, group).items()}
         assert found == {(topic, 0): offset for topic in topics}
-    assert read_in_flight(at, name) == {(topics[0], 0): ((0, 3, START_MS),)}
+    assert read_in_flight(at, name) == {(topics[0], 0): (Wait(0, 3, START_MS),)}
     assert set(read_locks(at, name)) == {(topics[0], 3)}
 
 

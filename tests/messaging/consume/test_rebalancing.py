@@ -22,8 +22,8 @@ from commitlake.pipelines.messaging.consume.queues.instances import (
 )
 from commitlake.pipelines.messaging.consume.queues.rebalancing import allocation_options
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription
+from commitlake.pipelines.storage.encodings.lease_names import OTHER, WIDER, GroupInstance
 from commitlake.pipelines.storage.store import leases
-from commitlake.pipelines.storage.store.consumer_leases import OTHER, WIDER, GroupInstance
 from commitlake.pipelines.storage.store.leases import QueueLock, read_locks
 from commitlake.pipelines.workflows.repeating import schedule
 from tests.messaging.consume.instances import RunningInstances, settle

@@ -14,6 +14,7 @@ from commitlake.pipelines.messaging.consume.offsets.committed import plan_in_fli
 from commitlake.pipelines.messaging.consume.operation import consume
 from commitlake.pipelines.messaging.consume.retries import waiting
 from commitlake.pipelines.reading.query.consumers import consumer_status
+from commitlake.pipelines.storage.encodings.waits import Wait
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
@@ -140,7 +141,7 @@ def test_a_blocked_retry_blocks_only_its_topic_until_the_group_s_limit(shop):
     shop.append(("orders", "later", RETRY), ("refunds", "ok", RETRY), ("orders", "ok", RETRY))
     assert shop.consume("orders", "by_body") == ["later"]
     assert shop.consume("refunds", "by_body") == ["ok"]
-    assert read_in_flight(shop.store.store.snapshot(), "g") == {(RETRY, 0): ((0, 1, LATER_MS + 1_000),)}
+    assert read_in_flight(shop.store.store.snapshot(), "g") == {(RETRY, 0): (Wait(0, 1, LATER_MS + 1_000),)}
     assert shop.consume("orders", "by_body") == []
     assert shop.consume("orders", "by_body", now=LATER_MS + 1_000) == ["later", "ok"]
     assert [row.body_text for row in shop.store.store.dead_letters.collect()] == ["later"]
@@ -265,7 +266,9 @@ def test_a_running_consumer_cannot_undo_unsubscribing(shop):
 def test_an_orderly_group_without_a_known_limit_warns_and_can_be_given_the_default(shop):
     shop.store.job("topics", START_MS, "create-group", "g", "--orderly")
     shop.append(("orders", "later"), ("orders", "ok"))
-    commit(shop.store.store, lambda at: plan_in_flight(at, "g", {("orders", 0): ((0, 16, START_MS),)}, ()))
+    commit(
+        shop.store.store, lambda at: plan_in_flight(at, "g", {("orders", 0): (Wait(0, 16, START_MS),)}, ())
+    )
     blocked = shop.job("consume", "orders", "--listener", shop.listeners.name("by_body"))
     assert (blocked.result["dead_lettered"], len(shop.listeners.handed())) == (0, 1)
     assert "update-group g --retry-max-times 16" in blocked.stderr

@@ -5,9 +5,9 @@ import random
 import pytest
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.messaging.consume.offsets.retry_positions import RetryPositions
 from commitlake.pipelines.messaging.consume.options import CallOptions
 from commitlake.pipelines.messaging.consume.retries.survey import RetryRouting
+from commitlake.pipelines.storage.encodings.retry_positions import RetryPositions
 from commitlake.pipelines.storage.metadata.groups import (
     SubscriptionGroupConfig,
     with_group_created,

@@ -16,6 +16,7 @@ from commitlake.pipelines.replication.replicate.fence import plan_fence
 from commitlake.pipelines.replication.replicate.join import expect_joins
 from commitlake.pipelines.replication.replicate.master import Master, open_master
 from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
+from commitlake.pipelines.storage.encodings.waits import Wait
 from commitlake.pipelines.storage.store import commit as committing
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
@@ -80,14 +81,14 @@ def test_truncated_orderly_message_passes_on_no_attempts(
 ) -> None:
     old, new = split
     for group, queue_offset in (("cut", 2), ("kept", 1)):
-        waits = {("T", 0): ((queue_offset, 2, START_MS),)}
+        waits = {("T", 0): (Wait(queue_offset, 2, START_MS),)}
         commit(old.store, partial(plan_in_flight, group=group, changes=waits, reached=()))
     with monkeypatch.context() as patch:  # as if it were killed before it copies the master's attempts
         patch.setattr(follow, "offset_planners", lambda *_: [])
         replicate(old.store.uri, new.store.uri)
     assert [(row.group, row.queue_offset) for row in old.store.in_flight.collect()] == [("kept", 1)]
 
-    waits = {("T", 0): ((3, 1, START_MS),)}
+    waits = {("T", 0): (Wait(3, 1, START_MS),)}
     commit(new.store, partial(plan_in_flight, group="new", changes=waits, reached=()))
     replicate(old.store.uri, new.store.uri)
     assert [(row.group, row.queue_offset) for row in old.store.in_flight.collect()] == [("new", 3)]

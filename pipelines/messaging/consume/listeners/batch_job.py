@@ -26,10 +26,11 @@ from commitlake.pipelines.messaging.consume.listeners.calls import CONTEXT, List
 from commitlake.pipelines.messaging.consume.listeners.dataframe import deliver_dataframe
 from commitlake.pipelines.messaging.consume.listeners.plan import MessageSource
 from commitlake.pipelines.messaging.consume.listeners.task import ListenerTask
-from commitlake.pipelines.messaging.consume.offsets.committed import BlockingMessages, tries_of
+from commitlake.pipelines.messaging.consume.offsets.committed import tries_of
 from commitlake.pipelines.messaging.consume.options import CallOptions, conflict
 from commitlake.pipelines.messaging.consume.queues import QUEUE_COLUMNS, Queue
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
+from commitlake.pipelines.storage.encodings.waits import Waits
 from commitlake.pipelines.storage.log.message_columns import message_columns
 from commitlake.pipelines.storage.store.context import JobContext
 
@@ -106,7 +107,7 @@ class ListenerDelivery:
         self,
         batch: FetchBatch,
         selection: Selection,
-        in_flight: Mapping[Queue, BlockingMessages],
+        in_flight: Mapping[Queue, Waits],
         seconds: float,
         is_direct: bool,
     ) -> BatchOutcome:

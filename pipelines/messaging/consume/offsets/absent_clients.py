@@ -12,7 +12,7 @@ from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.assignment import assign_queues
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
 from commitlake.pipelines.reading.query.queues import read_queues
-from commitlake.pipelines.storage.store.consumer_leases import instances_in
+from commitlake.pipelines.storage.encodings.lease_names import instances_in
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.leases import Locks
 from commitlake.pipelines.storage.store.snapshot import Snapshot

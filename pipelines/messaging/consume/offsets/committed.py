@@ -13,14 +13,15 @@ from typing import Any, TypedDict
 from pyspark.sql import Row
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.messaging.consume.offsets.retry_positions import (
+from commitlake.pipelines.messaging.consume.queues import Queue
+from commitlake.pipelines.messaging.consume.subscriptions.stored import read_subscriptions
+from commitlake.pipelines.messaging.retry.send_back import claim_prefix
+from commitlake.pipelines.storage.encodings.retry_positions import (
     RetryPositions,
     is_position_row,
     retry_positions,
 )
-from commitlake.pipelines.messaging.consume.queues import Queue
-from commitlake.pipelines.messaging.consume.subscriptions.stored import read_subscriptions
-from commitlake.pipelines.messaging.retry.send_back import claim_prefix
+from commitlake.pipelines.storage.encodings.waits import Wait, Waits
 from commitlake.pipelines.storage.log.claims import claims_taken
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.imported import has_imports
@@ -28,11 +29,6 @@ from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.role import is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import CONSUMER_OFFSETS, IN_FLIGHT, Table
-
-# The queue offset, the failed attempts (see `is_hold`), and the time of the next attempt in epoch milliseconds.
-BlockingMessage = tuple[int, int, int]
-# The messages of the failed listener call that blocks an orderly queue, in offset order. Each counts its own attempts.
-BlockingMessages = tuple[BlockingMessage, ...]
 
 
 @dataclass(frozen=True)
@@ -317,28 +313,22 @@ def _offset_writes(
     return (keyed_write(snapshot, CONSUMER_OFFSETS, unchanged + new, group, topics, is_first),)
 
 
-def read_in_flight(snapshot: Snapshot, group: str) -> dict[Queue, BlockingMessages]:
+def read_in_flight(snapshot: Snapshot, group: str) -> dict[Queue, Waits]:
     """Read the messages that block a group's queues."""
     # At most --batch-size rows per queue and concurrent call.
-    rows = sorted(
-        (row.topic, row.queue_id, row.queue_offset, row.tries, row.due_ms)
-        for row in snapshot.rows(IN_FLIGHT, group=group)
-    )
-    return {
-        queue: tuple(row[2:] for row in of_queue)
-        for queue, of_queue in groupby(rows, key=lambda row: row[:2])
-    }
+    rows = sorted(((row.topic, row.queue_id), Wait.of(row)) for row in snapshot.rows(IN_FLIGHT, group=group))
+    return {queue: tuple(wait for _, wait in waits) for queue, waits in groupby(rows, key=lambda row: row[0])}
 
 
-def tries_of(blocking: BlockingMessages) -> dict[int, int]:
+def tries_of(blocking: Waits) -> dict[int, int]:
     """Return the failed attempts of the messages that block a queue, by offset."""
-    return {offset: abs(tries) for offset, tries, _ in blocking}
+    return {wait.queue_offset: wait.attempts for wait in blocking}
 
 
 def plan_in_flight(
     snapshot: Snapshot,
     group: str,
-    changes: Mapping[Queue, BlockingMessages],
+    changes: Mapping[Queue, Waits],
     reached: Iterable[OffsetAdvance],
     client_id: str = "",
 ) -> Plan:
@@ -356,19 +346,17 @@ def plan_in_flight(
     return Plan(_in_flight_writes(snapshot, group, kept))
 
 
-def _in_flight_writes(
-    snapshot: Snapshot, group: str, changes: Mapping[Queue, BlockingMessages]
-) -> tuple[Write, ...]:
+def _in_flight_writes(snapshot: Snapshot, group: str, changes: Mapping[Queue, Waits]) -> tuple[Write, ...]:
     known = read_in_flight(snapshot, group)
     changed = {queue: waits for queue, waits in changes.items() if known.get(queue, ()) != waits}
     if not changed:
         return ()
     topics = sorted({topic for topic, _ in changed})
     rows = [
-        (group, topic, queue_id, *message)
-        for (topic, queue_id), waits in sorted((known | changed).items())
-        if topic in topics
-        for message in waits
+        wait.as_row(group, queue)
+        for queue, waits in sorted((known | changed).items())
+        if queue[0] in topics
+        for wait in waits
     ]
     return (keyed_write(snapshot, IN_FLIGHT, rows, group, topics, is_first=not known),)
 

@@ -6,19 +6,20 @@ from dataclasses import dataclass
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.offsets.committed import (
-    BlockingMessages,
     Offset,
     read_in_flight,
     read_retry_positions,
 )
-from commitlake.pipelines.messaging.consume.offsets.retry_positions import RetryPositions
 from commitlake.pipelines.messaging.consume.offsets.start import start_offset
 from commitlake.pipelines.messaging.consume.options import MAX_SUSPEND_MS, StartOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
-from commitlake.pipelines.reading.query.holds import is_hold, read_hold_end_ms
+from commitlake.pipelines.reading.query.holds import read_hold_end_ms
 from commitlake.pipelines.reading.query.queues import QueueState, can_read_ahead, read_queues
 from commitlake.pipelines.reading.query.replicas import expect_follows
+from commitlake.pipelines.storage.encodings.lease_names import LeasedQueue
+from commitlake.pipelines.storage.encodings.retry_positions import RetryPositions
+from commitlake.pipelines.storage.encodings.waits import Waits
 from commitlake.pipelines.storage.rocketmq.imported import Watermark
 from commitlake.pipelines.storage.rocketmq.names import retry_topic
 from commitlake.pipelines.storage.store.holes import lost_in_queue
@@ -47,7 +48,7 @@ class ConsumerPosition:
     starts: Mapping[Queue, int]
     ends: Mapping[Queue, int]
     committed: Mapping[Queue, Offset]
-    in_flight: Mapping[Queue, BlockingMessages]
+    in_flight: Mapping[Queue, Waits]
     is_ahead: bool = False
 
     @property
@@ -75,10 +76,7 @@ class ClientQueues:
 
     def lock_name(self, queue: Queue) -> Queue:
         """Return the name under which a queue is locked. Runs for different topics may read a retry queue concurrently."""
-        if self.offsets_id:  # each broadcasting client reads the queue
-            return f"{queue[0]}@{self.offsets_id}", queue[1]
-        origin = self.selection.origin_in(queue[0])
-        return queue if origin is None else (f"{queue[0]}/{origin}", queue[1])
+        return LeasedQueue(*queue, self.offsets_id, self.selection.origin_in(queue[0])).lock_name
 
     def locate(self, snapshot: Snapshot, committed: Mapping[Queue, Offset], now_ms: int) -> ConsumerPosition:
         """Compute the offset at which each queue resumes, and the offset up to which it can be read.
@@ -114,9 +112,9 @@ class ClientQueues:
                 ends[queue] = min(ends[queue], positions.surveyed_to)
                 # A retry that blocks another topic must not suspend this one.
                 others = {offset for topic, offset in positions.behind.items() if topic != origin}
-                waits = tuple(wait for wait in waits if wait[0] == starts[queue] and wait[0] not in others)
+                waits = tuple(wait for wait in waits if wait.queue_offset in {starts[queue]} - others)
             # A later due time was written by a wrong clock and is ignored.
-            if is_held or (waits and 0 < waits[0][2] - now_ms <= MAX_SUSPEND_MS + MAX_CLOCK_SKEW_MS):
+            if is_held or (waits and 0 < waits[0].due_ms - now_ms <= MAX_SUSPEND_MS + MAX_CLOCK_SKEW_MS):
                 ends[queue] = starts[queue]
         return ConsumerPosition(
             snapshot, source, starts, ends, committed, in_flight, is_ahead and source is snapshot
@@ -155,12 +153,12 @@ class ClientQueues:
         return ends
 
 
-def holds_in(in_flight: Mapping[Queue, BlockingMessages]) -> dict[Queue, BlockingMessages]:
+def holds_in(in_flight: Mapping[Queue, Waits]) -> dict[Queue, Waits]:
     """Select the messages whose listener has raised RetryLater."""
     return {
         queue: holds
         for queue, waits in in_flight.items()
-        if (holds := tuple(wait for wait in waits if is_hold(wait[1])))
+        if (holds := tuple(wait for wait in waits if wait.holds_group))
     }
 
 

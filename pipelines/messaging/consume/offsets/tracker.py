@@ -13,7 +13,6 @@ from dataclasses import replace
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.offsets.committed import (
-    BlockingMessages,
     CommittedOffsets,
     Offset,
     OffsetAdvance,
@@ -34,8 +33,8 @@ from commitlake.pipelines.messaging.consume.offsets.start import queues_started_
 from commitlake.pipelines.messaging.consume.offsets.truncations import KnownTruncations
 from commitlake.pipelines.messaging.consume.options import From
 from commitlake.pipelines.messaging.consume.queues import Queue
-from commitlake.pipelines.reading.query.holds import is_hold
 from commitlake.pipelines.reading.query.queues import read_queues
+from commitlake.pipelines.storage.encodings.waits import Wait, Waits
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.context import JobContext
@@ -274,7 +273,7 @@ class OffsetTracker:
         advances: Sequence[OffsetAdvance],
         suspended: Mapping[Queue, Sequence[int]],
         pauses_ms: Mapping[Queue, int],
-        before: Mapping[Queue, BlockingMessages],
+        before: Mapping[Queue, Waits],
         retried: Mapping[Queue, Collection[int]],
         holding: Collection[Queue] = (),
     ) -> None:
@@ -284,18 +283,18 @@ class OffsetTracker:
         Messages that the consumer has moved past are removed. In a retry queue, other topics have blocking messages too,
         so `retried` has the offsets that this batch delivered.
         """
-        now_ms, failed = self._context.now_ms, dict[Queue, BlockingMessages]()
+        now_ms, failed = self._context.now_ms, dict[Queue, Waits]()
         for queue, offsets in suspended.items():
             tries, due_ms = tries_of(before.get(queue, ())), now_ms + pauses_ms[queue]
+            used = 0 if queue in holding else 1
             failed[queue] = tuple(
-                (offset, -tries.get(offset, 0) if queue in holding else tries.get(offset, 0) + 1, due_ms)
-                for offset in offsets
+                Wait(offset, tries.get(offset, 0) + used, due_ms, queue in holding) for offset in offsets
             )
 
         def plan(snapshot: Snapshot) -> Plan:
             if not self._may_commit(snapshot):
                 return Plan()
-            stored, changes = read_in_flight(snapshot, self._group), dict[Queue, BlockingMessages]()
+            stored, changes = read_in_flight(snapshot, self._group), dict[Queue, Waits]()
             for each in advances:
                 lowest, called = each.next_offset, {*suspended.get(each.queue, ())}
                 if each.origin is not None:
@@ -306,10 +305,13 @@ class OffsetTracker:
                     lowest = sys.maxsize  # the failed call replaces the last one, whatever its size
                 # A broadcasting client can be past the message with which another has just held the group.
                 kept = [
-                    (offset, tried, due_ms)
-                    for offset, tried, due_ms in stored.get(each.queue, ())
-                    if offset not in called
-                    and (offset >= lowest or (self._client_id and is_hold(tried) and due_ms > now_ms))
+                    wait
+                    for wait in stored.get(each.queue, ())
+                    if wait.queue_offset not in called
+                    and (
+                        wait.queue_offset >= lowest
+                        or (self._client_id and wait.holds_group and wait.due_ms > now_ms)
+                    )
                 ]
                 changes[each.queue] = tuple(sorted([*kept, *failed.get(each.queue, ())]))
             reached = (

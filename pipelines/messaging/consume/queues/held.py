@@ -13,7 +13,6 @@ from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.locks import plan_lock, plan_unlock
 from commitlake.pipelines.storage.provisioning.create import make_table
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.consumer_leases import holder_names
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.lease_renewal import LeaseRenewal
 from commitlake.pipelines.storage.store.leases import (
@@ -21,6 +20,7 @@ from commitlake.pipelines.storage.store.leases import (
     Locks,
     QueueLock,
     forget_renewals,
+    holder_names,
     is_held,
     read_locks,
 )

@@ -22,17 +22,22 @@ from commitlake.pipelines.messaging.consume.subscriptions.stored import (
     read_subscriptions,
     stored_subscription,
 )
-from commitlake.pipelines.storage.store.consumer_leases import (
+from commitlake.pipelines.storage.encodings.lease_names import (
     OTHER,
     PAUSED,
     WIDER,
     GroupInstance,
-    holder_names,
     instances_in,
     leased_topic,
 )
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.leases import Locks, QueueLock, read_locks, renewed_until
+from commitlake.pipelines.storage.store.leases import (
+    Locks,
+    QueueLock,
+    holder_names,
+    read_locks,
+    renewed_until,
+)
 from commitlake.pipelines.storage.store.role import is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import QUEUE_LOCKS

@@ -15,7 +15,7 @@ from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.assignment import assign_queues
 from commitlake.pipelines.messaging.consume.queues.instances import GroupInstances
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
-from commitlake.pipelines.storage.store.consumer_leases import GroupInstance, instances_in
+from commitlake.pipelines.storage.encodings.lease_names import GroupInstance, instances_in
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 

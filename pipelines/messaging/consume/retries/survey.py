@@ -18,7 +18,6 @@ from commitlake.pipelines.messaging.consume.offsets.committed import (
     read_retry_positions,
 )
 from commitlake.pipelines.messaging.consume.offsets.position import clamped_to_end, skip_warnings
-from commitlake.pipelines.messaging.consume.offsets.retry_positions import RetryPositions
 from commitlake.pipelines.messaging.consume.offsets.start import first_retry_offset
 from commitlake.pipelines.messaging.consume.options import StartOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
@@ -29,6 +28,7 @@ from commitlake.pipelines.messaging.consume.subscriptions.stored import (
     read_subscriptions,
 )
 from commitlake.pipelines.reading.query.queues import can_read_ahead, read_queues
+from commitlake.pipelines.storage.encodings.retry_positions import RetryPositions
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.names import belongs_to_group, retry_topic
 from commitlake.pipelines.storage.store.context import JobContext

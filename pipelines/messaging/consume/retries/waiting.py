@@ -178,7 +178,9 @@ def _plan_unblock(snapshot: Snapshot, group: str, advances: Sequence[OffsetAdvan
             positions[each.queue] = positions[each.queue].moved(each.origin, each.next_offset)
             lowest = positions[each.queue].lowest
         waits = blocking.get(each.queue, ())
-        blocking[each.queue] = tuple(wait for wait in waits if wait[0] >= lowest and wait[0] != each.was)
+        blocking[each.queue] = tuple(
+            wait for wait in waits if wait.queue_offset >= lowest and wait.queue_offset != each.was
+        )
     return plan_in_flight(snapshot, group, blocking, advances)
 
 

@@ -2,7 +2,7 @@
 
 Each topic may have its own listener and runs, so one offset per queue is not enough. The queue's ordinary offset is the
 lowest position, which is where a broker must resume. While a topic is behind, further rows of `consumer_offsets` hold the
-positions (see `views/retries.py`).
+positions under the client ids `topic` and `topic:NAME`.
 """
 
 from collections.abc import Iterable, Mapping
@@ -10,8 +10,28 @@ from dataclasses import dataclass, field
 
 from pyspark.sql import Row
 
-from commitlake.pipelines.storage.rocketmq.names import retry_topic
-from commitlake.pipelines.storage.views.retries import SURVEYED_ID, TOPIC_ID_PREFIX
+from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX, retry_topic
+
+SURVEYED_ID, TOPIC_ID_PREFIX = "topic", "topic:"
+_IS_RETRY_QUEUE = f"topic = concat('{RETRY_PREFIX}', `group`)"
+_IS_SURVEYED = f"{_IS_RETRY_QUEUE} AND client_id = '{SURVEYED_ID}'"
+_IS_BEHIND = f"{_IS_RETRY_QUEUE} AND startswith(client_id, '{TOPIC_ID_PREFIX}')"
+IS_POSITION_SQL = f"({_IS_SURVEYED} OR {_IS_BEHIND})"
+IS_CLIENT_SQL = f"{IS_POSITION_SQL} IS NOT TRUE"
+# Aggregates over a group's rows for one queue. An import may have raised the slowest offset above the other two.
+SLOWEST_SQL = f"min(next_offset) FILTER (WHERE {IS_CLIENT_SQL})"
+SURVEYED_TO_SQL = f"max(next_offset) FILTER (WHERE {_IS_SURVEYED})"
+_ORIGIN = f"substring(client_id, {len(TOPIC_ID_PREFIX) + 1}) AS origin"
+BEHIND_SQL = f"collect_list(struct({_ORIGIN}, next_offset)) FILTER (WHERE {_IS_BEHIND})"
+# The retry queues that have a position per topic.
+SURVEYED_QUEUES_SQL = f"""
+    SELECT topic AS surveyed_topic, queue_id AS surveyed_queue_id, max(IF(client_id = '', next_offset, 0)) AS lowest_offset,
+           max(IF(client_id IN ('', '{SURVEYED_ID}'), next_offset, 0)) AS surveyed_to, {BEHIND_SQL} AS behind
+    FROM {{consumer_offsets}} AS offsets
+    WHERE {_IS_RETRY_QUEUE}
+    GROUP BY topic, queue_id
+    HAVING count_if(client_id = '{SURVEYED_ID}') > 0
+"""
 
 
 @dataclass(frozen=True)
@@ -72,6 +92,12 @@ def is_position_row(row: Row) -> bool:
     """Return whether a row of `consumer_offsets` holds a position in a retry queue, rather than a client's offset."""
     is_marked = row.client_id == SURVEYED_ID or (row.client_id or "").startswith(TOPIC_ID_PREFIX)
     return bool(is_marked and row.topic == retry_topic(row.group))
+
+
+def slowest_offsets(rows: Iterable[Row]) -> dict[tuple[str, str, int], int]:
+    """Return the offset of the slowest client in rows of `consumer_offsets`, by group, topic and queue id."""
+    clients = sorted((row for row in rows if not is_position_row(row)), key=lambda row: -row.next_offset)
+    return {(row.group, row.topic, row.queue_id): row.next_offset for row in clients}
 
 
 def retry_positions(rows: Iterable[Row]) -> dict[tuple[str, int], RetryPositions]:
