@@ -26,9 +26,9 @@ from commitlake.pipelines.messaging.consume.fetching.batches import (
 from commitlake.pipelines.messaging.consume.fetching.class_filtering import apply_class_filter
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.queues import Queue
-from commitlake.pipelines.messaging.consume.retries.delays import with_own_delays
 from commitlake.pipelines.messaging.consume.retries.send_back_failures import send_back_failures
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
+from commitlake.pipelines.messaging.retry.backoff import with_backoff
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
 from commitlake.pipelines.reading.query.holds import read_hold_end_ms
 from commitlake.pipelines.storage.metadata.groups import DEFAULT_RETRY_MAX_TIMES
@@ -155,9 +155,7 @@ class ClientReader:
             tally.log.kept(failed)
 
     def _with_delays(self, failed: pa.Table) -> pa.Table:
-        delays_ms = self._run.options.retry_delays_ms
-        levels_ms = self._run.context.store.settings.delay_levels_ms
-        return with_own_delays(failed, delays_ms, levels_ms) if delays_ms else failed
+        return with_backoff(failed, self._run.context.store.settings, self._run.options.retry_delays_ms)
 
     def _commit(
         self, ranges: Sequence[QueueRange], outcome: BatchOutcome, next_offsets: Mapping[Queue, int]

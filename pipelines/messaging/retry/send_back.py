@@ -19,10 +19,11 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.runtime.method_size import split_method
 from commitlake.pipelines.engine.spark_internals.jvm import per_application, per_application_by
 from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.messaging.retry.backoff import with_backoff
 from commitlake.pipelines.messaging.retry.failures import failure_writes, read_origins
 from commitlake.pipelines.storage.log.claims import Span, spans_of, unclaimed
 from commitlake.pipelines.storage.log.copies import MAX_COPIES_PER_APPEND, copies_of, plan_copies
-from commitlake.pipelines.storage.log.park import LEVEL_REPLACES, clamped_level, level_delay_ms, level_pairs
+from commitlake.pipelines.storage.log.park import LEVEL_REPLACES, clamped_level, level_pairs
 from commitlake.pipelines.storage.metadata.groups import (
     SubscriptionGroupConfig,
     plan_create_group,
@@ -43,8 +44,6 @@ from commitlake.pipelines.storage.views.retries import OVERSIZED
 from commitlake.schemas import CONSUMER_OFFSETS
 
 RETRY, DEAD_LETTER, DROPPED = "retry", "dead_letter", "dropped"
-# The first retry uses level 3 of the backoff schedule, the second level 4, and so on (4.5).
-FIRST_RETRY_LEVEL = 3
 
 GROUP_CLAIM_PREFIX = "group:"
 
@@ -155,22 +154,17 @@ def failures_of(snapshot: Snapshot, requests: DataFrame, group: SubscriptionGrou
     )
 
 
-def _saturating_add(times: Column, increment: int) -> Column:
-    """Add without overflowing: an imported retry count may already be the largest int."""
-    return F.coalesce(F.try_add(times, F.lit(increment)), F.lit(INT_MAX))
-
-
 def decide_retries(failures: DataFrame, group: SubscriptionGroupConfig) -> DataFrame:
-    """Choose between a retry and a dead letter for each failed message, and choose the retry's backoff level.
+    """Choose between a retry and a dead letter for each failed message.
 
     Args:
         failures: `segment`, `source_offset`, `reconsume_times` (including orderly attempts), `generation`, `delay_level`
-            and `max_reconsume_times` (null for the defaults), a unique `order`, and optionally `error`, and `failed_ms`
-            if the delay counts from that time instead of from the append. A `delay_ms` replaces the level's delay.
+            and `max_reconsume_times` (null for the defaults), a unique `order`, and optionally `error`, the columns
+            of `with_backoff`, and `failed_ms` if the delay counts from that time instead of from the append.
 
     Returns:
-        `segment`, `source_offset`, `claim`, `purpose`, `level` (not clamped), `reconsume_times`, `order`, `error`, and
-        `failed_ms` and `delay_ms` if they were given.
+        `segment`, `source_offset`, `claim`, `purpose`, `delay_level`, `reconsume_times`, `order`, `error`, and
+        the other optional columns that were given.
     """
     times, requested = F.col("reconsume_times"), F.coalesce("delay_level", F.lit(0))
     limit = F.coalesce("max_reconsume_times", F.lit(group.retry_max_times))
@@ -180,11 +174,11 @@ def decide_retries(failures: DataFrame, group: SubscriptionGroupConfig) -> DataF
         "source_offset",
         claim_of(group.group, F.col("generation")).alias("claim"),
         F.when(is_dead, DEAD_LETTER).otherwise(RETRY).alias("purpose"),
-        F.when(requested > 0, requested).otherwise(_saturating_add(times, FIRST_RETRY_LEVEL)).alias("level"),
+        requested.alias("delay_level"),
         times.alias("reconsume_times"),
         "order",
         "error" if "error" in failures.columns else F.lit(None).cast("string").alias("error"),
-        *sorted({"failed_ms", "delay_ms"} & {*failures.columns}),
+        *sorted({"failed_ms", "level", "delay_ms"} & {*failures.columns}),
     )
 
 
@@ -254,6 +248,8 @@ def plan_send_back(
         writes = failure_writes(snapshot, group.group, outcomes, read_origins(snapshot, chosen), now_ms)
         return Plan(writes, {**result, "dropped": chosen.num_rows})
     settings, topic = snapshot.store.settings, retry_topic(group.group)
+    if "delay_ms" not in chosen.column_names:
+        chosen = with_backoff(chosen, settings)
     topic_config = read_topics(snapshot).get(topic)
     if topic_config is not None:
         # No consumer would read a queue that the topic does not have.
@@ -262,7 +258,7 @@ def plan_send_back(
     growth_bytes = F.when(F.col("purpose") == RETRY, max(len(topic) - len(SCHEDULE_TOPIC), 0)).otherwise(0)
     planned = plan_copies(
         snapshot,
-        chosen.drop_columns("error"),
+        chosen.drop_columns(["error", "delay_level"]),
         lambda rows: with_oversized_marked(sent_back_copies(rows, group, settings), settings, growth_bytes),
         now_ms,
         append_id,
@@ -298,7 +294,7 @@ def sent_back_copies(rows: DataFrame, group: SubscriptionGroupConfig, settings: 
 
     A retry goes to the schedule topic, and moves to the group's retry topic once its backoff has elapsed.
     """
-    overrides = _sent_back_columns(group, settings, "failed_ms" in rows.columns, "delay_ms" in rows.columns)
+    overrides = _sent_back_columns(group, settings, "failed_ms" in rows.columns)
     return copies_of(
         split_method(split_method(rows).withColumn("first_id", _first_id(settings.store_host))), overrides
     )
@@ -315,11 +311,9 @@ def _first_id(store_host: str) -> Column:
     )
 
 
-@per_application_by(
-    lambda group, settings, *flags: (group.group, group.retry_queue_nums, repr(settings), flags)
-)
+@per_application_by(lambda group, settings, flag: (group.group, group.retry_queue_nums, repr(settings), flag))
 def _sent_back_columns(
-    group: SubscriptionGroupConfig, settings: Settings, counts_from_failure: bool, has_delays: bool
+    group: SubscriptionGroupConfig, settings: Settings, counts_from_failure: bool
 ) -> dict[str, Column]:
     """Build the overrides for `copies_of`."""
     levels = settings.delay_levels_ms
@@ -344,14 +338,13 @@ def _sent_back_columns(
         F.lit("WAIT\x01false\x02"),
         F.when(is_dead, "DELAY\x010\x02").otherwise(delayed),
     )
-    delay_ms = F.when(~is_dead, level_delay_ms(F.col("level"), settings.retry_levels_ms))
-    if has_delays:
-        delay_ms = F.when(~is_dead, F.coalesce("delay_ms", delay_ms))
+    delay_ms = F.when(~is_dead, F.col("delay_ms"))
     return {
         "topic": F.when(is_dead, dead_letter_topic(group.group)).otherwise(F.lit(SCHEDULE_TOPIC)),
         "queue_id": F.when(is_dead, F.lit(0)).otherwise(level - 1),
         "properties": rewritten,
-        "reconsume_times": _saturating_add(F.col("reconsume_times"), 1),
+        # An imported retry count may already be the largest int.
+        "reconsume_times": F.coalesce(F.try_add("reconsume_times", F.lit(1)), F.lit(INT_MAX)),
         "store_host": F.lit(settings.store_host),
         "sys_flag": with_store_host_bit(F.col("sys_flag"), settings.store_host),
         **({"due_ms": F.col("failed_ms") + delay_ms} if counts_from_failure else {"due_after_ms": delay_ms}),

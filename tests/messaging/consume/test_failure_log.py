@@ -14,14 +14,16 @@ pytestmark = pytest.mark.quick
 
 def test_retries_and_dead_letters_have_their_own_limits(monkeypatch):
     monkeypatch.setattr(failure_log, "WINDOW_SECONDS", 3_600)
-    lines, store = [], SimpleNamespace(settings=SimpleNamespace(retry_levels_ms=(1_000, 5_000)))
-    log = failure_log.FailureLog(SimpleNamespace(warn=lines.append, fixed_now_ms=None, store=store), "g")
+    lines = []
+    log = failure_log.FailureLog(SimpleNamespace(warn=lines.append, fixed_now_ms=None), "g")
     failure = {"reconsume_times": 1, "failed_ms": 0, "traceback": '  File "app.py", line 3\nKeyError: 1'}
     failed = [
         failure | {"source_offset": n, "unique_key": f"k{n}", "error": f"KeyError: {n}"} for n in range(100)
     ]
     for outcome in (RETRY, RETRY, DEAD_LETTER):
-        outcomes = pa.table({"source_offset": range(100), "outcome": [outcome] * 100, "level": [4] * 100})
+        outcomes = pa.table(
+            {"source_offset": range(100), "outcome": [outcome] * 100, "delay_ms": [5_000] * 100}
+        )
         log.sent_back(pa.Table.from_pylist(failed, FAILED), outcomes)
     log.flush(is_last=True)
     counted = "1970-01-01", "attempt 2", "due in 5 s", "dead letter", "app.py", "294 more failures"

@@ -9,7 +9,6 @@ import time
 from bisect import bisect_left
 from datetime import UTC, datetime, timedelta
 
-import pyarrow as pa
 import pytest
 
 from commitlake import BadInput, RetryLater
@@ -20,8 +19,6 @@ from commitlake.pipelines.engine.plugins.journal import NOT_CALLED
 from commitlake.pipelines.engine.plugins.rate_limit import RateLimit, admit, gap_seconds
 from commitlake.pipelines.messaging.consume import flow, status
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
-from commitlake.pipelines.messaging.consume.batch_outcome import FAILED
-from commitlake.pipelines.messaging.consume.retries.delays import with_own_delays
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 from commitlake.pipelines.workflows.cycle.consumers_file import ConsumersFile
 
@@ -191,18 +188,3 @@ def test_consumers_file_has_the_rate_and_the_delays(tmp_path):
     with pytest.raises(BadInput) as error:
         ConsumersFile.read(str(file))
     assert error.value.code == "INVALID_CONSUMERS_FILE"
-
-
-def test_own_delays_repeat_the_last_and_yield_to_the_listener():
-    cases = [
-        (0, 0, "FAILED"),
-        (1, None, "FAILED"),
-        (9, 0, "FAILED"),
-        (0, 3, "TIME_OUT"),
-        (0, 3, "FAILED"),
-        (0, -1, "FAILED"),
-    ]
-    rows = [dict(zip(("reconsume_times", "delay_level", "return_type"), each, strict=True)) for each in cases]
-    found = with_own_delays(pa.Table.from_pylist(rows, FAILED), (1_000, 7_000), (1_000, 5_000, 10_000))
-    assert found["delay_ms"].to_pylist() == [1_000, 7_000, 7_000, 1_000, None, None]
-    assert found["delay_level"].to_pylist() == [1, 3, 3, 1, 3, -1]

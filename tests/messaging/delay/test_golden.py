@@ -14,6 +14,7 @@ from commitlake.pipelines.messaging.delay.deliver import delivered_copies
 from commitlake.pipelines.messaging.retry.send_back import sent_back_copies
 from commitlake.pipelines.messaging.transaction.check import checked_copies
 from commitlake.pipelines.messaging.transaction.end import ending_rows
+from commitlake.pipelines.storage.log.park import level_delay_ms
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.store import StoreTables
@@ -142,6 +143,8 @@ def test_retries_and_dead_letters_match_the_broker(imported: StoreTables) -> Non
         if source is not None:
             pairs.append((source, theirs))
             purposes.append("dead_letter" if is_dead else "retry")
+    level = F.col("reconsume_times") + 3
+    delay_ms = level_delay_ms(level, settings.retry_levels_ms)
     for purpose in ("retry", "dead_letter"):
         chosen = [pair for pair, each in zip(pairs, purposes, strict=True) if each == purpose]
         made = copies(
@@ -149,7 +152,7 @@ def test_retries_and_dead_letters_match_the_broker(imported: StoreTables) -> Non
             chosen,
             {"purpose": purpose, "claim": "group:CG_ORDER#0"},
             lambda log: sent_back_copies(
-                log.withColumn("level", F.col("reconsume_times") + 3), group, settings
+                log.withColumns({"level": level, "delay_ms": delay_ms}), group, settings
             ),
         )
         expect_alike(made, chosen)

@@ -208,7 +208,7 @@ def test_retries_fit_a_topic_with_fewer_queues_than_the_group(harness: Callable[
             (row.segment, row.physical_offset, "group:g#0", "retry", 3, row.physical_offset, 0, None)
             for row in rows
         ],
-        "segment long, source_offset long, claim string, purpose string, level int, order long, "
+        "segment long, source_offset long, claim string, purpose string, delay_level int, order long, "
         "reconsume_times int, error string",
     )
     commit(store.store, lambda at: plan_send_back(at, failures, group, START_MS, "run"))
@@ -222,6 +222,7 @@ def test_retry_query_plan_stays_small(
     """As one expression, the properties give a plan of half a million characters, which Spark analyzes for ten seconds."""
     store = harness().store
     decided = {"claim": F.lit("c"), "purpose": F.lit(RETRY), "order": F.lit(0), "level": F.lit(3)}
+    decided["delay_ms"] = F.lit(10_000)
     sent_back_copies(
         store.commitlog.withColumns(decided), SubscriptionGroupConfig("g"), store.settings
     ).explain("extended")

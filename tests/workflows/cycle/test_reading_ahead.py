@@ -4,6 +4,7 @@ import json
 import math
 import re
 import time
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -15,9 +16,11 @@ from commitlake.pipelines.messaging.consume.offsets.committed import read_offset
 from commitlake.pipelines.messaging.consume.push import buffered_reader
 from commitlake.pipelines.messaging.consume.retries import send_back_failures
 from commitlake.pipelines.messaging.delay.deliver import FOLLOWER
+from commitlake.pipelines.messaging.retry.backoff import with_backoff
 from commitlake.pipelines.reading.query.kinds import QueryKind, QueryRequest
 from commitlake.pipelines.reading.query.queues import is_up_to_date, read_queues
 from commitlake.pipelines.storage.log import append
+from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.progress import seen_by
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.workflows.cycle import deferral, groups
@@ -102,11 +105,18 @@ def test_failure_waits_only_while_its_retry_stays_on_time(
     failure, age_ms, seconds_since_last, next_in_seconds, waits
 ):
     row = {"is_suspended": False, "failed_ms": 50_000, "delay_level": 0, "reconsume_times": 0} | failure
-    levels_ms = [1_000, 5_000, 10_000, 30_000]
+    with_delays = partial(with_backoff, settings=Settings())
     assert (
-        send_back_failures.may_wait([row], levels_ms, 50_000 + age_ms, seconds_since_last, next_in_seconds)
+        send_back_failures.may_wait([row], with_delays, 50_000 + age_ms, seconds_since_last, next_in_seconds)
         is waits
     )
+
+
+@pytest.mark.parametrize(("delay_level", "waits"), [(0, True), (1, False)])
+def test_listeners_short_delay_is_on_time_despite_long_own_delays(delay_level, waits):
+    row = {"failed_ms": 0, "delay_level": delay_level, "reconsume_times": 0, "return_type": "FAILED"}
+    with_delays = partial(with_backoff, settings=Settings(), own_delays_ms=[60_000])
+    assert send_back_failures.may_wait([row | {"is_suspended": False}], with_delays, 0, 1, 1) is waits
 
 
 @pytest.mark.slow

@@ -14,7 +14,6 @@ from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.batch_outcome import LISTED_ERROR_CHARS
 from commitlake.pipelines.messaging.consume.status import RETRY_LATER
 from commitlake.pipelines.messaging.retry.send_back import DEAD_LETTER, DROPPED, RETRY
-from commitlake.pipelines.storage.log.park import UNKNOWN_LEVEL_MS
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.times import format_time
 
@@ -41,10 +40,10 @@ class FailureLog:
 
     def sent_back(self, failed: pa.Table, outcomes: pa.Table) -> None:
         """Log the failed messages that a commit has retried, dead-lettered or dropped."""
-        columns = ["source_offset", "outcome", "level", *({"delay_ms"} & {*outcomes.column_names})]
-        rows = failed.join(outcomes.select(columns), "source_offset", join_type="inner")
+        fates = outcomes.select(["source_offset", "outcome", "delay_ms"])
+        rows = failed.join(fates, "source_offset", join_type="inner")
         for row, traceback in self._chosen(rows):
-            self._warn(row, self._fate(row["outcome"], row["level"], row.get("delay_ms")), traceback)
+            self._warn(row, self._fate(row["outcome"], row["delay_ms"]), traceback)
 
     def kept(self, failed: pa.Table) -> None:
         """Log failed messages that block their queues, or that a broadcasting client skips."""
@@ -129,16 +128,13 @@ class FailureLog:
             self._unnamed += failed.num_rows - len(chosen)
         return iter(chosen)
 
-    def _fate(self, outcome: str, level: int, delay_ms: int | None) -> str:
+    def _fate(self, outcome: str, delay_ms: int) -> str:
         if outcome == DROPPED:
             return "It was dropped, because the group has no retry queues"
         if outcome != RETRY:
             return "It is now a dead letter" + (
                 "" if outcome == DEAD_LETTER else ", because it is too large to retry"
             )
-        levels_ms = self._context.store.settings.retry_levels_ms
-        if delay_ms is None:
-            delay_ms = levels_ms[min(level, len(levels_ms)) - 1] if levels_ms else UNKNOWN_LEVEL_MS
         return f"Its next attempt is due in {delay_ms / 1000:g} s"
 
     def _subject(self, unique_key: str | None, physical_offset: int, at_ms: int) -> str:

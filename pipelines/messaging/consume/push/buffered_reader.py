@@ -236,9 +236,7 @@ class BufferedReader(ClientReader):
         if not run.sends_back or run.context.fixed_now_ms is not None or self._pool.is_clogged:
             return False
         since = time.monotonic() - run.tally.sent_back_at
-        own_ms = run.options.retry_delays_ms
-        levels_ms = (min(own_ms),) if own_ms else run.context.store.settings.retry_levels_ms
-        return may_wait(failed, levels_ms, run.context.now_ms, since, seconds)
+        return may_wait(failed, self._with_delays, run.context.now_ms, since, seconds)
 
     def _read_tail(
         self, ranges: Sequence[QueueRange], max_bytes: int, called: Mapping[Queue, np.ndarray]

@@ -8,12 +8,12 @@ import pyarrow.compute as pc
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.messaging.consume.batch_outcome import FAILED
 from commitlake.pipelines.messaging.consume.fetching.batches import QueueRange
 from commitlake.pipelines.messaging.consume.offsets.committed import has_unsubscribed, read_offsets
 from commitlake.pipelines.messaging.retry.operation import commit_send_backs
-from commitlake.pipelines.messaging.retry.send_back import FIRST_RETRY_LEVEL, decide_retries
+from commitlake.pipelines.messaging.retry.send_back import decide_retries
 from commitlake.pipelines.storage.log.claims import spans_of_offsets
-from commitlake.pipelines.storage.log.park import UNKNOWN_LEVEL_MS
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -26,7 +26,7 @@ _DELAY_SHARE = 0.7
 
 def may_wait(
     failed: Sequence[Mapping[str, Any]],
-    levels_ms: Sequence[int],
+    with_delays: Callable[[pa.Table], pa.Table],
     now_ms: int,
     seconds_since_last: float,
     seconds: float,
@@ -35,20 +35,14 @@ def may_wait(
 
     Args:
         failed: Rows of FAILED.
-        levels_ms: The backoff schedule.
+        with_delays: Applies `with_backoff` for the group.
         seconds_since_last: The time since the group's last send-back.
     """
-    return seconds_since_last + seconds < SEND_BACK_SECONDS and all(
-        not row["is_suspended"]
-        and now_ms + seconds * 1_000 < row["failed_ms"] + _DELAY_SHARE * _delay_ms(row, levels_ms)
-        for row in failed
-    )
-
-
-def _delay_ms(failure: Mapping[str, Any], levels_ms: Sequence[int]) -> int:
-    requested = failure["delay_level"] or 0
-    level = requested if requested > 0 else max(failure["reconsume_times"], 0) + FIRST_RETRY_LEVEL
-    return levels_ms[min(level, len(levels_ms)) - 1] if levels_ms else UNKNOWN_LEVEL_MS
+    if seconds_since_last + seconds >= SEND_BACK_SECONDS or any(row["is_suspended"] for row in failed):
+        return False
+    rows = with_delays(pa.Table.from_pylist(failed, FAILED))
+    latest_ms = rows["failed_ms"].to_numpy() + _DELAY_SHARE * rows["delay_ms"].to_numpy()
+    return bool(now_ms + seconds * 1_000 < latest_ms.min())
 
 
 def send_back_failures(

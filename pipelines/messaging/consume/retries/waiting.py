@@ -195,7 +195,7 @@ def _as_failures(
         "source_offset",
         "claim",
         F.lit(DEAD_LETTER).alias("purpose"),
-        F.lit(1).alias("level"),
+        F.lit(-1).alias("delay_level"),
         # A send-back adds one, but no attempt was made.
         F.try_subtract("reconsume_times", F.lit(1)).alias("reconsume_times"),
         F.col("source_offset").alias("order"),
