@@ -1,6 +1,9 @@
 """Copy the rest of a fenced master to the slave that is being promoted, and report what stays behind."""
 
-from pyspark.sql import functions as F
+from collections import Counter
+from collections.abc import Sequence
+
+from pyspark.sql import Row
 
 from commitlake.pipelines.errors import describe_failure, with_period
 from commitlake.pipelines.formatting import plural
@@ -8,13 +11,12 @@ from commitlake.pipelines.replication.replicate.acks import replica_id_of
 from commitlake.pipelines.replication.replicate.follow import acknowledge, copy_master
 from commitlake.pipelines.replication.replicate.join import expect_joins
 from commitlake.pipelines.replication.replicate.master import Master
-from commitlake.pipelines.storage.encodings.retry_positions import IS_POSITION_SQL
-from commitlake.pipelines.storage.rocketmq.names import RESERVED_GROUP_PREFIX
+from commitlake.pipelines.storage.encodings.retry_positions import is_position_row, retry_positions
+from commitlake.pipelines.storage.rocketmq.names import RESERVED_GROUP_PREFIX, retry_topic
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.leases import running_groups
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.role import follows, promotion_refusal, settings_now
-from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CONSUMER_OFFSETS
 
@@ -85,7 +87,7 @@ def _warn_of_unreplicated(context: JobContext, old: StoreTables) -> None:
             "archived ones, which `archive` and `sync` fetch again"
         )
     try:
-        repeated = _unreplicated_consumption(context.store.snapshot(), old.snapshot())
+        offsets = [store.snapshot().rows(CONSUMER_OFFSETS) for store in (context.store, old)]
     except Exception as failure:  # damage in the old master must not stop a failover
         if context.is_interruption(failure):
             raise
@@ -93,28 +95,23 @@ def _warn_of_unreplicated(context: JobContext, old: StoreTables) -> None:
             f"the consumer offsets of the old master cannot be compared: {describe_failure(failure)}"
         )
         return
-    for group, messages in repeated:
+    for group, messages in unreplicated_consumption(*offsets):
         context.warn(
             f"group {group} will consume up to {plural(messages, 'message')} again, because its latest offsets were not "
             "replicated"
         )
 
 
-def _unreplicated_consumption(new: Snapshot, old: Snapshot) -> list[tuple[str, int]]:
-    """Count, per group, how far the old master's consumer offsets are ahead of the new master's."""
-    replicated = new.read(CONSUMER_OFFSETS).select(
-        *CONSUMER_OFFSETS.key, F.col("next_offset").alias("replicated")
-    )
-    # The offsets of a retry queue with a position per topic are compared by their furthest, which gives an upper bound.
-    furthest = (
-        old.read(CONSUMER_OFFSETS)
-        .withColumn("client_id", F.when(F.expr(IS_POSITION_SQL), "").otherwise(F.col("client_id")))
-        .groupBy(*CONSUMER_OFFSETS.key)
-        .agg(F.max("next_offset").alias("next_offset"))
-    )
-    ahead = (
-        furthest.join(replicated, list(CONSUMER_OFFSETS.key), "left")
-        .select("group", (F.col("next_offset") - F.coalesce("replicated", F.lit(0))).alias("messages"))
-        .where((F.col("messages") > 0) & ~F.col("group").startswith(RESERVED_GROUP_PREFIX))
-    )
-    return sorted((group, messages) for group, messages in ahead.groupBy("group").sum("messages").collect())
+def unreplicated_consumption(new: Sequence[Row], old: Sequence[Row]) -> list[tuple[str, int]]:
+    """Count, per group, how far the old master's rows of `consumer_offsets` are ahead of the new master's."""
+    replicated = {(row.group, row.topic, row.queue_id, row.client_id): row.next_offset for row in new}
+    old_retries, new_retries, ahead = retry_positions(old), retry_positions(new), Counter[str]()
+    for row in old:
+        if is_position_row(row) or row.group.startswith(RESERVED_GROUP_PREFIX):
+            continue
+        queue, furthest = (row.topic, row.queue_id), row.next_offset
+        is_shared_retry_queue = row.topic == retry_topic(row.group) and not row.client_id
+        if is_shared_retry_queue and old_retries[queue] != new_retries.get(queue):
+            furthest = old_retries[queue].surveyed_to  # an upper bound, because some topics may be behind
+        ahead[row.group] += max(furthest - replicated.get((row.group, *queue, row.client_id), 0), 0)
+    return sorted((group, messages) for group, messages in ahead.items() if messages)

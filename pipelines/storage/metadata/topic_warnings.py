@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.formatting import listed, plural
+from commitlake.pipelines.storage.encodings.retry_positions import is_position_row
 from commitlake.pipelines.storage.metadata.deleted_groups import deleted_groups
 from commitlake.pipelines.storage.metadata.new_subscriptions import new_subscriptions
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, Topics, read_topics
@@ -177,7 +178,7 @@ def read_backlogs(snapshot: Snapshot, topics: set[str]) -> dict[str, TopicBacklo
     readers: dict[str, dict[tuple[str, str], dict[int, int]]] = {topic: {} for topic in stored}
     deleted = deleted_groups(snapshot)
     for row in snapshot.rows(CONSUMER_OFFSETS):
-        if row.topic in stored and row.group not in deleted:
+        if row.topic in stored and row.group not in deleted and not is_position_row(row):
             readers[row.topic].setdefault((row.group, row.client_id), {})[row.queue_id] = row.next_offset
     for group, topic in new_subscriptions(snapshot):
         if topic in stored:

@@ -4,19 +4,30 @@ import re
 import shlex
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from zlib import crc32
 
 import pytest
 
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.maintenance.retention.losses import group_losses
-from commitlake.pipelines.messaging.consume.offsets.committed import plan_in_flight, read_in_flight
+from commitlake.pipelines.messaging.consume.offsets.absent_clients import AbsentClients
+from commitlake.pipelines.messaging.consume.offsets.committed import (
+    plan_in_flight,
+    plan_retry_positions,
+    read_in_flight,
+)
 from commitlake.pipelines.messaging.consume.operation import consume
+from commitlake.pipelines.messaging.consume.options import ClientOptions
 from commitlake.pipelines.messaging.consume.retries import waiting
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection, Subscription
 from commitlake.pipelines.reading.query.consumers import consumer_status
+from commitlake.pipelines.storage.encodings.retry_positions import RetryPositions
 from commitlake.pipelines.storage.encodings.waits import Wait
 from commitlake.pipelines.storage.metadata.groups import read_groups
+from commitlake.pipelines.storage.metadata.topic_warnings import read_backlogs
 from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.leases import QueueLock
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.schemas import CONSUMER_OFFSETS, QUEUE_LOCKS
 from tests.harness import START_MS, raw
@@ -274,3 +285,28 @@ def test_an_orderly_group_without_a_known_limit_warns_and_can_be_given_the_defau
     assert "update-group g --retry-max-times 16" in blocked.stderr
     shop.store.job("topics", START_MS, "create-group", "g", "--orderly", "--retry-max-times", 16)
     assert shop.consume("orders", "by_body", now=LATER_MS + 1_000) == ["later", "ok"]
+
+
+def test_retry_positions_do_not_count_as_clients_in_a_topic_s_backlog(shop):
+    retry = {"topic": RETRY, "body": b"", "store_timestamp": START_MS}
+    shop.store.append(retry | {"queue_id": 0}, retry | {"queue_id": 1})
+    positions = {(RETRY, 0): RetryPositions(1, {"orders": 0}), (RETRY, 1): RetryPositions(1)}
+    commit(shop.store.store, lambda at: plan_retry_positions(at, "g", positions, START_MS))
+    assert read_backlogs(shop.store.store.snapshot(), {RETRY})[RETRY].groups == {0: {"g"}}
+
+
+def test_leased_retry_queue_of_an_absent_client_is_not_reported(shop):
+    shop.append(("orders", "again", RETRY))
+    snapshot, selection = (
+        shop.store.store.snapshot(),
+        Selection(Subscription("g", "orders"), (RETRY,), "orders"),
+    )
+
+    def warnings(others):
+        found = []
+        absent = AbsentClients(SimpleNamespace(warn=found.append), ClientOptions(False, "b", ["a", "b"]))
+        for _ in range(2):
+            absent.check(snapshot, [selection], others)
+        return len(found)
+
+    assert (warnings({}), warnings({(f"{RETRY}/orders", 0): QueueLock("run", None, 0)})) == (1, 0)

@@ -3,6 +3,7 @@
 import pytest
 from pyspark.sql import Row
 
+from commitlake.pipelines.replication.replicate.catch_up import unreplicated_consumption
 from commitlake.pipelines.storage.encodings import lease_names, retry_positions
 from commitlake.pipelines.storage.encodings.lease_names import GroupInstance, LeasedQueue
 from commitlake.pipelines.storage.encodings.retry_positions import RetryPositions
@@ -110,3 +111,15 @@ def test_sql_decodes_retry_positions_like_python(spark):
     assert decoded == {
         key: each for key, each in retry_positions.retry_positions(OFFSETS).items() if each.behind
     }
+
+
+@pytest.mark.parametrize(
+    ("replicated", "repeated"),
+    [
+        (OFFSETS, []),
+        ([row for row in OFFSETS if row.client_id != "topic:topic:b"], [("g", 5)]),
+        ([], [("g", 9 + 8 + 3), ("h", 6)]),
+    ],
+)
+def test_failover_repeats_no_retries_whose_positions_were_replicated(replicated, repeated):
+    assert unreplicated_consumption(replicated, OFFSETS) == repeated

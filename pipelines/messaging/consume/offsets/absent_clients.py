@@ -12,7 +12,7 @@ from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.assignment import assign_queues
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
 from commitlake.pipelines.reading.query.queues import read_queues
-from commitlake.pipelines.storage.encodings.lease_names import instances_in
+from commitlake.pipelines.storage.encodings.lease_names import LeasedQueue, instances_in
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.leases import Locks
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -51,9 +51,7 @@ class AbsentClients:
                 key = topic, name
                 if name == self._client.client_id or key in running or key in self._reported:
                     continue
-                lags = {
-                    each: lag for each, lag in self._lags(snapshot, selection, name) if each[0] not in others
-                }
+                lags = dict(self._lags(snapshot, selection, name, others))
                 self._lagging[key] = set(lags)
                 if stalled := sorted(lags.keys() & before.get(key, ())):
                     self._reported.add(key)
@@ -67,12 +65,13 @@ class AbsentClients:
                     )
 
     def _lags(
-        self, snapshot: Snapshot, selection: Selection, name: str
+        self, snapshot: Snapshot, selection: Selection, name: str, others: Locks
     ) -> Iterator[tuple[tuple[Queue, int], int]]:
-        """Yield each of a client's queues that has unread messages, with its offset, and their number."""
+        """Yield each of a client's queues that has unread messages and no lease, with its offset, and their number."""
         offsets = read_offsets(snapshot, selection.subscription.group, origin=selection.origin)
         for queues in assign_queues(snapshot, replace(self._client, client_id=name), selection):
             for queue, bounds in read_queues(snapshot, queues).items():
                 offset = offsets.get(queue, Offset(0)).next_offset
-                if (lag := bounds.max_offset - max(offset, bounds.min_offset)) > 0:
+                lease = LeasedQueue(*queue, origin=selection.origin_in(queue[0])).lock_name
+                if (lag := bounds.max_offset - max(offset, bounds.min_offset)) > 0 and lease not in others:
                     yield (queue, offset), lag
