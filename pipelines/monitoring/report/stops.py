@@ -35,11 +35,14 @@ def read_stops(snapshot: Snapshot, now_ms: int) -> dict[str, GroupStop]:
     if not stopped:
         return {}
     uri = master_of(snapshot) or snapshot.store.uri
-    offsets: dict[str, list[Row]] = {}
-    for row in snapshot.rows(CONSUMER_OFFSETS):
-        offsets.setdefault(row.group, []).append(row)
     return {
-        group: describe_stop(uri, group, state, held_queues(snapshot, group, now_ms), offsets.get(group, ()))
+        group: describe_stop(
+            uri,
+            group,
+            state,
+            held_queues(snapshot, group, now_ms),
+            snapshot.rows(CONSUMER_OFFSETS, group=group),
+        )
         for group, state in stopped.items()
     }
 

@@ -5,7 +5,7 @@ A consumer leases its queues (`LeasedQueue`), and one entry per topic by which i
 """
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from urllib.parse import parse_qsl, urlencode
 
 _ENTRY_QUEUE_ID = -1
@@ -70,6 +70,11 @@ class GroupInstance:
         topic, _, query = lock_name[0].rpartition("?")
         values = dict(parse_qsl(query))
         return cls(topic, *(values.get(key, "") for key in _ENTRY_KEYS))
+
+    @property
+    def paused(self) -> GroupInstance:
+        """The same instance, but rebalancing instances leave it no share."""
+        return replace(self, strategy=self.strategy and PAUSED)
 
     @property
     def takes_share(self) -> bool:

@@ -91,9 +91,8 @@ def is_held(store: OpenStore, lock: QueueLock, now_ms: int) -> bool:
 
 def holder_names(locks: Locks) -> dict[str, str]:
     """Name each holder of some leases by its client, or by its run id if it has no entry."""
-    return {lock.holder: lock.holder for lock in locks.values()} | {
-        instance.run: instance.client for instance in instances_in(locks)
-    }
+    clients = {instance.run: instance.client for instance in instances_in(locks)}
+    return {lock.holder: lock.holder for lock in locks.values()} | clients
 
 
 def running_groups(snapshot: Snapshot, now_ms: int) -> list[str]:

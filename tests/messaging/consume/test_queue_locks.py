@@ -27,7 +27,7 @@ from commitlake.pipelines.messaging.consume.offsets.committed import (
 from commitlake.pipelines.messaging.consume.operation import consume
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues import held as held_queues
-from commitlake.pipelines.messaging.consume.queues.locks import plan_lock, plan_unlock
+from commitlake.pipelines.messaging.consume.queues.held import plan_lock, plan_unlock
 from commitlake.pipelines.storage.encodings.waits import Wait
 from commitlake.pipelines.storage.store import lease_renewal
 from commitlake.pipelines.storage.store.commit import commit

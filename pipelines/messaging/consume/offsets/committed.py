@@ -7,6 +7,7 @@ commit, and messages that failed before the reset are delivered again.
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import groupby
 from typing import Any, TypedDict
 
@@ -78,9 +79,8 @@ class OffsetAdvance:
 
     def is_taken(self, found: Offset | None) -> bool:
         """Return whether another run has moved the offset despite this run's exclusive access."""
-        return (
-            self.is_exclusive and found is not None and found.next_offset not in (self.was, self.next_offset)
-        )
+        is_moved = found is not None and found.next_offset not in (self.was, self.next_offset)
+        return self.is_exclusive and is_moved
 
     def moves(self, found: Offset | None) -> bool:
         """Return whether this request changes `found`, the offset currently committed for the queue."""
@@ -121,10 +121,7 @@ def has_unsubscribed(snapshot: Snapshot, group: str, topic: str) -> bool:
 
 def _read_rows(snapshot: Snapshot, group: str) -> Sequence[Row]:
     """Read a group's offset rows, one per queue and client."""
-
-    def find() -> Sequence[Row]:
-        return snapshot.rows(CONSUMER_OFFSETS, group=group)
-
+    find = partial(snapshot.rows, CONSUMER_OFFSETS, group=group)
     return snapshot.cached(f"offsets of {group}", (CONSUMER_OFFSETS,), find)
 
 
@@ -240,9 +237,9 @@ def plan_reset(snapshot: Snapshot, group: str, targets: Mapping[Queue, int], now
     changed: dict[str, dict[Queue, Offset]] = {}
     for topic, of_topic in groupby(sorted(targets), key=lambda queue: queue[0]):
         queues, config = list(of_topic), read_topics(snapshot).get(topic)
-        others = {(topic, queue_id) for queue_id in range(config.read_queue_nums if config else 0)} - set(
-            queues
-        )
+        others = {(topic, queue_id) for queue_id in range(config.read_queue_nums if config else 0)} - {
+            *queues
+        }
         for client_id in clients_of(snapshot, group, topic):
             known = _offsets_of(client_id, rows)
             is_preset = not has_started(topic, known) and not others <= known.keys()
@@ -250,9 +247,8 @@ def plan_reset(snapshot: Snapshot, group: str, targets: Mapping[Queue, int], now
                 generation = max(known[queue].generation if queue in known else 0, claimed) + 1
                 changed.setdefault(client_id, {})[queue] = Offset(targets[queue], generation, is_preset)
     writes = _offset_writes(snapshot, group, changed, rows, now_ms, targets)
-    return Plan(
-        (*writes, *_in_flight_writes(snapshot, group, dict.fromkeys(targets, ()))), {"queues": len(targets)}
-    )
+    unblocking = _in_flight_writes(snapshot, group, dict.fromkeys(targets, ()))
+    return Plan((*writes, *unblocking), {"queues": len(targets)})
 
 
 def claimed_generation(snapshot: Snapshot, group: str) -> int | None:
@@ -262,11 +258,9 @@ def claimed_generation(snapshot: Snapshot, group: str) -> int | None:
     """
     prefix, claim = claim_prefix(group), F.col("claim")
     generation = F.substr(claim, F.lit(len(prefix) + 1)).try_cast("long")
-    found = (
-        claims_taken(snapshot).where(claim.startswith(prefix)).agg(F.max(generation).alias("last")).first()
-    )
+    found = claims_taken(snapshot).where(claim.startswith(prefix)).agg(F.max(generation)).first()
     assert found is not None, "an aggregate has one row"
-    last: int | None = found["last"]
+    last: int | None = found[0]
     return last
 
 
@@ -286,17 +280,9 @@ def _offset_writes(
         repositioned: The queues whose current positions per topic are dropped.
     """
     new = [
-        (
-            group,
-            topic,
-            queue_id,
-            client_id,
-            offset.next_offset,
-            offset.generation,
-            None if offset.is_preset else now_ms,
-        )
+        (group, *queue, client_id, each.next_offset, each.generation, None if each.is_preset else now_ms)
         for client_id, offsets in changed.items()
-        for (topic, queue_id), offset in offsets.items()
+        for queue, each in offsets.items()
     ]
     if not new:
         return ()

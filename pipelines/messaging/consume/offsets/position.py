@@ -96,7 +96,7 @@ class ClientQueues:
             starts[queue] = max(offset, each.min_offset)
         source = snapshot
         if self.source.uri != snapshot.store.uri:
-            source = self.source.snapshot()
+            source, is_ahead = self.source.snapshot(), False
             ends = self._replica_ends(source, starts, bounds)
             # Checked after reading its queues: once promoted, a replica appends different messages.
             expect_follows(self.source.snapshot(), snapshot.store.uri)
@@ -116,9 +116,7 @@ class ClientQueues:
             # A later due time was written by a wrong clock and is ignored.
             if is_held or (waits and 0 < waits[0].due_ms - now_ms <= MAX_SUSPEND_MS + MAX_CLOCK_SKEW_MS):
                 ends[queue] = starts[queue]
-        return ConsumerPosition(
-            snapshot, source, starts, ends, committed, in_flight, is_ahead and source is snapshot
-        )
+        return ConsumerPosition(snapshot, source, starts, ends, committed, in_flight, is_ahead)
 
     def warnings(self, position: ConsumerPosition, queues: Sequence[Queue]) -> Iterator[str]:
         """Describe committed offsets that are out of range, and lost messages that the run will skip."""

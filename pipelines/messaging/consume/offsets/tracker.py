@@ -314,9 +314,8 @@ class OffsetTracker:
                     )
                 ]
                 changes[each.queue] = tuple(sorted([*kept, *failed.get(each.queue, ())]))
-            reached = (
-                self._rebased(advances) if self.is_in_store else ()
-            )  # a copy cannot be reset or taken over
+            # A copy cannot be reset or taken over.
+            reached = self._rebased(advances) if self.is_in_store else ()
             return plan_in_flight(snapshot, self._group, changes, reached, self._client_id)
 
         with self.lock:

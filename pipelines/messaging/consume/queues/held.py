@@ -1,4 +1,4 @@
-"""Acquire, renew and release the queue locks of one consumer run."""
+"""Acquire, renew and release a run's exclusive leases on its queues (docs/rocketmq/consume-filter-ha.md 2.4)."""
 
 import logging
 import math
@@ -6,11 +6,11 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from functools import partial
+from typing import TypedDict
 
 from commitlake.pipelines.engine.spark_internals.process import process_of
 from commitlake.pipelines.errors import describe_failure
 from commitlake.pipelines.messaging.consume.queues import Queue
-from commitlake.pipelines.messaging.consume.queues.locks import plan_lock, plan_unlock
 from commitlake.pipelines.storage.provisioning.create import make_table
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.context import JobContext
@@ -22,8 +22,10 @@ from commitlake.pipelines.storage.store.leases import (
     forget_renewals,
     holder_names,
     is_held,
+    plan_locks,
     read_locks,
 )
+from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.times import format_time
 from commitlake.schemas import QUEUE_LOCKS
@@ -32,6 +34,48 @@ log = logging.getLogger("commitlake")
 
 # The maximum number of skipped queues to report by name.
 QUEUES_LISTED = 20
+
+
+class LockedQueues(TypedDict):
+    held: list[Queue]
+    left: dict[Queue, QueueLock]
+    expired: set[str]
+
+
+def plan_lock(
+    snapshot: Snapshot,
+    group: str,
+    queues: Collection[Queue],
+    mine: QueueLock,
+    is_held: Callable[[QueueLock], bool],
+    may_lock: Callable[[Snapshot, Locks], bool] | None = None,
+) -> Plan[LockedQueues]:
+    """Plan to lock those queues that no other consumer job holds. `is_held` tells whether a lock is still valid.
+
+    `may_lock` gets the valid locks of the other jobs. If it returns False, nothing is locked.
+
+    The result has `held`, the queues locked, `left`, the other queues with their locks, and `expired`, the runs whose
+    locks the plan removes.
+    """
+    known = read_locks(snapshot, group)
+    # A run's locks are all equal, so each run is checked once.
+    valid = {lock for lock in {*known.values()} if lock.holder != mine.holder and is_held(lock)}
+    others = {queue: lock for queue, lock in known.items() if lock in valid}
+    if may_lock is not None and not may_lock(snapshot, others):
+        queues = ()
+    held = [queue for queue in queues if queue not in others]
+    left = {queue: others[queue] for queue in queues if queue in others}
+    expired = {lock.holder for lock in known.values()} - {lock.holder for lock in (mine, *valid)}
+    result: LockedQueues = {"held": held, "left": left, "expired": expired if held else set()}
+    if not held:
+        return Plan((), result)
+    return plan_locks(snapshot, group, {**others, **dict.fromkeys(held, mine)}, result)
+
+
+def plan_unlock(snapshot: Snapshot, group: str, holder: str) -> Plan:
+    """Plan to release a run's locks."""
+    others = {queue: lock for queue, lock in read_locks(snapshot, group).items() if lock.holder != holder}
+    return plan_locks(snapshot, group, others, {})
 
 
 class HeldQueues:

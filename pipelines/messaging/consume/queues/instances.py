@@ -24,7 +24,6 @@ from commitlake.pipelines.messaging.consume.subscriptions.stored import (
 )
 from commitlake.pipelines.storage.encodings.lease_names import (
     OTHER,
-    PAUSED,
     WIDER,
     GroupInstance,
     instances_in,
@@ -158,7 +157,6 @@ class GroupInstances:
             stores_filter: The consumer will then store its filter. Otherwise it follows the stored one.
         """
         locks = self._locks
-
         is_blocked = False
 
         def may_lock(snapshot: Snapshot, others: Locks) -> bool:
@@ -180,7 +178,7 @@ class GroupInstances:
         request = request_of(wanted, stored) if self._is_long_running else ""
         if wanted is not None and request:
             instance = replace(self._instance, topic=wanted.topic, cycle_hash="", request=request)
-            self._locks.keep_only([_paused(instance).lock_name])
+            self._locks.keep_only([instance.paused.lock_name])
         else:
             self._locks.unlock()
         if not self.is_waiting:
@@ -214,7 +212,7 @@ class GroupInstances:
         if self._wanted is None or not self._locks.held:
             self._locks.unlock()
         else:
-            self._locks.keep_only([_paused(instance).lock_name for instance in self.own])
+            self._locks.keep_only([instance.paused.lock_name for instance in self.own])
 
     def _stored(self, snapshot: Snapshot) -> Subscription | None:
         """Return the subscription that the consumer would replace. On a slave, it replaces none."""
@@ -276,8 +274,3 @@ class GroupInstances:
             until_ms = renewed_until(snapshot.store, lock.holder)
             self._renewed[lock] = lock if until_ms is None else replace(lock, expires_ms=until_ms)
         return not self._renewed[lock].has_ended(now_ms)
-
-
-def _paused(instance: GroupInstance) -> GroupInstance:
-    """Return an entry to which rebalancing instances leave no share."""
-    return replace(instance, strategy=instance.strategy and PAUSED)

@@ -177,10 +177,8 @@ def _plan_unblock(snapshot: Snapshot, group: str, advances: Sequence[OffsetAdvan
         if each.origin is not None:
             positions[each.queue] = positions[each.queue].moved(each.origin, each.next_offset)
             lowest = positions[each.queue].lowest
-        waits = blocking.get(each.queue, ())
-        blocking[each.queue] = tuple(
-            wait for wait in waits if wait.queue_offset >= lowest and wait.queue_offset != each.was
-        )
+        others = [wait for wait in blocking.get(each.queue, ()) if wait.queue_offset != each.was]
+        blocking[each.queue] = tuple(wait for wait in others if wait.queue_offset >= lowest)
     return plan_in_flight(snapshot, group, blocking, advances)
 
 
