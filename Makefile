@@ -14,7 +14,7 @@
 
 SHELL := /bin/bash
 VENV := .venv/bin
-PYTEST := $(VENV)/python -m pytest
+PYTEST := $(VENV)/python -m pytest $(PYTEST_ARGS)
 # Two workers with one Spark session each, because one leaves a third of two cores idle. Keep the file order from
 # tests/conftest.py, which starts the longest first.
 PYTEST_PARALLEL := $(PYTEST) -n 2 --dist loadfile --no-loadscope-reorder
@@ -27,7 +27,7 @@ export PYTHON
 # Packages are installed uncompiled. Without cached bytecode, every process that a test starts recompiles its imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup setup-dev demo airflow airflow-demo package wheel test test-quick test-slow test-all test-nightly \
+.PHONY: help setup setup-dev demo airflow airflow-demo package wheel test test-quick test-slow test-all test-everything test-nightly \
 	test-shard test-draw test-changed test-install test-gateway test-trino test-benchmarks test-fresh coverage minio databases prepare-slow \
 	soak soak-s3 release-check bench docs site lint types audit clean
 
@@ -67,10 +67,13 @@ test-slow: prepare-slow ## Run the integration tests
 test-all: prepare-slow ## Run the short and integration tests together, sharing their fixtures
 	$(PYTEST_PARALLEL) -m "not nightly and not install and not release" --durations=25
 
+test-everything: setup-dev ## Run every test except Trino's in one session
+	$(PYTEST_PARALLEL) --durations=25
+
 test-nightly: prepare-slow ## Run the longest scenarios, including crashes and clusters
 	$(PYTEST) -m "nightly and not install" -v
 
-test-shard: setup-dev ## Run some of the other tests: SHARD=spark, core, rest, 3/10 or spark,core,3/10
+test-shard: setup-dev ## Run some of the other tests: SHARD=spark, core, 3/10 or spark,core,3/10
 	$(PYTEST_PARALLEL) -m "not install" --shard "$(SHARD)" --durations=15
 
 test-draw: setup-dev ## Run slow tests that are drawn at random, as CI does: SEED=7 MINUTES=10
@@ -126,7 +129,7 @@ soak: setup-dev $(if $(filter calendar combined models sync rounds service,$(ARG
 soak-s3: setup-dev ## Run a short soak with the store in MinIO
 	$(PYTEST) tests/s3/test_soak.py
 
-release-check: setup-dev ## Check the current commit for a release (about two hours); repeat it to resume
+release-check: setup-dev ## Check the current commit for a release with every test; repeat it to resume
 	@$(VENV)/python scripts/release_check.py
 
 bench: setup ## Run the benchmarks and chart the results (two to four hours)

@@ -1,40 +1,118 @@
-"""Run the checks of a release on the current commit. They take about two hours.
+"""Run every test and the other checks of a release on the current commit.
 
-A second run on the same commit skips the steps that have passed. Another commit starts from the first step.
+A second run resumes. After a fix, it repeats the static checks and the failed step, and runs the tests of the changed code.
+A new version number, or a commit that does not descend from the last one checked, starts from the first step.
 """
 
 import argparse
 import json
 import subprocess
 import sys
+import tempfile
 import time
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+import tomllib
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 PROJECT = Path(__file__).resolve().parents[1]
 MAKE = ("make", "--no-print-directory")
-# A fix restarts the check, so the steps that CI does not run come early.
-STEPS = {
-    "static checks": (*MAKE, "lint", "types", "site"),
-    "calendar soak": (*MAKE, "soak", "ARGS=--only calendar"),
-    "fresh machine": (*MAKE, "test-fresh"),
-    "both engines": (*MAKE, "test-install"),
-    "gateway": (*MAKE, "test-gateway"),
-    "shop with kills": (sys.executable, "benchmarks/shop.py", "--ways=service", "--loads=20x3", "--kills=3"),
-    "critical tests": (*MAKE, "test-shard", "SHARD=critical"),
-    "brief tests": (*MAKE, "test-shard", "SHARD=brief"),
-    "short and core tests": (*MAKE, "test", "WITH=spark,core"),
-}
+# The number of steps for the slow and nightly tests. By tests/shard_seconds.json, each is at most about 20 minutes.
+SHARDS = 13
+CHANGES = "changes since"
+
+
+@dataclass(frozen=True)
+class Step:
+    """A command of the check.
+
+    Attributes:
+        runs_tests: The command takes PYTEST_ARGS, through which it leaves out the tests that have passed.
+        is_per_commit: A pass on an earlier commit does not count, because the step is cheap.
+        repeats_tests: The step also runs the tests that passed on an earlier commit.
+    """
+
+    name: str
+    command: tuple[str, ...]
+    runs_tests: bool = True
+    is_per_commit: bool = False
+    repeats_tests: bool = False
 
 
 @dataclass(frozen=True)
 class Attempt:
-    """One finished run of a step."""
+    """One finished run of a step, with the ids of its tests if it passed."""
 
     step: str
+    commit: str
     exit_status: int
     seconds: int
+    tests: list[str] = field(default_factory=list)
+
+
+STEPS = (
+    Step("static checks", (*MAKE, "lint", "types", "site"), runs_tests=False, is_per_commit=True),
+    Step("default tests", (*MAKE, "test")),
+    Step("spark tests", (*MAKE, "test-shard", "SHARD=spark")),
+    Step("core tests", (*MAKE, "test-shard", "SHARD=core")),
+    # A fix can move tests between shards. Each step therefore takes its share of the tests that are left, and the last all.
+    *(
+        Step(f"slow tests {done + 1} of {SHARDS}", (*MAKE, "test-shard", f"SHARD=1/{SHARDS - done}"))
+        for done in range(SHARDS)
+    ),
+    Step("benchmark tests", (*MAKE, "test-benchmarks")),
+    Step("soak in MinIO", (*MAKE, "soak-s3")),
+    # `make test-changed` repeats none of these four, so they come after the steps that lead to most fixes.
+    Step("both engines", (*MAKE, "test-install")),
+    Step("calendar soak", (*MAKE, "soak", "ARGS=--only calendar"), runs_tests=False),
+    Step(
+        "shop with kills",
+        (sys.executable, "benchmarks/shop.py", "--ways=service", "--loads=20x3", "--kills=3"),
+        runs_tests=False,
+    ),
+    Step("fresh machine", (*MAKE, "test-fresh"), runs_tests=False),
+    # Usually none. A fix may have added a test to a set whose step had passed.
+    Step("remaining tests", (*MAKE, "test-everything"), is_per_commit=True),
+)
+
+
+def plan_steps(steps: Sequence[Step], attempts: Sequence[Attempt], commit: str) -> list[Step]:
+    """Return the steps that must still pass on `commit`, in order.
+
+    Each earlier commit on which tests passed adds a step for the changes since then. Those steps follow the failed one,
+    which shows soonest whether a fix works.
+    """
+    passed = [attempt for attempt in attempts if attempt.exit_status == 0]
+
+    def is_pending(step: Step) -> bool:
+        commits = {attempt.commit for attempt in passed if attempt.step == step.name}
+        return commit not in commits if step.is_per_commit else not commits
+
+    # A step for changes vouches for the earlier tests on its commit, even if it selected none.
+    tested = (each for each in passed if each.tests or each.step.startswith(CHANGES))
+    changes = [
+        Step(f"{CHANGES} {since[:10]}", (*MAKE, "test-changed", f"SINCE={since}"), repeats_tests=True)
+        for since in dict.fromkeys(each.commit for each in tested if each.commit != commit)
+    ]
+    attempted = {attempt.step for attempt in attempts}
+    begun = next((index for index, step in enumerate(steps) if step.name not in attempted), len(steps))
+    return list(filter(is_pending, [*steps[:begun], *changes, *steps[begun:]]))
+
+
+def tests_to_skip(step: Step, attempts: Sequence[Attempt], commit: str) -> set[str]:
+    counted = (each for each in attempts if each.commit == commit or not step.repeats_tests)
+    return {test for attempt in counted for test in attempt.tests}
+
+
+def summarize(attempts: Sequence[Attempt], pending: Sequence[Step]) -> list[str]:
+    """List every attempt of each step, so that a later pass does not hide a failure."""
+    outcomes: dict[str, list[str]] = {}
+    for each in attempts:
+        outcome = "failed after" if each.exit_status else "passed in"
+        outcomes.setdefault(each.step, []).append(f"{outcome} {each.seconds} s on {each.commit[:10]}")
+    for step in pending:
+        outcomes.setdefault(step.name, ["not run"])
+    return [f"{name}: {', then '.join(each)}" for name, each in outcomes.items()]
 
 
 def git(project: Path, *arguments: str) -> str:
@@ -51,8 +129,10 @@ def clean_commit(project: Path) -> str:
     return git(project, "rev-parse", "HEAD")
 
 
-def read_attempts(record: Path) -> list[Attempt]:
-    return [Attempt(**each) for each in json.loads(record.read_text())] if record.exists() else []
+def read_attempts(record: Path, history: Sequence[str]) -> list[Attempt]:
+    """Return the recorded attempts, or none if one of them was on a commit outside `history`."""
+    attempts = [Attempt(**each) for each in json.loads(record.read_text())] if record.exists() else []
+    return attempts if all(attempt.commit in history for attempt in attempts) else []
 
 
 def write_attempts(record: Path, attempts: Sequence[Attempt]) -> None:
@@ -62,41 +142,35 @@ def write_attempts(record: Path, attempts: Sequence[Attempt]) -> None:
     staged.replace(record)
 
 
-def has_passed(step: str, attempts: Sequence[Attempt]) -> bool:
-    return any(attempt.step == step and attempt.exit_status == 0 for attempt in attempts)
+def run_step(project: Path, step: Step, commit: str, skipped: set[str]) -> Attempt:
+    print(f"=== {step.name}", flush=True)
+    started = time.monotonic()
+    with tempfile.TemporaryDirectory(prefix="commitlake-release-") as directory:
+        skip, ran = Path(directory, "skip.json"), Path(directory, "ran.json")
+        skip.write_text(json.dumps(sorted(skipped)))
+        arguments = [f"PYTEST_ARGS=-p tests.resume --resume-in='{directory}'"] if step.runs_tests else []
+        exit_status = subprocess.run([*step.command, *arguments], cwd=project).returncode
+        tests = json.loads(ran.read_text()) if step.runs_tests and exit_status == 0 else []
+    if clean_commit(project) != commit:
+        sys.exit(f"error: HEAD has moved during the step {step.name!r}, so its result does not count.")
+    return Attempt(step.name, commit, exit_status, round(time.monotonic() - started), tests)
 
 
-def describe(step: str, attempts: Sequence[Attempt]) -> str:
-    """List every attempt of a step, so that a later pass does not hide a failure."""
-    outcomes = [
-        f"{'failed after' if attempt.exit_status else 'passed in'} {attempt.seconds} s"
-        for attempt in attempts
-        if attempt.step == step
-    ]
-    return f"{step}: {', then '.join(outcomes) or 'not run'}"
-
-
-def check(project: Path, steps: Mapping[str, Sequence[str]]) -> bool:
-    """Run the steps that have not passed on this commit, until one fails. Return whether all have passed."""
+def check(project: Path, steps: Sequence[Step]) -> bool:
+    """Run the pending steps until one fails. Return whether all have passed."""
     commit = clean_commit(project)
-    record = project / "build" / "release-check" / f"{commit}.json"
-    attempts = read_attempts(record)
-    for step, command in steps.items():
-        if has_passed(step, attempts):
-            continue
-        print(f"=== {step}", flush=True)
-        started = time.monotonic()
-        exit_status = subprocess.run(command, cwd=project).returncode
-        if clean_commit(project) != commit:
-            sys.exit(f"error: HEAD has moved during the step {step!r}, so its result does not count.")
-        attempts.append(Attempt(step, exit_status, round(time.monotonic() - started)))
+    version = tomllib.loads((project / "pyproject.toml").read_text("utf-8"))["project"]["version"]
+    record = project / "build" / "release-check" / f"{version}.json"
+    attempts = read_attempts(record, git(project, "rev-list", "HEAD").split())
+    for step in plan_steps(steps, attempts, commit):
+        attempts.append(run_step(project, step, commit, tests_to_skip(step, attempts, commit)))
         write_attempts(record, attempts)
-        if exit_status:
+        if attempts[-1].exit_status:
             break
-    is_complete = all(has_passed(step, attempts) for step in steps)
-    print(f"=== The release check of {commit} has {'passed' if is_complete else 'failed'}")
-    print(*(describe(step, attempts) for step in steps), sep="\n")
-    return is_complete
+    pending = plan_steps(steps, attempts, commit)
+    print(f"=== The release check of {commit} has {'failed' if pending else 'passed'}")
+    print(*summarize(attempts, pending), sep="\n")
+    return not pending
 
 
 if __name__ == "__main__":

@@ -1,14 +1,31 @@
 """Choose the tests for the files that differ from a commit, or that the last commits changed."""
 
+import re
 import shutil
 import subprocess
+from functools import cache
 from pathlib import PurePosixPath
 
 import pytest
 
+from tests import shards
 from tests.paths import PROJECT
 
 _SERVICE = ("tests/scenarios/test_service.py", "tests/workflows/cycle/", "tests/workflows/repeating/")
+# These read the whole source, to compare it with the generated pages and the rules for errors.
+SOURCE = ("pipelines/", "jobs/", "schemas/", "src/")
+SOURCE_CHECKS = ("tests/test_document", "tests/test_error")
+# Most features depend on this code, so it also selects tests that use each of them from end to end.
+SHARED = (
+    "pipelines/engine/",
+    "pipelines/messaging/",
+    "pipelines/reading/",
+    "pipelines/storage/",
+    "jobs/",
+    "schemas/",
+    "spark-conf/",
+)
+EVERY_FEATURE = (*shards.SCENARIOS, *shards.CORE, "tests/combined/", "tests/jobs/", "tests/test_stories.py")
 # Tests of code that has no test folder of the same name, or that other folders test too.
 OTHER_TESTS = {
     "pipelines/maintenance/erase/": (
@@ -77,10 +94,14 @@ OTHER_TESTS = {
     ),
     "java/": ("tests/s3/", "tests/storage/body_schemas/"),
     "jobs/": ("tests/jobs/",),
+    "pyproject.toml": ("tests/",),
+    "requirements/": ("tests/",),
+    "scripts/generate_docs.py": ("tests/test_document",),
     "scripts/release_check.py": ("tests/test_release_check.py",),
     "schemas/": ("tests/storage/",),
     "spark-conf/": ("tests/engine/",),
     "src/": ("tests/api/",),
+    "tests/data/": ("tests/",),
     "tests/model/": ("tests/combined/",),
     "tests/soak/": ("tests/s3/test_soak.py",),
 }
@@ -142,6 +163,10 @@ def covering_tests(files):
     """Return the prefixes of the test ids that cover these files."""
     prefixes = set()
     for file in map(PurePosixPath, files):
+        if str(file).startswith(SOURCE):
+            prefixes.update(SOURCE_CHECKS)
+        if str(file).startswith(SHARED):
+            prefixes.update(EVERY_FEATURE)
         if str(file).startswith(FEEDS):
             part = next(name for name in FEED_PARTS if str(file).startswith(FEEDS + name))
             prefixes.update(("tests/lake/feeds/", *FEED_PARTS[part]))
@@ -151,5 +176,23 @@ def covering_tests(files):
             folders = (PurePosixPath("tests", *parent.parts[1:]) for parent in file.parents)
             prefixes.add(next(f"{folder}/" for folder in folders if (PROJECT / folder).is_dir()))
         elif file.parts[0] == "tests" and file.suffix == ".py":
-            prefixes.add(str(file) if file.name.startswith("test_") else f"{file.parent}/")
+            users = (file, *importers().get(".".join(file.with_suffix("").parts), ()))
+            prefixes.update(
+                str(each) if each.name.startswith("test_") else f"{each.parent}/" for each in users
+            )
+        elif file.parts[0] == "tests" and len(file.parts) > 2:
+            prefixes.add(f"tests/{file.parts[1]}/")
     return tuple(sorted(prefixes))
+
+
+@cache
+def importers():
+    """Map the name of each module in `tests` to the files there that import it."""
+    found = {}
+    for path in (PROJECT / "tests").rglob("*.py"):
+        for source, names in re.findall(
+            r"(?m)^ *from (tests[\w.]*) import (\([^)]*|.*)", path.read_text("utf-8")
+        ):
+            for module in (source, *(f"{source}.{name}" for name in re.findall(r"\w+", names))):
+                found.setdefault(module, set()).add(PurePosixPath(path.relative_to(PROJECT).as_posix()))
+    return found

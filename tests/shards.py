@@ -36,15 +36,6 @@ CORE = (
     "tests/dags/test_airflow_versions.py::test_installed_dags_load[venv]",
 )
 NOT_CORE = ("tests/api/test_connect.py",)
-# Of the tests outside the core set, a release runs these, and those of every file whose mean is at most BRIEF_SECONDS.
-CRITICAL = (
-    "tests/combined/",
-    "tests/dags/",
-    "tests/engine/runtime/test_spark_submit.py",
-    "tests/scenarios/",
-    "tests/storage/store/test_older_releases.py",
-)
-BRIEF_SECONDS = 8
 # The class of install tests that each engine leaves to the other.
 OTHER_ENGINE = {"oldest": "::TestNewest::", "newest": "::TestOldest::"}
 # The mean duration of each file's slow, nightly and install tests, with their fixtures. `--record-seconds` updates it.
@@ -57,7 +48,7 @@ LONG_MARKS = {"slow", "nightly", "install", "release"}
 PART_SECONDS = 300
 # The number of pytest workers in the Makefile.
 WORKERS = 2
-SET_NAMES = "default, spark, core, critical, brief, rest, oldest, newest or N/COUNT"
+SET_NAMES = "default, spark, core, oldest, newest or N/COUNT"
 
 
 @cache
@@ -124,13 +115,6 @@ def shardable(items):
     return [item for item in items if is_long(item) and not is_core(item)]
 
 
-def release_set(item):
-    """Return the set of a shardable test. The release check runs `critical` and `brief`, but not `rest`."""
-    if item.nodeid.startswith(CRITICAL):
-        return "critical"
-    return "brief" if expected_seconds(item) <= BRIEF_SECONDS else "rest"
-
-
 def expected_seconds(item):
     if not is_short(item):
         return mean_seconds(file_of(item))
@@ -173,8 +157,6 @@ def select(items, wanted):
             chosen |= {item for item in items if is_short(item) and not is_default(item)}
         elif name == "core":
             chosen |= {item for item in items if is_long(item) and is_core(item)}
-        elif name in ("critical", "brief", "rest"):
-            chosen |= {item for item in shardable(items) if release_set(item) == name}
         elif name in OTHER_ENGINE:
             installing = (item for item in items if "install" in marks_of(item))
             chosen |= {item for item in installing if OTHER_ENGINE[name] not in item.nodeid}

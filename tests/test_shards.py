@@ -53,15 +53,6 @@ def test_short_test_is_in_the_default_or_the_spark_set():
     assert [select(items, wanted) for wanted in ("default", "spark")] == [items[:3], [other]]
 
 
-def test_release_sets_partition_the_tests_outside_the_core(monkeypatch):
-    seconds = {"tests/scenarios/test_it.py": 3, "tests/log/test_brief.py": 8, "tests/log/test_long.py": 9}
-    monkeypatch.setattr(shards, "recorded_seconds", lambda: seconds)
-    items = [Item(f"{file}::test_it", "slow") for file in (*seconds, "tests/api/test_store.py")]
-    assert [select(items, name) for name in ("critical", "brief", "rest", "core")] == [
-        [item] for item in items
-    ]
-
-
 @pytest.mark.parametrize(
     ("file", "seconds"),
     [
@@ -172,7 +163,7 @@ def test_unknown_shard_is_rejected():
         select([], "4/3")
 
 
-@pytest.mark.parametrize("prefix", [*CORE, *shards.NOT_CORE, *SCENARIOS, *shards.CRITICAL])
+@pytest.mark.parametrize("prefix", [*CORE, *shards.NOT_CORE, *SCENARIOS])
 def test_core_entry_exists(prefix):
     path, _, test = prefix.partition("::")
     assert (PROJECT / path).exists()
@@ -198,8 +189,11 @@ def test_scenario_is_in_the_core_set_even_if_nightly():
                 "tests/s3/test_erase.py",
             ),
         ),
-        ("pipelines/storage/provisioning/create.py", ("tests/storage/",)),
-        ("pipelines/storage/store/commit.py", ("tests/s3/", "tests/scenarios/", "tests/storage/store/")),
+        ("pipelines/storage/provisioning/create.py", ("tests/storage/", *changed.EVERY_FEATURE)),
+        (
+            "pipelines/storage/store/commit.py",
+            ("tests/s3/", "tests/scenarios/", "tests/storage/store/", *changed.EVERY_FEATURE),
+        ),
         (
             "pipelines/lake/feeds/ordering/canal/event_order.py",
             ("tests/databases/test_replays.py", "tests/lake/feeds/"),
@@ -216,15 +210,30 @@ def test_scenario_is_in_the_core_set_even_if_nightly():
             ),
         ),
         ("pipelines/errors.py", ("tests/",)),
-        ("jobs/launch/cli.py", ("tests/jobs/",)),
+        ("jobs/launch/cli.py", changed.EVERY_FEATURE),
+    ],
+)
+def test_changed_source_selects_its_tests_and_the_source_checks(file, tests):
+    assert set(changed.covering_tests([file])) == {*tests, *changed.SOURCE_CHECKS}
+
+
+@pytest.mark.parametrize(
+    ("file", "tests"),
+    [
         ("tests/s3/test_erase.py", ("tests/s3/test_erase.py",)),
-        ("tests/s3/server.py", ("tests/s3/",)),
+        ("tests/databases/canal/pom.xml", ("tests/databases/",)),
+        ("requirements/runtime.txt", ("tests/",)),
         ("tests/shard_seconds.json", ()),
         ("CHANGELOG.md", ()),
     ],
 )
-def test_changed_file_selects_its_tests(file, tests):
+def test_other_changed_file_selects_its_tests(file, tests):
     assert changed.covering_tests([file]) == tests
+
+
+def test_test_module_selects_its_folder_and_its_importers():
+    assert {"tests/soak/", "tests/s3/test_soak.py"} <= {*changed.covering_tests(["tests/soak/journal.py"])}
+    assert "tests/" in changed.covering_tests(["tests/model/log.py"])  # through tests/harness.py
 
 
 @pytest.mark.parametrize("part", ["operation.py", "targets/target.py", "topics/refresh.py"])
@@ -252,6 +261,11 @@ def test_feed_part_and_its_tests_exist(part):
 
 def test_other_tests_exist():
     prefixes = {prefix for source, tests in changed.OTHER_TESTS.items() for prefix in (source, *tests)}
+    prefixes |= {
+        *changed.SHARED,
+        *changed.SOURCE_CHECKS,
+        *(each.partition("::")[0] for each in changed.EVERY_FEATURE),
+    }
     assert [prefix for prefix in prefixes if not any(PROJECT.glob(f"{prefix}*"))] == []
 
 
