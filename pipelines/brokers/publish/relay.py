@@ -52,7 +52,8 @@ def relay(publisher: Publisher, group: str, topic: str, to_topic: str | None, sp
     membership.commit(context)
     snapshot = context.store.snapshot()
     selection, queues = Selection(membership.subscriptions[0], ()), queues_of(snapshot, topic)
-    client = ClientQueues(selection, queues, StartOptions.for_group(membership.group), context.store, False)
+    start = StartOptions.default(membership.group.consume_from_min_enable)
+    client = ClientQueues(selection, queues, start, context.store, False)
     tracker, locks = OffsetTracker(context, client), HeldQueues(context, group)
     position = tracker.locate(snapshot)
     spread = _record_spread(

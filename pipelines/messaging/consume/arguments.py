@@ -1,5 +1,7 @@
-"""The arguments of `consume` as one value, for the jobs that keep a consumer running."""
+"""The arguments of `consume` as one value, and their validation."""
 
+import math
+import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -7,14 +9,21 @@ from os import PathLike
 from typing import Any, ClassVar
 
 from commitlake.pipelines.engine.plugins.names import UserFunction
+from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.consume.options import (
+    MAX_SUSPEND_MS,
+    MIN_SUSPEND_MS,
     SUSPEND_MS,
     CallOptions,
     ClientOptions,
+    From,
     Model,
     QueueConfig,
+    ReadFrom,
     Rooms,
+    StartOptions,
     conflict,
+    expect_number,
     parse_choice,
     parse_names,
     parse_rooms,
@@ -22,6 +31,12 @@ from commitlake.pipelines.messaging.consume.options import (
 )
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 from commitlake.pipelines.storage.rocketmq.names import TRACE_TOPIC
+from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
+from commitlake.pipelines.times import parse_duration_ms
+
+# The limit of consumeThreadMax in RocketMQ's client.
+MAX_THREADS = 1_000
+MAX_RETRY_DELAY_MS = 365 * 86_400_000
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,19 +97,57 @@ class ConsumerArguments:
             self.rebalance,
         )
 
+    def start_options(self, group: SubscriptionGroupConfig, timestamp_ms: int | None = None) -> StartOptions:
+        """Validate where a queue without an offset starts, given the resolved `timestamp`. The group has the default."""
+        default = StartOptions.default(group.consume_from_min_enable).from_
+        start = default if self.from_ is None else parse_choice("--from", self.from_, From)
+        if (start == From.timestamp) != (timestamp_ms is not None):
+            raise conflict("--from timestamp and --timestamp must be used together.")
+        if start == From.first and not group.consume_from_min_enable:
+            raise BadInput(
+                f"Group {group.group} is not allowed to start at the first message. Use --from last, or run "
+                f"`topics update-group {shlex.quote(group.group)} --from-min-enable`.",
+                code="CONSUME_FROM_FIRST_DISABLED",
+            )
+        ignores_offsets = parse_choice("--read-from", self.read_from, ReadFrom) == ReadFrom.memory
+        return StartOptions(start, timestamp_ms, ignores_offsets, is_default=self.from_ is None)
+
     def call_options(self, group: SubscriptionGroupConfig) -> CallOptions:
         """Validate the arguments for listener calls, and take the missing ones from the group's configuration."""
-        return CallOptions.for_group(
-            group,
-            is_broadcasting=self.is_broadcasting,
-            batch_size=self.batch_size,
-            threads=self.consume_threads,
-            orderly=self.orderly,
-            timeout_minutes=self.consume_timeout,
-            max_reconsume_times=self.max_reconsume_times,
-            suspend_ms=self.suspend_current_queue_time_millis,
-            max_rate=self.max_rate,
-            retry_delays=self.retry_delays,
+        orderly, minutes, max_reconsume_times = self.orderly, self.consume_timeout, self.max_reconsume_times
+        is_broadcasting, suspend_ms = self.is_broadcasting, self.suspend_current_queue_time_millis
+        expect_number("--batch-size", self.batch_size, 1)
+        expect_number("--consume-threads", self.consume_threads, 1, MAX_THREADS)
+        expect_number("--consume-timeout", minutes, 0.0)
+        expect_number("--max-reconsume-times", max_reconsume_times, 0)
+        expect_number("--suspend-current-queue-time-millis", suspend_ms, MIN_SUSPEND_MS, MAX_SUSPEND_MS)
+        if is_broadcasting and orderly:
+            raise conflict("--orderly cannot be combined with --model broadcasting.")
+        if orderly is None:
+            orderly = group.consume_message_orderly and not is_broadcasting
+        if max_reconsume_times is None:
+            # RocketMQ retries orderly messages forever by default (docs/rocketmq/delay-retry-transaction.md 4.7).
+            max_reconsume_times = INT_MAX if orderly and not group.has_retry_limit else group.retry_max_times
+        if self.max_rate is not None:
+            _expect_rate(self.max_rate, self.batch_size)
+        if self.retry_delays is not None and is_broadcasting:
+            raise conflict(
+                "--retry-delays cannot be combined with --model broadcasting, which has no retries."
+            )
+        if self.retry_delays is not None and orderly:
+            raise conflict(
+                f"--retry-delays does not apply to group {group.group}, because an orderly group retries in place. Set "
+                "--suspend-current-queue-time-millis instead, or raise RetryLater in the listener for a longer pause."
+            )
+        return CallOptions(
+            min(self.batch_size, INT_MAX),
+            self.consume_threads,
+            orderly,
+            (group.consume_timeout_minute if minutes is None else minutes) * 60,
+            max_reconsume_times,
+            suspend_ms,
+            self.max_rate,
+            () if self.retry_delays is None else _parse_delays_ms(self.retry_delays),
         )
 
     def expect_no_conflict(self) -> None:
@@ -112,3 +165,27 @@ class ConsumerArguments:
             raise conflict(
                 f"Consuming {TRACE_TOPIC} with --trace would write new traces to that same topic. Omit --trace."
             )
+
+
+def _expect_rate(max_rate: float, batch_size: int) -> None:
+    if type(max_rate) is bool or not isinstance(max_rate, int | float) or not 0 < max_rate < math.inf:
+        raise BadInput(
+            f"--max-rate is {max_rate!r}; expected a number of messages per second above 0.",
+            code="INVALID_OPTION",
+        )
+    if batch_size > max(max_rate / 10, 1):
+        raise conflict(
+            f"--batch-size is {batch_size}, so one call could exceed --max-rate {max_rate:g} by more than a tenth. Lower "
+            f"--batch-size to {max(int(max_rate / 10), 1)}, or raise --max-rate to {10 * batch_size}."
+        )
+
+
+def _parse_delays_ms(delays: str | Sequence[str]) -> tuple[int, ...]:
+    texts = parse_names(delays) if isinstance(delays, str | list | tuple) else []
+    delays_ms = tuple(parse_duration_ms(str(each), name="A delay of --retry-delays") for each in texts)
+    if not delays_ms or max(delays_ms) > MAX_RETRY_DELAY_MS:
+        raise BadInput(
+            f"--retry-delays is {delays!r}; expected one or more durations of up to 365d, such as 1m, 5m and 30m.",
+            code="INVALID_OPTION",
+        )
+    return delays_ms

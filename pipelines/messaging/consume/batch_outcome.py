@@ -84,11 +84,8 @@ class BatchOutcome:
     @property
     def held(self) -> pa.Table:
         """The rows of `failed` whose listener has raised RetryLater. They count as neither consumed nor failed."""
-        return (
-            self.failed.filter(pc.field("return_type") == RETRY_LATER)
-            if self.failed.num_rows
-            else self.failed
-        )
+        failed = self.failed
+        return failed.filter(pc.field("return_type") == RETRY_LATER) if failed.num_rows else failed
 
     @property
     def unsuspended(self) -> pa.Table:

@@ -11,10 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.messaging.consume.batch_outcome import (
-    ERRORS_LISTED,
-    BatchOutcome,
-)
+from commitlake.pipelines.messaging.consume.batch_outcome import ERRORS_LISTED, BatchOutcome
 from commitlake.pipelines.messaging.consume.fetching.batches import (
     Extent,
     FetchBatch,
@@ -131,9 +128,7 @@ class ClientReader:
         filtered = apply_class_filter(
             batch, self._class_filter, run.group.group, self._selection.retry_topics, max_bytes
         )
-        with run.tally.lock:
-            run.tally.counts.filter_errors += len(filtered.errors)
-            run.tally.counts.errors.update(f"class filter: {error}" for error in filtered.errors)
+        run.tally.add_filter_errors(filtered.errors)
         for error, messages in Counter(filtered.errors).most_common(ERRORS_LISTED):
             run.context.info(f"{messages:,} failed: class filter: {error}")
         self._ends |= {each.queue: each.to_offset for each in filtered.stopped}

@@ -6,7 +6,12 @@ import uuid
 from collections.abc import Collection, Mapping, Sequence
 
 from commitlake.pipelines.engine.plugins.rate_limit import RateLimit, gap_seconds
+from commitlake.pipelines.messaging.consume.offsets.committed import read_in_flight
+from commitlake.pipelines.messaging.consume.offsets.position import holds_in
 from commitlake.pipelines.messaging.consume.queues import Queue
+from commitlake.pipelines.reading.query.holds import read_hold_end_ms
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.times import format_time
 
 # After a hold, the other queues go first for at most this long, so that their backlog cannot starve the held ones.
 HEAD_START_SECONDS = 30.0
@@ -66,6 +71,19 @@ class Flow:
     def held_last(self) -> Mapping[Queue, int]:
         """The queues that must let others go first, each with the end of its hold. See `first_in_line`."""
         return self._held_ms if time.monotonic() < self._head_start_ends else {}
+
+    def read_holds(self, context: JobContext, group: str) -> None:
+        """Call `note_holds` with the stored holds, and log a new one."""
+        snapshot = context.store.snapshot()
+        holds = holds_in(read_in_flight(snapshot, group))
+        until_ms = read_hold_end_ms(snapshot, group, context.now_ms) if holds else None
+        if until_ms is not None and until_ms != self.held_until_ms:
+            context.info(
+                f"Group {group} is held until {format_time(until_ms)}, because its listener has raised RetryLater."
+            )
+        self.note_holds(
+            {queue: max(wait.due_ms for wait in waits) for queue, waits in holds.items()}, until_ms
+        )
 
     def note_holds(self, held_ms: Mapping[Queue, int], until_ms: int | None) -> None:
         """Begin a poll, given the end of each queue's stored hold, and of the group's if that is still to come."""

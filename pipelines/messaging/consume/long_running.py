@@ -9,18 +9,19 @@ from commitlake.pipelines.errors import BadInput, Command, StoreError, TableMiss
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.batch_outcome import ConsumeCounts
 from commitlake.pipelines.messaging.consume.consumer import Consumer
-from commitlake.pipelines.messaging.consume.delivery import Delivery
 from commitlake.pipelines.messaging.consume.fetching.tail import LogTail
+from commitlake.pipelines.messaging.consume.member import GroupMember
 from commitlake.pipelines.messaging.consume.offsets.shared import SharedCommits
-from commitlake.pipelines.messaging.consume.options import conflict
+from commitlake.pipelines.messaging.consume.options import CallOptions, conflict
 from commitlake.pipelines.messaging.consume.push.push_delivery import JobSchedule, PushDelivery
 from commitlake.pipelines.messaging.consume.queues.assignment import assign_queues
+from commitlake.pipelines.messaging.consume.rebalancing import RebalancingShare
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.messaging.consume.run import PollLimits, Tally
-from commitlake.pipelines.messaging.consume.statistics import CallStatistics
+from commitlake.pipelines.messaging.consume.share import LongRunningShare, QueueShare
 from commitlake.pipelines.messaging.consume.subscriptions.classes import find_class_filter
 from commitlake.pipelines.messaging.consume.subscriptions.joining import new_subscription
-from commitlake.pipelines.messaging.consume.subscriptions.stored import CLASS, Selection, read_subscriptions
+from commitlake.pipelines.messaging.consume.subscriptions.stored import CLASS, Selection, stored_subscription
 from commitlake.pipelines.messaging.consume.tasks.task_delivery import TaskDelivery
 from commitlake.pipelines.messaging.retry.send_back import group_config
 from commitlake.pipelines.reading.query.queues import expect_topic
@@ -59,20 +60,19 @@ def snapshot_for_polls(store: StoreTables) -> Snapshot:
     return snapshot
 
 
-class LongRunningConsumer:
+class LongRunningConsumer(Consumer):
     """Validates the arguments and loads the listener, without writing anything. One thread at a time may use it.
 
     Args:
         polls_once: The job ends after the first poll, so the consumer only locks the queues that it reads.
-        tail, commits: See `Consumer`. The consumers of a job share them.
+        tail, commits: See `Consumer` and `LongRunningShare`. The consumers of a job share them.
         cycle_hash: See `GroupInstance`.
-
-    Attributes:
-        push: The group's own processes, if the listener can run there. Otherwise it runs in Spark tasks.
 
     Raises:
         BadInput: If an argument is invalid. A state that an operator can change, such as a permission, fails a poll instead.
     """
+
+    _warns_of_stored_filter = True
 
     def __init__(
         self,
@@ -84,50 +84,25 @@ class LongRunningConsumer:
         cycle_hash: str = "",
         commits: SharedCommits | None = None,
     ) -> None:
-        self._context = context
+        member = GroupMember(context, arguments)
+        snapshot, tally = context.store.snapshot(), Tally(context, arguments.group)
+        calls = _validate(snapshot, member)
         self.arguments = arguments
-
-        def choose_delivery(tally: Tally) -> Delivery:
-            return PushDelivery.start(context, arguments, calls, tally, schedule) or TaskDelivery(
-                context, arguments
-            )
-
-        consumer = self._consumer = Consumer(
-            context,
-            arguments,
-            choose_delivery,
-            is_long_running=not polls_once,
-            tail=tail,
-            cycle_hash=cycle_hash,
-            commits=commits,
-        )
+        # Only a poll warns, because the job's first cycle may create the topic.
+        self._precedes_topic = self._awaits_topic(snapshot, warns=False)
         self._versions: object = None
         self._poll_at = -math.inf
-        self._precedes_topic = False
-        consumer.warns_of_stored_filter = True
-        snapshot = context.store.snapshot()
-        group = group_config(snapshot, arguments.group)
-        if consumer.start_options(group).ignores_offsets:
-            raise conflict(
-                "--read-from memory would deliver every message again in each poll. To replay them once, run "
-                "`commitlake reset_offsets`."
-            )
-        calls = arguments.call_options(group)
-        consumer.expect_filter_named(snapshot)
-        if arguments.topic is not None:
-            subscription = new_subscription(snapshot, arguments.group, consumer.subscription, context.now_ms)
-            # An uploaded class is part of the store, and may be added later.
-            if subscription.expression_type == CLASS and ":" in subscription.expression:
-                find_class_filter(snapshot, arguments.group, arguments.topic, subscription.expression)
-            assign_queues(snapshot, consumer.client, Selection(subscription))
-            # Only a poll warns, because the job's first cycle may create the topic.
-            self._precedes_topic = self._awaits_topic(snapshot, warns=False)
-        self.push = consumer.push
-        consumer.delivery.prepare(calls)
-
-    @property
-    def statistics(self) -> CallStatistics:
-        return self._consumer.tally.statistics
+        # The listener runs in the group's own processes if it can, and otherwise in Spark tasks.
+        delivery = PushDelivery.start(context, arguments, calls, tally, schedule) or TaskDelivery(
+            context, arguments
+        )
+        delivery.prepare(calls)
+        if polls_once:
+            share = QueueShare(member, delivery, cycle_hash)
+        else:
+            kind = RebalancingShare if arguments.rebalance else LongRunningShare
+            share = kind(member, delivery, cycle_hash, commits or SharedCommits())
+        super().__init__(share, tally, tail)
 
     @property
     def is_idle_poll_due(self) -> bool:
@@ -136,9 +111,7 @@ class LongRunningConsumer:
     @property
     def is_stalled(self) -> bool:
         """Whether some of the group's messages wait for an operator, or for instances with another filter to stop."""
-        return self._consumer.instances.is_stalled or (
-            self.push is not None and self.push.held_error is not None
-        )
+        return self._share.instances.is_stalled or self.delivery.held_error is not None
 
     def stands_by_for_twin(self, snapshot: Snapshot | None) -> bool:
         """Return whether services whose cycles equal this job's hold all its queues.
@@ -146,34 +119,32 @@ class LongRunningConsumer:
         Args:
             snapshot: Confirms that they still do. Without one, any thread may ask what the last poll has found.
         """
-        instances = self._consumer.instances
+        instances = self._share.instances
         return instances.is_twin_standby and (snapshot is None or not instances.have_changed(snapshot))
 
     def drop_outdated(self, snapshot: Snapshot) -> None:
         """Drop the buffered messages that a change in the store affects. Any thread may call this."""
-        if self.push is not None and self.push.is_busy:
+        if self.delivery.is_busy:
             store = self._context.store
-            self.push.drop_outdated(snapshot if snapshot.store.uri == store.uri else store.snapshot())
+            self.delivery.drop_outdated(snapshot if snapshot.store.uri == store.uri else store.snapshot())
 
     def may_have_work(self, snapshot: Snapshot) -> bool:
         """Return False if a poll would find nothing to do. The consumers of a job can share the snapshot."""
-        instances = self._consumer.instances
+        instances = self._share.instances
         if instances.is_standby and snapshot.store.uri == self._context.store.uri:
             return self.is_idle_poll_due or instances.have_changed(snapshot)  # new messages are not its work
         return (
             snapshot.store.uri != self._context.store.uri
-            or self._consumer.has_due_commit
+            or self._share.has_due_commit
             or self.is_idle_poll_due
             or self._versions_in(snapshot) != self._versions
-            or self._consumer.needs_poll_for_others(snapshot)
-            or self._consumer.delivery.needs_poll(snapshot)
+            or self._others_need_poll(snapshot)
+            or self.delivery.needs_poll(snapshot)
         )
 
     def has_due_handover(self) -> bool:
         """Return whether the consumer rebalances, and a poll would take or release queues."""
-        return self.arguments.rebalance and self._consumer.needs_poll_for_others(
-            self._context.store.snapshot()
-        )
+        return self.arguments.rebalance and self._others_need_poll(self._context.store.snapshot())
 
     def poll(self, limits: PollLimits) -> ConsumeResult:
         """Deliver the messages that are readable now. See `Consumer.poll`."""
@@ -184,25 +155,21 @@ class LongRunningConsumer:
         snapshot = store.snapshot()
         # Read before the poll, so that a concurrent reset is not missed. The poll's own commit costs an idle poll.
         versions = self._versions_in(snapshot)
-        if self._consumer.has_joined or self._consumer.has_subscribed:
+        if self._member.is_stored:
             self._expect_member(snapshot)
         if self._precedes_topic:
-            self._consumer.subscribe(precedes_topic=True)
+            self.subscribe(precedes_topic=True)
             self._precedes_topic = False
-        if not self._consumer.has_joined and self._awaits_topic(snapshot):
+        if not self._member.has_joined and self._awaits_topic(snapshot):
             result = ConsumeResult.of(self.arguments.group, ConsumeCounts())
         else:
-            result = self._consumer.poll(limits)
+            result = super().poll(limits)
         self._versions = versions
         return result
 
-    def close(self) -> ConsumeResult:
-        """See `Consumer.close`."""
-        return self._consumer.close()
-
-    def abandon(self) -> None:
-        """See `Consumer.abandon`."""
-        self._consumer.abandon()
+    def _others_need_poll(self, snapshot: Snapshot) -> bool:
+        # The polls of a paused group do not look at the others, so a change among them would stay due.
+        return not self._is_paused and self._share.needs_poll(snapshot)
 
     def _versions_in(self, snapshot: Snapshot) -> object:
         offsets = partial(snapshot.transaction_version, CONSUMER_OFFSETS)
@@ -230,16 +197,32 @@ class LongRunningConsumer:
         if group not in read_groups(snapshot):
             found, remedy = "has been deleted", Command.of("topics", uri, "create-group", group)
             effect = "resume it"
-        elif topic is None or any(
-            (each.group, each.topic) == (group, topic) for each in read_subscriptions(snapshot)
-        ):
+        elif topic is None or stored_subscription(snapshot, group, topic) is not None:
             return
         else:
             found = f"has been unsubscribed from {topic}"
             remedy = Command.of("subscribe", uri, "--group", group, "--topic", topic)
             effect = "let it start the topic anew, without its earlier offsets"
-        self._consumer.pause(is_last=True)
+        self.pause(is_last=True)
         raise StoreError(
             f"Group {group} {found}. Remove it from this job before the job restarts, or run {remedy} to {effect}.",
             code="CONSUMER_REMOVED",
         )
+
+
+def _validate(snapshot: Snapshot, member: GroupMember) -> CallOptions:
+    group = group_config(snapshot, member.group)
+    if member.start_options(group).ignores_offsets:
+        raise conflict(
+            "--read-from memory would deliver every message again in each poll. To replay them once, run "
+            "`commitlake reset_offsets`."
+        )
+    calls = member.arguments.call_options(group)
+    member.expect_named(snapshot)
+    if (topic := member.arguments.topic) is not None:
+        subscription = new_subscription(snapshot, member.group, member.options, member.context.now_ms)
+        # An uploaded class is part of the store, and may be added later.
+        if subscription.expression_type == CLASS and ":" in subscription.expression:
+            find_class_filter(snapshot, member.group, topic, subscription.expression)
+        assign_queues(snapshot, member.client, Selection(subscription))
+    return calls

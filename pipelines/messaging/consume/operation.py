@@ -9,9 +9,11 @@ from typing import Any
 from commitlake.pipelines.engine.plugins.names import UserFunction
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.consumer import Consumer
+from commitlake.pipelines.messaging.consume.member import GroupMember
 from commitlake.pipelines.messaging.consume.options import QueueConfig, Rooms, conflict
 from commitlake.pipelines.messaging.consume.result import ConsumeResult as ConsumeResult
-from commitlake.pipelines.messaging.consume.run import PollLimits
+from commitlake.pipelines.messaging.consume.run import PollLimits, Tally
+from commitlake.pipelines.messaging.consume.share import QueueShare
 from commitlake.pipelines.messaging.consume.tasks.task_delivery import TaskDelivery
 from commitlake.pipelines.reading.query.queues import deliver_hint, dispatch_hint
 from commitlake.pipelines.storage.store.context import JobContext
@@ -117,7 +119,8 @@ def consume_once(context: JobContext, arguments: ConsumerArguments) -> ConsumeRe
         raise conflict(
             "--rebalance needs a consumer that keeps running. Add --every, or use a Runner in Python."
         )
-    consumer = Consumer(context, arguments, lambda _: TaskDelivery(context, arguments))
+    share = QueueShare(GroupMember(context, arguments), TaskDelivery(context, arguments))
+    consumer = Consumer(share, Tally(context, arguments.group))
     result = consumer.poll(PollLimits())
     consumer.close()
     if result.sent_back:

@@ -1,31 +1,21 @@
 """Classes that hold and validate the options of `consume`, one for each set of related options."""
 
 import json
-import math
-import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from os import PathLike
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from commitlake.pipelines.errors import BadInput, with_period
 from commitlake.pipelines.messaging.consume.allocation import STRATEGIES
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
-from commitlake.pipelines.times import parse_duration_ms
-
-if TYPE_CHECKING:  # a listener's process imports this module, but not PySpark
-    from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 
 Rooms = Sequence[str] | Mapping[str, str]
 QueueConfig = Mapping[str, Sequence[str]]
 
-# The limit of consumeThreadMax in RocketMQ's client.
-MAX_THREADS = 1_000
 # How long an orderly queue pauses after a failure: RocketMQ's default and limits.
 SUSPEND_MS, MIN_SUSPEND_MS, MAX_SUSPEND_MS = 1_000, 10, 30_000
-MAX_RETRY_DELAY_MS = 365 * 86_400_000
 
 
 class Model(StrEnum):
@@ -126,26 +116,8 @@ class StartOptions:
     is_default: bool = field(default=False, compare=False)
 
     @classmethod
-    def for_group(
-        cls,
-        group: SubscriptionGroupConfig,
-        from_: str | None = None,
-        timestamp_ms: int | None = None,
-        read_from: str = ReadFrom.both,
-    ) -> StartOptions:
-        """Validate the options, and take the default start from the group's configuration."""
-        default = From.first if group.consume_from_min_enable else From.last
-        start = default if from_ is None else parse_choice("--from", from_, From)
-        if (start == From.timestamp) != (timestamp_ms is not None):
-            raise conflict("--from timestamp and --timestamp must be used together.")
-        if start == From.first and not group.consume_from_min_enable:
-            raise BadInput(
-                f"Group {group.group} is not allowed to start at the first message. Use --from last, or run "
-                f"`topics update-group {shlex.quote(group.group)} --from-min-enable`.",
-                code="CONSUME_FROM_FIRST_DISABLED",
-            )
-        ignores_offsets = parse_choice("--read-from", read_from, ReadFrom) == ReadFrom.memory
-        return cls(start, timestamp_ms, ignores_offsets, is_default=from_ is None)
+    def default(cls, consume_from_min_enable: bool) -> StartOptions:
+        return cls(From.first if consume_from_min_enable else From.last, is_default=True)
 
 
 @dataclass(frozen=True)
@@ -190,82 +162,6 @@ class CallOptions:
         return (
             self.suspend_ms if requested_ms == -1 else min(max(requested_ms, MIN_SUSPEND_MS), MAX_SUSPEND_MS)
         )
-
-    @classmethod
-    def for_group(
-        cls,
-        group: SubscriptionGroupConfig,
-        *,
-        is_broadcasting: bool = False,
-        batch_size: int = 1,
-        threads: int = 1,
-        orderly: bool | None = None,
-        timeout_minutes: float | None = None,
-        max_reconsume_times: int | None = None,
-        suspend_ms: int = SUSPEND_MS,
-        max_rate: float | None = None,
-        retry_delays: str | Sequence[str] | None = None,
-    ) -> CallOptions:
-        """Validate the options, and take those that are None from the group's configuration."""
-        expect_number("--batch-size", batch_size, 1)
-        expect_number("--consume-threads", threads, 1, MAX_THREADS)
-        expect_number("--consume-timeout", timeout_minutes, 0.0)
-        expect_number("--max-reconsume-times", max_reconsume_times, 0)
-        expect_number("--suspend-current-queue-time-millis", suspend_ms, MIN_SUSPEND_MS, MAX_SUSPEND_MS)
-        if is_broadcasting and orderly:
-            raise conflict("--orderly cannot be combined with --model broadcasting.")
-        if orderly is None:
-            orderly = group.consume_message_orderly and not is_broadcasting
-        if timeout_minutes is None:
-            timeout_minutes = group.consume_timeout_minute
-        if max_reconsume_times is None:
-            # RocketMQ retries orderly messages forever by default (docs/rocketmq/delay-retry-transaction.md 4.7).
-            max_reconsume_times = INT_MAX if orderly and not group.has_retry_limit else group.retry_max_times
-        if max_rate is not None:
-            _expect_rate(max_rate, batch_size)
-        if retry_delays is not None and is_broadcasting:
-            raise conflict(
-                "--retry-delays cannot be combined with --model broadcasting, which has no retries."
-            )
-        if retry_delays is not None and orderly:
-            raise conflict(
-                f"--retry-delays does not apply to group {group.group}, because an orderly group retries in place. Set "
-                "--suspend-current-queue-time-millis instead, or raise RetryLater in the listener for a longer pause."
-            )
-        return cls(
-            min(batch_size, INT_MAX),
-            threads,
-            orderly,
-            timeout_minutes * 60,
-            max_reconsume_times,
-            suspend_ms,
-            max_rate,
-            () if retry_delays is None else _parse_delays_ms(retry_delays),
-        )
-
-
-def _expect_rate(max_rate: float, batch_size: int) -> None:
-    if type(max_rate) is bool or not isinstance(max_rate, int | float) or not 0 < max_rate < math.inf:
-        raise BadInput(
-            f"--max-rate is {max_rate!r}; expected a number of messages per second above 0.",
-            code="INVALID_OPTION",
-        )
-    if batch_size > max(max_rate / 10, 1):
-        raise conflict(
-            f"--batch-size is {batch_size}, so one call could exceed --max-rate {max_rate:g} by more than a tenth. Lower "
-            f"--batch-size to {max(int(max_rate / 10), 1)}, or raise --max-rate to {10 * batch_size}."
-        )
-
-
-def _parse_delays_ms(delays: str | Sequence[str]) -> tuple[int, ...]:
-    texts = parse_names(delays) if isinstance(delays, str | list | tuple) else []
-    delays_ms = tuple(parse_duration_ms(str(each), name="A delay of --retry-delays") for each in texts)
-    if not delays_ms or max(delays_ms) > MAX_RETRY_DELAY_MS:
-        raise BadInput(
-            f"--retry-delays is {delays!r}; expected one or more durations of up to 365d, such as 1m, 5m and 30m.",
-            code="INVALID_OPTION",
-        )
-    return delays_ms
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,7 @@
 import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
@@ -13,7 +13,7 @@ from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.fetching.tail import LogTail
 from commitlake.pipelines.messaging.consume.flow import Flow
 from commitlake.pipelines.messaging.consume.listeners.failure_log import WINDOW_SECONDS, FailureLog
-from commitlake.pipelines.messaging.consume.options import CallOptions, RunLimits
+from commitlake.pipelines.messaging.consume.options import CallOptions, RunLimits, StartOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.held import HeldQueues
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
@@ -27,7 +27,7 @@ class Tally:
     """Counts and logs what a consumer has done. Any thread may add calls.
 
     Attributes:
-        counts: What has happened since the last `take_result`. Change it under `lock`.
+        counts: What has happened since the last `take_result`. The thread of a poll may change any but the calls' counts.
         statistics: The calls since the consumer started.
         sent_back_at: The `time.monotonic` at which buffered failures were last settled.
     """
@@ -36,20 +36,25 @@ class Tally:
         self._context = context
         self.group = group
         self.log = FailureLog(context, group)
-        self.lock = threading.Lock()
+        self._lock = threading.Lock()
         self.counts = ConsumeCounts()
         self.statistics = CallStatistics()
         self.sent_back_at = -math.inf
         self._warned_at: dict[str, float] = {}
 
     def add_calls(self, outcome: BatchOutcome) -> None:
-        with self.lock:
+        with self._lock:
             self.counts.add_calls(outcome)
             self.statistics += outcome.statistics
 
+    def add_filter_errors(self, errors: Sequence[str]) -> None:
+        with self._lock:
+            self.counts.filter_errors += len(errors)
+            self.counts.errors.update(f"class filter: {error}" for error in errors)
+
     def take_result(self, queues_left: int = 0, awaiting_dispatch: int = 0) -> ConsumeResult:
         """Return the counts since the last call. Warns of skipped or repeated messages, once a minute for each cause."""
-        with self.lock:
+        with self._lock:
             counts, self.counts = self.counts, ConsumeCounts()
         now = time.monotonic()
         for cause, warning in counts.warnings().items():
@@ -100,6 +105,7 @@ class ConsumerRun:
 
     context: JobContext
     group: SubscriptionGroupConfig
+    start: StartOptions
     options: CallOptions
     hook: Any
     tally: Tally

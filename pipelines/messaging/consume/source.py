@@ -5,12 +5,13 @@ only if the master is unreachable.
 """
 
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.offsets.committed import read_offsets
 from commitlake.pipelines.reading.query.queues import read_queues
 from commitlake.pipelines.reading.query.replicas import (
@@ -22,6 +23,7 @@ from commitlake.pipelines.reading.query.replicas import (
 )
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig, read_groups
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX
+from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.progress import followed_rows
 from commitlake.pipelines.storage.store.replicas import MASTERS_ID, Replica, read_slaves
@@ -42,6 +44,36 @@ class ConsumerStores:
 
     home: StoreTables
     source: StoreTables
+
+
+class ReplicaChoice:
+    """Applies `--replica` in each poll. `on_failover` is called when another store takes over the offsets."""
+
+    def __init__(
+        self, context: JobContext, arguments: ConsumerArguments, on_failover: Callable[[], None]
+    ) -> None:
+        self._context = context
+        self._arguments = arguments
+        self._on_failover = on_failover
+        self._opened = context.store
+        self._chosen: ConsumerStores | None = None
+
+    def choose(self) -> StoreTables:
+        """Redirect the context's commits to the master, and return the store that serves the messages."""
+        arguments, chosen = self._arguments, self._chosen
+        stores = consumer_stores(self._opened, arguments.replica, arguments.group, arguments.topic)
+        if chosen is not None and stores.home.uri != chosen.home.uri:
+            self._on_failover()
+        if chosen is None or (stores.home.uri, stores.source.uri) != (chosen.home.uri, chosen.source.uri):
+            self._chosen = chosen = stores
+            if stores.source is not stores.home:
+                self._context.info(f"Reading messages from the replica at {stores.source.uri}")
+        self._context.store = chosen.home
+        return chosen.source
+
+    def reset(self) -> None:
+        """Return the context to the store that the job was given."""
+        self._context.store = self._opened
 
 
 def consumer_stores(store: StoreTables, replica: str | None, group: str, topic: str | None) -> ConsumerStores:

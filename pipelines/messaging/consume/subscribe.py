@@ -4,27 +4,16 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.messaging.consume.subscriptions.classes import (
-    find_class_filter,
-    plan_upload,
-)
-from commitlake.pipelines.messaging.consume.subscriptions.filter_checks import (
-    expect_not_sql92,
-    expect_tags,
-    filter_required,
-)
+from commitlake.pipelines.messaging.consume.options import SubscriptionOptions
+from commitlake.pipelines.messaging.consume.subscriptions.classes import find_class_filter, plan_upload
+from commitlake.pipelines.messaging.consume.subscriptions.filter_checks import expect_tags, filter_required
 from commitlake.pipelines.messaging.consume.subscriptions.filter_notes import (
     FilterNote,
     Setter,
     plan_noted_subscribe,
 )
-from commitlake.pipelines.messaging.consume.subscriptions.stored import (
-    CLASS,
-    TAG,
-    Subscription,
-    expect_subscription,
-    stored_subscription,
-)
+from commitlake.pipelines.messaging.consume.subscriptions.joining import new_subscription
+from commitlake.pipelines.messaging.consume.subscriptions.stored import CLASS, stored_subscription
 from commitlake.pipelines.messaging.retry.send_back import group_config, plan_group
 from commitlake.pipelines.reading.filter.class_filters import UploadedClass, expect_uploads
 from commitlake.pipelines.reading.filter.tags import ALL
@@ -85,10 +74,8 @@ def subscribe(
         if stored is not None and not stored.selects_all:
             raise filter_required(stored)
         filter = ALL
-    subscription = Subscription(group, topic, (filter_type or TAG).upper(), filter, context.now_ms)
-    expect_subscription(subscription, context.store.settings)
-    if not filter_type:
-        expect_not_sql92(snapshot, subscription)
+    options = SubscriptionOptions(topic, filter_type, filter)
+    subscription = new_subscription(snapshot, group, options, context.now_ms)
     note = FilterNote(Setter.subscribe, is_confirmed=bool(filter_type) or expect_tags(snapshot, subscription))
     group_config(snapshot, group)  # validates the group before the first write
     if uploaded is not None:

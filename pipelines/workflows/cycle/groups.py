@@ -17,7 +17,6 @@ from commitlake.pipelines.messaging.consume.batch_outcome import ConsumeCounts
 from commitlake.pipelines.messaging.consume.fetching.tail import CycleTail, LogTail
 from commitlake.pipelines.messaging.consume.long_running import LongRunningConsumer, snapshot_for_polls
 from commitlake.pipelines.messaging.consume.offsets.shared import SharedCommits
-from commitlake.pipelines.messaging.consume.push.push_delivery import PushDelivery
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.messaging.consume.run import PollLimits
 from commitlake.pipelines.messaging.consume.statistics import CallStatistics
@@ -57,7 +56,7 @@ class _Member:
 
     @property
     def needs_slot(self) -> bool:
-        return self.consumer.push is None
+        return self.consumer.delivery.needs_slot
 
     def close(self) -> ConsumeResult:
         """Close the consumer, or return the outcome of having done so."""
@@ -148,23 +147,23 @@ class Groups:
                 finally:
                     has_ended.set()
                     # First, because the steps may be waiting for calls.
-                    for _, push in self._pushes():
-                        push.kill()
+                    for member in self._members:
+                        member.consumer.delivery.kill()
         finally:
             self._abandon()
 
     @property
     def is_idle(self) -> bool:
         """Whether no step and no call is running."""
-        return self._steps.is_idle and not any(push.is_busy for _, push in self._pushes())
+        return self._steps.is_idle and not any(each.consumer.delivery.is_busy for each in self._members)
 
     @property
     def held_error(self) -> StoreError | None:
         """An error that names a group of which some queues wait, while the others continue."""
-        for name, push in self._pushes():
-            if (error := push.held_error) is not None:
+        for member in self._members:
+            if (error := member.consumer.delivery.held_error) is not None:
                 return StoreError(
-                    f"Some queues of {name} wait. {error}", code=error.code, remedy=error.remedy
+                    f"Some queues of {member.name} wait. {error}", code=error.code, remedy=error.remedy
                 )
         return None
 
@@ -243,7 +242,7 @@ class Groups:
         totals: dict[str, CallStatistics] = {}
         for consumer in (member.consumer for member in self._members):
             group = consumer.arguments.group
-            totals[group] = totals.get(group, CallStatistics()) + consumer.statistics
+            totals[group] = totals.get(group, CallStatistics()) + consumer.tally.statistics
         return totals
 
     def _close_when_stopped(self, threads: Executor, has_ended: threading.Event) -> None:
@@ -260,10 +259,6 @@ class Groups:
             return None
         with member.in_use:
             return question() if member.closed is None else None
-
-    def _pushes(self) -> list[tuple[str, PushDelivery]]:
-        """Return the names and deliveries of the groups that have their own processes."""
-        return [(each.name, each.consumer.push) for each in self._members if each.consumer.push is not None]
 
     def _abandon(self) -> None:
         for member in self._members:
@@ -334,8 +329,7 @@ class Groups:
     def _note_success(self, member: _Member) -> None:
         """A group's last success is no later than the start of its oldest running call."""
         if not member.consumer.is_stalled:
-            push = member.consumer.push
-            seconds = 0 if push is None else push.oldest_call_seconds
+            seconds = member.consumer.delivery.oldest_call_seconds
             member.succeeded_ms = self._context.now_ms - int(seconds * 1_000)
 
     def _warn_if_slow(self, member: _Member) -> None:

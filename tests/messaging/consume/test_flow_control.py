@@ -76,7 +76,7 @@ class Group(RunningInstances):
         if delivery == "tasks":
             return self.store.consume(group="g", topic="T", listener=listener, now_ms=now_ms, **options)
         instance = self.start(listener, now_ms=now_ms, **options)
-        assert instance.consumer.push is not None
+        assert not instance.consumer.delivery.needs_slot
         return instance.poll().followed_by(instance.stop())
 
     def status(self, now_ms):
@@ -293,7 +293,7 @@ def test_instances_divide_the_rate_by_their_queues(group):
     def rates():
         for instance in running * 3:
             instance.poll()
-        return [instance.consumer.push._pool.rate.per_second for instance in running]
+        return [instance.consumer.delivery._pool.rate.per_second for instance in running]
 
     assert sum(rates()) == 60
     running.pop().stop()

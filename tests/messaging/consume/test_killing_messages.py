@@ -69,7 +69,7 @@ def test_orderly_group_without_a_limit_stops_only_that_queue(job, commitlake, re
     job.new_calls()
     last = job.instance("a", rebalance=False, orderly=True)
     settle(last)
-    error = last.consumer.push.held_error
+    error = last.consumer.delivery.held_error
     assert (error.code, last.consumer.is_stalled, dead_letters(job)) == ("QUEUE_STOPPED", True, [])
     assert [each for each in job.new_calls() if each != "a first"] == ["a other"]
 

@@ -9,18 +9,17 @@ from dataclasses import replace
 import pytest
 
 from commitlake import BadInput, Runner, Store
-from commitlake.pipelines.messaging.consume import allocate
+from commitlake.pipelines.messaging.consume import allocate, rebalancing
 from commitlake.pipelines.messaging.consume.offsets import absent_clients
 from commitlake.pipelines.messaging.consume.offsets.committed import read_offsets
 from commitlake.pipelines.messaging.consume.options import ClientOptions
 from commitlake.pipelines.messaging.consume.push.push_delivery import PushDelivery
-from commitlake.pipelines.messaging.consume.queues import rebalancing
 from commitlake.pipelines.messaging.consume.queues.instances import (
     blocking_holders,
     open_requests,
     request_of,
 )
-from commitlake.pipelines.messaging.consume.queues.rebalancing import allocation_options
+from commitlake.pipelines.messaging.consume.rebalancing import allocation_options
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription
 from commitlake.pipelines.storage.encodings.lease_names import OTHER, WIDER, GroupInstance
 from commitlake.pipelines.storage.store import leases
@@ -193,7 +192,7 @@ def test_queues_move_as_instances_join_stop_and_die(group, monkeypatch, in_tasks
     if in_tasks:
         monkeypatch.setattr(PushDelivery, "start", lambda *_: None)  # as on a Spark cluster
     a, b = group.instance("a"), group.instance("b")
-    assert (b.consumer.push is None) == in_tasks
+    assert b.consumer.delivery.needs_slot == in_tasks
     group.put((0, "first"))
     settle(b)
     group.put((0, "deferred"), (1, "deferred"), dispatch=False)

@@ -5,7 +5,6 @@ import random
 import pytest
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.messaging.consume.options import CallOptions
 from commitlake.pipelines.messaging.consume.retries.survey import RetryRouting
 from commitlake.pipelines.storage.encodings.retry_positions import RetryPositions
 from commitlake.pipelines.storage.metadata.groups import (
@@ -14,6 +13,7 @@ from commitlake.pipelines.storage.metadata.groups import (
     with_group_updated,
 )
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
+from tests.messaging.consume.test_options import call_options
 
 DEFAULT = SubscriptionGroupConfig("g", consume_message_orderly=True)
 
@@ -76,8 +76,8 @@ def test_routing(origin, topic, belongs, is_read):
 )
 def test_an_orderly_group_has_a_retry_limit_only_if_it_was_set(changes, limit):
     group = with_group_updated({"g": DEFAULT}, "g", changes)["g"]
-    assert CallOptions.for_group(group).max_reconsume_times == limit
-    assert CallOptions.for_group(group, max_reconsume_times=7).max_reconsume_times == 7
+    assert call_options(group).max_reconsume_times == limit
+    assert call_options(group, max_reconsume_times=7).max_reconsume_times == 7
     assert (group.without_effect, group.broker_attributes) == ([], {})
 
 

@@ -217,7 +217,7 @@ def test_reading_stops_when_the_replica_is_promoted(
         fail_over(slave, START_MS)
         return copies
 
-    monkeypatch.setattr("commitlake.pipelines.messaging.consume.consumer.consumer_stores", promoted_after)
+    monkeypatch.setattr("commitlake.pipelines.messaging.consume.source.consumer_stores", promoted_after)
     consume = ("--group", "g", "--topic", "T", "--listener", listeners.name("accept"), "--replica", "1")
     assert "no longer follows" in master.job("consume", START_MS, *consume, exit_status=2).stderr
     assert listeners.handed() == []

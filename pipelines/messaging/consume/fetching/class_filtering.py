@@ -13,10 +13,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.plugins.isolation import DEFAULT_LIMIT_SECONDS
 from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch, QueueRange
-from commitlake.pipelines.reading.filter.class_filters import (
-    ClassFilter,
-    verdicts,
-)
+from commitlake.pipelines.reading.filter.class_filters import ClassFilter, verdicts
 
 # The pull size of RocketMQ's clients, in messages (2.5).
 PULL_BATCH_SIZE = 32
@@ -42,7 +39,6 @@ def apply_class_filter(
     group: str,
     retry_topics: Sequence[str],
     max_unpacked_bytes: int,
-    limit_seconds: float = DEFAULT_LIMIT_SECONDS,
 ) -> FilteredBatch:
     """Keep the messages of a batch that the user's filter class accepts. Retries bypass the filter."""
     is_retry = F.col("topic").isin(*retry_topics)
@@ -51,7 +47,7 @@ def apply_class_filter(
         "physical_offset", "queue", "queue_offset", is_retry.alias("is_retry")
     ).toArrow()
     results = verdicts(
-        batch.rows.where(~is_retry), class_filter, group, max_unpacked_bytes, limit_seconds
+        batch.rows.where(~is_retry), class_filter, group, max_unpacked_bytes, DEFAULT_LIMIT_SECONDS
     ).toArrow()
     rows = positions.join(results, "physical_offset")
     queue = rows.column("queue").to_numpy()

@@ -83,25 +83,15 @@ def message_rows(batch: FetchBatch) -> DataFrame:
     return batch.rows.select("queue", *message_columns()).drop(*QUEUE_COLUMNS)
 
 
+@dataclass(frozen=True)
 class ListenerDelivery:
     """Delivers fetch batches to one listener, in at most `max_tasks` Spark tasks at once."""
 
-    def __init__(
-        self,
-        context: JobContext,
-        listener: LoadedListener,
-        options: CallOptions,
-        max_tasks: int | None = None,
-        flow: Flow | None = None,
-    ) -> None:
-        self._context = context
-        self.options = options
-        self._max_tasks = max_tasks
-        self._flow = flow or Flow()
-        self._function = listener.function
-        self._context_slot = listener.context_slot
-        self.is_dataframe = listener.is_dataframe
-        self._hook = listener.hook
+    context: JobContext
+    listener: LoadedListener
+    options: CallOptions
+    max_tasks: int | None
+    flow: Flow
 
     def deliver(
         self,
@@ -119,12 +109,13 @@ class ListenerDelivery:
         Raises:
             StoreError: If the listener cannot be loaded on a worker, or a DataFrame listener returns an invalid result.
         """
-        if self.is_dataframe:
-            note_large_read(self._context.spark)  # the listener may join the messages with anything
+        context, loaded = self.context, self.listener
+        if loaded.is_dataframe:
+            note_large_read(context.spark)  # the listener may join the messages with anything
             return deliver_dataframe(
-                batch, self._function, selection, self._context.store.settings["maxUnpackedBytes"]
+                batch, loaded.function, selection, context.store.settings["maxUnpackedBytes"]
             )
-        context, queues = self._context, [each.queue for each in batch.ranges]
+        queues = [each.queue for each in batch.ranges]
         rows = message_rows(batch)
         if not is_direct:
             # Interleave the queues call by call, so that all advance and orderly ones can use several threads.
@@ -133,9 +124,9 @@ class ListenerDelivery:
             is_small = tasks == 1 and has_one_partition(context.spark)  # then one stage scans and delivers
             rows = rows.coalesce(1) if is_small else rows.repartitionById(tasks, F.col("queue"))
             rows = rows.sortWithinPartitions(call_number, "queue", "queue_offset")
-        elif self._max_tasks is not None:
-            rows = rows.coalesce(self._max_tasks)
-        listener = Listener(self._function, self._context_slot, self._hook, context.fixed_now_ms)
+        elif self.max_tasks is not None:
+            rows = rows.coalesce(self.max_tasks)
+        listener = Listener(loaded.function, loaded.context_slot, loaded.hook, context.fixed_now_ms)
         source = MessageSource(
             selection.subscription.group,
             queues,
@@ -172,16 +163,16 @@ class ListenerDelivery:
         Never more than the available cores: each task has its own time limit, so queued tasks would prolong the batch.
         """
         worthwhile = math.ceil(sum(each.messages for each in batch.ranges) / MESSAGES_PER_TASK)
-        cores = self._context.spark.sparkContext.defaultParallelism
-        if (rate := self._flow.rate) is not None:
-            seconds = self._flow.seconds_per_message  # unknown before the first batch
+        cores = self.context.spark.sparkContext.defaultParallelism
+        if (rate := self.flow.rate) is not None:
+            seconds = self.flow.seconds_per_message  # unknown before the first batch
             needed = callers_for(rate, seconds, self.options.threads) if seconds else worthwhile
             # Tasks do not know of each other, so all may start a call at once. That must fit in a tenth of the rate.
             worthwhile = min(needed, int(rate / 10 / self.options.batch_size))
-        return max(min(worthwhile, len(batch.ranges), cores, self._max_tasks or cores), 1)
+        return max(min(worthwhile, len(batch.ranges), cores, self.max_tasks or cores), 1)
 
     def _task_rates(self, batch: FetchBatch) -> list[RateLimit]:
-        if (rate := self._flow.rate) is None:
+        if (rate := self.flow.rate) is None:
             return []
         tasks = self._task_count(batch)
         entries = [sum(each.messages for each in batch.ranges[task::tasks]) for task in range(tasks)]

@@ -1,7 +1,7 @@
 """Call a listener once, with its hooks, and interpret the result (docs/rocketmq/consume-filter-ha.md 2.6)."""
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Any
@@ -165,17 +165,6 @@ def listener_call(
 def bind_refusal(error: str, listener: Listener, runner: CallRunner) -> Callable[[int], ListenerOutcome]:
     """Return a function that dead-letters the messages of a call, without invoking the listener."""
     return lambda _: ListenerOutcome(-1, -1, "EXCEPTION", error)
-
-
-def notify_of_ended_call(
-    listener: Listener, runner: CallRunner, group: str, messages: Sequence[StoredMessage], return_type: str
-) -> None:
-    """Call the hook's `consume_message_after` for a call whose process ended. The hook's `props` ended with it."""
-    first = messages[0]
-    context = ConsumeMessageContext(
-        group, first.topic, first.queue_id or 0, list(messages), return_type=return_type
-    )
-    runner.notify(getattr(listener.hook, "consume_message_after", None), context)
 
 
 def _interpret(status: Any, context: ConsumeContext, messages: int) -> ListenerOutcome | int:

@@ -76,18 +76,6 @@ class FinishedCalls:
         return cls(rows, suspects, outcome, partial(plan.bind_hook, ended), len(ended))
 
     @property
-    def failed(self) -> list[dict[str, Any]]:
-        """The failed messages, as rows of FAILED."""
-        rows: list[dict[str, Any]] = self.outcome.failed.to_pylist()
-        return rows
-
-    @property
-    def suspended_queues(self) -> list[int]:
-        failed = self.outcome.failed
-        queues: list[int] = failed.column("queue").filter(failed.column("is_suspended")).to_pylist()
-        return queues
-
-    @property
     def error_chars(self) -> int:
         texts = self.outcome.failed.select(["error", "traceback"])
         return sum(pc.sum(pc.utf8_length(column)).as_py() or 0 for column in texts.columns)

@@ -8,11 +8,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from commitlake.pipelines.engine.plugins.call_runner import (
-    Call,
-    CallRunner,
-    CallSeries,
-)
+from commitlake.pipelines.engine.plugins.call_runner import Call, CallRunner, CallSeries
 from commitlake.pipelines.engine.plugins.journal import NOT_CALLED
 from commitlake.pipelines.engine.plugins.rate_limit import RateLimit
 from commitlake.pipelines.messaging.consume.listeners.calls import (
@@ -21,10 +17,10 @@ from commitlake.pipelines.messaging.consume.listeners.calls import (
     ListenerOutcome,
     MessageReader,
     listener_call,
-    notify_of_ended_call,
 )
 from commitlake.pipelines.messaging.consume.options import CallOptions
 from commitlake.pipelines.messaging.consume.queues import QUEUE_COLUMNS, Queue
+from commitlake.pipelines.messaging.consume.status import ConsumeMessageContext
 from commitlake.pipelines.storage.log.message import Columns, StoredMessage
 from commitlake.pipelines.storage.rocketmq.names import original_topic
 from commitlake.pipelines.storage.rocketmq.settings import MAX_UNPACKED_BYTES
@@ -140,12 +136,8 @@ class CallPlan:
 
         return messages_of
 
-    def blocks_queue(self, message: StoredMessage) -> bool:
-        """Return whether a failed message blocks its queue, as an orderly one does until it is out of retries."""
-        return bool(self.blocks_after(message.reconsume_times))
-
     def blocks_after(self, reconsume_times: Any) -> Any:
-        """Like `blocks_queue`, for a retry count or an array of them."""
+        """Return whether a failure at this retry count, or each in an array, blocks its queue, as an orderly one can."""
         return self.options.orderly & (reconsume_times < self.options.max_reconsume_times)
 
     def bind(self, listener: Listener, runner: CallRunner) -> Call:
@@ -162,19 +154,29 @@ class CallPlan:
             if queues[number] in blocked:
                 return NOT_CALLED
             outcome = call(number)
-            if outcome != ALL_SUCCEEDED and any(map(self.blocks_queue, messages_of(number, None))):
+            if outcome != ALL_SUCCEEDED and any(
+                self.blocks_after(each.reconsume_times) for each in messages_of(number, None)
+            ):
                 blocked.add(queues[number])
             return outcome
 
         return call_in_order
 
     def bind_hook(self, ended: Sequence[tuple[int, str]], listener: Listener, runner: CallRunner) -> Call:
-        """Prepare to tell the hook of calls that ended with their process, given as call number and return type."""
-        messages_of = self.message_reader()
+        """Prepare to tell the hook of calls that ended with their process, given as call number and return type.
+
+        The hook's `props` ended with that process.
+        """
+        messages_of, after = self.message_reader(), getattr(listener.hook, "consume_message_after", None)
 
         def notify(index: int) -> int:
             number, return_type = ended[index]
-            notify_of_ended_call(listener, runner, self.source.group, messages_of(number, None), return_type)
+            messages = messages_of(number, None)
+            topic, queue_id = messages[0].topic, messages[0].queue_id or 0
+            context = ConsumeMessageContext(
+                self.source.group, topic, queue_id, messages, return_type=return_type
+            )
+            runner.notify(after, context)
             return 0
 
         return notify

@@ -131,7 +131,8 @@ class _CallScheduler:
         finished = FinishedCalls.of(plan, results, results.states != NOT_CALLED)
         self._is_delivered[finished.rows] = True
         self._outcomes.append(finished.outcome)
-        self._suspended.update(finished.suspended_queues)
+        failed = finished.outcome.failed
+        self._suspended.update(failed.column("queue").filter(failed.column("is_suspended")).to_pylist())
         self._error_chars += finished.error_chars
         if self._error_chars > MAX_ERROR_CHARS or (is_sorted and finished.outcome.invalid_result):
             self._deadline = -math.inf

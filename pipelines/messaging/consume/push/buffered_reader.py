@@ -38,7 +38,7 @@ from commitlake.pipelines.messaging.consume.push.work import BufferedQueue, Pull
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.retries.send_back_failures import SEND_BACK_SECONDS, may_wait
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
-from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription, read_subscriptions
+from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription, subscriptions_of
 from commitlake.pipelines.messaging.consume.tracing import trace_deliveries
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
 from commitlake.pipelines.reading.query.holds import read_hold_end_ms
@@ -190,9 +190,6 @@ class BufferedReader(ClientReader):
             if queue in lost:
                 run.context.warn(lost_queue_warning(queue))
 
-    def flush(self) -> None:
-        self._offsets.flush()
-
     def drop_outdated(self, snapshot: Snapshot) -> None:
         """Drop the buffered messages that a change in the store affects. Any thread may call this."""
         follows_filter = self._run.follows_filter
@@ -204,11 +201,7 @@ class BufferedReader(ClientReader):
         if read_hold_end_ms(snapshot, own.group, self._run.context.now_ms) is not None:
             pool.hold()  # by another instance
         stored = read_offsets(snapshot, own.group, client.offsets_id, client.selection.origin)
-        current = [
-            each
-            for each in read_subscriptions(snapshot)
-            if (each.group, each.topic) == (own.group, own.topic)
-        ]
+        current = subscriptions_of(snapshot, own.group, own.topic)
         is_refiltered = follows_filter and any(
             replace(each, sub_version=own.sub_version) != own for each in current
         )

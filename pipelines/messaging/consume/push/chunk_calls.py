@@ -88,7 +88,7 @@ class ChunkCalls:
         indexes, offsets = (column.to_numpy() for column in outcome.delivered.columns)
         report = ChunkReport(
             finished={index: offsets[indexes == index] for index in np.unique(indexes).tolist()},
-            failed=finished.failed,
+            failed=outcome.failed.to_pylist(),
             seconds=outcome.durations.total_seconds,
             uncalled=self._by_queue(self._plan.rows_of(is_returned)),
             suspects=self._by_queue(finished.suspects),

@@ -100,6 +100,12 @@ class MessagePool:
         return self._failure is not None
 
     @property
+    def send_back_error(self) -> StoreError | None:
+        """Why a queue is held, if its failed messages could not be sent back."""
+        with self._lock:
+            return next(filter(None, (each.send_back_error for each in self._queues.values())), None)
+
+    @property
     def is_clogged(self) -> bool:
         """Whether the errors of the unsettled failures take so much memory that no call starts."""
         return self._error_chars > MAX_ERROR_CHARS
@@ -268,10 +274,8 @@ class MessagePool:
     def backlog(self) -> dict[BufferedQueue, int]:
         """Return the number of messages that wait for a call, for each queue that has unfinished ones."""
         with self._lock:
-            unfinished, stopped = (
-                [each for each in self._queues.values() if each.buffer.messages],
-                self.stopped(),
-            )
+            unfinished = [each for each in self._queues.values() if each.buffer.messages]
+            stopped = self.stopped()
             return {each: 0 if each in stopped else each.buffer.waiting_messages for each in unfinished}
 
     def stopped(self) -> dict[BufferedQueue, int]:

@@ -4,7 +4,7 @@ import math
 import os
 import time
 import uuid
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Protocol
@@ -56,21 +56,10 @@ class JobSchedule(Protocol):
         """Poll before the next interval."""
 
 
-class Handover(Protocol):
-    """How a stopping consumer gives up its queues while some still have calls."""
-
-    def poll_for_handover(self) -> bool:
-        """Release the drained queues if the consumer rebalances. Return False if it does not, or has none left."""
-
-    def release_others(self, busy: Collection[Queue]) -> None:
-        """Commit all offsets, and release the queues whose lock names are not `busy`."""
-
-
 class PushDelivery(Delivery):
-    """Buffers the pulled messages, and has the group's processes call them.
+    """Owns the group's listener processes. It buffers the pulled messages, and has the processes call them."""
 
-    One thread at a time may poll and close it. Any thread may use its properties, and the methods that say so.
-    """
+    needs_slot = False
 
     def __init__(
         self, context: JobContext, processes: GroupProcesses, watch: DeathWatch, schedule: JobSchedule
@@ -121,21 +110,17 @@ class PushDelivery(Delivery):
 
     @property
     def is_busy(self) -> bool:
-        """Whether a call is running outside a poll, or will start without one."""
         return self._processes.is_busy
 
     @property
     def oldest_call_seconds(self) -> float:
-        """How long the oldest running call has lasted, or 0."""
         return self._processes.oldest_call_seconds()
 
     @property
     def held_error(self) -> StoreError | None:
-        """The reason why some queues wait, while the others continue."""
-        for queue in self._pool.queues().values():
-            if (error := queue.send_back_error) is not None:
-                text = f"Their failed messages cannot be sent back. {error}"
-                return StoreError(text, code=error.code, remedy=error.remedy)
+        if (error := self._pool.send_back_error) is not None:
+            text = f"Their failed messages cannot be sent back. {error}"
+            return StoreError(text, code=error.code, remedy=error.remedy)
         return self._stop_error
 
     def prepare(self, options: CallOptions) -> RunningHook:
@@ -153,7 +138,6 @@ class PushDelivery(Delivery):
         )
 
     def drop_outdated(self, snapshot: Snapshot) -> None:
-        """Drop the buffered messages that a change in the store affects. Any thread may call this."""
         try:
             for reader in self._readers:
                 reader.drop_outdated(snapshot)
@@ -168,18 +152,12 @@ class PushDelivery(Delivery):
         self._pool.discard_others(())
 
     def drain_others(self, kept: Collection[Queue], held: Collection[Queue]) -> set[Queue]:
-        """See `MessagePool.drain_others`."""
         if not self._pool.drain_others(kept, held):
             return set()
         self.settle()
         return self._pool.drain_others(kept, held)
 
     def settle(self, next_in_seconds: float = math.inf) -> None:
-        """Send back the failures so far, and commit the offsets that follow from the finished calls.
-
-        Args:
-            next_in_seconds: When the next settlement will come. Failures may wait for it, and their queues' offsets too.
-        """
         failures = []
         for reader in self._readers:
             try:
@@ -202,7 +180,7 @@ class PushDelivery(Delivery):
         trackers: Sequence[OffsetTracker],
         class_filters: Mapping[Subscription, ClassFilter],
     ) -> None:
-        """Pull the messages that are readable now as the buffers make room, and settle their results."""
+        """Pull the messages that are readable now as the buffers make room."""
         pool, rate = self._pool, run.flow.rate
         pool.control_flow(run.flow, None if rate is None else RateLimit(rate, self._rate_file, is_file=True))
         try:
@@ -220,10 +198,13 @@ class PushDelivery(Delivery):
         run.taken_messages, run.taken_bytes = pool.begin_poll(queues, _settings(self._context, run.options))
         self._watch.update(run.locks)
         self._pull_and_wait(run)
+
+    def commit(self, run: ConsumerRun, trackers: Sequence[OffsetTracker]) -> None:
+        pool = self._pool
         self.settle(run.poll.next_in_seconds)
         self._watch.update(run.locks)
-        for reader in readers:
-            reader.flush()
+        for tracker in trackers:
+            tracker.flush()
         stopped = sorted((each.queue, offset) for each, offset in pool.stopped().items())
         self._stop_error = (
             stop_error(self._context.store.uri, run.group.group, *stopped[0]) if stopped else None
@@ -233,32 +214,30 @@ class PushDelivery(Delivery):
         self._raise_failure()
 
     def halt(self, seconds: float) -> bool:
-        """Start no further call, and wait up to some time for the running ones. Return whether they have ended."""
         self._pool.halt()
         return self._pool.wait_for_calls(seconds)
 
-    def finish(self, handover: Handover) -> None:
-        """Continue with the buffered messages for a few seconds, wait for the running calls, and settle them."""
+    def finish(
+        self, hand_over: Callable[[], bool], release_others: Callable[[Collection[Queue]], None]
+    ) -> None:
         self._pool.begin_stop()
         try:
-            while time.monotonic() < self._pool.last_start and handover.poll_for_handover():
+            while time.monotonic() < self._pool.last_start and hand_over():
                 pass
         except StoreError:  # the group may have lost a permission, which must not end its running calls
-            self._finish_calls(handover)
+            self._finish_calls(release_others)
             raise
-        self._finish_calls(handover)
+        self._finish_calls(release_others)
 
     def kill(self) -> None:
-        """End the running calls now, and ignore their results. Any thread may call this."""
         self._processes.kill()
 
     def close(self) -> None:
-        """End the processes. A call that is still running is killed."""
         self.kill()
         self._watch.close()
         self._processes.close()
 
-    def _finish_calls(self, handover: Handover) -> None:
+    def _finish_calls(self, release_others: Callable[[Collection[Queue]], None]) -> None:
         pool, is_reported = self._pool, False
         pool.call_on_room(None)
         for _ in range(2):  # a settlement can call the hook
@@ -268,7 +247,7 @@ class PushDelivery(Delivery):
                     self.settle()
                 if pool.is_winding_down:  # the job may be killed before a slow call ends
                     busy = pool.busy_names()
-                    handover.release_others(busy)
+                    release_others(busy)
                     if busy and not is_reported:
                         is_reported = True
                         names = ", ".join(f"{topic}/{queue_id}" for topic, queue_id in sorted(busy))

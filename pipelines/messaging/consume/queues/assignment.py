@@ -44,6 +44,13 @@ def assign_queues(snapshot: Snapshot, client: ClientOptions, selection: Selectio
     return [queues for owner, queues in assigned.items() if queues and client.client_id in (None, owner)]
 
 
+def queues_by_client(
+    snapshot: Snapshot, client: ClientOptions, selections: Sequence[Selection]
+) -> list[tuple[Selection, list[Queue]]]:
+    """Apply `assign_queues` to each of a consumer's subscriptions."""
+    return [(each, queues) for each in selections for queues in assign_queues(snapshot, client, each)]
+
+
 def queues_of(snapshot: Snapshot, topic: str) -> list[Queue]:
     """Return a topic's configured read queues."""
     topics = read_topics(snapshot)

@@ -4,7 +4,7 @@ Each retry is surveyed once, by the first run that sees it. Later runs for other
 """
 
 import shlex
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TypedDict
 
@@ -17,9 +17,13 @@ from commitlake.pipelines.messaging.consume.offsets.committed import (
     read_offsets,
     read_retry_positions,
 )
-from commitlake.pipelines.messaging.consume.offsets.position import clamped_to_end, skip_warnings
+from commitlake.pipelines.messaging.consume.offsets.position import (
+    ClientQueues,
+    clamped_to_end,
+    skip_warnings,
+)
 from commitlake.pipelines.messaging.consume.offsets.start import first_retry_offset
-from commitlake.pipelines.messaging.consume.options import StartOptions
+from commitlake.pipelines.messaging.consume.options import From, StartOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.assignment import all_queues_of
 from commitlake.pipelines.messaging.consume.subscriptions.stored import (
@@ -98,6 +102,21 @@ def survey_retries(
                 f"`consume --topic {shlex.quote(origin)}`, or `unsubscribe --topic {shlex.quote(origin)}` makes them "
                 "dead letters."
             )
+
+
+def adopted_retries(
+    snapshot: Snapshot, group: str, assigned: Sequence[ClientQueues]
+) -> Iterator[ClientQueues]:
+    """Assign the retries that a run reads although they name none of its topics. See `RetryRouting`."""
+    own = {client.selection.origin for client in assigned}
+    for queue, positions in sorted(read_retry_positions(snapshot, group).items()):
+        for origin in sorted(positions.behind.keys() - own):
+            routing = RetryRouting.of(snapshot, group)
+            for client in assigned:
+                if queue in client.queues and routing.is_read_by(origin, client.selection.subscription.topic):
+                    selection = replace(client.selection, origin=origin)
+                    yield replace(client, selection=selection, queues=[queue], start=StartOptions(From.first))
+                    break
 
 
 def needs_survey(snapshot: Snapshot, group: str) -> bool:

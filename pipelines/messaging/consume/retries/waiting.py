@@ -96,11 +96,12 @@ def dead_letter_waiting(context: JobContext, group: str, topic: str, reason: str
 
 
 def _retry_queue_ends(snapshot: Snapshot, group: str, topic: str) -> list[int]:
-    return [
-        read_log_offsets(snapshot).next_of(*queue)
-        for name in retry_topics_of(snapshot, group, topic)
-        for queue in all_queues_of(snapshot, name)
-    ]
+    queues = _queues_of(snapshot, retry_topics_of(snapshot, group, topic))
+    return [read_log_offsets(snapshot).next_of(*queue) for queue in queues]
+
+
+def _queues_of(snapshot: Snapshot, topics: Sequence[str]) -> list[Queue]:
+    return [queue for topic in topics for queue in all_queues_of(snapshot, topic)]
 
 
 def _dead_letter_once(context: JobContext, group: str, topic: str, reason: str) -> int:
@@ -157,12 +158,7 @@ def _advances_to_end(snapshot: Snapshot, group: str, topic: str) -> list[OffsetA
         for origin, offset in positions.behind.items()
         if routing.belongs_to(origin, topic)
     ]
-    pop_queues = [
-        queue
-        for name in retry_topics_of(snapshot, group, topic)[1:]
-        for queue in all_queues_of(snapshot, name)
-    ]
-    if not pop_queues:
+    if not (pop_queues := _queues_of(snapshot, retry_topics_of(snapshot, group, topic)[1:])):
         return advances
     for queue, bounds in read_queues(snapshot, pop_queues).items():
         advances.append(OffsetAdvance(queue, bounds.max_offset, committed.get(queue, Offset(0)).generation))
@@ -211,7 +207,7 @@ def _waiting_rows(
     """
     committed, log_offsets = _pinned_offsets(snapshot, group), read_log_offsets(snapshot)
     names = sorted({name for topic in topics for name in retry_topics_of(snapshot, group, topic)})
-    queues = [queue for name in names for queue in all_queues_of(snapshot, name)]
+    queues = _queues_of(snapshot, names)
     parts = []
     if not skips_empty or any(
         committed.get(queue, Offset(0)).next_offset < log_offsets.next_of(*queue) for queue in queues

@@ -19,8 +19,8 @@ from commitlake.pipelines.messaging.consume.subscriptions.stored import (
     TAG,
     Subscription,
     expect_subscription,
-    read_subscriptions,
     stored_subscription,
+    subscriptions_of,
 )
 from commitlake.pipelines.messaging.retry.send_back import expect_retries_writable, group_config, plan_group
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
@@ -51,6 +51,10 @@ class GroupMembership:
     new_subscription: Subscription | None
     class_filters: Mapping[Subscription, ClassFilter]
     replaced: Subscription | None = None
+
+    @property
+    def topics(self) -> list[str]:
+        return [each.topic for each in self.subscriptions]
 
     @property
     def changes_filter(self) -> bool:
@@ -96,7 +100,7 @@ def join(
             permissions deny reading the topics or writing retries.
     """
     config = _enabled_group(snapshot, group, is_broadcasting)
-    subscriptions = _stored(snapshot, group, options.topic)
+    subscriptions = subscriptions_of(snapshot, group, options.topic)
     new = replaced = None
     if options.topic is not None:
         expect_topic(snapshot, options.topic)
@@ -120,27 +124,6 @@ def join(
         if each.expression_type == CLASS
     }
     return GroupMembership(config, subscriptions, new, filters, replaced)
-
-
-def first_membership(
-    snapshot: Snapshot, group: str, options: SubscriptionOptions, now_ms: int
-) -> GroupMembership:
-    """Work out the subscriptions of a run that cannot read yet. Unlike `join`, it never replaces a stored filter.
-
-    Raises:
-        BadInput: If the group cannot be created, or a new subscription is invalid.
-    """
-    config, stored = group_config(snapshot, group), _stored(snapshot, group, options.topic)
-    if stored or options.topic is None:
-        return GroupMembership(config, stored, None, {})
-    new = new_subscription(snapshot, group, options, now_ms)
-    return GroupMembership(config, [new], new, {})
-
-
-def _stored(snapshot: Snapshot, group: str, topic: str | None) -> list[Subscription]:
-    return [
-        each for each in read_subscriptions(snapshot) if each.group == group and topic in (None, each.topic)
-    ]
 
 
 def requested_subscription(group: str, options: SubscriptionOptions, now_ms: int = 0) -> Subscription:

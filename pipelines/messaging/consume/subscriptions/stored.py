@@ -72,11 +72,16 @@ def read_subscriptions(snapshot: Snapshot) -> list[Subscription]:
     ]
 
 
+def subscriptions_of(snapshot: Snapshot, group: str, topic: str | None = None) -> list[Subscription]:
+    """Read a group's subscriptions: to one topic, or else all."""
+    return [
+        each for each in read_subscriptions(snapshot) if each.group == group and topic in (None, each.topic)
+    ]
+
+
 def stored_subscription(snapshot: Snapshot, group: str, topic: str) -> Subscription | None:
     """Read a group's subscription to a topic, if it has one."""
-    return next(
-        (each for each in read_subscriptions(snapshot) if (each.group, each.topic) == (group, topic)), None
-    )
+    return next(iter(subscriptions_of(snapshot, group, topic)), None)
 
 
 class SubscriptionCount(TypedDict):

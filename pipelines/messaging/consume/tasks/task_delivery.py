@@ -62,9 +62,6 @@ class TaskDelivery(Delivery):
         ends = read_unverified_log_offsets(snapshot)
         return any(offset < ends.next_of(*queue) for queue, offset in self._reached)
 
-    def release(self) -> None:
-        self.forget()  # each poll has settled its own calls
-
     def forget(self) -> None:
         self._reached = ()
 

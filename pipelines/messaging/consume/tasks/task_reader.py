@@ -16,11 +16,7 @@ from commitlake.pipelines.messaging.consume.client_reader import (
     lost_queue_warning,
 )
 from commitlake.pipelines.messaging.consume.fetching import pacing
-from commitlake.pipelines.messaging.consume.fetching.batches import (
-    FetchBatch,
-    QueueRange,
-    next_ranges,
-)
+from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch, QueueRange, next_ranges
 from commitlake.pipelines.messaging.consume.flow import first_in_line
 from commitlake.pipelines.messaging.consume.listeners.batch_job import ListenerDelivery
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
@@ -87,7 +83,7 @@ class TaskReader(ClientReader):
         if run.has_reached_limit() or self._is_held or run.flow.held_until_ms is not None:
             return None
         self._abandon([queue for queue in self._starts if not self._owns(queue)])
-        options, is_dataframe = run.options, self._delivery.is_dataframe
+        options, is_dataframe = run.options, self._delivery.listener.is_dataframe
         one_round = options.batch_size * max(options.threads, len(self._starts))
         entries = self._pace.entries(
             self._batch_seconds(),
@@ -120,7 +116,7 @@ class TaskReader(ClientReader):
 
     def _batch_seconds(self) -> float:
         run = self._run
-        if run.poll.interval_seconds == math.inf or self._delivery.is_dataframe:
+        if run.poll.interval_seconds == math.inf or self._delivery.listener.is_dataframe:
             return run.batch_seconds()
         return min(run.batch_seconds(), pacing.STOPPABLE_BATCH_SECONDS)
 
