@@ -4,7 +4,6 @@ from typing import Annotated, Any
 
 import typer
 
-from commitlake.jobs.launch.command_line import EXIT_FAILED
 from commitlake.jobs.launch.input_options import INPUT_PATHS, message_input_options
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.panels import FIRST, in_panels
@@ -30,14 +29,11 @@ from commitlake.jobs.launch.repeating import (
 )
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.engine.runtime.task_slots import LISTENERS
-from commitlake.pipelines.lake.targets.result import closing_error
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.transaction.state_source import CHECK_TIMEOUT_SECONDS
-from commitlake.pipelines.monitoring.execution.step_context import StepContext
 from commitlake.pipelines.monitoring.metrics.server import LOOPBACK
+from commitlake.pipelines.workflows.cycle.arguments import CycleArguments
 from commitlake.pipelines.workflows.cycle.consumers_file import ConsumersFile
-from commitlake.pipelines.workflows.cycle.operation import run_single_cycle
-from commitlake.pipelines.workflows.cycle.rounds import Cycle, CycleResult
 from commitlake.pipelines.workflows.cycle.service import QueueService
 
 
@@ -107,10 +103,10 @@ def run_cycle(
     for_: For = None,
     metrics_port: MetricsPort = None,
     metrics_host: MetricsHost = LOOPBACK,
-) -> CycleResult | dict[str, Any]:
+) -> dict[str, Any]:
     """Run the queue: put new messages, dispatch, deliver due messages, resolve transactions and call listeners."""
     schedule = schedule_of(every, for_, metrics_port)
-    cycle = Cycle(
+    arguments = CycleArguments(
         messages=input_ or None,
         batch_id=batch_id,
         on_bad=on_bad,
@@ -125,33 +121,18 @@ def run_cycle(
         force_clock=force_clock,
         materialize=materialize,
         inbox=inbox,
+        maintain=maintain,
         grown_since=grown_since,
     )
-    if every is None and consumers is None:
-        return _run_single_cycle(run, cycle, maintain)
     file = None if consumers is None else ConsumersFile.read(consumers)
-    # A checker waits in a task too.
-    listeners = (0 if file is None else len(file.consumers)) + (cycle.checker is not None)
-    run.session_settings |= CONCURRENT_STEPS | ({LISTENERS: str(listeners)} if listeners else {})
-    service = QueueService(run, schedule, cycle, file, maintain)
+    if every is not None or file is not None:
+        # A checker waits in a task too.
+        listeners = (0 if file is None else len(file.consumers)) + (arguments.checker is not None)
+        run.session_settings |= CONCURRENT_STEPS | ({LISTENERS: str(listeners)} if listeners else {})
+    # The session may have the settings that the maintenance of a large store needs, although the cycle is small.
+    has_own_session = run.workload.is_short and not run.workload.is_small
+    service = QueueService(run, schedule, arguments, file, has_own_session=has_own_session)
     return run_job(run, service, schedule, metrics_port, metrics_host)
-
-
-def _run_single_cycle(run: Run, cycle: Cycle, maintain: bool) -> CycleResult | dict[str, Any]:
-    small = None
-    if maintain and run.workload.is_short and not run.workload.is_small:
-        # The session has the settings that the maintenance of a large store needs, but the cycle is small.
-        small = StepContext(run, run.run_id)
-        small.begin()
-    outcome = run_single_cycle(run, cycle, maintain, small)
-    result = outcome.result
-    assert result is not None
-    if outcome.failure is not None:
-        run.end_with(EXIT_FAILED, str(outcome.failure))
-        return result.as_dict() | {"error_code": outcome.failure.code}
-    if result.materialize is not None and result.materialize.errors:
-        run.end_with(EXIT_FAILED, str(closing_error(result.materialize)))
-    return result
 
 
 if __name__ == "__main__":

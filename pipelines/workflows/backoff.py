@@ -1,10 +1,10 @@
-"""Isolate the steps of a round from each other's failures."""
+"""Isolate the steps of a round from each other's failures, and report those."""
 
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 
-from commitlake.pipelines.errors import StoreError, as_store_error
+from commitlake.pipelines.errors import StoreError, as_store_error, capitalized
 from commitlake.pipelines.storage.store.context import JobContext
 
 # The pause after a failure doubles with each further failure, up to the maximum.
@@ -123,6 +123,33 @@ class Backoff:
         has_changed, self.failures = errors != self.errors, StepFailures(pauses, errors)
         if has_changed:
             self._report(errors)
+
+
+def reporting_backoff(context: JobContext, is_repeating: bool) -> Backoff:
+    """Return a `Backoff` that warns when a step begins to fail, and reports when it recovers."""
+    known: Mapping[str, StoreError] = {}
+
+    def report(errors: Mapping[str, StoreError]) -> None:
+        nonlocal known
+        for name, error in errors.items():
+            if str(error) != str(known.get(name)):
+                outcome = "has failed, and is tried again after a pause" if is_repeating else "has failed"
+                context.warn(f"{capitalized(name)} {outcome}. {error}")
+        for name in known.keys() - errors.keys():
+            context.info(f"{name} has recovered")
+        known = errors
+
+    return Backoff(context, "STEP_FAILED", report=report)
+
+
+def step_failure(backoff: Backoff) -> StoreError | None:
+    """Return an error that names the failing steps, and has the code and text of the first. None if none fails."""
+    if not (names := sorted(backoff.errors)):
+        return None
+    first = backoff.errors[names[0]]
+    return StoreError(
+        f"{capitalized(' and '.join(names))} failed. {first}", code=first.code, remedy=first.remedy
+    )
 
 
 def _only[T](values: Mapping[str, T], names: Collection[str]) -> dict[str, T]:

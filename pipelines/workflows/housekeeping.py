@@ -33,7 +33,7 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.written_tables import WrittenTables
 from commitlake.pipelines.times import system_time_ms
 from commitlake.pipelines.workflows import daily_maintenance
-from commitlake.pipelines.workflows.step_reports import reporting_backoff, step_failure
+from commitlake.pipelines.workflows.backoff import reporting_backoff, step_failure
 from commitlake.pipelines.workflows.steps import Steps
 from commitlake.schemas import COMMITLOG, Table
 

@@ -12,15 +12,13 @@ import pytest
 
 from commitlake import BadInput, Store
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.messaging.delay.operation import DeliverResult
+from commitlake.pipelines.messaging.delay.operation import DeliverResult, deliver_due
 from commitlake.pipelines.messaging.produce.operation import PutResult, put_messages
-from commitlake.pipelines.storage.dispatch.operation import DispatchResult
-from commitlake.pipelines.workflows.cycle.rounds import CycleResult, _run_round
 from commitlake.pipelines.workflows.repeating import runner
 from tests.blocking import press_ctrl_c_in
 from tests.harness import HALF, SCHEDULE, START_MS, StoreHarness, place
 
-IDLE_ROUND = CycleResult(dispatch=DispatchResult(0, 0, 0), deliver=DeliverResult(0, 0, None), rounds=1)
+NOTHING_DUE = DeliverResult(0, 0, None)
 
 
 @pytest.mark.slow
@@ -117,7 +115,7 @@ def test_ends_changed_after_validation_run_as_validated(
         return put_messages(*arguments, **options)
 
     monkeypatch.setattr(
-        "commitlake.pipelines.workflows.cycle.rounds.put_messages", put_while_the_producer_writes
+        "commitlake.pipelines.workflows.cycle.cycle.put_messages", put_while_the_producer_writes
     )
     source = store.input({"topic": "T", "body": "put first"})
     found = store.job("run_cycle", START_MS + 1_000, "--input", source, "--ends", ends).result
@@ -164,13 +162,13 @@ def test_session_runs_many_rounds(
     store = harness(messageDelayLevel="1s")
     ticks = []
 
-    def a_tick(*of_tick: Any) -> CycleResult:
+    def a_tick(*of_tick: Any) -> DeliverResult:
         ticks.append(of_tick)
         if len(ticks) > 1 and len(store.rows()) == 2:
             os.kill(os.getpid(), signal.SIGTERM)
-        return _run_round(*of_tick)
+        return deliver_due(*of_tick)
 
-    monkeypatch.setattr("commitlake.pipelines.workflows.cycle.rounds._run_round", a_tick)
+    monkeypatch.setattr("commitlake.pipelines.workflows.cycle.cycle.deliver_due", a_tick)
     source = store.input({"topic": "T", "body": "b", "delay_level": 1})
     run = store.commitlake(
         "run_cycle", "--store", store.store.uri, "--input", source, "--every", 0.5, "--for", 120, "--quiet"
@@ -189,12 +187,12 @@ def test_next_round_uses_a_changed_setting(
     store = harness()
     seen = []
 
-    def a_round(run: Run, *_: object) -> CycleResult:
+    def a_round(run: Run, *_: object) -> DeliverResult:
         seen.append(run.store.settings["transactionCheckMax"])
         store.job("settings", START_MS, "set", "transactionCheckMax=3")
-        return IDLE_ROUND
+        return NOTHING_DUE
 
-    monkeypatch.setattr("commitlake.pipelines.workflows.cycle.rounds._run_round", a_round)
+    monkeypatch.setattr("commitlake.pipelines.workflows.cycle.cycle.deliver_due", a_round)
     store.job("run_cycle", START_MS, "--every", 0.1, "--for", 4)
     assert seen[:2] == [15, 3]
 
@@ -206,15 +204,15 @@ def test_repeating_cycle_stops_on_a_signal(
     store = harness()
     calls = []
 
-    def a_round(run: Run, *_: object) -> CycleResult:
+    def a_round(run: Run, *_: object) -> DeliverResult:
         calls.append(run)
         if sent == signal.SIGTERM:  # which the step at hand survives
             os.kill(os.getpid(), sent)
         else:
             press_ctrl_c_in("repeat")
-        return IDLE_ROUND
+        return NOTHING_DUE
 
-    monkeypatch.setattr("commitlake.pipelines.workflows.cycle.rounds._run_round", a_round)
+    monkeypatch.setattr("commitlake.pipelines.workflows.cycle.cycle.deliver_due", a_round)
     before = signal.getsignal(signal.SIGTERM)
     run = store.commitlake("run_cycle", "--store", store.store.uri, "--every", 600)
     assert run.exit_status == 0, run.stderr

@@ -48,7 +48,7 @@ class MaterializeResult(OperationResult):
         skipped: Rows not applied to an upsert target, because the key, order or deletion is unknown or they repeat an
             expired message.
         next_offset: The physical offset up to which all these targets are complete. None without targets.
-        failed_targets: Targets that could not be refreshed. Only `run_cycle` returns this instead of raising.
+        failed_targets: Targets that could not be refreshed. The result is then part of a `PartialFailureError`.
         errors: The error of each of those.
         tables: Each table of the change feeds, whether or not it changed. None without feeds. A feed counts as one target,
             and each of its stopped tables as a failed one.

@@ -47,13 +47,13 @@ def deliver(context: JobContext) -> DeliverResult:
         BadInput: If the store is a slave.
     """
     result = deliver_due(context)
-    return replace(result, next_due_ms=next_delivery_ms(context, result))
+    return replace(result, next_due_ms=next_delivery_ms(context, result, context.now_ms))
 
 
-def next_delivery_ms(context: JobContext, delivered: DeliverResult) -> int | None:
-    """Return when the next pending message is due, given the latest result of `deliver_due`."""
+def next_delivery_ms(context: JobContext, delivered: DeliverResult, after_ms: int) -> int | None:
+    """Return the first due time after `after_ms`, given the latest result of `deliver_due`."""
     snapshot = context.store.snapshot()
-    due_times = () if is_mirror(snapshot) else (next_due_ms(snapshot, context.now_ms), delivered.next_due_ms)
+    due_times = () if is_mirror(snapshot) else (next_due_ms(snapshot, after_ms), delivered.next_due_ms)
     return min((due_ms for due_ms in due_times if due_ms is not None), default=None)
 
 

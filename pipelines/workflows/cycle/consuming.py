@@ -11,11 +11,11 @@ from commitlake.pipelines.monitoring.metrics.job_metrics import JobReadings
 from commitlake.pipelines.reading.query.queues import coverage_if_behind
 from commitlake.pipelines.storage.store.change_signal import begin_cycle
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.workflows.backoff import reporting_backoff, step_failure
 from commitlake.pipelines.workflows.cycle.groups import Groups
-from commitlake.pipelines.workflows.cycle.traffic import TrafficLog
+from commitlake.pipelines.workflows.cycle.reporter import TrafficLog
 from commitlake.pipelines.workflows.repeating.runner import RepeatingJob, Round
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
-from commitlake.pipelines.workflows.step_reports import reporting_backoff, step_failure
 from commitlake.pipelines.workflows.steps import Steps
 from commitlake.schemas import CONSUME_QUEUE
 

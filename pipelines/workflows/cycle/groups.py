@@ -170,6 +170,8 @@ class Groups:
     def start_polls(self) -> None:
         """Start a poll of each consumer that may have work, and is neither running nor paused."""
         self._steps.collect_ended()
+        if not self._members:
+            return
         snapshot = snapshot_for_polls(self._context.store)
         running = self._steps.uncollected
         self._waiting = []

@@ -1,29 +1,22 @@
 """The run_cycle operation."""
 
 from collections.abc import Sequence
-from dataclasses import replace
-from functools import partial
+from dataclasses import fields
 
 from pyspark.sql import DataFrame
 
-from commitlake.pipelines.brokers.remoting.errors import PartialFailureError
-from commitlake.pipelines.engine.runtime.query_size import note_large_read
-from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.messaging.inputs.files import InputPaths
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.inputs.requests import RequestSource
 from commitlake.pipelines.messaging.transaction.state_source import CHECK_TIMEOUT_SECONDS, Checkers
+from commitlake.pipelines.monitoring.execution.run import BaseRun
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.workflows import daily_maintenance
+from commitlake.pipelines.workflows.cycle.arguments import CycleArguments
 from commitlake.pipelines.workflows.cycle.consumers_file import ConsumersFile
-from commitlake.pipelines.workflows.cycle.grown_topics import last_dispatched_append, topics_grown_since
-from commitlake.pipelines.workflows.cycle.rounds import Cycle
-from commitlake.pipelines.workflows.cycle.rounds import CycleResult as CycleResult
+from commitlake.pipelines.workflows.cycle.result import CycleResult as CycleResult
 from commitlake.pipelines.workflows.cycle.service import QueueService
-from commitlake.pipelines.workflows.housekeeping import Housekeeping, housekeeping_afterwards
-from commitlake.pipelines.workflows.repeating.runner import Round
+from commitlake.pipelines.workflows.repeating.runner import result_or_raise, run_rounds
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
-from commitlake.pipelines.workflows.step_reports import reporting_backoff, step_failure
 
 
 def run_cycle(
@@ -65,7 +58,7 @@ def run_cycle(
         check_timeout_seconds: See `check_transactions`.
         until_quiet: Repeat the round until it appends nothing, at most 100 times.
         force_clock: See `put_messages`.
-        materialize: Finally refresh the registered materialized tables. One that fails is logged and counted.
+        materialize: Finally refresh the registered materialized tables. One that fails does not stop the others.
         inbox: A local directory to which `Producer` sends. Its files are put first, and then deleted.
         consumers: A TOML file that lists consumer groups. After the round, they consume their messages concurrently.
         maintain: Run the daily maintenance and compact small files, if either is due. The maintenance applies any
@@ -75,68 +68,12 @@ def run_cycle(
 
     Raises:
         BadInput: If an argument or input is invalid, or the store is a slave.
-        PartialFailureError: If a group or the maintenance failed. The other steps ran, and its `result` has the counts.
+        PartialFailureError: If a group, a refresh or the maintenance failed. The other steps ran, and its `result` has
+            the counts.
     """
-    cycle = Cycle(
-        messages=messages,
-        input_options=input_options,
-        batch_id=batch_id,
-        on_bad=on_bad,
-        skip_change_commits=skip_change_commits,
-        ends=ends,
-        checker=checker,
-        outcomes=outcomes,
-        producer_group=producer_group,
-        check_timeout_seconds=check_timeout_seconds,
-        until_quiet=until_quiet,
-        force_clock=force_clock,
-        materialize=materialize,
-        inbox=inbox,
-        grown_since=grown_since,
-    )
-    if consumers is None:
-        outcome = run_single_cycle(context, cycle, maintain)
-    else:
-        outcome = _run_with_groups(context, cycle, ConsumersFile.read(consumers), maintain)
-    assert outcome.result is not None
-    if (failure := outcome.failure) is not None:
-        raise PartialFailureError(str(failure), code=failure.code, result=outcome.result) from failure
-    return outcome.result
-
-
-def run_single_cycle(
-    context: JobContext, cycle: Cycle, maintain: bool, cycle_context: JobContext | None = None
-) -> Round[CycleResult]:
-    """Run a cycle without consumer groups, and then the maintenance and compaction that are due.
-
-    Args:
-        cycle_context: Runs the cycle instead of `context`, in a session of its own.
-    """
-    dispatched_before = last_dispatched_append(context)
-
-    def with_grown_topics(result: CycleResult) -> CycleResult:
-        return replace(result, grown_topics=topics_grown_since(context, dispatched_before, cycle.grown_since))
-
-    if not maintain:
-        return Round(with_grown_topics(cycle.run(cycle_context or context)))
-    housekeeping, backoff = Housekeeping(context, maintains=True), reporting_backoff(context, False)
-    with housekeeping.running():
-        result = cycle.run(cycle_context or context)
-        make_active(context.spark)
-        if daily_maintenance.is_due_in_cycle(context.store.snapshot(), context.now_ms):
-            note_large_read(context.spark)
-            step = partial(daily_maintenance.maintain_and_record, context, "run_cycle")
-            result = replace(result, maintain=backoff.attempt("the maintenance", step))
-        elif result.dispatch.queue_entries:  # the log has grown
-            housekeeping.finish()
-    return Round(with_grown_topics(result), step_failure(backoff) or housekeeping.failure)
-
-
-def _run_with_groups(
-    context: JobContext, cycle: Cycle, file: ConsumersFile, maintain: bool
-) -> Round[CycleResult]:
-    service = QueueService(context, Schedule(None), cycle, file, maintain)
-    with housekeeping_afterwards(context, maintain), service.running():
-        first, last = service.run_round().result, service.finish()
-    assert first is not None
-    return Round(first if last.result is None else first.followed_by(last.result), last.failure)
+    given = locals()
+    arguments = CycleArguments(**{each.name: given[each.name] for each in fields(CycleArguments)})
+    assert isinstance(context, BaseRun), "a cycle is a whole job, not a step of another"
+    file = None if consumers is None else ConsumersFile.read(consumers)
+    once = Schedule(None)
+    return result_or_raise(*run_rounds(context, QueueService(context, once, arguments, file), once))

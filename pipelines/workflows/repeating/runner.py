@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 
+from commitlake.pipelines.brokers.remoting.errors import PartialFailureError
 from commitlake.pipelines.errors import StoreError, as_store_error, is_missing_file
 from commitlake.pipelines.monitoring.execution.history import record_run
 from commitlake.pipelines.monitoring.execution.result_line import result_line
@@ -60,6 +61,10 @@ class RepeatingJob[R: OperationResult](ABC):
         """Complete the work of earlier rounds, and return its outcome if there was any."""
         return None
 
+    def needs_housekeeping(self) -> bool:
+        """Return whether the finished job ends with a pass of the housekeeping."""
+        return True
+
     def readings(self) -> JobReadings:
         """Return the metrics that only the running job knows."""
         return JobReadings()
@@ -92,7 +97,8 @@ def run_rounds[R: OperationResult](
 
     def finish() -> Round[R] | None:
         outcome = job.finish()
-        housekeeping.finish()
+        if job.needs_housekeeping():
+            housekeeping.finish()
         return outcome if housekeeping.failure is None else with_failure(outcome or Round(None))
 
     def with_failure(outcome: Round[R]) -> Round[R]:
@@ -111,6 +117,15 @@ def run_rounds[R: OperationResult](
         tally.add(finish)
     assert tally.total is not None, "the first round has a result"
     return tally.total, tally.last
+
+
+def result_or_raise[R: OperationResult](total: R, last: Round[R]) -> R:
+    """Return the result of `run_rounds`, or raise it as a PartialFailureError if the last round has failed."""
+    if (failure := last.failure) is not None:
+        raise PartialFailureError(
+            str(failure), code=failure.code, result=total, remedy=failure.remedy
+        ) from failure
+    return total
 
 
 class _Tally[R: OperationResult]:

@@ -5,22 +5,21 @@ from typing import Any
 
 from commitlake.api.method import call_instead
 from commitlake.api.run import LibraryRun
-from commitlake.pipelines.brokers.remoting.errors import PartialFailureError
 from commitlake.pipelines.engine.runtime.temporary_files import protect_temporary_files
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.options import expect_number
 from commitlake.pipelines.monitoring.metrics.server import LOOPBACK
 from commitlake.pipelines.storage.store.result import OperationResult
+from commitlake.pipelines.workflows.cycle.arguments import CycleArguments
 from commitlake.pipelines.workflows.cycle.consumers_file import ConsumersFile
 from commitlake.pipelines.workflows.cycle.consuming import ConsumerRounds
-from commitlake.pipelines.workflows.cycle.rounds import Cycle
 from commitlake.pipelines.workflows.cycle.service import QueueService
 from commitlake.pipelines.workflows.repeating.importing import ImportRounds
 from commitlake.pipelines.workflows.repeating.materializing import MaterializeRounds
 from commitlake.pipelines.workflows.repeating.remote import SyncRounds, archive_rounds, publish_rounds
 from commitlake.pipelines.workflows.repeating.replicating import ReplicationRounds
-from commitlake.pipelines.workflows.repeating.runner import RepeatingJob, run_rounds
+from commitlake.pipelines.workflows.repeating.runner import RepeatingJob, result_or_raise, run_rounds
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
 
 
@@ -30,11 +29,10 @@ def _queue_service(
     messages: Any = None,
     *,
     consumers: str | None = None,
-    maintain: bool = True,
     **options: Any,
 ) -> QueueService:
     file = None if consumers is None else ConsumersFile.read(consumers)
-    return QueueService(context, schedule, Cycle(messages=messages, **options), file, maintain)
+    return QueueService(context, schedule, CycleArguments(messages=messages, **options), file)
 
 
 def _consumer_rounds(context: LibraryRun, schedule: Schedule, **arguments: Any) -> ConsumerRounds:
@@ -103,12 +101,7 @@ class Runner:
         def repeated(context: LibraryRun, *arguments: Any, **options: Any) -> Any:
             protect_temporary_files(context.spark)  # the session may be the caller's own
             job = _JOBS[name](context, self._schedule, *arguments, **options)
-            total, last = run_rounds(context, job, self._schedule, *self._metrics)
-            if (failure := last.failure) is not None:
-                raise PartialFailureError(
-                    str(failure), code=failure.code, result=total, remedy=failure.remedy
-                ) from failure
-            return total
+            return result_or_raise(*run_rounds(context, job, self._schedule, *self._metrics))
 
         result: Result = call_instead(method, repeated, args, kwargs)
         return result

@@ -1,31 +1,25 @@
 """A backlog in the inbox holds back the timers, which it could cancel, and nothing else."""
 
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
-from commitlake.api.method import OperationMethod
-from commitlake.pipelines.messaging.delay.checkpoint import DeferredCheckpoint
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.messaging.delay.operation import DeliverResult
 from commitlake.pipelines.messaging.inbox import operation
-from commitlake.pipelines.workflows.cycle.rounds import Cycle, CycleMode
-from commitlake.pipelines.workflows.cycle.waiting_timers import WaitingTimers
+from commitlake.pipelines.workflows.cycle.arguments import CycleArguments
+from commitlake.pipelines.workflows.cycle.deferral import Dispatcher
+from commitlake.pipelines.workflows.cycle.reporter import CycleReporter
+from commitlake.pipelines.workflows.cycle.service import QueueService
+from commitlake.pipelines.workflows.repeating.schedule import Schedule
 from tests.harness import START_MS
 from tests.messaging.inbox.drains import DrainingStore, drop
 from tests.stored import log_records
 
 
-def run_once(context, cycle):
-    return cycle.run(context)
-
-
-class CyclingStore(DrainingStore):
-    cycle = OperationMethod(run_once, "run_cycle")
-
-
 @pytest.mark.slow
 def test_backlog_holds_back_only_timers(spark, opened, inbox, monkeypatch):
-    store = CyclingStore(spark, opened().uri)
+    store = DrainingStore(spark, opened().uri)
     timers = {"early": 1_000, "cancelled": 8_000, "held": 9_000}
     for number, (key, wait_ms) in enumerate(timers.items()):
         timer = {"body": key, "unique_key": key, "deliver_at_ms": START_MS + wait_ms}
@@ -38,12 +32,15 @@ def test_backlog_holds_back_only_timers(spark, opened, inbox, monkeypatch):
     ):
         drop(inbox, f"shop-{4 + number}.jsonl", message, modified_ms=START_MS + 2_000)
 
-    cycle, seen = Cycle(inbox=str(inbox), mode=CycleMode.SERVICE_REPEATING), []
     # A service with groups keeps its checkpoint in memory, once the store has one.
-    deferral = SimpleNamespace(checkpoint=DeferredCheckpoint(), on_append=lambda: None, dispatched_to=0)
-    for _ in range(3):
-        delivered = store.cycle(replace(cycle, deferral=deferral), now_ms=START_MS + 20_000).deliver.delivered
-        seen.append((delivered, cycle.waiting_timers.due_ms))
+    monkeypatch.setattr(Dispatcher, "can_defer", lambda _: True)
+    monkeypatch.setattr(Dispatcher, "after_cycle", lambda _: SimpleNamespace(is_due=False))
+    run, seen = Run("run_cycle", store.uri, START_MS + 20_000), []
+    with run.at_end:
+        service = QueueService(run, Schedule(1), CycleArguments(inbox=str(inbox), maintain=False))
+        with service.running():
+            for _ in range(3):
+                seen.append((service.run_round().result.deliver.delivered, service.readings().held_due_ms))
     assert seen == [(2, START_MS + 8_000), (0, START_MS + 8_000), (1, None)]
     assert store.deliver(now_ms=START_MS + 30_000).delivered == 0
     bodies = [bytes(row.body) for row in log_records(store) if row.topic == "T"]
@@ -51,7 +48,10 @@ def test_backlog_holds_back_only_timers(spark, opened, inbox, monkeypatch):
 
 
 def test_log_says_when_timers_start_and_stop_waiting():
-    held, lines = WaitingTimers(), []
+    lines = []
+    context = SimpleNamespace(now_ms=0, info=lambda _: lines.append(context.now_ms // 1_000))
+    reporter = CycleReporter(context, 1, ())
     for second, due_ms in [(0, None), (10, 5_000), (69, 5_000), (70, 5_000), (71, None), (72, None)]:
-        held.note(SimpleNamespace(now_ms=second * 1_000, info=lambda _: lines.append(second)), due_ms)  # noqa: B023
+        context.now_ms = second * 1_000
+        reporter.note_step("deliver", DeliverResult(0, 0, None, due_ms))
     assert lines == [10, 70, 71]

@@ -6,8 +6,8 @@ import uuid
 from contextlib import contextmanager
 
 from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.workflows.cycle.arguments import CycleArguments
 from commitlake.pipelines.workflows.cycle.consumers_file import ConsumersFile
-from commitlake.pipelines.workflows.cycle.rounds import Cycle
 from commitlake.pipelines.workflows.cycle.service import QueueService
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
 
@@ -88,7 +88,7 @@ def running(store, project, every=1, **options):
     run = Run("run_cycle", store.uri)
     with run.at_end:
         job = QueueService(
-            run, Schedule(every), Cycle(**options), project and ConsumersFile.read(str(project.file))
+            run, Schedule(every), CycleArguments(**options), project and ConsumersFile.read(str(project.file))
         )
         with job.running():
             yield Service(job)

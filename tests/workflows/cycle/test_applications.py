@@ -11,7 +11,7 @@ import pytest
 
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.listeners import failure_log
-from commitlake.pipelines.workflows.cycle import traffic
+from commitlake.pipelines.workflows.cycle import reporter
 from tests.messaging.consume.push.test_processes import until
 from tests.workflows.cycle.queue import Project, running
 from tests.workflows.cycle.test_service import offset, put, queue  # noqa: F401
@@ -222,7 +222,7 @@ def test_changes_drop_the_messages_behind_a_slow_call(spark, queue, tmp_path):  
 
 
 def test_log_names_failures_and_summarizes_the_rest(queue, tmp_path, capsys, monkeypatch):  # noqa: F811
-    monkeypatch.setattr(traffic, "SUMMARY_SECONDS", 0)
+    monkeypatch.setattr(reporter, "SUMMARY_SECONDS", 0)
     monkeypatch.setattr(failure_log, "WINDOW_SECONDS", 3600)
     name = f"app_{uuid.uuid4().hex}"
     (tmp_path / f"{name}.py").write_text(

@@ -9,8 +9,7 @@ from commitlake.pipelines.engine.runtime.task_slots import has_one_slot
 from commitlake.pipelines.messaging.consume.push.push_delivery import PushDelivery
 from commitlake.pipelines.reading.query.queues import is_up_to_date
 from commitlake.pipelines.workflows.cycle import checks, groups
-from commitlake.pipelines.workflows.cycle.rounds import Cycle
-from commitlake.pipelines.workflows.cycle.standby import cycle_hash
+from commitlake.pipelines.workflows.cycle.arguments import CycleArguments, cycle_hash
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
 from tests.harness import HALF
 from tests.model.log import read_properties
@@ -142,7 +141,7 @@ def test_service_without_a_producer_group_does_not_start(spark, new_store, sourc
 
 def test_services_with_the_same_named_checkers_are_interchangeable():
     def work(**checkers):
-        return cycle_hash(Cycle(checker=checkers), 1, True)
+        return cycle_hash(CycleArguments(checker=checkers), 1)
 
     assert work(a="m:f", b="m:g") == work(b="m:g", a="m:f") != work(a="m:g", b="m:f")
     assert work(a=print) == ""

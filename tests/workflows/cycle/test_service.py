@@ -298,7 +298,7 @@ def test_stop_commits_and_releases_despite_a_long_round_and_a_slow_call(queue, p
         while "slow" not in project.calls("g"):
             service.round()
         assert offset(queue, "g") == offset(queue, "other") == 1
-        service.job._schedule.stop()
+        service.job._cycle.schedule.stop()
         # The thread of the rounds does nothing meanwhile.
         while held(queue) != [1] or read_locks(queue.snapshot(), "other"):
             time.sleep(0.1)

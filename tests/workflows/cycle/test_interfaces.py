@@ -1,0 +1,88 @@
+"""The command, the library and the `Runner` report a cycle's failure alike."""
+
+import json
+import shutil
+import threading
+
+import pytest
+
+from commitlake import BadInput, PartialFailureError, Runner, Store
+from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
+from commitlake.pipelines.workflows import daily_maintenance
+from commitlake.pipelines.workflows.cycle import cycle
+from commitlake.schemas import JOB_RUNS
+from tests.harness import START_MS
+from tests.lake.scenario import Scenario
+from tests.workflows.cycle.queue import Project
+
+
+@pytest.mark.slow
+def test_failed_refresh_fails_the_run(harness, tmp_path):
+    orders = Scenario(harness(), "id INT")
+    orders.append({"id": 1})
+    orders.materialize()
+    shutil.rmtree(orders.to)
+    store, file = orders.api, Project(tmp_path).with_groups(g={}).file
+    options = {"materialize": True, "maintain": False, "now_ms": START_MS}
+
+    def failed_runs():
+        runs = store.snapshot().rows(JOB_RUNS)
+        return [json.loads(run.result)["error_code"] for run in runs if run.status == "failed"]
+
+    for _ in range(2):  # the second has nothing to write
+        with pytest.raises(PartialFailureError) as raised:
+            store.run_cycle(**options)
+        assert (raised.value.code, raised.value.result.materialize.failed_targets) == ("TARGET_NOT_FOUND", 1)
+    assert failed_runs() == ["TARGET_NOT_FOUND"] * 2
+
+    for call in (
+        lambda: store.run_cycle(consumers=file, **options),
+        lambda: Runner(every=1, for_seconds=0).run(store.run_cycle, **options),
+    ):
+        with pytest.raises(PartialFailureError) as raised:
+            call()
+        assert (raised.value.code, raised.value.result.materialize.failed_targets) == ("TARGET_NOT_FOUND", 1)
+
+    for more in ((), ("--consumers", file), ("--every", 1, "--for", 0)):
+        run = orders.harness.job(
+            "run_cycle", START_MS, "--materialize", "--no-maintain", *more, exit_status=1
+        )
+        assert (run.result["error_code"], run.result["materialize"]["failed_targets"]) == (
+            "TARGET_NOT_FOUND",
+            1,
+        )
+
+
+@pytest.mark.slow
+def test_single_cycle_maintains_last_despite_an_invalid_input(spark, new_store, tmp_path, monkeypatch):
+    steps, refresh = [], cycle.refresh_registered
+
+    def maintain(_):
+        steps.append(("maintain", threading.current_thread()))
+        return MaintainResult(0, 0, 0, 0)
+
+    def noting_refresh(*arguments, **options):
+        steps.append(("refresh", threading.current_thread()))
+        return refresh(*arguments, **options)
+
+    monkeypatch.setattr(daily_maintenance, "is_maintenance_due", lambda *_: True)
+    monkeypatch.setattr(daily_maintenance, "maintain_as_scheduled", maintain)
+    monkeypatch.setattr(cycle, "refresh_registered", noting_refresh)
+    with pytest.raises(BadInput) as raised:
+        Store(spark, new_store().uri).run_cycle(tmp_path / "missing", materialize=True)
+    assert raised.value.code == "PATH_NOT_FOUND"
+    assert steps == [("refresh", threading.current_thread()), ("maintain", threading.current_thread())]
+
+
+@pytest.mark.slow
+def test_next_due_time_includes_a_message_that_falls_due_during_the_refresh(harness, monkeypatch):
+    scenario, refresh = harness(messageDelayLevel="1s"), cycle.refresh_registered
+    scenario.put(START_MS, {"topic": "T", "delay_level": 1})
+
+    def slow_refresh(context, **options):
+        context.fixed_now_ms = START_MS + 5_000
+        return refresh(context, **options)
+
+    monkeypatch.setattr(cycle, "refresh_registered", slow_refresh)
+    delivered = scenario.job("run_cycle", START_MS, "--materialize", "--no-maintain").result["deliver"]
+    assert (delivered["delivered"], delivered["next_due_ms"]) == (0, START_MS + 1_000)
