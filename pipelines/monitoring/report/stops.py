@@ -35,16 +35,14 @@ def read_stops(snapshot: Snapshot, now_ms: int) -> dict[str, GroupStop]:
     if not stopped:
         return {}
     uri = master_of(snapshot) or snapshot.store.uri
-    return {
-        group: describe_stop(
-            uri,
-            group,
-            state,
-            held_queues(snapshot, group, now_ms),
-            snapshot.rows(CONSUMER_OFFSETS, group=group),
-        )
-        for group, state in stopped.items()
-    }
+
+    def stop_of(group: str, state: GroupState) -> GroupStop:
+        if state.name == PAUSED:
+            return describe_stop(uri, group, state)
+        offsets = snapshot.rows(CONSUMER_OFFSETS, group=group)
+        return describe_stop(uri, group, state, held_queues(snapshot, group, now_ms), offsets)
+
+    return {group: stop_of(group, state) for group, state in stopped.items()}
 
 
 def describe_stop(

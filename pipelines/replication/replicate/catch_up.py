@@ -88,6 +88,7 @@ def _warn_of_unreplicated(context: JobContext, old: StoreTables) -> None:
         )
     try:
         offsets = [store.snapshot().rows(CONSUMER_OFFSETS) for store in (context.store, old)]
+        repeated = unreplicated_consumption(*offsets)
     except Exception as failure:  # damage in the old master must not stop a failover
         if context.is_interruption(failure):
             raise
@@ -95,7 +96,7 @@ def _warn_of_unreplicated(context: JobContext, old: StoreTables) -> None:
             f"the consumer offsets of the old master cannot be compared: {describe_failure(failure)}"
         )
         return
-    for group, messages in unreplicated_consumption(*offsets):
+    for group, messages in repeated:
         context.warn(
             f"group {group} will consume up to {plural(messages, 'message')} again, because its latest offsets were not "
             "replicated"

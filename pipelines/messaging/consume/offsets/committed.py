@@ -237,9 +237,8 @@ def plan_reset(snapshot: Snapshot, group: str, targets: Mapping[Queue, int], now
     changed: dict[str, dict[Queue, Offset]] = {}
     for topic, of_topic in groupby(sorted(targets), key=lambda queue: queue[0]):
         queues, config = list(of_topic), read_topics(snapshot).get(topic)
-        others = {(topic, queue_id) for queue_id in range(config.read_queue_nums if config else 0)} - {
-            *queues
-        }
+        queue_count = config.read_queue_nums if config else 0
+        others = {(topic, queue_id) for queue_id in range(queue_count)} - set(queues)
         for client_id in clients_of(snapshot, group, topic):
             known = _offsets_of(client_id, rows)
             is_preset = not has_started(topic, known) and not others <= known.keys()

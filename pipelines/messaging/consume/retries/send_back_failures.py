@@ -42,7 +42,7 @@ def may_wait(
         return False
     rows = with_delays(pa.Table.from_pylist(failed, FAILED))
     latest_ms = rows["failed_ms"].to_numpy() + _DELAY_SHARE * rows["delay_ms"].to_numpy()
-    return bool(now_ms + seconds * 1_000 < latest_ms.min())
+    return bool((now_ms + seconds * 1_000 < latest_ms).all())
 
 
 def send_back_failures(
