@@ -12,8 +12,6 @@ from tests.engine.plugins.test_isolation import bind, own_process  # noqa: F401
 from tests.harness import START_MS
 from tests.storage.log.test_python_code import project  # noqa: F401
 
-pytestmark = pytest.mark.slow
-
 SHOP = """
 import dataclasses, multiprocessing
 from concurrent.futures import ProcessPoolExecutor
@@ -108,6 +106,7 @@ def test_driver_function_starts_processes_from_the_current_directory(tmp_path, m
         del sys.modules["shop_here"]
 
 
+@pytest.mark.slow
 def test_process_of_a_passed_listener_reads_a_broadcast_variable(project, spark, new_store):  # noqa: F811
     project({"shop.py": BROADCASTS})
     shop = importlib.import_module("shop")
