@@ -5,6 +5,7 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -23,20 +24,63 @@ from commitlake.pipelines.storage.store.row_filter import equal_to
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CUTS
-from tests.brokers.export_store.test_export_store import files_of, without_padding
+from tests.brokers.export_store.test_export_store import files_of
 from tests.conftest import JobRun, write_jsonl
-from tests.harness import START_MS
+from tests.harness import START_MS, StoreHarness
 from tests.maintenance.validate.damages import lose_data
-from tests.scenarios.processes import end, start
+
+EXPORT_MODULE = "commitlake.pipelines.brokers.export_store.export"
+# Copying an export would fill the holes of its sparse files, which have 1 GB by default.
+SMALL_FILES = {
+    "mappedFileSizeCommitLog": "4096",
+    "mappedFileSizeConsumeQueue": "200",
+    "maxIndexNum": "8",
+    "maxHashSlotNum": "4",
+}
+MESSAGE = {"topic": "T", "queue_id": 0, "body": "a"}
+
+
+def run_export(store: StoreHarness, exit_status: int = 0) -> JobRun:
+    return store.job("export_store", START_MS, "--to", store.directory / "export", exit_status=exit_status)
+
+
+def interrupt_export(store: StoreHarness, step: str) -> None:
+    with patch(f"{EXPORT_MODULE}.{step}", side_effect=RuntimeError("killed")):
+        run_export(store, exit_status=1)
+
+
+def put_and_export(store: StoreHarness) -> None:
+    store.put(START_MS, MESSAGE)
+    run_export(store)
+
+
+@pytest.fixture
+def exported(prepared: Callable[..., StoreHarness]) -> StoreHarness:
+    """A store whose only message is in `export`."""
+    return prepared(put_and_export, **SMALL_FILES)
+
+
+@pytest.fixture
+def export(exported: StoreHarness) -> Path:
+    return exported.directory / "export"
+
+
+def append_as_a_broker(export: Path, content: bytes) -> None:
+    with (export / "commitlog" / f"{0:020d}").open("r+b") as segment:
+        segment.seek(json.loads((export / NOTE).read_text())["end_offset"])
+        segment.write(content)
+
+
+def record_truncation(store: StoreTables) -> None:
+    truncation = store.spark.createDataFrame([(1, 0)], CUTS.columns)
+    commit(store, lambda snapshot: Plan((snapshot.replace(CUTS, truncation, equal_to(append_seq=1)),)))
 
 
 @pytest.mark.slow
 def test_repeated_export_writes_only_new_data(
     commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
-    store = new_store(
-        mappedFileSizeCommitLog="4096", mappedFileSizeConsumeQueue="200", maxIndexNum="8", maxHashSlotNum="4"
-    )
+    store = new_store(**SMALL_FILES)
     at, to = ("--store", store.uri), ("--to", tmp_path / "export")
 
     def put(name: str, rows: int) -> None:
@@ -129,104 +173,53 @@ def test_concurrently_changed_export_is_rejected(
     assert files_of(tmp_path / "export") == whole
 
 
-def test_export_extended_by_a_broker_is_rejected(
-    commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
-) -> None:
-    store = new_store(mappedFileSizeCommitLog="4096")
-    at, to = ("--store", store.uri), ("--to", tmp_path / "export")
-    commitlake(
-        "put_messages", *at, "--input", write_jsonl(tmp_path / "m.jsonl", [{"topic": "T", "body": "a"}])
-    )
-    assert commitlake("export_store", *at, *to).exit_status == 0
-    segment = tmp_path / "export" / "commitlog" / f"{0:020d}"
-    content = bytearray(segment.read_bytes())
-    end = json.loads((tmp_path / "export" / "commitlake-export.json").read_text())["end_offset"]
-    content[end] = 1
-    segment.write_bytes(content)
-    run = commitlake("export_store", *at, *to)
-    assert run.exit_status == 2
-    assert "a broker has appended to it" in run.stderr
+def test_export_extended_by_a_broker_is_rejected(exported: StoreHarness, export: Path) -> None:
+    append_as_a_broker(export, b"\1")
+    assert "a broker has appended to it" in run_export(exported, exit_status=2).stderr
 
 
-def test_export_with_offsets_advanced_by_a_broker_is_rejected(
-    commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
-) -> None:
+def test_export_with_offsets_advanced_by_a_broker_is_rejected(exported: StoreHarness, export: Path) -> None:
     """Consuming appends nothing, and a broker rewrites the offsets file even if no offset changed."""
-    at, to = ("--store", store.uri), ("--to", tmp_path / "export")
-    commitlake(
-        "put_messages", *at, "--input", write_jsonl(tmp_path / "m.jsonl", [{"topic": "T", "body": "a"}])
-    )
-    assert commitlake("export_store", *at, *to).exit_status == 0
-    offsets = tmp_path / "export" / "config" / "consumerOffset.json"
+    offsets = export / "config" / "consumerOffset.json"
     offsets.write_text('{"dataVersion":{"counter":7},"offsetTable":{}}')
-    assert commitlake("export_store", *at, *to).exit_status == 0
+    run_export(exported)
     read = '{"dataVersion":{"counter":7},"offsetTable":{"T@g":{0:1}}}'
     offsets.write_text(read)
-    rejected = commitlake("export_store", *at, *to)
-    assert rejected.exit_status == 2
-    assert "changed the consumer offsets" in rejected.stderr
+    assert "changed the consumer offsets" in run_export(exported, exit_status=2).stderr
     assert offsets.read_text() == read
 
 
 @pytest.mark.nightly
-def test_interrupted_export_resumes(
-    commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
-) -> None:
-    at, to = ("--store", store.uri), ("--to", tmp_path / "export")
-    commitlake(
-        "put_messages", *at, "--input", write_jsonl(tmp_path / "m.jsonl", [{"topic": "T", "body": "a"}])
-    )
-    assert commitlake("export_store", *at, *to).exit_status == 0
-    whole = files_of(tmp_path / "export" / "commitlog")
-    shutil.rmtree(tmp_path / "export" / "commitlog")
-    (tmp_path / "export" / "commitlake-export.json").unlink()
-    (tmp_path / "export" / "_export").mkdir()
-    (tmp_path / "export" / "_export" / "part").write_text("half a file")
-    assert commitlake("export_store", *at, *to).exit_status == 0
-    assert files_of(tmp_path / "export" / "commitlog") == whole
-    assert not (tmp_path / "export" / "_export").exists()
+def test_interrupted_export_resumes(exported: StoreHarness, export: Path) -> None:
+    whole = files_of(export / "commitlog")
+    shutil.rmtree(export / "commitlog")
+    (export / "commitlake-export.json").unlink()
+    (export / "_export").mkdir()
+    (export / "_export" / "part").write_text("half a file")
+    run_export(exported)
+    assert files_of(export / "commitlog") == whole
+    assert not (export / "_export").exists()
 
 
-def test_truncation_rewrites_the_export(
-    commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
-) -> None:
-    at, to = ("--store", store.uri), ("--to", tmp_path / "export")
-    rows = [{"topic": "T", "queue_id": 0, "body": "a"}]
-    commitlake("put_messages", *at, "--input", write_jsonl(tmp_path / "a.jsonl", rows))
-    assert commitlake("export_store", *at, *to).exit_status == 0
-    stale = tmp_path / "export" / "consumequeue" / "gone" / "0" / f"{0:020d}"
+def test_truncation_rewrites_the_export(exported: StoreHarness, export: Path) -> None:
+    stale = export / "consumequeue" / "gone" / "0" / f"{0:020d}"
     stale.parent.mkdir(parents=True)
     stale.write_bytes(b"entries of rows that were cut off")
-    truncation = store.spark.createDataFrame([(1, 0)], CUTS.columns)
-    commit(store, lambda snapshot: Plan((snapshot.replace(CUTS, truncation, equal_to(append_seq=1)),)))
-    again = commitlake("export_store", *at, *to)
-    assert (again.exit_status, again.result["messages"]) == (0, 1), again.stderr
+    record_truncation(exported.store)
+    assert run_export(exported).result["messages"] == 1
     assert not stale.exists()
 
 
 @pytest.mark.slow
 def test_export_with_a_missing_segment_is_rewritten_even_after_interruption(
-    commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    exported: StoreHarness, export: Path
 ) -> None:
-    at, export = ("--store", store.uri), tmp_path / "export"
-    rows = [{"topic": "T", "queue_id": 0, "body": "a"}]
-    commitlake("put_messages", *at, "--input", write_jsonl(tmp_path / "a.jsonl", rows))
-    assert commitlake("export_store", *at, "--to", export).exit_status == 0
-
-    def segments() -> dict[Path, tuple[int, bytes]]:
-        return {
-            path: (path.stat().st_size, without_padding(path)) for path in (export / "commitlog").iterdir()
-        }
-
-    first = segments()
-    for path in first:
+    first = files_of(export / "commitlog")
+    for path in (export / "commitlog").iterdir():
         path.unlink()
-    with monkeypatch.context() as killed:
-        killed.setattr("commitlake.pipelines.brokers.export_store.export.write_segments", lambda *_: 1 // 0)
-        assert commitlake("export_store", *at, "--to", export).exit_status == 1
-    again = commitlake("export_store", *at, "--to", export)
-    assert (again.exit_status, again.result["messages"]) == (0, 1), again.stderr
-    assert segments() == first
+    interrupt_export(exported, "write_segments")
+    assert run_export(exported).result["messages"] == 1
+    assert files_of(export / "commitlog") == first
 
 
 @pytest.mark.nightly
@@ -239,9 +232,7 @@ def test_interrupted_incremental_export_resumes(
         commitlake("put_messages", *at, "--input", write_jsonl(tmp_path / f"{name}.jsonl", rows))
         with monkeypatch.context() as killed:
             if name == "second":
-                killed.setattr(
-                    "commitlake.pipelines.brokers.export_store.export.read_settled", lambda *_: 1 // 0
-                )
+                killed.setattr(f"{EXPORT_MODULE}.read_settled", lambda *_: 1 // 0)
             run = commitlake("export_store", *at, *to)
             assert run.exit_status == (1 if name == "second" else 0), run.stderr
     assert (tmp_path / "export" / "abort").exists()
@@ -254,78 +245,45 @@ def test_interrupted_incremental_export_resumes(
 @pytest.mark.slow
 @pytest.mark.parametrize("is_first", [True, False])
 def test_interrupted_export_opened_by_a_broker_is_rejected(
-    commitlake: Callable[..., JobRun],
-    store: StoreTables,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    is_first: bool,
+    exported: StoreHarness, export: Path, is_first: bool
 ) -> None:
     """A 5.x broker writes its process id to `abort` and deletes it on shutdown. A 4.x broker writes a checkpoint."""
-    export = tmp_path / "export"
-    arguments = ("export_store", "--store", store.uri, "--to", export)
-    for body in ("first", "second"):
-        rows = [{"topic": "T", "queue_id": 0, "body": body}]
-        commitlake(
-            "put_messages", "--store", store.uri, "--input", write_jsonl(tmp_path / f"{body}.jsonl", rows)
-        )
-        if body == "first" and not is_first:
-            assert commitlake(*arguments).exit_status == 0
-    with monkeypatch.context() as killed:
-        killed.setattr("commitlake.pipelines.brokers.export_store.export.read_settled", lambda *_: 1 // 0)
-        assert commitlake(*arguments).exit_status == 1
+    if is_first:
+        shutil.rmtree(export)
+    exported.put(START_MS, MESSAGE | {"body": "second"})
+    interrupt_export(exported, "read_settled")
     abort = export / "abort"
     log = files_of(export / "commitlog")
     assert abort.read_bytes() == b""
     abort.write_text("4711")
-    running = commitlake(*arguments)
+    running = run_export(exported, exit_status=2)
     abort.unlink()
-    ended = commitlake(*arguments)
+    ended = run_export(exported, exit_status=2)
     abort.touch()
     (export / "checkpoint").write_bytes(bytes(4096))
-    running_4 = commitlake(*arguments)
+    running_4 = run_export(exported, exit_status=2)
     (export / "checkpoint").unlink()
     for run in (running, ended, running_4):
-        assert run.exit_status == 2, run.stderr
         assert "a broker has been started on it" in run.stderr
     assert files_of(export / "commitlog") == log
-    assert commitlake(*arguments).exit_status == 0
+    run_export(exported)
     assert (export / "checkpoint").stat().st_size > 0
 
 
-def test_truncated_export_extended_by_a_broker_is_rejected(
-    commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
-) -> None:
-    export = tmp_path / "export"
-    at = ("--store", store.uri)
-    rows = [{"topic": "T", "queue_id": 0, "body": "a"}]
-    commitlake("put_messages", *at, "--input", write_jsonl(tmp_path / "a.jsonl", rows))
-    assert commitlake("export_store", *at, "--to", export).exit_status == 0
-    truncation = store.spark.createDataFrame([(1, 0)], CUTS.columns)
-    commit(store, lambda snapshot: Plan((snapshot.replace(CUTS, truncation, equal_to(append_seq=1)),)))
-    end = json.loads((export / "commitlake-export.json").read_text())["end_offset"]
-    with (export / "commitlog" / f"{0:020d}").open("r+b") as segment:
-        segment.seek(end)
-        segment.write(b"appended")
-    rejected = commitlake("export_store", *at, "--to", export)
-    assert rejected.exit_status == 2
-    assert "a broker has appended to it" in rejected.stderr
+def test_truncated_export_extended_by_a_broker_is_rejected(exported: StoreHarness, export: Path) -> None:
+    record_truncation(exported.store)
+    append_as_a_broker(export, b"appended")
+    assert "a broker has appended to it" in run_export(exported, exit_status=2).stderr
 
 
 def test_export_whose_last_segment_the_broker_expired_is_rejected(
-    commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
+    exported: StoreHarness, export: Path
 ) -> None:
-    store = new_store(mappedFileSizeCommitLog="4096")
-    at, to = ("--store", store.uri), ("--to", tmp_path / "export")
-    rows = [{"topic": "T", "queue_id": 0, "body": "a"}]
-    commitlake("put_messages", *at, "--input", write_jsonl(tmp_path / "a.jsonl", rows))
-    assert commitlake("export_store", *at, *to).exit_status == 0
-    log = tmp_path / "export" / "commitlog"
+    log = export / "commitlog"
     for segment in (4096, 8192):
         (log / f"{segment:020d}").write_bytes(b"\1" * 4096)
     (log / f"{0:020d}").unlink()
-    rejected = commitlake("export_store", *at, *to)
-    assert rejected.exit_status == 2
-    assert "a broker has appended to it" in rejected.stderr
+    assert "a broker has appended to it" in run_export(exported, exit_status=2).stderr
     assert sorted(path.name for path in log.iterdir()) == [f"{segment:020d}" for segment in (4096, 8192)]
 
 
@@ -378,27 +336,26 @@ def test_incremental_export_reads_keys_only_for_new_index_files(
     assert later[-1] >= read_log_offsets(store.snapshot()).next_offset - 4 * 2048
 
 
-# Ends itself and its JVM, as if killed, once the log's segments are written and its queues are not.
-DIES_BEFORE_THE_QUEUES = """
-import os, signal
-import commitlake.pipelines.brokers.export_store.export as module
-module.write_queues = lambda *_: os.killpg(os.getpgid(0), signal.SIGKILL)
-"""
-
-
 @pytest.mark.slow
 def test_killed_incremental_export_resumes(
     commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
-    store = new_store(mappedFileSizeCommitLog="4096", mappedFileSizeConsumeQueue="200")
+    store = new_store(**SMALL_FILES)
     at, export, whole = ("--store", store.uri), tmp_path / "export", tmp_path / "whole"
     for name in ("first", "second"):
         rows = [{"topic": "T", "queue_id": row % 2, "body": f"{name}{row}" * 9} for row in range(20)]
         commitlake("put_messages", *at, "--input", write_jsonl(tmp_path / f"{name}.jsonl", rows))
         if name == "first":
             assert commitlake("export_store", *at, "--to", export).exit_status == 0
-    killed = end(start("export_store", *at, "--to", export, before=DIES_BEFORE_THE_QUEUES))
-    assert killed[0] < 0, killed
+
+    def die(*_: object) -> None:
+        """Move the export out of reach of any clean-up, so that it stays as a kill would leave it."""
+        export.rename(tmp_path / "killed")
+        raise SystemExit(9)
+
+    with patch(f"{EXPORT_MODULE}.write_queues", die):
+        assert commitlake("export_store", *at, "--to", export).exit_status == 9
+    (tmp_path / "killed").rename(export)
     assert (export / "abort").exists()
     assert commitlake("export_store", *at, "--to", export).exit_status == 0
     assert commitlake("export_store", *at, "--to", whole).exit_status == 0
