@@ -28,8 +28,8 @@ from commitlake.schemas import STORE_SETTINGS
 from tests import changed, draw, shards
 from tests.paths import PROJECT
 
-# Prefixes of the Spark settings that control query execution.
-ENGINE = ("spark.sql.codegen.", "spark.sql.adaptive.")
+# The Spark settings that control query execution, and that test.conf switches off.
+ENGINE = ("spark.sql.codegen.wholeStage", "spark.sql.codegen.factoryMode", "spark.sql.adaptive.enabled")
 TEST_SETTINGS_FILE = PROJECT / "spark-conf" / "test.conf"
 os.environ["COMMITLAKE_SPARK_CONF"] = str(TEST_SETTINGS_FILE)
 # Binds every Spark process of a test to loopback, including its UI, whichever profile it uses.
@@ -152,7 +152,7 @@ def production_engine(spark: SparkSession) -> Iterator[None]:
 @contextmanager
 def production_settings(spark: SparkSession) -> Iterator[None]:
     production, testing = read_settings(LOCAL_PROFILE), read_settings(TEST_SETTINGS_FILE)
-    switched_off = {name: value for name, value in testing.items() if name.startswith(ENGINE)}
+    switched_off = {name: testing[name] for name in ENGINE}
     before = {name: spark.conf.get(name) for name in switched_off}
     for name in switched_off:
         spark.conf.unset(name)
