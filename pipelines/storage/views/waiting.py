@@ -155,7 +155,7 @@ LEFT ANTI JOIN (
 LEFT ANTI JOIN (
     SELECT explode({MARKED_OFFSETS_SQL}) AS queue_offset FROM {{commitlog}} AS log WHERE topic = '{OP_TOPIC}'
 ) AS marked
-    ON marked.queue_offset = half.queue_offset
+    ON marked.queue_offset = half.queue_offset AND {IS_IMPORTED_SQL}
 WHERE half.topic = '{HALF_TOPIC}'
   AND due_ms IS NOT NULL
   AND NOT ({IS_IMPORTED_SQL} AND half.queue_offset < {Watermark.HALF.sql})

@@ -425,6 +425,7 @@ def test_import_watermarks_do_not_hide_local_messages(harness: Callable[..., Sto
     """If the imported files lacked a queue, its offsets start again below the broker's watermark."""
     store = harness()
     store.write_floors(**{"schedule:1": 7, "half": 7, "timer:queue_offset": 7, "timer:read_time_ms": 2**62})
+    store.append({"topic": "RMQ_SYS_TRANS_OP_HALF_TOPIC", "body": b"0,1,", "append_id": "import:0-200"})
     store.put(
         START_MS,
         {"topic": "T", "unique_key": "level", "delay_level": 1},
