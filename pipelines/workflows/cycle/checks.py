@@ -72,10 +72,10 @@ class TransactionChecks:
         """Whether this step calls the checker, which the cycle then does not. The checker occupies a task slot."""
         return self._source is not None
 
-    def start_if_due(self) -> None:
+    def start_if_due(self, cycle_context: JobContext) -> None:
         """Start a pass, unless one is running, the last one was recent, or the store has no transactions."""
         if self._warns_at_once:
-            warn_of_missing_checker(self._job)
+            warn_of_missing_checker(cycle_context)
         if not self._is_active or not self._steps.can_start(_STEP):
             return
         now_ms, settings = self._context.now_ms, self._context.store.settings

@@ -303,7 +303,7 @@ class Cycle:
 
     def _start_checks(self) -> None:
         if not self._has_skipped_ends:
-            self.checks.start_if_due()
+            self.checks.start_if_due(self.context)
 
     def _refresh(self) -> MaterializeResult | None:
         """Reuses no version, because it must read the log after its targets. The result has the tables' errors."""

@@ -14,6 +14,7 @@ from commitlake.pipelines.monitoring.execution.step_context import StepContext
 from commitlake.pipelines.monitoring.metrics.job_metrics import JobReadings
 from commitlake.pipelines.storage.store.change_signal import begin_cycle
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.recent_versions import forget_versions
 from commitlake.pipelines.workflows.backoff import reporting_backoff, step_failure
 from commitlake.pipelines.workflows.cycle.arguments import CycleArguments, cycle_hash
 from commitlake.pipelines.workflows.cycle.checks import TransactionChecks
@@ -47,6 +48,7 @@ class QueueService(RepeatingJob[CycleResult]):
         has_own_session: bool = False,
     ) -> None:
         listed = () if file is None else file.consumers
+        forget_versions()  # a `Store` keeps those of its last call
         self._context = context
         self.maintains = arguments.maintain
         self._is_repeating = schedule.every is not None
@@ -129,10 +131,7 @@ class QueueService(RepeatingJob[CycleResult]):
         while self._steps.uncollected:
             self._steps.collect_first()
         self._begin()
-        outcome = self._report(self._cycle.finish(self._dispatched_before))
-        if outcome.failure is not None and not self._is_repeating:
-            self._context.wrote = True  # the job records the failure, so the runner must not
-        return outcome
+        return self._report(self._cycle.finish(self._dispatched_before))
 
     def needs_housekeeping(self) -> bool:
         """A single cycle without groups leaves few files unless the log has grown, and its maintenance compacts them."""

@@ -151,6 +151,8 @@ class _Tally[R: OperationResult]:
         is_repeating = self._schedule.every is not None
         if is_repeating and failure is not None and not outcome.is_reported and str(failure) != str(previous):
             self._run.warn(str(failure))
+        if failure is not None and not is_repeating:
+            self._run.wrote = True  # so that the job records the failure, and only once
         if (not is_repeating or self._schedule.duration_seconds == 0) and self._run.wrote:
             return  # recorded when the job ends
         is_overdue = failure is not None and started_ms - self._recorded_ms >= RECORD_FAILURE_EVERY_MS

@@ -6,13 +6,16 @@ import threading
 
 import pytest
 
-from commitlake import BadInput, PartialFailureError, Runner, Store
+from commitlake import BadInput, PartialFailureError, Runner, Store, StoreError
 from commitlake.pipelines.maintenance.maintain.operation import MaintainResult
+from commitlake.pipelines.messaging.inbox import operation as inbox_operation
 from commitlake.pipelines.workflows import daily_maintenance
 from commitlake.pipelines.workflows.cycle import cycle
+from commitlake.pipelines.workflows.housekeeping import Housekeeping
 from commitlake.schemas import JOB_RUNS
 from tests.harness import START_MS
 from tests.lake.scenario import Scenario
+from tests.messaging.inbox.drains import drop
 from tests.workflows.cycle.queue import Project
 
 
@@ -86,3 +89,27 @@ def test_next_due_time_includes_a_message_that_falls_due_during_the_refresh(harn
     monkeypatch.setattr(cycle, "refresh_registered", slow_refresh)
     delivered = scenario.job("run_cycle", START_MS, "--materialize", "--no-maintain").result["deliver"]
     assert (delivered["delivered"], delivered["next_due_ms"]) == (0, START_MS + 1_000)
+
+
+@pytest.mark.slow
+def test_next_due_time_includes_a_timer_that_waits_for_the_inbox(harness, tmp_path, monkeypatch):
+    scenario, inbox = harness(), tmp_path / "inbox"
+    inbox.mkdir()
+    scenario.put(START_MS, {"topic": "T", "deliver_at_ms": START_MS + 8_000})
+    for number in range(2):
+        drop(inbox, f"shop-{number}.jsonl", {"body": "b"}, modified_ms=START_MS + 2_000)
+    monkeypatch.setattr(inbox_operation, "MAX_FILES", 1)
+    monkeypatch.setattr(cycle, "MAX_ROUNDS", 1)
+    run = scenario.job("run_cycle", START_MS + 20_000, "--inbox", inbox, "--no-maintain")
+    assert (run.result["deliver"]["delivered"], run.result["deliver"]["next_due_ms"]) == (0, START_MS + 8_000)
+
+
+@pytest.mark.slow
+def test_failed_compaction_fails_the_run_and_is_recorded_once(spark, new_store, tmp_path, monkeypatch):
+    failure = StoreError("A file is missing.", code="PATH_NOT_FOUND")
+    monkeypatch.setattr(Housekeeping, "failure", property(lambda _: failure))
+    store, file = Store(spark, new_store().uri), Project(tmp_path).with_groups(g={}).file
+    for _ in range(2):  # the second has nothing to write
+        with pytest.raises(PartialFailureError, match="file is missing"):
+            store.run_cycle(consumers=file, maintain=False)
+    assert [run.status for run in store.snapshot().rows(JOB_RUNS) if run.job == "run_cycle"] == ["failed"] * 2
