@@ -73,7 +73,6 @@ def replay(
     rebuild=True,
     deletion_vectors=False,
     has_outage=False,
-    validate=True,
 ):
     store, lake = Store(spark, str(directory / "store")), directory / "lake"
     feed = lake / recording.tool
@@ -99,7 +98,7 @@ def replay(
     for stage in ("rounds", "rebuild")[: 1 + rebuild]:
         result = _despite_stopped_tables(store.materialize, to=str(feed), rebuild=stage == "rebuild")
         verdicts[stage] = judge(recording, routing, feed, result.tables or (), has_outage)
-    return Outcome(verdicts, _store_errors(store) if validate else [])
+    return Outcome(verdicts, _store_errors(store))
 
 
 @patch("commitlake.api.run.record_run", lambda *_: None)

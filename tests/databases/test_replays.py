@@ -10,9 +10,6 @@ from tests.databases.replay import replay, replay_together
 from tests.lake.marking import has_written_vectors
 
 PROBE_ROUNDS = 3
-# `validate` takes over a quarter of a replay, and its critical invariants concern the log, which all seeds fill alike.
-# This seed has a case per connector, and an outage. The soak validates every replay.
-VALIDATED_SEED = 3
 SEEDED = {name: int(found[1]) for name in recorded_names() if (found := re.match(r"\w+-(\d+)", name))}
 # Not all of their messages show the format, so `sync` must recognize their topics by the others.
 MIXED_PROBES = ["statement-binlog.canal"]
@@ -30,9 +27,9 @@ def seeded_cases():
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "routing"), list(seeded_cases()))
 def test_seed(spark, tmp_path, name, routing):
-    recording, seed = Recording.load(name), SEEDED[name]
+    seed = SEEDED[name]
     violations = replay(
-        spark, tmp_path, recording, routing, seed, has_outage=seed % 2 == 1, validate=seed == VALIDATED_SEED
+        spark, tmp_path, Recording.load(name), routing, seed, has_outage=seed % 2 == 1
     ).violations
     assert not violations, "\n".join(violations)
 

@@ -86,7 +86,7 @@ def kill_at(
     with_jvm  the whole group is killed; else Python alone, whose JVM may go on and commit
     """
     assert moment is not Moment.DURING or nth == 1, "a first commit takes long enough to be seen"
-    wait_for_orphans()  # what they commit is not this run's
+    _wait_for_orphans()  # what they commit is not this run's
     commits, files = commit_count(table), data_files(table)
     stops = STOPS.format(table=table.name, nth=nth, moment=moment.value)
     process = start(*arguments, before=f"{before}\n{stops}")
@@ -149,7 +149,7 @@ def _kill(process: subprocess.Popen[str], with_jvm: bool) -> None:
     assert process.wait() == -signal.SIGKILL, "ended by itself before the kill struck"
 
 
-def wait_for_orphans() -> None:
+def _wait_for_orphans() -> None:
     """Wait for JVMs that have outlived their Python process, which takes a second or two."""
     deadline = time.monotonic() + 30
     while _orphans and time.monotonic() < deadline:
