@@ -10,23 +10,30 @@ import pytest
 from delta.tables import DeltaTable
 from pyspark.sql import functions as F
 
+from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
 from commitlake.pipelines.maintenance.recovery import discard
 from commitlake.pipelines.maintenance.retention.policy import HOUR_MS
+from commitlake.pipelines.maintenance.validate import operation as validate
 from commitlake.pipelines.messaging.produce import put
 from commitlake.pipelines.replication.replicate import promote, truncate
 from commitlake.pipelines.replication.replicate.fence import plan_fence
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.log_offsets import bounds_write, read_log_offsets
+from commitlake.pipelines.storage.store.log_offsets import (
+    bounds_write,
+    read_log_offsets,
+    read_unverified_log_offsets,
+)
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, QUEUE_BOUNDS
 from tests.conftest import run_job
-from tests.harness import START_MS, StoreHarness
+from tests.harness import START_MS, StoreHarness, apply_retention
 from tests.maintenance.validate.damages import data_files, lose_data
 from tests.races import killed_at
-from tests.replication.replicate.conftest import Split
+from tests.replication.replicate.conftest import MadeAgain, Split
 from tests.replication.replicate.failures import fail_over
+from tests.replication.replicate.rejoined import assert_rejoined, assert_valid, cut_bodies
 from tests.replication.replicate.test_replicate import log_of, replicate, slave_of
 from tests.storage.store.test_planned import has_every_row_twice, written
 from tests.stored import table_rows
@@ -38,12 +45,19 @@ def message(body: str, topic: str = "T", queue_id: int = 0) -> dict[str, Any]:
     return {"topic": topic, "queue_id": queue_id, "body": body}
 
 
-def give_up(harness: StoreHarness, body: str) -> None:
-    """Delete the file that holds a message, and remove it from the log with `validate`."""
+def lose(harness: StoreHarness, body: str) -> None:
+    """Delete the file that holds a message."""
     rows = harness.store.commitlog.where(F.col("body") == F.lit(body.encode()))
     (file,) = rows.select("_metadata.file_path").collect()
     Path(file.file_path.removeprefix("file:")).unlink()
-    harness.job("validate", START_MS, "--cut-damaged")
+
+
+def give_up(harness: StoreHarness, body: str) -> None:
+    """Lose a message, and remove it from the log as `validate --cut-damaged` does before it runs its suites."""
+    lose(harness, body)
+    run = Run("validate", harness.store.uri, START_MS, quiet=True)
+    with run.at_end:
+        assert validate._check_files(run, repair=False, discard=True) == ([], True)
 
 
 def diverge(
@@ -62,17 +76,6 @@ def diverge(
     slave.put(START_MS + 1, new)
 
 
-def expect_one_log(old: StoreHarness, new: StoreHarness) -> None:
-    assert log_of(old.store) == log_of(new.store)
-    assert old.store.holes.count() == 0
-    assert (
-        read_log_offsets(old.store.snapshot()).next_queue_offsets
-        == read_log_offsets(new.store.snapshot()).next_queue_offsets
-    )
-    old.job("dispatch", START_MS)
-    assert old.job("validate", START_MS, "--full").result["broken"] == 0
-
-
 @pytest.mark.parametrize("more", [(), (message("longer" * 40, "Q", 3),)])
 def test_lost_tail_of_an_old_master_is_truncated(lost_tail: Split, more: tuple[dict[str, Any], ...]) -> None:
     old, new = lost_tail
@@ -81,7 +84,7 @@ def test_lost_tail_of_an_old_master_is_truncated(lost_tail: Split, more: tuple[d
     followed = replicate(old.store.uri, new.store.uri).result
     assert (followed["copied"], followed["truncated_from"]) == (1 + len(more), new.rows()[1].physical_offset)
     assert [row.next_offset for row in table_rows(old.store, "consumer_offsets")] == [1]
-    expect_one_log(old, new)
+    assert_rejoined(old, new)
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 0
 
 
@@ -94,50 +97,64 @@ def test_lost_tail_truncation_resumes_after_a_kill_at_each_step(
             replicate(old.store.uri, new.store.uri, exit_status=9)
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 1
     assert [row.next_offset for row in table_rows(old.store, "consumer_offsets")] == [1]
-    expect_one_log(old, new)
+    assert_rejoined(old, new)
+    assert_valid(old)
 
 
 def fence_before(
-    monkeypatch: pytest.MonkeyPatch, step: str, old: StoreHarness, new: StoreHarness
-) -> list[str]:
-    """Make another run's fence take the truncation's transaction version before the given step."""
-    planned, fenced = getattr(truncate, step), list[str]()
+    monkeypatch: pytest.MonkeyPatch, steps: list[str], old: StoreHarness, new: StoreHarness
+) -> None:
+    """Make another run's fence take the truncation's transaction version before one step per attempt.
 
-    def after_a_fence(at: Any, *more: Any) -> Plan:
-        if not fenced:
-            fenced.append(step)
-            commit(old.store, partial(plan_fence, master_uri=new.store.uri))
-        return planned(old.store.snapshot(), *more)
+    Each step is removed from the list when it is reached.
+    """
+    attempt = truncate._truncate_at
 
-    monkeypatch.setattr(truncate, step, after_a_fence)
-    return fenced
+    def after_a_fence(planner: Any, _: Any, *more: Any) -> Plan:
+        monkeypatch.setattr(truncate, steps.pop(0), planner)
+        commit(old.store, partial(plan_fence, master_uri=new.store.uri))
+        return planner(old.store.snapshot(), *more)
+
+    def fenced_attempt(*arguments: Any) -> None:
+        if steps:
+            monkeypatch.setattr(truncate, steps[0], partial(after_a_fence, getattr(truncate, steps[0])))
+        attempt(*arguments)
+
+    monkeypatch.setattr(truncate, "_truncate_at", fenced_attempt)
 
 
-@pytest.mark.parametrize("step", ["_plan_bounds", "_plan_holes", "_plan_truncation"])
-def test_lost_tail_truncation_retries_after_a_fence_conflict(
-    lost_tail: Split, monkeypatch: pytest.MonkeyPatch, step: str
+def test_lost_tail_truncation_retries_after_a_fence_conflict_at_each_step(
+    lost_tail: Split, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, new = lost_tail
-    fenced = fence_before(monkeypatch, step, old, new)
+    steps = ["_plan_bounds", "_plan_holes", "_plan_truncation"]
+    fence_before(monkeypatch, steps, old, new)
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 1
-    assert fenced
-    expect_one_log(old, new)
+    assert steps == []
+    assert_rejoined(old, new)
 
 
-@pytest.mark.parametrize("table", ["holes", "queue_bounds"])
-def test_table_restored_during_truncation_keeps_the_log_end(
-    lost_tail: Split, monkeypatch: pytest.MonkeyPatch, table: str
+def test_tables_restored_during_truncation_keep_the_log_end(
+    lost_tail: Split, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The master knows where the queues ended."""
     old, new = lost_tail
-    delta = DeltaTable.forPath(old.store.spark, f"{old.store.uri}/{table}")
-    version = 0 if table == "holes" else old.store.snapshot().version(QUEUE_BOUNDS)
-    with killed_at(monkeypatch, truncate, "_plan_bounds" if table == "holes" else "commit_log_deletion"):
+    bounds_version = old.store.snapshot().version(QUEUE_BOUNDS)
+
+    def restore(table: str, version: int) -> None:
+        DeltaTable.forPath(old.store.spark, f"{old.store.uri}/{table}").restoreToVersion(version)
+        forget_logs(old.store.spark)
+
+    with killed_at(monkeypatch, truncate, "_plan_bounds"):
         replicate(old.store.uri, new.store.uri, exit_status=9)
-    delta.restoreToVersion(version)
-    forget_logs(old.store.spark)
+    restore("holes", 0)
+    with killed_at(monkeypatch, truncate, "commit_log_deletion"):
+        replicate(old.store.uri, new.store.uri, exit_status=9)
+    rewound = read_unverified_log_offsets(old.store.snapshot())
+    assert (rewound.next_offset, rewound.next_queue_offsets) == (new.rows()[1].physical_offset, {("T", 0): 1})
+    restore("queue_bounds", bounds_version)
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 1
-    expect_one_log(old, new)
+    assert_rejoined(old, new)
 
 
 @pytest.mark.parametrize(
@@ -157,7 +174,7 @@ def test_bounds_lost_during_truncation_hide_no_messages(
     forget_logs(old.store.spark)
     old.run("validate", START_MS, "--repair")
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 3
-    expect_one_log(old, new)
+    assert_rejoined(old, new)
 
 
 def test_queue_end_stays_truncated_after_a_fence_conflict(
@@ -165,10 +182,11 @@ def test_queue_end_stays_truncated_after_a_fence_conflict(
 ) -> None:
     old, new = pair
     diverge(pair, [message("lost"), message("own")], message("new"))
-    fenced = fence_before(monkeypatch, "_plan_truncation", old, new)
+    steps = ["_plan_truncation"]
+    fence_before(monkeypatch, steps, old, new)
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 1
-    assert fenced
-    expect_one_log(old, new)
+    assert steps == []
+    assert_rejoined(old, new)
 
 
 def test_fully_lost_queue_continues_at_the_master_offset(pair: Split, tmp_path: Path) -> None:
@@ -176,20 +194,17 @@ def test_fully_lost_queue_continues_at_the_master_offset(pair: Split, tmp_path: 
     own = [message("own"), message("lost", "Q"), message("own too")]
     diverge(pair, own, message("new", "Q"))
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 1
-    assert sorted(bytes(row.body).decode() for row in old.store.cut_rows.collect()) == ["own", "own too"]
-    expect_one_log(old, new)
+    assert cut_bodies(old) == ["own", "own too"]
+    assert_rejoined(old, new)
+    assert_valid(old)
     old.job("export_store", START_MS, "--to", str(tmp_path / "export"))
 
 
-def test_master_decides_the_end_of_a_queue_with_losses_around_a_truncation(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
-    old = harness()
-    old.put(START_MS, message("a"))
+def test_master_decides_the_end_of_a_queue_with_losses_around_a_truncation(pair: Split) -> None:
+    old, new = pair
     old.put(START_MS, message("shared", "Q"))
-    lost = "shared", "own"
-    new = slave_of(old, tmp_path / "new")
-    diverge((old, new), [message("own", "Q")], message("new", "Q"), lost)
+    replicate(new.store.uri, old.store.uri)
+    diverge(pair, [message("own", "Q")], message("new", "Q"), lost=("shared", "own"))
     followed = replicate(old.store.uri, new.store.uri)
     assert followed.result["copied"] == 1
     assert "not an in-sync replica" in followed.stderr
@@ -197,22 +212,16 @@ def test_master_decides_the_end_of_a_queue_with_losses_around_a_truncation(
         read_log_offsets(old.store.snapshot()).next_queue_offsets
         == read_log_offsets(new.store.snapshot()).next_queue_offsets
     )
-    ends = [
-        (row.topic, row.to_offset, row.to_queue_offset) for row in old.store.holes.orderBy("topic").collect()
-    ]
+    ends = sorted((row.topic, row.to_offset, row.to_queue_offset) for row in table_rows(old.store, "holes"))
     truncated_from = new.rows()[2].physical_offset
     assert ends == [("", truncated_from, None), ("Q", truncated_from, 1)]
 
 
 def test_bounds_repaired_during_truncation_hide_no_messages(
-    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    split: Split, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old = harness()
-    old.put(START_MS, message("both"))
-    new = slave_of(old, tmp_path / "new")
-    old.put(START_MS, message("own0"), message("own1"))
-    fail_over(new, START_MS)
-    new.put(START_MS + 1, message("new0"), message("new1"))
+    old, new = split
+    untruncated = read_log_offsets(old.store.snapshot())
     commit_log_deletion, repaired = truncate.commit_log_deletion, list[Any]()
 
     def after_a_repair(*arguments: Any) -> Any:
@@ -220,17 +229,17 @@ def test_bounds_repaired_during_truncation_hide_no_messages(
             repaired.append(old.run("validate", START_MS, "--repair"))
             # As a repair does that had read the table before the truncation was recorded.
             log_offsets = replace(
-                read_log_offsets(new.store.snapshot()),
+                untruncated,
                 append_seq=old.store.snapshot().transaction_version(COMMITLOG),
             )
             commit(old.store, lambda at: Plan((bounds_write(at, log_offsets),)))
         return commit_log_deletion(*arguments)
 
     monkeypatch.setattr(truncate, "commit_log_deletion", after_a_repair)
-    assert replicate(old.store.uri, new.store.uri).result["copied"] == 2
+    assert replicate(old.store.uri, new.store.uri).result["copied"] == 3
     assert repaired[0].exit_status == 1
     assert repaired[0].result["error_code"] == "TRUNCATION_INCOMPLETE"
-    expect_one_log(old, new)
+    assert_rejoined(old, new)
 
 
 def test_slave_ending_inside_a_master_record_is_rejected(pair: Split) -> None:
@@ -243,34 +252,28 @@ def test_slave_ending_inside_a_master_record_is_rejected(pair: Split) -> None:
     )
     rejected = replicate(slave.store.uri, master.store.uri, exit_status=1)
     assert f"ends at byte {log_offsets.next_offset + 1}, inside the master's record" in rejected.stderr
-    slave.job("validate", START_MS, "--repair")
+    slave.job("validate", START_MS, "--suite", "caches", "--repair")
     assert replicate(slave.store.uri, master.store.uri).result["copied"] == 1
 
 
-def expiring_pair(harness: Callable[..., StoreHarness], tmp_path: Path) -> tuple[StoreHarness, StoreHarness]:
+@pytest.fixture
+def expiring_pair(prebuilt_pair: MadeAgain) -> Split:
     """A master whose first segment holds a pending message, and its up-to-date slave."""
-    master = harness(mappedFileSizeCommitLog="1024")
-    waits = {**message("waits"), "deliver_at_ms": START_MS + 100 * HOUR_MS}
-    master.put(START_MS, waits, *(message(f"both{number}") for number in range(8)))
-    slave = slave_of(master, tmp_path / "slave")
-    master.job("dispatch", START_MS)
-    return master, slave
+
+    def make(master: StoreHarness, directory: Path) -> StoreHarness:
+        waits = {**message("waits"), "deliver_at_ms": START_MS + 100 * HOUR_MS}
+        master.put(START_MS, waits, *(message(f"both{number}") for number in range(8)))
+        slave = slave_of(master, directory)
+        master.job("dispatch", START_MS)
+        return slave
+
+    return prebuilt_pair("expiring", make)
 
 
-def test_rolled_message_expires_once_all_replicas_have_the_copy(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
-    master, slave = expiring_pair(harness, tmp_path)
-    maintain = (
-        "maintain",
-        "--store",
-        master.store.uri,
-        "--now",
-        START_MS + 10 * HOUR_MS,
-        "--retention-hours",
-        1,
-    )
-    kept = master.commitlake(*maintain)
+def test_rolled_message_expires_once_all_replicas_have_the_copy(expiring_pair: Split) -> None:
+    master, slave = expiring_pair
+    later = START_MS + 10 * HOUR_MS
+    kept = master.commitlake("maintain", "--store", master.store.uri, "--now", later, "--retention-hours", 1)
     assert (kept.result["rolled"], kept.result["segments_expired"]) == (1, 0)
     assert "a slave has not replicated the record" in kept.stderr
     # The master dies now, and takes messages of the promoted slave later: the message that waits comes once.
@@ -280,14 +283,12 @@ def test_rolled_message_expires_once_all_replicas_have_the_copy(
     for each in dies:
         assert "waits" in each.bodies()
     replicate(slave.store.uri, master.store.uri)
-    done = master.commitlake(*maintain)
-    assert (done.result["rolled"], done.result["segments_expired"] > 0) == (0, True)
+    done = apply_retention(master.store.uri, later, hours=1)
+    assert (done.rolled, done.segments > 0) == (0, True)
 
 
-def test_expired_message_pending_at_the_new_master_blocks_truncation(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
-    master, slave = expiring_pair(harness, tmp_path)
+def test_expired_message_pending_at_the_new_master_blocks_truncation(expiring_pair: Split) -> None:
+    master, slave = expiring_pair
     later = START_MS + 10 * HOUR_MS
     assert master.job("maintain", later, "--retention-hours", 1, "--forget-replica", "1").result[
         "segments_expired"
@@ -314,17 +315,17 @@ def test_damaged_last_append_is_truncated_before_removing_a_lost_file(
     one.job("validate", START_MS, "--cut-damaged")
     assert dict(read_log_offsets(one.store.snapshot()).next_queue_offsets) == ends
     assert sorted(
-        (row.topic, row.from_queue_offset, row.to_queue_offset) for row in one.store.holes.collect()
+        (row.topic, row.from_queue_offset, row.to_queue_offset) for row in table_rows(one.store, "holes")
     )[1:] == [
         ("T", 1, 2),
         ("V", 0, 2),
     ]
     one.put(START_MS, message("again"))
     assert one.bodies() == ["a", "u", "again"]
-    assert [bytes(row.body).decode() for row in one.store.cut_rows.collect()] == ["twice", "twice"]
+    assert cut_bodies(one) == ["twice", "twice"]
     one.job("dispatch", START_MS)
-    entries = one.store.consume_queue.where("topic = 'T'").orderBy("queue_offset").collect()
-    assert [row.queue_offset for row in entries] == [0, 2]
+    entries = table_rows(one.store, "consume_queue")
+    assert sorted(row.queue_offset for row in entries if row.topic == "T") == [0, 2]
 
 
 def test_idle_queue_with_an_older_loss_continues_at_the_master_offset(
@@ -360,31 +361,30 @@ def test_holes_of_a_killed_repair_are_dropped_when_the_file_returns(
     with killed_at(monkeypatch, discard, "_remove_files"):
         one.job("validate", START_MS, "--cut-damaged", exit_status=9)
     file.write_bytes(saved)
-    assert one.store.holes.count() == 2
+    assert len(table_rows(one.store, "holes")) == 2
     one.job("validate", START_MS, "--repair")
-    assert one.store.holes.count() == 0
+    assert table_rows(one.store, "holes") == []
     assert one.bodies() == ["a", "back", "b"]
     one.job("dispatch", START_MS)
     one.job("export_store", START_MS, "--to", tmp_path / "export")
 
 
-def test_slave_with_lost_rows_is_not_in_sync(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
-    master = harness()
-    master.put(START_MS, message("a"))
-    slave = slave_of(master, tmp_path / "slave")
-    master.put(START_MS, message("b"))
+def test_slave_with_lost_rows_is_not_in_sync(pair: Split) -> None:
+    master, slave = pair
+    master.put(START_MS, message("lost"))
     replicate(slave.store.uri, master.store.uri)
-    assert [row.in_sync for row in master.store.replicas.collect()] == [True]
-    give_up(slave, "b")
+    assert [row.in_sync for row in table_rows(master.store, "replicas")] == [True]
+    lose(slave, "lost")
+    slave.job("validate", START_MS, "--cut-damaged")
     assert "not an in-sync replica" in replicate(slave.store.uri, master.store.uri).stderr
-    assert [row.in_sync for row in master.store.replicas.collect()] == [False]
+    assert [row.in_sync for row in table_rows(master.store, "replicas")] == [False]
     # Both have lost it by now, and the master more next to it: nothing that the master has is missing.
     master.put(START_MS, message("c"))
     replicate(slave.store.uri, master.store.uri)
-    give_up(master, "b")
+    give_up(master, "lost")
     give_up(master, "c")
     assert "in-sync" not in replicate(slave.store.uri, master.store.uri).stderr
-    assert [row.in_sync for row in master.store.replicas.collect()] == [True]
+    assert [row.in_sync for row in table_rows(master.store, "replicas")] == [True]
     assert "has lost bytes" in fail_over(slave, START_MS).stderr
 
 
