@@ -9,9 +9,11 @@ from typing import Any
 import pytest
 from pyspark.sql import SparkSession
 
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.maintenance.validate import operation
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG
-from tests.conftest import JobRun, run_job, write_jsonl
+from tests.conftest import JobRun, MadeOnce, run_job, write_jsonl
 from tests.harness import START_MS
 from tests.maintenance.validate.damages import (
     Damage,
@@ -46,20 +48,30 @@ def complaints(store: Path, *arguments: str) -> list[str]:
     return list(said)
 
 
-@pytest.fixture(scope="module")
-def whole(
-    spark: SparkSession, store_template: Callable[..., Path], tmp_path_factory: pytest.TempPathFactory
-) -> Path:
+def cut_damaged(store: Path | str, now_ms: int = START_MS + 60_000) -> None:
+    """Discard damaged files as `validate --cut-damaged` does, without the suites that it runs afterwards."""
+    run = Run("validate", str(store), now_ms, quiet=True)
+    with run.at_end:
+        assert operation._check_files(run, repair=False, discard=True) == ([], True)
+
+
+@pytest.fixture(scope="session")
+def whole(spark: SparkSession, store_template: Callable[..., Path], made_once: MadeOnce) -> Path:
     """Four dispatched and consumed appends of eight messages in two queues. The third append has its own file."""
-    directory = tmp_path_factory.mktemp("whole")
-    store = directory / "store"
-    shutil.copytree(store_template(mappedFileSizeCommitLog=str(SEGMENT_BYTES)), store)
+    template = store_template(mappedFileSizeCommitLog=str(SEGMENT_BYTES))
+    return (
+        made_once("whole", lambda directory: fill(spark, shutil.copytree(template, directory / "store")))
+        / "store"
+    )
+
+
+def fill(spark: SparkSession, store: Path) -> None:
     for number in range(4):
         rows = [
             {"topic": "orders", "queue_id": row % 2, "keys": f"k{number}-{row}", "body": f"{number}-{row}"}
             for row in range(8)
         ]
-        source = write_jsonl(directory / f"{number}.jsonl", rows)
+        source = write_jsonl(store.parent / f"{number}.jsonl", rows)
         job(store, "put_messages", "--input", source)
         if number == 1:
             job(store, "reset_offsets", "--group", "g", "--topic", "orders", "--to-offset", 0)
@@ -70,7 +82,6 @@ def whole(
     log = StoreTables(spark, str(store)).delta(COMMITLOG)
     log.update()
     log.delta_log.checkpoint()
-    return store
 
 
 @pytest.fixture

@@ -16,7 +16,14 @@ from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG
 from tests.conftest import write_jsonl
-from tests.maintenance.validate.damaged_store import SEGMENT_BYTES, complaints, job, validate
+from tests.maintenance.validate.damaged_store import (
+    SEGMENT_BYTES,
+    complaints,
+    cut_damaged,
+    findings,
+    job,
+    validate,
+)
 from tests.maintenance.validate.damages import (
     Damage,
     and_checksums_without_files,
@@ -31,6 +38,7 @@ from tests.maintenance.validate.damages import (
     truncate_data,
 )
 from tests.storage.store.earlier_versions import forget_tables
+from tests.stored import log_records, table_rows
 
 
 def without_checkpoint(damage: Damage) -> Damage:
@@ -79,8 +87,8 @@ def test_lost_log_commit_is_rewritten(
     assert "--repair reconstructs" in told
     assert validate(store, "--suite", "caches", "--repair") == {}
     before, after = StoreTables(spark, str(whole)), StoreTables(spark, str(store))
-    assert after.commitlog.exceptAll(before.commitlog).isEmpty()
-    assert after.commitlog.count() == 32
+    rows = log_records(after)
+    assert (len(rows), rows) == (32, log_records(before))
     assert read_log_offsets(after.snapshot()) == read_log_offsets(before.snapshot())
     assert job(store, "dispatch").result["queue_entries"] == 0  # the commit is proven to be the one it was
 
@@ -136,12 +144,8 @@ def test_derived_tables_are_rebuilt(
     told = complaints(store)
     assert any(said in each and "--repair" in each for each in told)
     assert validate(store, "--suite", "queues", "--suite", "index", "--repair") == {}
-    queues, before = (
-        StoreTables(spark, str(store)).consume_queue,
-        StoreTables(spark, str(whole)).consume_queue,
-    )
-    assert queues.count() == before.count()
-    assert queues.exceptAll(before).isEmpty()
+    queues, before = (table_rows(StoreTables(spark, str(each)), "consume_queue") for each in (store, whole))
+    assert sorted(queues) == sorted(before)
 
 
 @pytest.mark.slow
@@ -179,7 +183,7 @@ def test_lost_file_is_removed_and_the_rest_is_readable(
 ) -> None:
     log_offsets, rows = (
         read_log_offsets(StoreTables(spark, str(whole)).snapshot()),
-        StoreTables(spark, str(whole)).commitlog.collect(),
+        log_records(StoreTables(spark, str(whole))),
     )
     store = damaged(lose_data("commitlog", index))
     gone = [row for row in rows if row.append_seq == {2: 2, -1: 3}[index]]
@@ -243,8 +247,8 @@ def test_lost_file_is_removed_and_the_rest_is_readable(
     put = job(store, "put_messages", "--input", source).result
     assert put["first_offset"] == 2 * SEGMENT_BYTES  # it does not fit where the log ended
     assert job(store, "dispatch").result["queue_entries"] == 1
-    assert [*validate(store, "--full")] == ["no part of the log is lost"]
-    assert [*validate(store, "--repair", "--full")] == ["no part of the log is lost"]
+    checked = job(store, "validate", "--output", "json", "--repair", "--full")
+    assert ([*findings(checked)], checked.result["repaired"]) == (["no part of the log is lost"], 0)
     assert read_log_offsets(StoreTables(spark, str(store)).snapshot()).next_of("orders", 0) == 17
 
 
@@ -327,7 +331,7 @@ def test_lost_holes_table_is_not_recreated_and_offsets_are_not_reused(
     spark: SparkSession, damaged: Callable[..., Path]
 ) -> None:
     store = damaged(lose_data("commitlog", -1))
-    validate(store, "--cut-damaged")
+    cut_damaged(store)
     log_offsets = read_log_offsets(StoreTables(spark, str(store)).snapshot())
     forget_logs(spark)
     lose_table("holes")(store)

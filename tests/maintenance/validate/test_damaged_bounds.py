@@ -13,11 +13,12 @@ from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_log_
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import write_jsonl
 from tests.harness import START_MS, apply_retention
-from tests.maintenance.validate.damaged_store import complaints, job, validate
+from tests.maintenance.validate.damaged_store import complaints, cut_damaged, job, validate
 from tests.maintenance.validate.damages import (
     lose_data,
     lose_table,
 )
+from tests.stored import log_records
 
 
 @pytest.mark.slow
@@ -65,7 +66,7 @@ def test_bounds_never_roll_back_past_removed_messages(
         lose_data("commitlog", -1)(store)
 
     store = damaged(lose_the_last_append)
-    validate(store, "--cut-damaged")
+    cut_damaged(store)
     log_offsets = read_log_offsets(StoreTables(spark, str(store)).snapshot())
     assert log_offsets.next_of("orders", 2) == 1
     forget_logs(spark)
@@ -94,11 +95,10 @@ def test_lost_bounds_are_rebuilt_when_a_lost_log_file_is_removed(
     assert not (store / "queue_bounds").exists()
     would = validate(store, "--cut-damaged", "--dry-run", exit_status=3)
     assert "8 messages are lost" in str(would["--cut-damaged would discard nothing"])
-    assert [*validate(store, "--repair", "--cut-damaged")] == ["no part of the log is lost"]
+    assert [*validate(store, "--repair", "--cut-damaged", "--full")] == ["no part of the log is lost"]
     found, before = (read_log_offsets(StoreTables(spark, str(each)).snapshot()) for each in (store, whole))
     kept = ("min_offset", "next_offset", "min_queue_offsets", "next_queue_offsets", "last_store_timestamp")
     assert [getattr(found, name) for name in kept] == [getattr(before, name) for name in kept]
-    assert [*validate(store, "--full")] == ["no part of the log is lost"]
 
 
 @pytest.mark.slow
@@ -118,9 +118,9 @@ def test_bounds_ahead_of_an_empty_log_are_repaired(
     shutil.copytree(tmp_path / "before", store / "commitlog")
     forget_logs(spark)
     assert "validate --store" in job(store, "put_messages", "--input", source, exit_status=1).stderr
-    assert validate(store, "--repair") == {}
+    assert validate(store, "--suite", "caches", "--repair") == {}
     job(store, "put_messages", "--input", source)
-    (row,) = StoreTables(spark, str(store)).commitlog.collect()
+    (row,) = log_records(StoreTables(spark, str(store)))
     assert (row.physical_offset, row.queue_offset) == (0, 1)  # offset 0 may have been read
     assert validate(store, "--full") == {}
 

@@ -10,11 +10,9 @@ import pytest
 from delta.tables import DeltaTable
 from pyspark.sql import functions as F
 
-from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
 from commitlake.pipelines.maintenance.recovery import discard
 from commitlake.pipelines.maintenance.retention.policy import HOUR_MS
-from commitlake.pipelines.maintenance.validate import operation as validate
 from commitlake.pipelines.messaging.produce import put
 from commitlake.pipelines.replication.replicate import promote, truncate
 from commitlake.pipelines.replication.replicate.fence import plan_fence
@@ -29,6 +27,7 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, QUEUE_BOUNDS
 from tests.conftest import run_job
 from tests.harness import START_MS, StoreHarness, apply_retention
+from tests.maintenance.validate.damaged_store import cut_damaged
 from tests.maintenance.validate.damages import data_files, lose_data
 from tests.races import killed_at
 from tests.replication.replicate.conftest import MadeAgain, Split
@@ -53,11 +52,9 @@ def lose(harness: StoreHarness, body: str) -> None:
 
 
 def give_up(harness: StoreHarness, body: str) -> None:
-    """Lose a message, and remove it from the log as `validate --cut-damaged` does before it runs its suites."""
+    """Lose a message, and remove it from the log."""
     lose(harness, body)
-    run = Run("validate", harness.store.uri, START_MS, quiet=True)
-    with run.at_end:
-        assert validate._check_files(run, repair=False, discard=True) == ([], True)
+    cut_damaged(harness.store.uri, START_MS)
 
 
 def diverge(
