@@ -20,12 +20,13 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CUT_ROWS, CUTS
 from tests.conftest import run_job
 from tests.harness import START_MS, StoreHarness
-from tests.maintenance.validate.damages import lose_data
 from tests.replication.replicate.conftest import Split
 from tests.replication.replicate.failures import fail_over
+from tests.replication.replicate.test_lost_parts import give_up
 from tests.replication.replicate.test_replicate import log_of, replicate, slave_of
 from tests.replication.replicate.test_truncate import expect_one_log
 from tests.storage.store.test_planned import has_every_row_twice, written
+from tests.stored import table_rows
 
 pytestmark = pytest.mark.slow
 
@@ -163,26 +164,27 @@ def test_truncation_planned_before_a_promotion_is_not_recorded_after_it(
     assert [row.body for row in old.rows()] == [b"both-0", b"both-1", b"old-0", b"old-1", b"acknowledged"]
 
 
+def truncate_a_damaged_append(master: StoreHarness) -> None:
+    master.put(START_MS, {"topic": "T", "queue_id": 0, "body": "a"})
+    damaged = master.input({"topic": "T", "queue_id": 0, "body": "x"})
+    with pytest.MonkeyPatch.context() as patched:
+        written(patched, put.Put, "log_rows", has_every_row_twice)
+        master.job("put_messages", START_MS, "--input", damaged, exit_status=1)
+    master.job("validate", START_MS, "--suite", "caches", "--repair")
+
+
 # The next row begins at the truncation offset, or, as it does not fit there, with the next segment.
 @pytest.mark.parametrize("body", ["b0", "b0" * 400], ids=["at the cut", "in the next segment"])
 def test_truncation_within_master_holes_spares_the_slave(
-    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, body: str
+    prepared: Callable[..., StoreHarness], tmp_path: Path, body: str
 ) -> None:
-    master = harness(mappedFileSizeCommitLog="1024")
-    master.put(START_MS, {"topic": "T", "queue_id": 0, "body": "a"})
-    damaged = master.input({"topic": "T", "queue_id": 0, "body": "x"})
-    written(monkeypatch, put.Put, "log_rows", has_every_row_twice)
-    master.job("put_messages", START_MS, "--input", damaged, exit_status=1)
-    monkeypatch.undo()
-    master.job("validate", START_MS, "--repair")
-    bodies = [body, "b1", "b2"]
-    for each in bodies:
-        master.put(START_MS + 1, {"topic": "T", "queue_id": 0, "body": each})
-    (truncation,) = master.store.cuts.collect()
+    master = prepared(truncate_a_damaged_append, mappedFileSizeCommitLog="1024")
+    master.put(START_MS + 1, {"topic": "T", "queue_id": 0, "body": body})
+    master.put(START_MS + 1, *({"topic": "T", "queue_id": 0, "body": each} for each in ("b1", "b2")))
+    (truncation,) = table_rows(master.store, "cuts")
     (_, follows) = sorted(row.physical_offset for row in master.rows())[:2]
     assert follows == (truncation.physical_offset if body == "b0" else 1024)
     slave = slave_of(master, tmp_path / "slave")
-    lose_data("commitlog", -len(bodies))(Path(master.store.uri))
-    master.job("validate", START_MS, "--cut-damaged")
+    give_up(master, body)
     assert replicate(slave.store.uri, master.store.uri).result["copied"] == 0
-    assert slave.bodies() == ["a", *bodies]
+    assert slave.bodies() == ["a", body, "b1", "b2"]

@@ -28,6 +28,7 @@ from tests.conftest import run_job
 from tests.harness import START_MS, StoreHarness
 from tests.replication.replicate.conftest import Split
 from tests.replication.replicate.failures import fail_over
+from tests.replication.replicate.rejoined import assert_rejoined, assert_valid, cut_bodies
 from tests.replication.replicate.test_replicate import log_of, replicate, slave_of
 from tests.storage.store.test_planned import has_every_row_twice, written
 from tests.stored import table_rows
@@ -35,16 +36,9 @@ from tests.stored import table_rows
 pytestmark = pytest.mark.slow
 
 
-def cut_rows(store: StoreHarness) -> list[str]:
-    return sorted(bytes(row.body).decode() for row in store.store.cut_rows.collect())
-
-
 def expect_one_log(old: StoreHarness, new: StoreHarness) -> None:
-    assert log_of(old.store) == log_of(new.store)
-    assert cut_rows(old) == ["old-0", "old-1"]
-    old.job("dispatch", START_MS)
-    assert len(table_rows(old.store, "consume_queue")) == len(table_rows(old.store, "commitlog"))
-    assert old.job("validate", START_MS, "--full").result["broken"] == 0
+    assert cut_bodies(old) == ["old-0", "old-1"]
+    assert_rejoined(old, new)
 
 
 # Once the bounds have gone back it is rejected.
@@ -86,12 +80,12 @@ def test_truncated_orderly_message_passes_on_no_attempts(
     with monkeypatch.context() as patch:  # as if it were killed before it copies the master's attempts
         patch.setattr(follow, "offset_planners", lambda *_: [])
         replicate(old.store.uri, new.store.uri)
-    assert [(row.group, row.queue_offset) for row in old.store.in_flight.collect()] == [("kept", 1)]
+    assert [(row.group, row.queue_offset) for row in table_rows(old.store, "in_flight")] == [("kept", 1)]
 
     waits = {("T", 0): (Wait(3, 1, START_MS),)}
     commit(new.store, partial(plan_in_flight, group="new", changes=waits, reached=()))
     replicate(old.store.uri, new.store.uri)
-    assert [(row.group, row.queue_offset) for row in old.store.in_flight.collect()] == [("new", 3)]
+    assert [(row.group, row.queue_offset) for row in table_rows(old.store, "in_flight")] == [("new", 3)]
 
 
 def fenced_before_truncation(split: Split, monkeypatch: pytest.MonkeyPatch, is_killed: bool) -> list[str]:
@@ -126,9 +120,10 @@ def test_run_killed_after_a_fence_conflict_resumes(split: Split, monkeypatch: py
     assert fenced
     assert log_of(old.store) != log_of(new.store)
     again = replicate(old.store.uri, new.store.uri).result
-    truncated_from = [row.physical_offset for row in old.store.cuts.collect()]
+    truncated_from = [row.physical_offset for row in table_rows(old.store, "cuts")]
     assert (again["copied"], [again["truncated_from"]]) == (3, truncated_from)
     expect_one_log(old, new)
+    assert_valid(old)
 
 
 def test_run_killed_while_copying_an_epoch_resumes(
@@ -152,7 +147,7 @@ def test_run_killed_while_copying_an_epoch_resumes(
         again = replicate(str(slave), new.store.uri).result
         assert again["truncated_from"] is None
         store = StoreTables(new.store.spark, str(slave))
-        assert store.cut_rows.count() == 0
+        assert table_rows(store, "cut_rows") == []
         assert log_of(store) == log_of(new.store)[-len(table_rows(store, "commitlog")) :]
 
 
@@ -245,19 +240,15 @@ def test_restored_master_truncates_no_slave(harness: Callable[..., StoreHarness]
     assert len(slave.rows()) == 3
 
 
-def test_dispatch_replans_after_a_truncation(split: Split) -> None:
+def test_jobs_that_read_the_log_before_a_truncation_change_nothing(split: Split) -> None:
+    """A dispatch has to plan again, and another run truncates none of the rows that were copied meanwhile."""
     old, new = split
-    at = old.store.snapshot()
-    assert at.transaction_version(COMMITLOG) == 1
-    replicate(old.store.uri, new.store.uri)
-    with pytest.raises(CommitConflictError):
-        plan_dispatch(at)
-
-
-def test_rows_copied_by_a_concurrent_run_are_not_truncated(split: Split) -> None:
-    old, new = split
+    before = old.store.snapshot()
+    assert before.transaction_version(COMMITLOG) == 1
     master = Master.read(open_master(old.store, new.store.uri))
     replicate(old.store.uri, new.store.uri)
+    with pytest.raises(CommitConflictError):
+        plan_dispatch(before)
     assert truncate.truncate(old.store, lambda at: expect_joins(at, master), master.uri) is None
     expect_one_log(old, new)
 
@@ -349,7 +340,7 @@ def test_truncation_is_reported_after_a_killed_run(
         killed.setattr(follow, step, lambda *_, **__: sys.exit(9))
         for _ in range(2):
             replicate(old.store.uri, new.store.uri, exit_status=9)
-    (truncation,) = old.store.cuts.collect()
+    (truncation,) = table_rows(old.store, "cuts")
     assert replicate(old.store.uri, new.store.uri).result["truncated_from"] == truncation.physical_offset
     expect_one_log(old, new)
     assert replicate(old.store.uri, new.store.uri).result["truncated_from"] is None
@@ -362,7 +353,7 @@ def test_promotion_reports_its_truncation(split: Split) -> None:
     commit(old.store, lambda at: truncate._plan_record(at, offset))
     promoted = fail_over(old, START_MS)
     assert f"truncation of the log at byte {offset}" in promoted.stderr
-    assert cut_rows(old) == ["old-0", "old-1"]
+    assert cut_bodies(old) == ["old-0", "old-1"]
 
 
 def test_fence_does_not_hide_a_damaged_slave_append(
