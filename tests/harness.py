@@ -18,6 +18,7 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, FLOORS
 from tests.conftest import JobRun, write_jsonl
 from tests.model.log import Message, read_properties, record_size, slots_taken
+from tests.seeded import has_new_log, seed
 from tests.stored import log_records
 
 Commitlake = Callable[..., JobRun]
@@ -83,6 +84,14 @@ class StoreHarness:
     def put(self, now: int, *rows: dict[str, Any]) -> dict[str, Any]:
         source = self.input(*[{"body": "b", **row} for row in rows])
         return self.job("put_messages", now, "--input", source).result
+
+    def fill(self, now: int, *rows: dict[str, Any]) -> None:
+        """Put and dispatch plain messages with queue ids, if neither step is under test. A store's first ones are seeded."""
+        if has_new_log(self.store):
+            seed(self.store, now, *[{"body": "b", **row} for row in rows])
+        else:
+            self.put(now, *rows)
+            self.job("dispatch", now)
 
     def deliver(self, now: int) -> dict[str, Any]:
         return self.job("deliver", now).result

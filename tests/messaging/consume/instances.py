@@ -11,7 +11,9 @@ from commitlake.pipelines.messaging.consume.long_running import LongRunningConsu
 from commitlake.pipelines.messaging.consume.queues import held, instances
 from commitlake.pipelines.messaging.consume.run import PollLimits
 from commitlake.pipelines.storage.store import leases
+from commitlake.pipelines.times import system_time_ms
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
+from tests.seeded import has_new_log, seed
 
 
 class Instance:
@@ -62,6 +64,13 @@ class RunningInstances:
         monkeypatch.setattr(held, "process_of", lambda _: self.process)
         for module in (leases, instances):
             monkeypatch.setattr(module, "is_gone", self.killed.__contains__)
+
+    def fill(self, rows, now_ms=None, **options):
+        """Put and dispatch plain messages in a cycle. The store's first ones are seeded, unless an instance is running."""
+        if has_new_log(self.store) and not self.running:
+            seed(self.store, now_ms or system_time_ms(), *rows)
+        else:
+            self.store.run_cycle(self.store.spark.createDataFrame(rows), now_ms=now_ms, **options)
 
     def start(self, listener, topic="T", now_ms=None, **options):
         arguments = ConsumerArguments(group="g", topic=topic, listener=listener, **options)

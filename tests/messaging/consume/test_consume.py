@@ -23,11 +23,8 @@ def listeners(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Listeners:
     return Listeners(tmp_path, monkeypatch)
 
 
-def fill(store: StoreHarness, *bodies: str, topic: str = "T", now: int = START_MS, **more: Any) -> None:
-    store.put(
-        now, *[{"topic": topic, "queue_id": n % 2, "body": body, **more} for n, body in enumerate(bodies)]
-    )
-    store.job("dispatch", now)
+def fill(store: StoreHarness, *bodies: str, topic: str = "T", now: int = START_MS) -> None:
+    store.fill(now, *[{"topic": topic, "queue_id": n % 2, "body": body} for n, body in enumerate(bodies)])
 
 
 def consume(
@@ -177,8 +174,7 @@ def test_group_started_from_last_reads_an_added_queue_fully(
     consume(store, START_MS, listeners.name("accept"), "--from", "last", *clients)
     assert offsets(store) == {("T", 0): 1, ("T", 1): 1}  # of all clients, also of one that has not read yet
     store.job("topics", START_MS, "update", "T", "--queues", 3)
-    store.put(START_MS, *[{"topic": "T", "queue_id": n, "body": f"new{n}"} for n in range(3)])
-    store.job("dispatch", START_MS)
+    store.fill(START_MS, *[{"topic": "T", "queue_id": n, "body": f"new{n}"} for n in range(3)])
     if "--client-id" in clients:
         consume(store, START_MS, listeners.name("accept"), "--from", "last", *clients, consumed=2)
         clients = (*clients[:-1], "b")
@@ -194,8 +190,7 @@ def test_no_batch_starts_after_max_seconds(
 ) -> None:
     """On this clock, each batch takes ten seconds."""
     store = harness()
-    store.put(START_MS, *[{"topic": "T", "queue_id": 0, "body": str(n)} for n in range(5)])
-    store.job("dispatch", START_MS)
+    store.fill(START_MS, *[{"topic": "T", "queue_id": 0, "body": str(n)} for n in range(5)])
     deliver, pages = ListenerDelivery.deliver, list[Any]()
 
     def counted(*arguments: Any) -> Any:
@@ -253,8 +248,7 @@ def test_batch_succeeds_up_to_its_ack_index(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
-    store.put(START_MS, *[{"topic": "T", "queue_id": 0, "body": str(n)} for n in range(7)])
-    store.job("dispatch", START_MS)
+    store.fill(START_MS, *[{"topic": "T", "queue_id": 0, "body": str(n)} for n in range(7)])
     hook = ("--hook", listeners.name("Hook"))
     consume(
         store,
@@ -479,8 +473,7 @@ def test_class_filter_sees_messages_and_its_exception_stops_the_pull(
     harness: Callable[..., StoreHarness], listeners: Listeners, tmp_path: Path
 ) -> None:
     store = harness(filterSupportUpload="true")
-    store.put(START_MS, *[{"topic": "T", "queue_id": n // 40, "body": str(n)} for n in range(80)])
-    store.job("dispatch", START_MS)
+    store.fill(START_MS, *[{"topic": "T", "queue_id": n // 40, "body": str(n)} for n in range(80)])
     even = ("--filter-type", "CLASS", "--filter", listeners.name("Even"))
     consume(store, START_MS, listeners.name("accept"), *even, consumed=40, filtered=40)
     assert all(int(entry[3]) % 2 == 0 for entry in listeners.handed())

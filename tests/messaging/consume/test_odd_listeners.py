@@ -15,8 +15,7 @@ def test_listener_exception_fails_only_its_message(
     harness: Callable[..., StoreHarness], listener: str
 ) -> None:
     one = harness()
-    one.put(START_MS, {"topic": "T"})
-    one.job("dispatch", START_MS)
+    one.fill(START_MS, {"topic": "T", "queue_id": 0})
     done = one.run(
         "consume", START_MS + 1, "--group", "g", "--topic", "T", "--listener", LISTENERS + listener
     )
@@ -31,8 +30,7 @@ def test_dataframe_listener_columns_of_other_types(
     harness: Callable[..., StoreHarness], listener: str, exit_status: int
 ) -> None:
     one = harness()
-    one.put(START_MS, {"topic": "T"})
-    one.job("dispatch", START_MS)
+    one.fill(START_MS, {"topic": "T", "queue_id": 0})
     done = one.run(
         "consume", START_MS + 1, "--group", "g", "--topic", "T", "--listener", LISTENERS + listener
     )

@@ -115,8 +115,7 @@ def test_future_clock_does_not_suspend_an_orderly_queue(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
-    store.put(START_MS, {"topic": "T", "queue_id": 0, "body": "stuck"})
-    store.job("dispatch", START_MS)
+    store.fill(START_MS, {"topic": "T", "queue_id": 0, "body": "stuck"})
     orderly = (listeners.name("in_order"), "--orderly")
     consume(store, START_MS + YEAR_MS, *orderly, failed=1)
     consume(store, START_MS, *orderly, failed=1)

@@ -69,10 +69,13 @@ class Group(RunningInstances):
 
     def put(self, *messages, dispatch=True):
         """Put pairs of a queue id and a body, which is also the tag."""
-        rows = [("T", queue_id, body, body) for queue_id, body in messages]
-        columns = "topic STRING, queue_id INT, body STRING, tags STRING"
-        frame = self.store.spark.createDataFrame(rows, columns)
-        (self.store.run_cycle if dispatch else self.store.put_messages)(frame)
+        rows = [
+            {"topic": "T", "queue_id": queue_id, "body": body, "tags": body} for queue_id, body in messages
+        ]
+        if dispatch:
+            self.fill(rows)
+        else:
+            self.store.put_messages(self.store.spark.createDataFrame(rows))
 
     def calls(self):
         return (self.directory / "calls").read_text().split("\n")[:-1]
