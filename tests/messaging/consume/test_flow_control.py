@@ -54,9 +54,12 @@ class Group(RunningInstances):
 
     def put(self, *queues, now_ms=START_MS, topic="T"):
         """Put the messages of each queue. Each character is a body."""
-        rows = [(topic, queue_id, body) for queue_id, bodies in enumerate(queues) for body in bodies]
-        frame = self.store.spark.createDataFrame(rows, "topic STRING, queue_id INT, body STRING")
-        self.store.run_cycle(frame, maintain=False, now_ms=now_ms)
+        rows = [
+            {"topic": topic, "queue_id": queue_id, "body": body}
+            for queue_id, bodies in enumerate(queues)
+            for body in bodies
+        ]
+        self.fill(rows, now_ms, maintain=False)
 
     def set(self, busy="", fail=""):
         for file in (*self.directory.glob("busy-*"), *self.directory.glob("fail-*")):

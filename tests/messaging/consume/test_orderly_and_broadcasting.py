@@ -40,10 +40,9 @@ def test_orderly_message_is_dead_lettered_after_its_attempts(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
-    store.put(
+    store.fill(
         START_MS, {"topic": "T", "queue_id": 0, "body": "x"}, {"topic": "T", "queue_id": 0, "body": "y"}
     )
-    store.job("dispatch", START_MS)
     orderly = (listeners.name("never"), "--orderly", "--max-reconsume-times", 1)
     consume(store, START_MS, *orderly, failed=1)
     consume(store, START_MS + 1_000, *orderly, failed=2, dead_lettered=1)
@@ -58,8 +57,7 @@ def test_orderly_batch_counts_attempts_per_message(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     def put(*bodies: str) -> None:
-        store.put(START_MS, *[{"topic": "T", "queue_id": 0, "body": body} for body in bodies])
-        store.job("dispatch", START_MS)
+        store.fill(START_MS, *[{"topic": "T", "queue_id": 0, "body": body} for body in bodies])
 
     def dead() -> list[tuple[bytes, int]]:
         return [(bytes(row.body), row.reconsume_times) for row in store.rows() if row.topic == "%DLQ%g"]
@@ -88,8 +86,7 @@ def test_orderly_message_is_retried_forever_by_default(
     harness: Callable[..., StoreHarness], listeners: Listeners, is_configured: bool
 ) -> None:
     store = harness()
-    store.put(START_MS, {"topic": "T", "queue_id": 0, "body": "x"})
-    store.job("dispatch", START_MS)
+    store.fill(START_MS, {"topic": "T", "queue_id": 0, "body": "x"})
     in_group, in_command = (("--orderly",), ()) if is_configured else ((), ("--orderly",))
     store.job("topics", START_MS, "create-group", "g", *in_group)
     consume(store, START_MS, listeners.name("never"), *in_command, failed=1)
@@ -133,8 +130,7 @@ def test_broadcasting_clients_read_their_group_retries(
 @pytest.mark.slow
 def test_clients_share_the_queues(harness: Callable[..., StoreHarness], listeners: Listeners) -> None:
     store = harness()
-    store.put(START_MS, *[{"topic": "T", "queue_id": n, "body": str(n)} for n in range(4)])
-    store.job("dispatch", START_MS)
+    store.fill(START_MS, *[{"topic": "T", "queue_id": n, "body": str(n)} for n in range(4)])
     shared = (listeners.name("accept"), "--clients", "a,b", "--client-id")
     consume(store, START_MS, *shared, "b", consumed=2)
     assert [entry[3] for entry in listeners.handed()] == ["2", "3"]

@@ -217,8 +217,7 @@ class Two:
         self.result: dict[str, Any] = {}
 
     def fill(self, *queues: int) -> None:
-        self.store.put(START_MS, *[{"topic": "T", "queue_id": queue} for queue in queues])
-        self.store.job("dispatch", START_MS)
+        self.store.fill(START_MS, *[{"topic": "T", "queue_id": queue} for queue in queues])
 
     def run(self, listener: str = "fast", now: int = START_MS, *more: str) -> tuple[dict[str, Any], str]:
         arguments = ("--group", "g", "--topic", "T", "--listener", f"listener_of_two:{listener}", *more)

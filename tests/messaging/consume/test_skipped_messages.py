@@ -44,8 +44,7 @@ def test_sql92_filter_needs_its_type(harness, listeners):
 @pytest.mark.slow
 def test_skipped_messages_are_counted_in_warnings(harness, listeners):
     store = harness()
-    store.put(START_MS, *({"topic": "T", "queue_id": 0, "body": body} for body in ("ok", "later", "ok")))
-    store.job("dispatch", START_MS)
+    store.fill(START_MS, *({"topic": "T", "queue_id": 0, "body": body} for body in ("ok", "later", "ok")))
 
     def consume(group, *options):
         listener = listeners.name("by_body")

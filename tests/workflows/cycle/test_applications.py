@@ -14,7 +14,7 @@ from commitlake.pipelines.messaging.consume.listeners import failure_log
 from commitlake.pipelines.workflows.cycle import reporter
 from tests.messaging.consume.push.test_processes import until
 from tests.workflows.cycle.queue import Project, running
-from tests.workflows.cycle.test_service import offset, put, queue  # noqa: F401
+from tests.workflows.cycle.test_service import offset, put, queue, start_with  # noqa: F401
 
 pytestmark = pytest.mark.slow
 
@@ -138,7 +138,7 @@ def test_spark_tasks_import_every_kind_of_named_code(queue, commitlake, tmp_path
 
 def test_name_is_imported_and_callable_is_pickled(queue, tmp_path, importing):  # noqa: F811
     app = Application(tmp_path)
-    put(queue, "a")
+    start_with(queue, "a")
     queue.dispatch()
     module = import_module(app.name)
     module.note = lambda kind: app.log.write_text(json.dumps({"kind": "changed"}))
@@ -165,7 +165,7 @@ def test_module_that_uses_spark_serves_only_dataframes_and_callables(queue, tmp_
         "STATUS = SparkSession.builder.getOrCreate().sparkContext.broadcast('CONSUME_SUCCESS')\n"
         "def batches(rows: DataFrame): return rows.selectExpr('physical_offset', f'{STATUS.value!r} AS status')",
     )
-    put(queue, "a")
+    start_with(queue, "a")
     project = Project(tmp_path).with_groups(
         g={"listener": f"{name}:listen"}, d={"listener": f"{name}:batches"}
     )
@@ -187,7 +187,7 @@ def test_module_that_opens_a_port_names_the_remedy(queue, tmp_path, importing): 
         finally:
             sys.modules[name].PORT.close()
 
-    put(queue, "a")
+    start_with(queue, "a")
     queue.dispatch()
     with pytest.raises(StoreError, match="Catch the OSError"):
         consume("{}")
@@ -232,7 +232,7 @@ def test_log_names_failures_and_summarizes_the_rest(queue, tmp_path, capsys, mon
     project = Project(tmp_path).with_groups(
         dies={"listener": listener, "max_reconsume_times": 0}, retries={"listener": listener}
     )
-    put(queue, *["private"] * 50)
+    start_with(queue, *["private"] * 50)
     with running(queue, project) as service:
         service.settle()
         service.finish()

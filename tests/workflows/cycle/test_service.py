@@ -19,9 +19,11 @@ from commitlake.pipelines.messaging.consume.push.push_delivery import PushDelive
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription, plan_subscribe
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.leases import read_locks
+from commitlake.pipelines.times import system_time_ms
 from commitlake.pipelines.workflows import backoff, daily_maintenance
 from commitlake.pipelines.workflows.cycle import groups
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
+from tests.seeded import seed
 from tests.workflows.cycle.queue import Project, running
 from tests.workflows.sync.test_sync import spark_jobs
 
@@ -44,6 +46,12 @@ def queue(spark, new_store, monkeypatch):
 def put(queue, *bodies, topic="T", queue_id=0):
     rows = [(topic, queue_id, body) for body in bodies]
     queue.put_messages(queue.spark.createDataFrame(rows, "topic STRING, queue_id INT, body STRING"))
+
+
+def start_with(queue, *bodies, topic="T", queue_id=0):
+    """Like `put`, for the first messages of a store whose service has not started."""
+    rows = ({"topic": topic, "queue_id": queue_id, "body": body} for body in bodies)
+    seed(queue, system_time_ms(), *rows, dispatch=False)
 
 
 def offset(queue, group):
@@ -107,7 +115,7 @@ def test_service_delivers_once_and_then_costs_nothing(spark, queue, project, mon
 
 @pytest.mark.slow
 def test_operators_changes_take_effect_while_offsets_are_deferred(queue, project):
-    put(queue, "a")
+    start_with(queue, "a")
     with running(queue, project.with_groups(g={"max_reconsume_times": 0})) as service:
 
         def new_calls():
@@ -140,7 +148,7 @@ def test_operators_changes_take_effect_while_offsets_are_deferred(queue, project
 
 @pytest.mark.slow
 def test_unsubscribing_as_a_poll_starts_replays_nothing(queue, project, monkeypatch):
-    put(queue, "a")
+    start_with(queue, "a")
     with running(queue, project.with_groups(g={})) as service:
         service.settle()
         start = OffsetTracker.start
@@ -158,7 +166,7 @@ def test_unsubscribing_as_a_poll_starts_replays_nothing(queue, project, monkeypa
 @pytest.mark.slow
 def test_second_instance_waits_and_then_takes_over(queue, project):
     project.with_groups(shared={}, each={"model": "broadcasting", "client_id": "a"})
-    put(queue, "a")
+    start_with(queue, "a")
     with running(queue, project) as first, running(queue, project) as second:
         first.settle()
         put(queue, "b")
@@ -181,7 +189,7 @@ def test_second_instance_waits_and_then_takes_over(queue, project):
 @pytest.mark.parametrize("own_inbox", ["inbox", "other inbox"])
 def test_standby_leaves_the_cycles_to_an_instance_with_the_same_inbox(queue, project, own_inbox):
     shared, own = project.directory / "inbox", project.directory / own_inbox
-    put(queue, "a")
+    start_with(queue, "a")
     project.with_groups(g={})
     with running(queue, project, inbox=shared) as first, running(queue, project, inbox=own) as standby:
         first.settle()
@@ -197,7 +205,7 @@ def test_standby_leaves_the_cycles_to_an_instance_with_the_same_inbox(queue, pro
 @pytest.mark.slow
 def test_failing_group_is_paused_and_releases_its_queues(queue, project, capsys):
     (project.directory / "break-bad").touch()
-    put(queue, "a")
+    start_with(queue, "a")
     with running(queue, project.with_groups(bad={}, good={})) as service:
         service.settle()
         put(queue, "b")
@@ -226,7 +234,7 @@ def test_failing_group_is_paused_and_releases_its_queues(queue, project, capsys)
 @pytest.mark.slow
 def test_failed_send_back_holds_only_its_queue(queue, project, monkeypatch):
     monkeypatch.setattr(buffered_reader, "SEND_BACK_SECONDS", 0)
-    put(queue, "fails in g")
+    start_with(queue, "fails in g")
     put(queue, *"abc", queue_id=1)
     queue.change_settings({"brokerPermission": 4})
     with running(queue, project.with_groups(g={})) as service:
@@ -256,7 +264,7 @@ def test_failed_send_back_holds_only_its_queue(queue, project, monkeypatch):
 def test_failed_send_back_repeats_no_call_of_another_queue(queue, project, monkeypatch, in_tasks):
     if in_tasks:
         monkeypatch.setattr(PushDelivery, "start", lambda *_: None)  # as on a Spark cluster
-    put(queue, "fails in g")
+    start_with(queue, "fails in g")
     put(queue, *"abc", queue_id=1)
     queue.change_settings({"brokerPermission": 4})
     for _ in range(2):
@@ -272,7 +280,7 @@ def test_failed_send_back_repeats_no_call_of_another_topic(queue, project, monke
     if in_tasks:
         monkeypatch.setattr(PushDelivery, "start", lambda *_: None)  # as on a Spark cluster
         monkeypatch.setattr(pacing.Pace, "entries", lambda *_: 2)
-    put(queue, *"xyz", topic="A", queue_id=1)
+    start_with(queue, *"xyz", topic="A", queue_id=1)
     put(queue, "fails in g", topic="A")
     put(queue, "b", topic="B")
     for topic in "AB":
@@ -288,7 +296,7 @@ def test_failed_send_back_repeats_no_call_of_another_topic(queue, project, monke
 @pytest.mark.slow
 def test_stop_commits_and_releases_despite_a_long_round_and_a_slow_call(queue, project, monkeypatch, capsys):
     monkeypatch.setattr(pacing, "WIND_DOWN_SECONDS", 0)
-    put(queue, "a")
+    start_with(queue, "a")
     with running(queue, project.with_groups(g={"consume_threads": 2}, other={})) as service:
         service.settle()
         put(queue, "b")
@@ -317,7 +325,7 @@ def test_listeners_in_tasks_consume_a_backlog_in_polls(queue, project, monkeypat
     monkeypatch.setattr(PushDelivery, "start", lambda *_: None)  # as on a Spark cluster
     monkeypatch.setattr(groups, "POLL_SECONDS", 0)
     monkeypatch.setattr(pacing, "FIRST_ENTRIES", 2)
-    put(queue, *"abcde")
+    start_with(queue, *"abcde")
     with running(queue, project.with_groups(one={}, other={})) as service:
         service.settle()
         service.finish()
@@ -343,14 +351,14 @@ def test_backlog_is_pulled_in_bounded_parts_and_keeps_its_order(queue, project, 
         buffered_reader, "_by_queue", lambda rows: pulled.append(rows.num_rows) or split(rows)
     )
     bodies = [str(number) for number in range(90)]
-    put(queue, *bodies)
+    start_with(queue, *bodies)
     assert queue.run_cycle(consumers=project.with_groups(g={}).file).consumers["g"].filtered == 0
     assert (project.calls("g"), offset(queue, "g"), max(pulled), sum(pulled)) == (bodies, 90, 20, 90)
 
 
 @pytest.mark.slow
 def test_limit_is_a_rate_and_lost_queues_are_released(queue, project, monkeypatch):
-    put(queue, *"abc", queue_id=2)
+    start_with(queue, *"abc", queue_id=2)
     monkeypatch.setattr(Schedule, "interval_start", lambda _: began)
     began, limited = time.monotonic(), {"max_messages": 2, "clients": ["a", "b"], "client_id": "b"}
     with running(queue, project.with_groups(g=limited)) as service:
@@ -390,7 +398,7 @@ def test_single_cycles_skip_nothing_of_an_awaited_topic(queue, project):
 
 @pytest.mark.slow
 def test_filter_deleted_from_the_file_ends_but_one_from_subscribe_stays(queue, commitlake, project):
-    put(queue, "before")
+    start_with(queue, "before")
     command = "run_cycle", "--store", queue.uri, "--consumers", project.file
     queue.subscribe(group="subscribed", topic="T", filter="paid")
     # Stored without a note of who has set it, as by release 0.9.0.
@@ -444,7 +452,7 @@ def test_mistyped_tag_stops_only_its_group(queue, project):
 
 @pytest.mark.slow
 def test_single_cycle_reports_an_invalid_input_after_its_groups_have_finished(queue, project):
-    put(queue, "a")
+    start_with(queue, "a")
     (project.directory / "bad.jsonl").write_text('{"body": "without a topic"}\n')
     with pytest.raises(BadInput):
         queue.run_cycle(project.directory / "bad.jsonl", consumers=project.with_groups(g={}).file)
@@ -454,7 +462,7 @@ def test_single_cycle_reports_an_invalid_input_after_its_groups_have_finished(qu
 @pytest.mark.slow
 def test_inbox_that_cannot_be_put_holds_up_no_group(queue, project):
     inbox = project.directory / "inbox"
-    put(queue, "stored")
+    start_with(queue, "stored")
     Producer(inbox).send("T", "waiting")
     queue.change_settings({"brokerRole": "SYNC_MASTER", "inSyncReplicas": 2, "minInSyncReplicas": 2})
     with running(queue, project.with_groups(g={}), inbox=str(inbox)) as service:
