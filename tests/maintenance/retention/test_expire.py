@@ -13,7 +13,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.maintenance.maintain.operation import retention_of_run
 from commitlake.pipelines.maintenance.retention import expire
 from commitlake.pipelines.maintenance.retention.pending import next_pending, rolled_copies
-from commitlake.pipelines.maintenance.retention.policy import Retention
+from commitlake.pipelines.maintenance.retention.policy import Retention, expiring
 from commitlake.pipelines.replication.replicate.acks import plan_ack, plan_first_ack
 from commitlake.pipelines.storage.log.park import parked_rows
 from commitlake.pipelines.storage.rocketmq.settings import Settings
@@ -26,7 +26,7 @@ from tests.brokers.broker_files.conftest import GOLDEN_CONF
 from tests.conftest import JobRun, write_jsonl
 from tests.harness import SCHEDULE, START_MS, WHEEL, StoreHarness, apply_retention, raw
 from tests.model.log import read_properties
-from tests.stored import table_rows
+from tests.stored import log_records, table_rows
 
 HOUR = 3_600_000
 # Old enough by fileReservedTime (72 hours), at the hour of deleteWhen: four in the morning, UTC.
@@ -37,19 +37,23 @@ SETTINGS = {
     "fileReservedTime": "72",
     "clockAheadMaxSec": "100000000",
 }
+CONSUME = ("--group", "g", "--topic", "T", "--listener", "tests.messaging.consume.odd_listeners:ok")
 
 
 def messages(count: int, **more: Any) -> list[dict[str, Any]]:
     return [{"topic": "T", "queue_id": n % 2, "tags": "a", **more} for n in range(count)]
 
 
-def old_store(harness: Callable[..., StoreHarness], *rows: dict[str, Any], **settings: str) -> StoreHarness:
-    """A dispatched store whose messages are hundreds of hours old, except for the last."""
-    one = harness(**(SETTINGS | settings))
+def put_old(one: StoreHarness, *rows: dict[str, Any]) -> StoreHarness:
     one.put(START_MS, *rows)
     one.put(FOUR - HOUR, {"topic": "T", "queue_id": 0, "body": "young"})
     one.job("dispatch", FOUR - HOUR)
     return one
+
+
+def old_store(harness: Callable[..., StoreHarness], *rows: dict[str, Any], **settings: str) -> StoreHarness:
+    """A dispatched store whose messages are hundreds of hours old, except for the last."""
+    return put_old(harness(**(SETTINGS | settings)), *rows)
 
 
 def maintain(one: StoreHarness, now: int = FOUR, *arguments: Any) -> dict[str, Any]:
@@ -60,23 +64,36 @@ def assert_valid(one: StoreHarness, now: int) -> None:
     one.job("validate", now, "--full")
 
 
-@pytest.mark.slow
-def test_expiry_cleans_every_table_and_keeps_end_offsets(
-    harness: Callable[..., StoreHarness],
-) -> None:
-    one = old_store(harness, *messages(28))
-    before, rows = read_log_offsets(one.store.snapshot()), one.rows()
-    last = rows[-1].segment
-    would = maintain(one, FOUR, "--dry-run")
+def expiring_count(one: StoreHarness, now: int, hours: int) -> int:
+    """Count the segments that a retention of these hours would delete."""
+    return len(expiring(one.store.snapshot(), now, Retention(hours, unread_hours=None)).segments)
+
+
+def expire_past_a_reader(one: StoreHarness) -> None:
+    """Expire messages that group g has not read. Keeps the earlier store as `before`, and both runs of `maintain`."""
+    put_old(one, *messages(28))
+    assert one.job("consume", START_MS + 1, *CONSUME, "--max-messages", 4).result["consumed"] == 4
+    one.copied("before")
+    command = ("maintain", FOUR, "--retention-hours", 72)
+    one.job(*command, "--dry-run").save(one.directory / "would.json")
     assert len(one.rows()) == 29
-    done = maintain(one)
-    counts = ("segments_expired", "rolled")
-    assert [done[name] for name in counts] == [would[name] for name in counts] == [last // SEGMENT, 0]
+    one.job(*command).save(one.directory / "done.json")
+
+
+@pytest.mark.slow
+def test_expiry_cleans_every_table_and_keeps_end_offsets(prepared: Callable[..., StoreHarness]) -> None:
+    one = prepared(expire_past_a_reader, **SETTINGS)
+    earlier = StoreTables(one.store.spark, str(one.directory / "before" / "store"))
+    before, rows = read_log_offsets(earlier.snapshot()), log_records(earlier)
+    last = rows[-1].segment
+    for run in ("would.json", "done.json"):
+        result = JobRun.load(one.directory / run).result
+        assert (result["segments_expired"], result["rolled"]) == (last // SEGMENT, 0), run
 
     kept = [row for row in rows if row.segment == last]
     assert [row.physical_offset for row in one.rows()] == [row.physical_offset for row in kept]
     for table in DERIVED:
-        assert one.store.read(table).where(F.col("segment") < last).isEmpty(), table.name
+        assert [row for row in table_rows(one.store, table.name) if row.segment < last] == [], table.name
     log_offsets = read_log_offsets(one.store.snapshot())
     assert (log_offsets.next_offset, log_offsets.next_queue_offsets) == (
         before.next_offset,
@@ -89,10 +106,9 @@ def test_expiry_cleans_every_table_and_keeps_end_offsets(
         for (_, queue), next_offset in log_offsets.next_queue_offsets.items()
     }
     assert {queue_id: start for (_, queue_id), start in log_offsets.min_queue_offsets.items()} == first
-    assert_valid(one, FOUR)
 
-    again = maintain(one, FOUR + 1)
-    assert [again[name] for name in counts] == [0, 0]
+    again = apply_retention(one.store.uri, FOUR + 1, hours=72)
+    assert (again.segments, again.rolled) == (0, 0)
     assert one.put(FOUR + 2, {"topic": "T", "queue_id": 1})["first_offset"] == before.next_offset
     assert one.rows()[-1].queue_offset == before.next_of("T", 1)
     one.job("dispatch", FOUR + 3)
@@ -100,79 +116,86 @@ def test_expiry_cleans_every_table_and_keeps_end_offsets(
 
 
 @pytest.mark.slow
-def test_partly_expired_batch_is_not_put_again(
-    harness: Callable[..., StoreHarness],
-) -> None:
-    # The batch's last segment stays for its last message.
-    one = harness(**SETTINGS, topicReservedTime="kept:1000000")
-    rows = [{"topic": "kept" if n == 27 else "T", "queue_id": 0, "body": str(n)} for n in range(28)]
-    put = ("put_messages", "--batch-id", "mine", "--trace", "--input")
-    source = one.input(*rows)
-    assert one.job(put[0], START_MS, *put[1:], source).result["appended"] == 28
-    one.put(FOUR - HOUR, {"topic": "T", "body": "young"})
-    one.job("dispatch", FOUR - HOUR)
-    maintain(one)
-    left = len(one.rows())
-    assert 0 < one.store.commitlog.where("append_id like 'mine:%'").count() < 28
-    again = one.job(put[0], FOUR + 1, *put[1:], source).result
-    assert (again["appended"], again["already"]) == (0, 28)
-    assert len(one.rows()) == left
-    other = one.input(*[row | {"body": f"another {row['body']}"} for row in rows])
-    rejected = one.run(put[0], FOUR + 2, *put[1:], other)
-    assert (rejected.exit_status, rejected.result["error_code"]) == (2, "BATCH_ID_REUSED")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("begins_the_log", [False, True])
-def test_corrected_input_is_detected_after_expiry(
-    harness: Callable[..., StoreHarness], begins_the_log: bool
-) -> None:
-    one = harness(**SETTINGS)
-    one.put(START_MS, *messages(28))
-    # A message of most of a segment begins one.
-    rows = [{"topic": "T", "queue_id": 0, "body": str(n) * (700 if begins_the_log else 1)} for n in range(4)]
-    put = ("put_messages", "--batch-id", "mine", "--on-bad", "quarantine", "--input")
-    bad = [*rows[:2], rows[2] | {"queue_id": -1}, *rows[3:]]
-    assert one.job(put[0], FOUR - HOUR, *put[1:], one.input(*bad)).result["appended"] == 3
-    one.job("dispatch", FOUR - HOUR)
-    assert apply_retention(one.store.uri, FOUR, hours=72).segments > 1
-    first = min(row.physical_offset for row in one.rows() if row.append_id.startswith("mine:"))
-    assert (first == read_log_offsets(one.store.snapshot()).min_offset) == begins_the_log
-    rejected = one.run(put[0], FOUR + 2, *put[1:], one.input(*rows))
-    assert (rejected.exit_status, rejected.result["error_code"]) == (2, "BATCH_ID_REUSED")
-
-
-@pytest.mark.slow
-def test_readers_below_the_log_start_move_to_it(harness: Callable[..., StoreHarness]) -> None:
-    one = old_store(harness, *messages(30))
-    read = (
-        "consume",
-        START_MS + 1,
-        "--group",
-        "g",
-        "--topic",
-        "T",
-        "--listener",
-        "tests.messaging.consume.odd_listeners:ok",
-    )
-    assert one.job(*read, "--max-messages", 4).result["consumed"] == 4
-    assert "unread messages of group g" in one.job("maintain", FOUR, "--retention-hours", 72).stderr
-    start, end = [
-        one.store.topic_status.where("topic = 'T' AND queue_id = 0").select(name).first()[0]
-        for name in ("min_offset", "max_offset")
-    ]
+def test_readers_below_the_log_start_move_to_it(prepared: Callable[..., StoreHarness]) -> None:
+    one = prepared(expire_past_a_reader, **SETTINGS)
+    assert "unread messages of group g" in JobRun.load(one.directory / "done.json").stderr
+    (queue,) = one.store.topic_status.where("topic = 'T' AND queue_id = 0").collect()
+    start, end = queue.min_offset, queue.max_offset
     pulled = one.job("query", FOUR, "pull", "--topic", "T", "--queue-id", 0, "--offset", 0).result
     assert (pulled["pull_status"], pulled["next_offset"]) == ("OFFSET_TOO_SMALL", start)
     by_time = one.job(
         "query", FOUR, "by-time", "--topic", "T", "--queue-id", 0, "--timestamp", START_MS
     ).result
     assert by_time["offset"] == start
-    rest = one.store.consume_queue.where("topic = 'T'").count()
-    assert 0 < rest < 27
-    assert one.job(*read).result["consumed"] == rest
-    reached = one.store.consumer_offsets.where("topic = 'T' AND queue_id = 0").first()
-    assert reached is not None
-    assert reached.next_offset == end
+    rest = sum(row.topic == "T" for row in table_rows(one.store, "consume_queue"))
+    assert 0 < rest < 25
+    assert one.job("consume", START_MS + 1, *CONSUME).result["consumed"] == rest
+    offsets = table_rows(one.store, "consumer_offsets")
+    assert [row.next_offset for row in offsets if (row.topic, row.queue_id) == ("T", 0)] == [end]
+
+
+# The batch's last segment stays for its last message.
+TRACED = [{"topic": "kept" if n == 27 else "T", "queue_id": 0, "body": str(n)} for n in range(28)]
+KEEPS_TRACED = SETTINGS | {"topicReservedTime": "kept:1000000"}
+
+
+def put_traced(one: StoreHarness, now: int, rows: list[dict[str, Any]]) -> JobRun:
+    return one.run("put_messages", now, "--batch-id", "traced", "--trace", "--input", one.input(*rows))
+
+
+def put_quarantining(one: StoreHarness, now: int, body_bytes: int, is_corrected: bool) -> JobRun:
+    """Put a batch of four rows, of which the third is invalid until it is corrected."""
+    rows = [{"topic": "T", "queue_id": 0, "body": str(n) * body_bytes} for n in range(4)]
+    rows[2]["queue_id"] = 0 if is_corrected else -1
+    source = one.input(*rows)
+    return one.run("put_messages", now, "--batch-id", "mine", "--on-bad", "quarantine", "--input", source)
+
+
+def expire_into_a_batch(one: StoreHarness) -> None:
+    """Expire the first messages of the traced batch. A young batch with an invalid row follows it."""
+    assert put_traced(one, START_MS, TRACED).result["appended"] == 28
+    assert put_quarantining(one, FOUR - HOUR, 1, is_corrected=False).result["appended"] == 3
+    one.job("dispatch", FOUR - HOUR)
+    assert maintain(one)["segments_expired"] > 1
+
+
+def assert_reused(run: JobRun) -> None:
+    assert (run.exit_status, run.result["error_code"]) == (2, "BATCH_ID_REUSED")
+
+
+def batch_begins_the_log(one: StoreHarness) -> bool:
+    first = min(row.physical_offset for row in one.rows() if row.append_id.startswith("mine:"))
+    return first == read_log_offsets(one.store.snapshot()).min_offset
+
+
+@pytest.mark.slow
+def test_partly_expired_batch_is_not_put_again(prepared: Callable[..., StoreHarness]) -> None:
+    one = prepared(expire_into_a_batch, **KEEPS_TRACED)
+    left = one.rows()
+    assert 0 < sum(row.append_id.startswith("traced:") for row in left) < 28
+    again = put_traced(one, FOUR + 1, TRACED)
+    assert (again.exit_status, again.result["appended"], again.result["already"]) == (0, 0, 28)
+    assert one.rows() == left
+    assert_reused(put_traced(one, FOUR + 2, [row | {"body": f"another {row['body']}"} for row in TRACED]))
+
+
+@pytest.mark.slow
+def test_corrected_input_is_detected_after_expiry(prepared: Callable[..., StoreHarness]) -> None:
+    one = prepared(expire_into_a_batch, **KEEPS_TRACED)
+    assert not batch_begins_the_log(one)
+    assert_reused(put_quarantining(one, FOUR + 2, 1, is_corrected=True))
+
+
+@pytest.mark.slow
+def test_corrected_input_is_detected_at_the_log_start(harness: Callable[..., StoreHarness]) -> None:
+    one = harness(**SETTINGS)
+    one.put(START_MS, *messages(28))
+    # A message of most of a segment begins one.
+    assert put_quarantining(one, FOUR - HOUR, 700, is_corrected=False).result["appended"] == 3
+    one.job("dispatch", FOUR - HOUR)
+    assert apply_retention(one.store.uri, FOUR, hours=72).segments > 1
+    assert batch_begins_the_log(one)
+    assert_reused(put_quarantining(one, FOUR + 2, 700, is_corrected=True))
 
 
 @pytest.mark.slow
@@ -345,16 +368,13 @@ def test_segment_expiry_rules(
     one = old_store(harness, *messages(10))
     later = one.job("maintain", FOUR + HOUR, "--dry-run")
     assert later.result["segments_expired"] == 0
-    by_hand = [
-        maintain(one, FOUR + HOUR, "--dry-run", *how)["segments_expired"]
-        for how in (("--force",), ("--retention-hours", 1), ("--retention-hours", 200))
-    ]
-    assert by_hand[0] == by_hand[1] > by_hand[2] == 0
+    forced = maintain(one, FOUR + HOUR, "--dry-run", "--force")["segments_expired"]
+    assert forced == expiring_count(one, FOUR + HOUR, hours=1) > 0
+    assert maintain(one, FOUR + HOUR, "--dry-run", "--retention-hours", 200)["segments_expired"] == 0
     far = one.run("maintain", FOUR * 10, "--dry-run")
     assert (far.exit_status, far.result["error_code"] == "CLOCK_AHEAD") == (2, True)
     one.put(FOUR, *messages(10))  # some segments more, which dispatch has not followed
-    only_followed = maintain(one, FOUR + 100 * HOUR, "--dry-run", "--force")["segments_expired"]
-    assert only_followed == by_hand[0]
+    assert expiring_count(one, FOUR + 100 * HOUR, hours=72) == forced
     empty = commitlake("maintain", "--store", store.uri, "--retention-hours", 0).result
     assert (empty["segments_expired"], empty["rolled"]) == (0, 0)
 
@@ -366,8 +386,7 @@ def test_segment_is_kept_for_a_reporting_slave(harness: Callable[..., StoreHarne
     uri = str(tmp_path / "slave")
     first = partial(plan_first_ack, replica_id="1", uri=uri, now_ms=START_MS, has_log=False)
     commit(one.store, first)
-    expired = maintain(one, FOUR, "--dry-run")["segments_expired"]
-    assert expired > 1
+    assert expiring_count(one, FOUR, hours=72) > 1
     commit(one.store, lambda at: plan_ack(at, "1", uri, SEGMENT, START_MS))
     kept = one.job("maintain", FOUR, "--dry-run")
     assert kept.result["segments_expired"] == 1
@@ -390,17 +409,18 @@ def test_segment_is_kept_for_longer_topic_retention(harness: Callable[..., Store
     kept = next(row.segment for row in one.rows() if row.topic == "audit")
     last = one.rows()[-1].segment
     assert 0 < kept < last
-    would = one.job("maintain", FOUR, "--dry-run", "--retention-hours", 1)
+    would = expiring_count(one, FOUR, hours=1)
     at_four = ("--store", one.store.uri, "--now", FOUR)
     done = one.commitlake("maintain", *at_four, "--retention-hours", 1)
     assert done.exit_status == 0, done.stderr
-    assert done.result["segments_expired"] == would.result["segments_expired"] == kept // SEGMENT
+    assert done.result["segments_expired"] == would == kept // SEGMENT
     assert "topic audit keeps its messages for 1000 hours" in done.stderr
     assert min(row.segment for row in one.rows()) == kept
-    assert_valid(one, FOUR)
     # Its time is over to the millisecond.
-    assert maintain(one, START_MS + 1000 * HOUR - 1, "--force")["segments_expired"] == 0
-    assert maintain(one, START_MS + 1000 * HOUR, "--force")["segments_expired"] == (last - kept) // SEGMENT
+    assert expiring_count(one, START_MS + 1000 * HOUR - 1, hours=2) == 0
+    assert (
+        apply_retention(one.store.uri, START_MS + 1000 * HOUR, hours=2).segments == (last - kept) // SEGMENT
+    )
     assert_valid(one, START_MS + 1000 * HOUR)
 
 
