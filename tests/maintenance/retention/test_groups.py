@@ -13,7 +13,7 @@ from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CONSUMER_OFFSETS, STORE_SETTINGS
-from tests.harness import START_MS
+from tests.harness import START_MS, apply_retention
 from tests.maintenance.retention.test_expire import FOUR, HOUR, SEGMENT, SETTINGS
 
 LISTEN = ("--listener", "tests.messaging.consume.odd_listeners:ok")
@@ -22,13 +22,16 @@ WAITS = Retention(72, unread_hours=None)
 LARGE = {"topic": "T", "queue_id": 0, "body": "x" * 600}
 
 
-def old_segments(harness, *rows, **settings):
-    """A dispatched store with these messages, which have expired, and then a young one of another topic."""
-    one = harness(**SETTINGS | settings)
+def put_expired(one, *rows):
+    """Dispatch these messages, which have expired, and then a young one of another topic."""
     one.put(START_MS, *rows)
     one.put(FOUR - HOUR, LARGE | {"topic": "young"})
     one.job("dispatch", FOUR - HOUR)
-    return one
+
+
+@pytest.fixture
+def three_expired(prepared):
+    return prepared(put_expired, LARGE, LARGE, LARGE, **SETTINGS)
 
 
 def log_start(one, retention=WAITS):
@@ -52,8 +55,8 @@ def test_wait_ends_at_its_limit(unread_hours, age_hours, waits):
 
 
 @pytest.mark.slow
-def test_stopped_group_keeps_its_messages_until_it_has_read_them(harness):
-    one = old_segments(harness, *[LARGE] * 3)
+def test_stopped_group_keeps_its_messages_until_it_has_read_them(three_expired):
+    one = three_expired
     read = ("--group", "shipping", "--topic", "T", *LISTEN)
     one.job("consume", START_MS, *read, "--max-messages", 1)
     kept = one.job("maintain", FOUR)
@@ -71,9 +74,9 @@ def test_retries_stay_but_dead_letters_expire(harness):
     one.job("dispatch", START_MS)
     read = ("--group", "g", "--topic", "T", *LISTEN)
     one.job("consume", START_MS, *read)
-    for row, level in zip(one.rows(), (-1, 1), strict=True):
-        request = one.input({"physical_offset": row.physical_offset, "delay_level": level})
-        one.job("send_back", START_MS, "--group", "g", "--input", request)
+    levels = zip(one.rows(), (-1, 1), strict=True)
+    requests = [{"physical_offset": row.physical_offset, "delay_level": level} for row, level in levels]
+    one.job("send_back", START_MS, "--group", "g", "--input", one.input(*requests))
     one.deliver(START_MS + HOUR)
     one.put(FOUR, LARGE | {"topic": "young"})
     one.job("dispatch", FOUR)
@@ -88,7 +91,8 @@ def test_retries_stay_but_dead_letters_expire(harness):
 @pytest.mark.slow
 def test_group_that_has_passed_every_message_holds_nothing(harness):
     """One group's filter skips every message, and another's topic has been quiet since its first."""
-    one = old_segments(harness, LARGE | {"topic": "quiet"}, LARGE | {"tags": "new"}, LARGE | {"tags": "paid"})
+    one = harness(**SETTINGS)
+    put_expired(one, LARGE | {"topic": "quiet"}, LARGE | {"tags": "new"}, LARGE | {"tags": "paid"})
     one.job("consume", START_MS, "--group", "reader", "--topic", "quiet", *LISTEN)
     paid = ("--group", "picky", "--topic", "T", "--filter", "new", *LISTEN)
     assert one.job("consume", START_MS, *paid).result["filtered"] == 1
@@ -106,8 +110,8 @@ def test_group_that_has_only_seen_an_empty_topic_keeps_its_first_messages(harnes
 
 
 @pytest.mark.slow
-def test_subscription_keeps_its_messages_before_the_first_read(harness):
-    one = old_segments(harness, *[LARGE] * 3)
+def test_subscription_keeps_its_messages_before_the_first_read(three_expired):
+    one = three_expired
     group = ("--group", "new", "--topic", "T")
     one.job("subscribe", START_MS, *group)
     assert log_start(one) == 0
@@ -119,17 +123,17 @@ def test_subscription_keeps_its_messages_before_the_first_read(harness):
 
 
 @pytest.mark.slow
-def test_losses_of_a_group_that_has_not_started_are_reported(harness):
-    one = old_segments(harness, *[LARGE] * 3)
+def test_losses_of_a_group_that_has_not_started_are_reported(three_expired):
+    one = three_expired
     one.job("subscribe", START_MS, "--group", "new", "--topic", "T")
-    for options in (["--dry-run"], []):
-        losses = one.job("maintain", FOUR, "--retention-hours", 72, *options).result["group_losses"]
-        assert losses == {"new": {"unread": 3, "retries": 0, "dead_letters": 0}}
+    expected = {"new": {"unread": 3, "retries": 0, "dead_letters": 0}}
+    assert one.job("maintain", FOUR, "--retention-hours", 72, "--dry-run").result["group_losses"] == expected
+    assert apply_retention(one.store.uri, FOUR, hours=72).losses == expected
 
 
 @pytest.mark.slow
-def test_imported_group_is_awaited_within_the_limit_until_it_is_deleted(harness):
-    one = old_segments(harness, *[LARGE] * 3)
+def test_imported_group_is_awaited_within_the_limit_until_it_is_deleted(three_expired):
+    one = three_expired
     write_offsets(one.store, ("imported", "", 2), ("broadcast", "client", 0), ("CID_RMQ_SYS_TRANS", "", 0))
     age_hours = (FOUR - START_MS) // HOUR
     assert [log_start(one, Retention(72, limit)) for limit in (None, age_hours + 1, age_hours)] == [2, 2, 3]
@@ -171,9 +175,7 @@ def test_open_transaction_outlives_any_retention(harness):
         now_ms = START_MS + days * 24 * HOUR
         one.put(now_ms, *[LARGE | {"topic": "filler"}] * 2)
         one.job("dispatch", now_ms)
-        run = Run("maintain", one.store.uri, now_ms, quiet=True)
-        with run.at_end:
-            assert expire(run, Retention(0, unread_hours=0)).rolled == 1
+        assert apply_retention(one.store.uri, now_ms, hours=0).rolled == 1
     one.job("dispatch", now_ms)
     (half,) = (row for row in one.rows() if row.topic == HALF_TOPIC)
     commit_of = {"producer_group": "shop", "state": "COMMIT"}
