@@ -77,15 +77,17 @@ def test_creating_a_resized_topic_again_changes_nothing():
     assert (topics["T"].queue_changes, topics["T"].without_effect) == ([100, 300], [])
 
 
-@pytest.fixture
-def behind(harness):
-    """A store whose topic T has four queues, and an unread message of the orderly group g in the last."""
-    store = harness()
+def fall_behind(store):
+    """Give topic T four queues, and an unread message of the orderly group g in the last."""
     store.job("topics", START_MS, "create", "T", "--queues", 4)
     store.job("topics", START_MS, "create-group", "g", "--orderly")
     store.job("subscribe", START_MS, "--group", "g", "--topic", "T")
     store.put(START_MS, {"topic": "T", "queue_id": 3})
-    return store
+
+
+@pytest.fixture
+def behind(prepared):
+    return prepared(fall_behind)
 
 
 @pytest.mark.slow
@@ -106,11 +108,6 @@ def test_queues_are_added_in_two_steps_without_force(behind):
         assert behind.job("topics", START_MS, "update", "T", option, 8).result["topics"] == 1
 
 
-def lags(store):
-    rows = store.store.consumer_progress.groupBy("group").sum("lag").collect()
-    return dict(map(tuple, rows))
-
-
 @pytest.mark.slow
 def test_unread_write_queues_count_as_lag(harness, tmp_path):
     store = harness()
@@ -123,14 +120,6 @@ def test_unread_write_queues_count_as_lag(harness, tmp_path):
     store.put(START_MS, *[{"topic": "T"}] * 8)
     store.job("dispatch", START_MS)
     assert store.job("consume", START_MS, "--group", "g", "--topic", "T", *ACCEPT).result["consumed"] == 4
-    progress = store.store.consumer_progress
-    assert progress.columns == ["group", "topic", "queue_id", "max_offset", "next_offset", "lag"]
-    assert sorted(row[2:] for row in progress.collect()) == [
-        (0, 2, 2, 0),
-        (1, 2, 2, 0),
-        (2, 2, 0, 2),
-        (3, 2, 0, 2),
-    ]
     api = Store(store.store.spark, store.store.uri)
     assert samples(api.metrics().text)["consumer_lag_messages", "broker-a", "g", "T"] == 4
 
@@ -141,7 +130,14 @@ def test_unread_write_queues_count_as_lag(harness, tmp_path):
 
     expired = store.copied("expired")
     commit(expired.store, expire_queue)
-    assert lags(expired) == {"g": 2}
+    progress = expired.store.consumer_progress
+    assert progress.columns == ["group", "topic", "queue_id", "max_offset", "next_offset", "lag"]
+    # Of the two queues that no group reads, only the one that has not expired has lag.
+    assert sorted(map(tuple, progress.collect())) == [
+        ("g", "T", 0, 2, 2, 0),
+        ("g", "T", 1, 2, 2, 0),
+        ("g", "T", 2, 2, 0, 2),
+    ]
 
     assert update("--read-queues", 4) == set()
     assert update("--queues", 8) == {"order"}
@@ -159,27 +155,27 @@ def test_deleted_group_has_no_lag_and_resumes_if_recreated(harness):
     store = harness()
     store.put(START_MS, {"topic": "T"})
     store.job("dispatch", START_MS)
-    for group in ("retired", "earlier"):
+    for group in ("retired", "recreated", "earlier"):
         store.job("consume", START_MS, "--group", group, "--topic", "T", *ACCEPT)
     for group in ("preset", "unwanted"):
         store.job("reset_offsets", START_MS, "--group", group, "--topic", "T", "--skip-accumulation")
-    for group in ("retired", "unwanted"):
+    for group in ("retired", "recreated", "unwanted"):
         assert store.job("topics", START_MS, "delete-group", group).result["topics"] == 1
     assert store.job("topics", START_MS, "delete-group", "unwanted").result["topics"] == 0
     commit(store.store, lambda at: plan_delete_group(at, "earlier"))  # all that release 0.6.0 did
     store.put(START_MS, {"topic": "T"}, {"topic": "T"})
     store.job("dispatch", START_MS)
-    assert lags(store) == {"preset": 2}
+    store.job("topics", START_MS, "create-group", "recreated")
+    lags = store.store.consumer_progress.groupBy("group").sum("lag").collect()
+    assert dict(lags) == {"preset": 2, "recreated": 2}
     metrics = samples(Store(store.store.spark, store.store.uri).metrics().text)
-    assert [key[2] for key in metrics if key[0] == "consumer_lag_messages"] == ["preset"]
-    store.job("topics", START_MS, "create-group", "retired")
-    assert lags(store) == {"preset": 2, "retired": 2}
-    assert store.job("consume", START_MS, "--group", "retired", *ACCEPT).result["consumed"] == 2
+    assert sorted(key[2] for key in metrics if key[0] == "consumer_lag_messages") == ["preset", "recreated"]
+    assert store.job("consume", START_MS, "--group", "recreated", *ACCEPT).result["consumed"] == 2
 
 
 @pytest.mark.slow
 def test_import_reports_changed_topics_and_keeps_the_lag_of_unlisted_groups(harness, tmp_path):
-    store, root = harness(mappedFileSizeCommitLog=str(SEGMENT_BYTES)), tmp_path / "broker"
+    store, root = harness(), tmp_path / "broker"
     write_broker(root, small_log(4))
     (root / "config").mkdir()
     (root / "config" / "consumerOffset.json").write_text('{"offsetTable":{"orders@g":{0:1,1:0}}}')
