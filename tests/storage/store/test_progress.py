@@ -41,12 +41,13 @@ from commitlake.schemas import (
     TABLES,
     Table,
 )
-from tests.conftest import JobRun, MadeOnce
+from tests.conftest import JobRun
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
 from tests.scenarios.aborts import abort_at
 from tests.scenarios.processes import Moment
 from tests.storage.dispatch.log_rows import append, properties
+from tests.stored import table_rows
 
 MESSAGE = {"properties": properties(UNIQ_KEY="u", KEYS="k")}
 
@@ -56,7 +57,7 @@ def dispatch(store: StoreTables) -> dict[str, int]:
 
 
 def offsets(store: StoreTables, table: Table) -> list[int]:
-    return sorted(row.physical_offset for row in store.read(table).select("physical_offset").collect())
+    return sorted(row.physical_offset for row in table_rows(store, table.name))
 
 
 def delete(store: StoreTables, *tables: Table) -> None:
@@ -74,11 +75,21 @@ def copied(store: StoreTables, directory: Path, between: Callable[[], None], las
     return StoreTables(store.spark, str(directory))
 
 
+def dispatch_one(one: StoreHarness) -> None:
+    append(one.store, MESSAGE)
+    dispatch(one.store)
+
+
+@pytest.fixture
+def dispatched(prepared: Callable[..., StoreHarness]) -> StoreTables:
+    """A store with one dispatched message."""
+    return prepared(dispatch_one).store
+
+
 @pytest.mark.slow
 @pytest.mark.quick
-def test_progress_is_valid_while_table_and_log_are_unchanged(store: StoreTables) -> None:
-    append(store, MESSAGE)
-    dispatch(store)
+def test_progress_is_valid_while_table_and_log_are_unchanged(dispatched: StoreTables) -> None:
+    store = dispatched
     append(store, MESSAGE)
     at = store.snapshot()
     assert [followed_by(at, table) for table in DERIVED] == [DerivedProgress(0, True)] * 4
@@ -87,9 +98,8 @@ def test_progress_is_valid_while_table_and_log_are_unchanged(store: StoreTables)
 
 
 @pytest.mark.slow
-def test_recreated_table_has_no_progress(store: StoreTables) -> None:
-    append(store, MESSAGE)
-    dispatch(store)
+def test_recreated_table_has_no_progress(dispatched: StoreTables) -> None:
+    store = dispatched
     delete(store, CONSUME_QUEUE)
     make_tables(store)  # and here a rebuild was killed
     at = store.snapshot()
@@ -102,9 +112,8 @@ def test_recreated_table_has_no_progress(store: StoreTables) -> None:
 
 
 @pytest.mark.slow
-def test_table_replaced_by_an_older_copy_is_rebuilt(store: StoreTables, tmp_path: Path) -> None:
-    append(store, MESSAGE)
-    dispatch(store)
+def test_table_replaced_by_an_older_copy_is_rebuilt(dispatched: StoreTables, tmp_path: Path) -> None:
+    store = dispatched
     shutil.copytree(store.path(MESSAGE_INDEX), tmp_path / "before")
     append(store, MESSAGE)
     dispatch(store)
@@ -119,11 +128,8 @@ def test_table_replaced_by_an_older_copy_is_rebuilt(store: StoreTables, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.quick
-def test_restored_table_is_rebuilt(
-    store: StoreTables,
-) -> None:
-    append(store, MESSAGE)
-    dispatch(store)
+def test_restored_table_is_rebuilt(dispatched: StoreTables) -> None:
+    store = dispatched
     version = store.snapshot().version(CONSUME_QUEUE)
     append(store, MESSAGE)
     dispatch(store)
@@ -194,8 +200,8 @@ def test_progress_is_valid_again_when_restored_rows_return(
     one.job("dispatch", START_MS + 8_000)
     one.assert_log_invariants()
     one.job("validate", START_MS + 8_000, "--full")
-    entries = one.store.consume_queue.where("topic = 'A'").orderBy("queue_offset").collect()
-    assert [row.queue_offset for row in entries] == [0, 1, 2, 3]
+    entries = table_rows(one.store, "consume_queue")
+    assert sorted(row.queue_offset for row in entries if row.topic == "A") == [0, 1, 2, 3]
 
 
 def append_and_snapshot(store: StoreTables) -> Snapshot:
@@ -222,10 +228,9 @@ def test_missing_table_is_reported_and_not_recreated(store: StoreTables) -> None
     "appends", [2, *(pytest.param(count, marks=pytest.mark.nightly) for count in (1, 3))]
 )
 def test_store_copied_in_name_order_dispatches_new_appends(
-    store: StoreTables, tmp_path: Path, appends: int
+    dispatched: StoreTables, tmp_path: Path, appends: int
 ) -> None:
-    append(store, MESSAGE)
-    dispatch(store)
+    store = dispatched
 
     def jobs_go_on() -> None:
         for _ in range(2):
@@ -239,22 +244,21 @@ def test_store_copied_in_name_order_dispatches_new_appends(
     dispatch(copy)
     log = [100 * place for place in range(1 + appends)]
     assert offsets(copy, CONSUME_QUEUE) == log
-    assert copy.consume_queue.where("topic = 'lost'").count() == 0
+    assert "lost" not in {row.topic for row in table_rows(copy, "consume_queue")}
     assert offsets(copy, MESSAGE_INDEX) == sorted(2 * log)
     assert dispatch(copy) == {}
 
 
 @pytest.mark.slow
-def test_derived_rows_ahead_of_the_log_are_ignored_and_dropped(store: StoreTables) -> None:
-    append(store, MESSAGE)
-    dispatch(store)
+def test_derived_rows_ahead_of_the_log_are_ignored_and_dropped(dispatched: StoreTables) -> None:
+    store = dispatched
     surplus = store.consume_queue.withColumn("append_seq", F.lit(1).cast("long"))
     commit(store, lambda at: Plan((at.append(CONSUME_QUEUE, surplus),)))
     at = store.snapshot()
     assert last_derived_append(at, CONSUME_QUEUE) == 0
     assert not followed_by(at, CONSUME_QUEUE).is_exact
     assert dispatch(store) == {"consume_queue": 0, "progress": 4}
-    assert store.consume_queue.where("append_seq > 0").isEmpty()
+    assert [row.append_seq for row in table_rows(store, "consume_queue")] == [0]
     assert dispatch(store) == {}
 
 
@@ -332,21 +336,17 @@ def test_progress_advanced_by_another_writer_is_kept(store: StoreTables) -> None
 # Through the commands.
 
 
+def send_one_back(store: StoreHarness) -> None:
+    store.put(START_MS, *[{"topic": "T", "queue_id": 0} for _ in range(3)])
+    store.job("dispatch", START_MS)
+    store.job("send_back", START_MS, "--group", "g", "--input", store.input({"physical_offset": 0}))
+    store.job("dispatch", START_MS)
+
+
 @pytest.fixture
-def filled(harness: Callable[..., StoreHarness], made_once: MadeOnce, tmp_path: Path) -> StoreHarness:
+def filled(prepared: Callable[..., StoreHarness]) -> StoreHarness:
     """Three messages dispatched, of which one was sent back."""
-
-    def fill(directory: Path) -> None:
-        store = harness()
-        store.put(START_MS, *[{"topic": "T", "queue_id": 0} for _ in range(3)])
-        store.job("dispatch", START_MS)
-        store.job("send_back", START_MS, "--group", "g", "--input", store.input({"physical_offset": 0}))
-        store.job("dispatch", START_MS)
-        shutil.copytree(store.store.uri, directory / "store")
-
-    store = harness()
-    shutil.copytree(made_once("filled", fill) / "store", tmp_path / "filled")
-    return StoreHarness(store.commitlake, StoreTables(store.store.spark, str(tmp_path / "filled")), tmp_path)
+    return prepared(send_one_back)
 
 
 Consume = Callable[..., JobRun]
@@ -365,7 +365,7 @@ def test_killed_rebuild_neither_skips_nor_repeats(filled: StoreHarness, consume:
     make_tables(filled.store)
     said = consume(exit_status=1).stderr
     assert "consume_queue does not have the rows that were dispatched to it" in said
-    assert filled.store.consumer_offsets.where("`group` = 'h'").isEmpty()
+    assert "h" not in {row.group for row in table_rows(filled.store, "consumer_offsets")}
     again = filled.job(
         "send_back", START_MS, "--group", "g", "--input", filled.input({"physical_offset": 0})
     ).result
@@ -403,8 +403,8 @@ def test_dispatch_refills_deleted_tables(filled: StoreHarness, consume: Consume,
     filled.job(job, START_MS)
     filled.put(START_MS, {"topic": "T", "queue_id": 0})
     filled.job("dispatch", START_MS)
-    assert len(offsets(filled.store, CONSUME_QUEUE)) == filled.store.commitlog.count() == 5
-    assert filled.store.claims.count() == 1
+    assert len(offsets(filled.store, CONSUME_QUEUE)) == len(filled.rows()) == 5
+    assert len(offsets(filled.store, CLAIMS)) == 1
     assert consume().result["consumed"] == 4
 
 
@@ -419,7 +419,7 @@ def test_interrupted_table_creation_is_completed(filled: StoreHarness, job: tupl
     (log / ".00000000000000000000.json.5f3c.tmp").write_text('{"commitInfo":')
     filled.job(job[0], START_MS, *job[1:])
     filled.job("dispatch", START_MS)
-    assert filled.store.claims.count() == 1
+    assert len(offsets(filled.store, CLAIMS)) == 1
 
 
 @pytest.mark.slow
