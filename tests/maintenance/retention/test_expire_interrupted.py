@@ -1,6 +1,5 @@
 """Retention survives concurrent appends, kills and mismatched commits."""
 
-import shutil
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -8,7 +7,6 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.maintenance.maintain.history import cut_history
@@ -25,13 +23,13 @@ from commitlake.pipelines.storage.store.log_offsets import LogOffsets, bounds_wr
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.sql_text import delta_table
-from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import DERIVED, QUEUE_BOUNDS
-from tests.conftest import MadeOnce, write_jsonl
+from tests.conftest import write_jsonl
 from tests.harness import START_MS, StoreHarness, apply_retention
 from tests.histories import in_hours
 from tests.lake.scenario import read_with_delta_rs
 from tests.maintenance.retention.test_expire import (
+    CONSUME,
     FOUR,
     HOUR,
     SEGMENT,
@@ -40,6 +38,7 @@ from tests.maintenance.retention.test_expire import (
     maintain,
     messages,
     old_store,
+    put_old,
 )
 from tests.scenarios.aborts import abort_at
 from tests.scenarios.processes import Moment
@@ -47,14 +46,9 @@ from tests.stored import table_rows
 
 
 @pytest.fixture
-def with_old_messages(spark, commitlake, harness, made_once: MadeOnce, tmp_path: Path) -> StoreHarness:
+def with_old_messages(prepared: Callable[..., StoreHarness]) -> StoreHarness:
     """A dispatched store with 20 old messages and a recent one."""
-
-    def make(directory: Path) -> None:
-        shutil.copytree(old_store(harness, *messages(20)).store.uri, directory / "store")
-
-    copy = shutil.copytree(made_once("old-messages", make) / "store", tmp_path / "copy")
-    return StoreHarness(commitlake, StoreTables(spark, str(copy)), tmp_path)
+    return prepared(put_old, *messages(20), **SETTINGS)
 
 
 @pytest.mark.slow
@@ -70,7 +64,7 @@ def test_bounds_restored_to_before_expiry_are_rejected(
     one.put(START_MS, *messages(28))
     one.put(FOUR - HOUR, {"topic": "T", "queue_id": 0, "body": "young"})
     one.job("dispatch", FOUR - HOUR)
-    assert maintain(one)["segments_expired"] > 1
+    assert apply_retention(one.store.uri, FOUR, hours=72).segments > 1
     late = one.store.snapshot().version(QUEUE_BOUNDS)
     new = ("--input", one.input({"topic": "A", "queue_id": 0, "body": "new"}))
     for version in (empty, early):
@@ -121,10 +115,10 @@ def test_expiry_survives_an_append_before_each_commit(harness: Callable[..., Sto
             expire, "commit_log_deletion", lambda store, plan: real_deletion(store, partial(beside, plan))
         ),
     ):
-        done = maintain(one)
+        done = apply_retention(one.store.uri, FOUR, hours=72)
     assert put_by == ["expiry", "plan_delete_segments"]
     # The timer was to be rolled, and was delivered first.
-    assert (done["rolled"], done["segments_expired"] > 1) == (0, True)
+    assert (done.rolled, done.segments > 1) == (0, True)
     assert [body for body in one.bodies() if body in put_by] == put_by
     assert [row.purpose for row in one.by_key("timer")] == ["deliver"]
     one.job("dispatch", FOUR + 2_000)
@@ -175,23 +169,14 @@ def test_put_planned_before_expiry_keeps_the_new_log_start(
 @pytest.mark.parametrize(
     "step", ["commit_log_deletion", pytest.param("plan_delete_derived", marks=pytest.mark.nightly)]
 )
-def test_interrupted_expiry_is_finished_at_any_hour(harness: Callable[..., StoreHarness], step: str) -> None:
-    one = old_store(harness, *messages(20))
+def test_interrupted_expiry_is_finished_at_any_hour(with_old_messages: StoreHarness, step: str) -> None:
+    one = with_old_messages
     with mock.patch.object(expire, step, side_effect=RuntimeError("killed")):
         one.job("maintain", FOUR, exit_status=1)
     start = read_log_offsets(one.store.snapshot()).min_offset
     assert start > 0
-    read = one.job(
-        "consume",
-        FOUR,
-        "--group",
-        "g",
-        "--topic",
-        "T",
-        "--listener",
-        "tests.messaging.consume.odd_listeners:ok",
-    )
-    left = one.store.commitlog.where(F.col("physical_offset") >= start).count()
+    read = one.job("consume", FOUR, *CONSUME)
+    left = sum(row.physical_offset >= start for row in one.rows())
     assert read.result["consumed"] == left
     one.put(FOUR + 1, {"topic": "T"})
     one.job("dispatch", FOUR + 1, "--rebuild")
@@ -199,23 +184,15 @@ def test_interrupted_expiry_is_finished_at_any_hour(harness: Callable[..., Store
     assert finished["segments_expired"] == (start // SEGMENT if step == "commit_log_deletion" else 0)
     assert len(table_rows(one.store, "commitlog")) == left + 1
     for table in DERIVED:
-        assert one.store.read(table).where(F.col("segment") < start).isEmpty(), table.name
+        assert [row for row in table_rows(one.store, table.name) if row.segment < start] == [], table.name
     assert_valid(one, FOUR + HOUR)
 
 
-@pytest.fixture
-def with_old_timer(spark, commitlake, harness, made_once: MadeOnce, tmp_path: Path) -> StoreHarness:
-    """A dispatched store whose expired segments hold a pending timer."""
-
-    def make(directory: Path) -> None:
-        timer = {"topic": "T", "unique_key": "timer", "deliver_at_ms": FOUR + HOUR}
-        one = old_store(harness, timer, *messages(20))
-        one.put(FOUR, *messages(2))
-        one.job("dispatch", FOUR)
-        shutil.copytree(one.store.uri, directory / "store")
-
-    copy = shutil.copytree(made_once("old-timer", make) / "store", tmp_path / "copy")
-    return StoreHarness(commitlake, StoreTables(spark, str(copy)), tmp_path)
+def put_old_timer(one: StoreHarness) -> None:
+    """Fill a dispatched store whose expired segments hold a pending timer."""
+    put_old(one, {"topic": "T", "unique_key": "timer", "deliver_at_ms": FOUR + HOUR}, *messages(20))
+    one.put(FOUR, *messages(2))
+    one.job("dispatch", FOUR)
 
 
 @pytest.mark.slow
@@ -235,9 +212,9 @@ def with_old_timer(spark, commitlake, harness, made_once: MadeOnce, tmp_path: Pa
     ],
 )
 def test_killed_maintain_recovers(
-    with_old_timer: StoreHarness, table: str, moment: Moment, altered: int
+    prepared: Callable[..., StoreHarness], table: str, moment: Moment, altered: int
 ) -> None:
-    one = with_old_timer
+    one = prepared(put_old_timer, **SETTINGS)
     command = ("maintain", "--store", one.store.uri, "--now", FOUR)
     # Its copy of the timer is its first append.
     nth = 2 if table == "commitlog" else 1
