@@ -137,22 +137,25 @@ def test_retry_is_delivered_after_group_offsets_are_lost(
     consume(store, START_MS + 10_000_000, listeners.name("accept"), *began, consumed=1)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("memory", [(), pytest.param(FROM_MEMORY, marks=pytest.mark.nightly)])
-def test_timestamp_start_skips_earlier_retries_for_all_clients(
-    harness: Callable[..., StoreHarness], listeners: Listeners, memory: tuple[str, ...]
-) -> None:
-    store = harness()
+def with_due_retries(store: StoreHarness, now: int) -> None:
     store.job("topics", START_MS, "create-group", "g", "--retry-queues", 2)
     fill(store, *(f"old{number}" for number in range(8)))
     store.job("send_back", START_MS, "--group", "g", "--input", store.input(*map(offset_of, store.rows())))
+    store.deliver(now)
+    store.job("dispatch", now)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("memory", [(), pytest.param(FROM_MEMORY, marks=pytest.mark.nightly)])
+def test_timestamp_start_skips_earlier_retries_for_all_clients(
+    prepared: Callable[..., StoreHarness], listeners: Listeners, memory: tuple[str, ...]
+) -> None:
     later = START_MS + 10_000_000
-    store.deliver(later)
-    store.job("dispatch", later)
+    store = prepared(with_due_retries, later)
     began = ("--from", "timestamp", "--timestamp", later + 1, "--clients", "a,b", *memory)
     for _ in range(2):
         consume(store, later + 1, listeners.name("accept"), *began)
-    retries = store.store.consumer_offsets.where("topic = '%RETRY%g'").collect()
+    retries = [row for row in table_rows(store.store, "consumer_offsets") if row.topic == "%RETRY%g"]
     assert (len(retries), sum(row.next_offset for row in retries)) == (2, 8)
 
 

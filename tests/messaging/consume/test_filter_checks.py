@@ -38,14 +38,13 @@ def refusal(one, expression, name="g"):
     return None
 
 
-def put_tags(one, *tags):
-    one.put(START_MS, *({"topic": "T", "queue_id": 0, "tags": tag} for tag in tags))
+def tagged(*tags):
+    return [{"topic": "T", "queue_id": 0, "tags": tag} for tag in tags]
 
 
 def test_mistyped_tag_is_refused_unless_the_type_is_given(harness):
     one = harness()
-    put_tags(one, "paid", "refunded", None)
-    one.job("dispatch", START_MS)
+    one.fill(START_MS, *tagged("paid", "refunded", None))
     for expression in ("Paid", "paid\u00a0||\u00a0refunded", "paid,refunded"):
         for command in (("subscribe", START_MS), ("consume", START_MS, *ACCEPT)):
             run = one.job(*command, *GROUP, "--filter", expression, exit_status=2)
@@ -57,8 +56,7 @@ def test_mistyped_tag_is_refused_unless_the_type_is_given(harness):
 
 def test_stored_filter_that_was_never_checked_skips_nothing(harness, commitlake):
     one = harness()
-    put_tags(one, "paid")
-    one.job("dispatch", START_MS)
+    one.fill(START_MS, *tagged("paid"))
     commit(one.store, lambda snapshot: plan_subscribe(snapshot, Subscription("g", "T", expression="Paid")))
     error = one.job("consume", START_MS, *ACCEPT, *GROUP, exit_status=2).stderr
     assert not any(each.next_offset for each in read_offsets(one.store.snapshot(), "g").values())
@@ -70,9 +68,8 @@ def test_only_a_tag_that_no_message_has_is_suspected(harness, monkeypatch):
     monkeypatch.setattr(stored_tags, "RECENT_MESSAGES", 3)
     one = harness()
     assert (refusal(one, "Paid"), bool(refusal(one, "\uff0a"))) == (None, True)
-    put_tags(one, "PAID", "old\uff08a\uff09", "x", "x", "paid")
-    one.job("dispatch", START_MS)
-    put_tags(one, "not\u00a0dispatched")
+    one.fill(START_MS, *tagged("PAID", "old\uff08a\uff09", "x", "x", "paid"))
+    one.put(START_MS, *tagged("not\u00a0dispatched"))
 
     assert refusal(one, "paid || PAID || old\uff08a\uff09 || not\u00a0dispatched || new") is None
     assert "'paid'" in refusal(one, "Paid")
@@ -81,7 +78,7 @@ def test_only_a_tag_that_no_message_has_is_suspected(harness, monkeypatch):
 
 def test_groups_share_the_queries(harness, queries):
     one = harness()
-    put_tags(one, "paid")
+    one.put(START_MS, *tagged("paid"))
     assert (refusal(one, "*"), queries) == (None, [])
     assert not any(refusal(one, f"paid || new{number}", f"g{number}") for number in range(50))
     assert queries == [1]
@@ -91,8 +88,7 @@ def test_single_runs_sample_until_the_topic_has_had_their_tags(harness, queries)
     one = harness()
 
     def has_sampled(tag):
-        put_tags(one, tag)
-        one.job("dispatch", START_MS)
+        one.fill(START_MS, *tagged(tag))
         queries.clear()
         one.job("consume", START_MS, *ACCEPT, *GROUP, "--filter", "paid || refunded")
         return bool(queries)

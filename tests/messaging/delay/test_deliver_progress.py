@@ -38,13 +38,15 @@ def test_late_put_with_a_slow_clock_is_delivered(
     assert [row.topic for row in store.by_key("later")] == [WHEEL, "T"]
 
 
-@pytest.fixture
-def with_a_clock(harness: Callable[..., StoreHarness]) -> StoreHarness:
-    """Two timed messages, of which the one due at 10 s was delivered at 20 s; the other is due at 60 s."""
-    store = harness()
+def deliver_one_of_two(store: StoreHarness) -> None:
     store.put(START_MS, timed("k10", 10), timed("k60", 60))
     assert store.deliver(START_MS + 20_000)["delivered"] == 1
-    return store
+
+
+@pytest.fixture
+def with_a_clock(prepared: Callable[..., StoreHarness]) -> StoreHarness:
+    """Two timed messages, of which the one due at 10 s was delivered at 20 s; the other is due at 60 s."""
+    return prepared(deliver_one_of_two)
 
 
 def times_delivered(store: StoreHarness, *keys: str) -> list[int]:
