@@ -51,14 +51,6 @@ def make_active(spark: SparkSession) -> None:
     jvm(spark).org.apache.spark.sql.classic.SparkSession.setActiveSession(java_session(spark))
 
 
-def active_session() -> SparkSession | None:
-    """Return this thread's active session in the JVM, which PySpark's own method does not. None before Spark starts."""
-    if (first := SparkSession.getActiveSession() or SparkSession._instantiatedSession) is None:
-        return None
-    active = jvm(first).org.apache.spark.sql.classic.SparkSession.getActiveSession()
-    return SparkSession(first.sparkContext, active.get()) if active.isDefined() else first
-
-
 def moved(rows: DataFrame, spark: SparkSession) -> DataFrame:
     """Rebind a DataFrame's logical plan to another session of the same application."""
     if rows.sparkSession is spark:

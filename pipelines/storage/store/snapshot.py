@@ -2,6 +2,7 @@
 
 import shlex
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import reduce
 from operator import and_, or_
 from typing import Any, Protocol
@@ -279,18 +280,7 @@ class Snapshot:
         planned: PlannedContents | None = None,
     ) -> Write:
         """Plan an append that conflicts if another writer advances the Delta `txnVersion` after this snapshot."""
-        number, version = self.transaction_version(table, key), self.version(table)
-        return Write(
-            table,
-            _writable(table, rows),
-            number,
-            version,
-            None,
-            key,
-            may_lose,
-            planned,
-            self._all_groups(table),
-        )
+        return replace(self.replace(table, rows, EVERY_ROW, key, may_lose, planned), replaces=None)
 
     def append_unnumbered(self, table: Table, rows: Rows) -> Write:
         """Plan an append without conflict detection, for history tables such as `job_runs`."""

@@ -399,17 +399,6 @@ def test_sessions_is_local(spark):
     assert sessions.is_local.__wrapped__(spark) is True
 
 
-def test_sessions_active_session(spark):
-    """Uses SparkSession.getActiveSession of Spark's classic session in Java."""
-    other = sessions.cloned(spark)
-    other.conf.set("spark.test.name", "other")
-    sessions.make_active(other)
-    try:
-        assert sessions.active_session().conf.get("spark.test.name") == "other"
-    finally:
-        sessions.make_active(spark)
-
-
 def test_sessions_worker_environment(spark):
     """Uses the JVM's environment and SparkContext.environment, from which Spark builds that of a worker."""
     environment = sessions.worker_environment(spark)
