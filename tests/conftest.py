@@ -391,10 +391,10 @@ def prepared(
     made_once: MadeOnce,
     tmp_path: Path,
 ) -> Callable[..., Any]:
-    """`prepared(fill, *arguments, **settings)` returns a StoreHarness over its own copy of a shared store.
+    """`prepared(build, *arguments, **settings)` returns a StoreHarness over its own copy of a shared store.
 
-    `fill(harness, *arguments)` fills a new store with these settings, once per run. It must be a module's function whose
-    effect depends only on its arguments, so call `prepared` before patching anything. Files that `fill` leaves beside the
+    `build(harness, *arguments)` fills a new store with these settings, once per run. It must be a module's function whose
+    effect depends only on its arguments, so call `prepared` before patching anything. Files that `build` leaves beside the
     store are copied too.
     """
     from tests.harness import StoreHarness
@@ -404,14 +404,16 @@ def prepared(
     def open_store(directory: Path) -> StoreHarness:
         return StoreHarness(commitlake, StoreTables(spark, str(directory / "store")), directory)
 
-    def copy(fill: Callable[..., object], *arguments: object, **settings: str) -> StoreHarness:
-        assert fill.__qualname__.isidentifier(), f"{fill.__qualname__} may depend on more than its arguments"
+    def copy(build: Callable[..., object], *arguments: object, **settings: str) -> StoreHarness:
+        assert build.__qualname__.isidentifier(), (
+            f"{build.__qualname__} may depend on more than its arguments"
+        )
 
         def make(directory: Path) -> None:
             shutil.copytree(store_template(**settings), directory / "store")
-            fill(open_store(directory), *arguments)
+            build(open_store(directory), *arguments)
 
-        name = f"{fill.__name__}-{digest_of(fill.__module__, arguments, sorted(settings.items()))}"
+        name = f"{build.__name__}-{digest_of(build.__module__, arguments, sorted(settings.items()))}"
         return open_store(shutil.copytree(made_once(name, make), tmp_path / f"prepared{next(numbers)}"))
 
     return copy

@@ -224,7 +224,7 @@ def _simulated_days(
                 if is_evening:
                     tables = (sync.store / "commitlog", sync.lake / EVENTS, sync.lake / ORDERS)
                     measured["data_files"] = sum(len(DeltaTable(str(each)).file_uris()) for each in tables)
-                    own = shop.differences(sync.lake) + _check_upkeep(sync.store, options, day, now_ms)
+                    own = shop.differences(sync.lake) + _check_maintenance(sync.store, options, day, now_ms)
                     found += [f"day {day}: {each}" for each in own]
                 sync.journal.append("rounds", day=day, minute=minute, **measured)
     if most > 1:
@@ -264,7 +264,7 @@ def _bound(table: Path) -> float:
     return 10e9 / SCALE + 2 * sum(os.path.getsize(each) for each in DeltaTable(str(table)).file_uris())
 
 
-def _check_upkeep(store: Path, options: SyncSoakOptions, day: int, now_ms: int) -> list[str]:
+def _check_maintenance(store: Path, options: SyncSoakOptions, day: int, now_ms: int) -> list[str]:
     """Check the evening's store. Retention deletes whole segments once a day, so the log may be two days older."""
     runs = DeltaTable(str(store / "job_runs")).to_pyarrow_table().to_pylist()
     today = Counter((each["job"], each["status"]) for each in runs if each["started_ms"] > now_ms - DAY_MS)

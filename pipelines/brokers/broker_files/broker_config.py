@@ -23,7 +23,7 @@ from commitlake.pipelines.errors import BadInput, capitalized, describe_parse_fa
 from commitlake.pipelines.storage.metadata.groups import QueueOfGroup, SubscriptionGroupConfig
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, queue_count_violation
 from commitlake.pipelines.storage.rocketmq.fastjson import parse_fastjson
-from commitlake.pipelines.storage.rocketmq.imported import SCHEDULE_PREFIX, Watermark
+from commitlake.pipelines.storage.rocketmq.imported import SCHEDULE_PREFIX, ImportWatermark
 from commitlake.pipelines.storage.rocketmq.names import (
     HALF_TOPIC,
     LIGHT_PREFIX,
@@ -149,11 +149,11 @@ class BrokerConfig:
         floors.update(_timer_floors(directory, note.get("timer") or []))
         if note:
             # An interrupted export may have written beyond the end of the last completed one.
-            floors[Watermark.EXPORT] = max(note.get("end_offset", 0), note.get("under_way_to", 0))
+            floors[ImportWatermark.EXPORT] = max(note.get("end_offset", 0), note.get("under_way_to", 0))
         # The broker's own file wins, because it has the subscriptions made after the export.
         filters = _load(directory, "consumerFilter.json", _subscriptions) or []
         noted = [(group, topic, "TAG", tags, 0) for group, topic, tags in note.get("subscriptions") or []]
-        for follower, topic in ((Watermark.HALF, HALF_TOPIC), (Watermark.OP, OP_TOPIC)):
+        for follower, topic in ((ImportWatermark.HALF, HALF_TOPIC), (ImportWatermark.OP, OP_TOPIC)):
             if (TRANSACTION_GROUP, topic, 0) in offsets:
                 floors[follower] = offsets[TRANSACTION_GROUP, topic, 0]
         return cls(
@@ -319,7 +319,7 @@ def _timer_floors(directory: BrokerDirectory, exported: Sequence[int]) -> dict[s
             f"{CONFIG}/timercheck has {len(content)} bytes; expected 24 or more. Restore the file, or move it away.",
             code="BROKER_CONFIG_CORRUPT",
         )
-    names = (Watermark.TIMER_SLOT_MS, Watermark.TIMER_LOG, Watermark.TIMER_OFFSET)
+    names = (ImportWatermark.TIMER_SLOT_MS, ImportWatermark.TIMER_LOG, ImportWatermark.TIMER_OFFSET)
     floors: dict[str, int] = dict(zip(names, struct.unpack_from(">qqq", content), strict=True))
     if len(exported) == 2 and floors[names[0]] == exported[0]:
         floors[names[0]] = exported[1]

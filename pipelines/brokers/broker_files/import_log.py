@@ -31,7 +31,7 @@ from commitlake.pipelines.storage.metadata.topics import (
     may_move_keys,
     read_topics,
 )
-from commitlake.pipelines.storage.rocketmq.imported import IMPORT_PREFIX, Watermark, watermark_queue
+from commitlake.pipelines.storage.rocketmq.imported import IMPORT_PREFIX, ImportWatermark, watermark_queue
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.commit import CommitResult
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, bounds_write, read_log_offsets
@@ -119,7 +119,7 @@ def plan_broker_state(snapshot: Snapshot, broker: BrokerStore) -> Plan:
     topics = config.topics
     if topics is None and snapshot.transaction_version(TOPICS) < 0:
         topics = {one.topic: one for one in first_topics(snapshot.store.settings)}
-    ends = {Watermark.DISPATCH: broker.log.queues_end, Watermark.LOG_END: broker.log.end.offset}
+    ends = {ImportWatermark.DISPATCH: broker.log.queues_end, ImportWatermark.LOG_END: broker.log.end.offset}
     floors = [{"follower": str(name), "position": at} for name, at in (broker.floors | ends).items()]
     writes = (
         *_merged(

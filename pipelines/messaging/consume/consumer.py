@@ -1,4 +1,4 @@
-"""A consumer of one group. `Consumer._run_steps` lists the steps of a poll, and `consume` is a single poll."""
+"""A consumer of one group. `Consumer._run_steps` lists the steps of a poll, and `LongRunningConsumer` repeats them."""
 
 import shlex
 from collections.abc import Sequence
@@ -27,8 +27,6 @@ from commitlake.pipelines.storage.store.store import StoreTables
 
 # How long a consumer that has failed waits for its running calls, so that it can release its queues.
 _PAUSE_WAIT_SECONDS = 5.0
-# The polls of a consumer that hands its queues over as it stops.
-_HANDOVER_POLL = PollLimits(interval_seconds=2.0, has_next=lambda: True)
 
 
 class Consumer:
@@ -144,7 +142,7 @@ class Consumer:
         return AssignedQueues.locate(self._context.store.snapshot(), selections, trackers)
 
     def _join(self, membership: GroupMembership, assigned: AssignedQueues) -> bool:
-        """Store the group and its filter if necessary. Return False if instances with another filter go first."""
+        """Store the group and filter, and lease a running instance's queues. Return False if another filter is in use."""
         with nullcontext() if self._member.has_joined else JOINING:
             if not self._share.enter(assigned):
                 self._waiting = len(assigned.unread), 0
@@ -194,7 +192,7 @@ class Consumer:
         self.delivery.read(run, trackers, membership.class_filters)
 
     def _commit(self, run: ConsumerRun, trackers: Sequence[OffsetTracker]) -> None:
-        """Send back the remaining failures, and then commit the offsets. See `OffsetTracker` for deferred commits."""
+        """Send back the failures and commit the offsets that `_read` has left. See `OffsetTracker` for deferred commits."""
         self.delivery.commit(run, trackers)
         self._member.record_confirmed()
         self._share.rotate(trackers)
@@ -241,7 +239,4 @@ class Consumer:
         self._share.locks.stop_renewing()
 
     def _poll_for_handover(self) -> bool:
-        if not self._share.begin_handover():
-            return False
-        self._run_steps(_HANDOVER_POLL)
-        return not self._is_paused
+        return False

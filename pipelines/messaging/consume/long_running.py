@@ -45,6 +45,8 @@ from commitlake.schemas import (
 
 # An idle consumer still polls this often, which notices any other change and needs no Spark job.
 IDLE_POLL_SECONDS = 60.0
+# The polls of a consumer that hands its queues over as it stops.
+_HANDOVER_POLL = PollLimits(interval_seconds=2.0, has_next=lambda: True)
 _CONFIGURATION = (TOPICS, SUBSCRIPTION_GROUPS, SUBSCRIPTIONS, STORE_SETTINGS, FLOORS, CUTS)
 
 
@@ -166,6 +168,12 @@ class LongRunningConsumer(Consumer):
             result = super().poll(limits)
         self._versions = versions
         return result
+
+    def _poll_for_handover(self) -> bool:
+        if not self._share.begin_handover():
+            return False
+        self._run_steps(_HANDOVER_POLL)
+        return not self._is_paused
 
     def _others_need_poll(self, snapshot: Snapshot) -> bool:
         # The polls of a paused group do not look at the others, so a change among them would stay due.

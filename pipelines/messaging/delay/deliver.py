@@ -35,7 +35,12 @@ from commitlake.pipelines.storage.log.park import (
     target_queue,
 )
 from commitlake.pipelines.storage.rocketmq.cancel_bounds import bound_sql
-from commitlake.pipelines.storage.rocketmq.imported import IMPORT_PREFIX, Watermark, has_imports, is_imported
+from commitlake.pipelines.storage.rocketmq.imported import (
+    IMPORT_PREFIX,
+    ImportWatermark,
+    has_imports,
+    is_imported,
+)
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, REVIVE_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import LONGEST, NAME_END, property_value, without
 from commitlake.pipelines.storage.rocketmq.record import property_pair
@@ -253,7 +258,7 @@ def is_too_far(snapshot: Snapshot, log_ms: int) -> Column:
     is_scheduled = (F.col("topic") == SCHEDULE_TOPIC) & (F.col("due_ms") > log_ms)
     delay = level_delay_ms(F.try_add("queue_id", F.lit(1)), levels_ms)
     is_further = F.col("due_ms") > min(log_ms, FARTHEST_MS) + delay
-    is_of_a_broker = is_imported() & (F.col("physical_offset") >= Watermark.EXPORT.read(snapshot))
+    is_of_a_broker = is_imported() & (F.col("physical_offset") >= ImportWatermark.EXPORT.read(snapshot))
     return is_scheduled & is_of_a_broker & is_further
 
 

@@ -8,7 +8,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.storage.dispatch.entries import message_index_entries
 from commitlake.pipelines.storage.log.claims import at_offsets, spans_of, spans_of_offsets
 from commitlake.pipelines.storage.rocketmq.imported import (
-    Watermark,
+    ImportWatermark,
     is_imported,
     read_watermarks,
     watermark_queue,
@@ -57,8 +57,8 @@ def _is_below_watermark(snapshot: Snapshot) -> Column:
     """Match the delayed and timed messages that the broker had processed."""
     topic, offset = F.col("topic"), F.col("queue_offset")
     slot = property_value(F.col("properties"), "TIMER_OUT_MS").try_cast("long")
-    is_slot_read = F.coalesce(slot < Watermark.TIMER_SLOT_MS.read(snapshot), F.lit(True))
-    below = (topic == TIMER_TOPIC) & (offset < Watermark.TIMER_OFFSET.read(snapshot)) & is_slot_read
+    is_slot_read = F.coalesce(slot < ImportWatermark.TIMER_SLOT_MS.read(snapshot), F.lit(True))
+    below = (topic == TIMER_TOPIC) & (offset < ImportWatermark.TIMER_OFFSET.read(snapshot)) & is_slot_read
     for name, position in read_watermarks(snapshot).items():
         if (queue := watermark_queue(name)) and queue[0] == SCHEDULE_TOPIC:
             below |= (topic == SCHEDULE_TOPIC) & (F.col("queue_id") == queue[1]) & (offset < position)

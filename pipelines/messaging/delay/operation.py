@@ -52,7 +52,8 @@ def deliver(context: JobContext) -> DeliverResult:
 
 def next_delivery_ms(context: JobContext, delivered: DeliverResult, after_ms: int) -> int | None:
     """Return the first due time after `after_ms`, or of a timer that the latest `deliver_due` has left for later."""
-    snapshot, left = context.store.snapshot(), (delivered.next_due_ms, delivered.held_due_ms)
+    snapshot = context.store.snapshot()
+    left = (delivered.next_due_ms, delivered.held_due_ms)
     due_times = () if is_mirror(snapshot) else (next_due_ms(snapshot, after_ms), *left)
     return min((due_ms for due_ms in due_times if due_ms is not None), default=None)
 

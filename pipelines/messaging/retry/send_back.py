@@ -311,7 +311,7 @@ def _first_id(store_host: str) -> Column:
     )
 
 
-@per_application_by(lambda group, settings, flag: (group.group, group.retry_queue_nums, repr(settings), flag))
+@per_application_by(lambda group, *others: (group.group, group.retry_queue_nums, repr(others)))
 def _sent_back_columns(
     group: SubscriptionGroupConfig, settings: Settings, counts_from_failure: bool
 ) -> dict[str, Column]:

@@ -12,7 +12,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.storage.log.claims import SETTLE, Span, claims_taken
 from commitlake.pipelines.storage.log.park import parked_rows
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
-from commitlake.pipelines.storage.rocketmq.imported import MARKED_OFFSETS_SQL, Watermark, is_imported
+from commitlake.pipelines.storage.rocketmq.imported import MARKED_OFFSETS_SQL, ImportWatermark, is_imported
 from commitlake.pipelines.storage.rocketmq.names import OP_TOPIC
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
@@ -61,7 +61,7 @@ def settled_before_import(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
     )
     marks = log.where(F.col("topic") == OP_TOPIC).selectExpr(f"explode({MARKED_OFFSETS_SQL}) AS queue_offset")
     marked = marks.dropna().distinct().withColumn("is_marked", F.lit(True))
-    floor = Watermark.HALF.read(snapshot)
+    floor = ImportWatermark.HALF.read(snapshot)
     found = imported.join(committed, "source_offset", "left").join(marked, "queue_offset", "left")
     is_settled = F.col("is_committed") | F.col("is_marked") | (F.col("queue_offset") < floor)
     settled_as = F.when(F.col("is_committed"), COMMIT).otherwise(ROLLBACK)

@@ -9,7 +9,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.storage.log.one_row import last_row
-from commitlake.pipelines.storage.rocketmq.imported import Watermark, is_import_id, is_imported
+from commitlake.pipelines.storage.rocketmq.imported import ImportWatermark, is_import_id, is_imported
 from commitlake.pipelines.storage.store.holes import lost_at
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
@@ -30,7 +30,7 @@ def expect_whole_import(snapshot: Snapshot, end: int) -> None:
     `end` is the log end offset.
     Earlier releases allowed appends after an incomplete import. Such a store cannot resume it and is not blocked.
     """
-    needed = Watermark.LOG_END.read(snapshot)
+    needed = ImportWatermark.LOG_END.read(snapshot)
     if needed > end and can_import(snapshot, end):
         raise BadInput(
             f"{_describe_import(end, needed)}, so consumer groups would skip messages appended now. Run `commitlake "
@@ -45,7 +45,7 @@ def expect_exportable(snapshot: Snapshot, end: int) -> None:
 
     The import is incomplete if the store's log end offset, `end`, is below that of the imported broker.
     """
-    needed = Watermark.LOG_END.read(snapshot)
+    needed = ImportWatermark.LOG_END.read(snapshot)
     if needed <= end:
         return
     if can_import(snapshot, end):

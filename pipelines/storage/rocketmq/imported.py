@@ -35,7 +35,7 @@ class RowSource(Protocol):
     def rows(self, table: Table, /) -> Iterable[Row]: ...  # as in Snapshot, which is a layer above
 
 
-class Watermark(StrEnum):
+class ImportWatermark(StrEnum):
     """The watermarks that have a fixed name."""
 
     LOG_END = "log"  # end of the broker's log, in bytes
@@ -86,8 +86,12 @@ def watermark_queue(name: str) -> tuple[str, int] | None:
     """
     if name.startswith(SCHEDULE_PREFIX):
         return SCHEDULE_TOPIC, int(name.removeprefix(SCHEDULE_PREFIX)) - 1
-    topics = {Watermark.HALF: HALF_TOPIC, Watermark.OP: OP_TOPIC, Watermark.TIMER_OFFSET: TIMER_TOPIC}
-    return (topics[Watermark(name)], 0) if name in topics else None
+    topics = {
+        ImportWatermark.HALF: HALF_TOPIC,
+        ImportWatermark.OP: OP_TOPIC,
+        ImportWatermark.TIMER_OFFSET: TIMER_TOPIC,
+    }
+    return (topics[ImportWatermark(name)], 0) if name in topics else None
 
 
 def deleted_topics(snapshot: RowSource) -> dict[str, int]:

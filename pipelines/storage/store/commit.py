@@ -11,7 +11,7 @@ from typing import Any
 from commitlake.pipelines.engine.spark_internals.delta_commits import CommitInfo
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.errors import CommitConflictError, TableMissingError, is_missing_file
-from commitlake.pipelines.storage.rocketmq.imported import Watermark, read_watermarks
+from commitlake.pipelines.storage.rocketmq.imported import ImportWatermark, read_watermarks
 from commitlake.pipelines.storage.store.change_signal import signal_change
 from commitlake.pipelines.storage.store.commit_guards import expect_no_lost_commit
 from commitlake.pipelines.storage.store.lock import under_lock
@@ -145,7 +145,7 @@ def _plan_and_write(
 
 
 def _is_unmodified_import(snapshot: Snapshot) -> bool:
-    imported_to = read_watermarks(snapshot).get(Watermark.LOG_END)
+    imported_to = read_watermarks(snapshot).get(ImportWatermark.LOG_END)
     return imported_to is not None and imported_to == read_unverified_log_offsets(snapshot).next_offset
 
 

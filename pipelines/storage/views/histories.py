@@ -11,7 +11,7 @@ from commitlake.pipelines.storage.rocketmq.imported import (
     IS_IMPORTED_SQL,
     MARKED_OFFSETS_SQL,
     SCHEDULE_WATERMARK_SQL,
-    Watermark,
+    ImportWatermark,
 )
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
@@ -76,15 +76,16 @@ def _struct(fields: dict[str, str]) -> str:
     )
 
 
-def _floor(name: str) -> str:
-    return f"coalesce(try_element_at(floors, {name}), 0)"
+def _floor(name: ImportWatermark | str) -> str:
+    key = f"'{name}'" if isinstance(name, ImportWatermark) else name
+    return f"coalesce(try_element_at(floors, {key}), 0)"
 
 
 _IS_FINISHED = f"""{IS_IMPORTED_SQL} AND CASE topic
-        WHEN '{TIMER_TOPIC}' THEN queue_offset < {_floor(f"'{Watermark.TIMER_OFFSET}'")}
-            AND coalesce(try_cast({property_sql("TIMER_OUT_MS")} AS BIGINT) < {_floor(f"'{Watermark.TIMER_SLOT_MS}'")}, true)
+        WHEN '{TIMER_TOPIC}' THEN queue_offset < {_floor(ImportWatermark.TIMER_OFFSET)}
+            AND coalesce(try_cast({property_sql("TIMER_OUT_MS")} AS BIGINT) < {_floor(ImportWatermark.TIMER_SLOT_MS)}, true)
         WHEN '{SCHEDULE_TOPIC}' THEN queue_offset < {_floor(SCHEDULE_WATERMARK_SQL)}
-        WHEN '{HALF_TOPIC}' THEN queue_offset < {_floor(f"'{Watermark.HALF}'")}
+        WHEN '{HALF_TOPIC}' THEN queue_offset < {_floor(ImportWatermark.HALF)}
         ELSE physical_offset < {_floor(f"concat('{DELETED_PREFIX}', topic)")} END"""
 _FAILED_OFFSET = f"try_cast(conv(right({property_sql('ORIGIN_MESSAGE_ID')}, 15), 16, 10) AS BIGINT)"
 

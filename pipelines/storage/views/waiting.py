@@ -6,7 +6,7 @@ from commitlake.pipelines.storage.rocketmq.imported import (
     IS_IMPORTED_SQL,
     MARKED_OFFSETS_SQL,
     SCHEDULE_WATERMARK_SQL,
-    Watermark,
+    ImportWatermark,
 )
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, OP_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.setting_parsers import UNIT_MS
@@ -128,8 +128,8 @@ WHERE parked.topic IN ('{SCHEDULE_TOPIC}', '{TIMER_TOPIC}')
   AND coalesce(properties['REAL_TOPIC'], '') <> '{HALF_TOPIC}'
   AND (parked.topic = '{SCHEDULE_TOPIC}' OR properties['TIMER_DEL_UNIQKEY'] IS NULL)
   AND queue_offset >= coalesce(level.position, 0)
-  AND NOT (parked.topic = '{TIMER_TOPIC}' AND {IS_IMPORTED_SQL} AND queue_offset < {Watermark.TIMER_OFFSET.sql}
-           AND try_cast(properties['TIMER_OUT_MS'] AS BIGINT) < {Watermark.TIMER_SLOT_MS.sql})
+  AND NOT (parked.topic = '{TIMER_TOPIC}' AND {IS_IMPORTED_SQL} AND queue_offset < {ImportWatermark.TIMER_OFFSET.sql}
+           AND try_cast(properties['TIMER_OUT_MS'] AS BIGINT) < {ImportWatermark.TIMER_SLOT_MS.sql})
 """,
 )
 
@@ -158,6 +158,6 @@ LEFT ANTI JOIN (
     ON marked.queue_offset = half.queue_offset AND {IS_IMPORTED_SQL}
 WHERE half.topic = '{HALF_TOPIC}'
   AND due_ms IS NOT NULL
-  AND NOT ({IS_IMPORTED_SQL} AND half.queue_offset < {Watermark.HALF.sql})
+  AND NOT ({IS_IMPORTED_SQL} AND half.queue_offset < {ImportWatermark.HALF.sql})
 """,
 )

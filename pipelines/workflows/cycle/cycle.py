@@ -1,4 +1,4 @@
-"""A cycle: the recurring jobs of a store, as a list of steps. `Cycle.run` has the list, and `Cycle.finish` ends a run."""
+"""A cycle: the recurring jobs of a store. `Cycle.run` lists its steps, and `Cycle.finish` ends a run. A standby skips it."""
 
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -105,16 +105,16 @@ class Cycle:
             while self._begin_round():
                 if self.result.rounds > 1:
                     self._run(read_requests, reads_input=True)
-                self._run(self._dispatch, "dispatch")
+                self._run(self._dispatch, "dispatch")  # or start the polls early, if it is deferred
                 self._run(self._deliver, "deliver")
                 self._run(self._end_transactions, "end_transactions", reads_input=True)
                 self._run(self._check_transactions, "check_transactions", reads_input=True)
                 self._run(self._dispatch_again, "dispatch")
-            self._run(self._report_inputs)
+            self._run(self._report_inputs)  # can refuse to start a service
             self._run(self._start_polls)
             self._run(self._catch_up, "dispatch")
             self._run(self._start_maintenance)
-            self._run(self._start_checks)
+            self._run(self._start_checks)  # a service calls its checker concurrently, not in the rounds
         self._run(self._refresh, "materialize")
 
     def finish(self, dispatched_before: int | None) -> CycleResult:

@@ -93,7 +93,8 @@ class Dispatcher:
 
     def after_cycle(self) -> Undispatched:
         assert self._dispatched_at is not None, "the first cycle dispatches"
-        log = read_unverified_log_offsets(snapshot := self._context.store.snapshot())
+        snapshot = self._context.store.snapshot()
+        log = read_unverified_log_offsets(snapshot)
         is_growing, self._last_append = log.append_seq != self._last_append, log.append_seq
         return Undispatched(
             time.monotonic() - self._dispatched_at,

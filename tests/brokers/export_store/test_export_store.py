@@ -20,7 +20,7 @@ from commitlake.pipelines.brokers.export_store.config import broker_conf
 from commitlake.pipelines.brokers.export_store.directory import ExportDirectory
 from commitlake.pipelines.brokers.export_store.index import HEADER, ITEM
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.storage.rocketmq.imported import Watermark
+from commitlake.pipelines.storage.rocketmq.imported import ImportWatermark
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.brokers.import_store.test_import_store import SEGMENT_BYTES, small_log, write_broker
 from tests.conftest import JobRun, MadeOnce, run_job, write_jsonl
@@ -102,7 +102,7 @@ def test_config_matches_the_broker(broker_and_export: tuple[Path, Path, JobRun])
     assert found.subscriptions == expected.subscriptions
     floors = {k: v for k, v in found.floors.items() if not k.startswith("timer:")}
     note = json.loads((export / "commitlake-export.json").read_text())
-    assert floors.pop(Watermark.EXPORT) == note["end_offset"]
+    assert floors.pop(ImportWatermark.EXPORT) == note["end_offset"]
     assert floors == {k: v for k, v in expected.floors.items() if not k.startswith("timer:")}
 
 

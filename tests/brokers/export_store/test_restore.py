@@ -12,7 +12,7 @@ from commitlake.pipelines.brokers.export_store.export import Export
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.maintenance.retention.expire import plan_expiry
 from commitlake.pipelines.maintenance.retention.policy import Retention
-from commitlake.pipelines.storage.rocketmq.imported import Watermark
+from commitlake.pipelines.storage.rocketmq.imported import ImportWatermark
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import SCHEDULE, START_MS, StoreHarness, raw
@@ -152,7 +152,7 @@ def test_unfinished_import_is_not_exported(harness: Callable[..., StoreHarness],
         }
     )
     end = row.physical_offset + row.size_bytes
-    one.write_floors(**{"schedule:1": 1, Watermark.LOG_END: end + 1})
+    one.write_floors(**{"schedule:1": 1, ImportWatermark.LOG_END: end + 1})
     with pytest.raises(StoreError, match="`commitlake import_store`"):
         Export(one.store, str(tmp_path / "export"), START_MS)
     one.append({"topic": "T", "append_id": "import:1-2"})
@@ -167,7 +167,7 @@ def test_export_explains_how_to_recover_from_a_stuck_import(
     one = harness()
     one.append({"topic": "T", "append_id": "import:0-1"})
     one.put(START_MS, {**QUEUE, "body": "put here"})
-    one.write_floors(**{Watermark.LOG_END: 1_000})
+    one.write_floors(**{ImportWatermark.LOG_END: 1_000})
     rows = ("--format", "jsonl", "--from-offset", one.rows()[1].physical_offset)
     with pytest.raises(StoreError, match=" ".join(map(str, rows))):
         Export(one.store, str(tmp_path / "export"), START_MS)

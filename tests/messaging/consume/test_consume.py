@@ -10,7 +10,7 @@ from pyspark.sql import Row
 
 from commitlake.pipelines.messaging.consume import run as consumer_run
 from commitlake.pipelines.messaging.consume.fetching import pacing
-from commitlake.pipelines.messaging.consume.listeners.batch_job import ListenerDelivery
+from commitlake.pipelines.messaging.consume.listeners.batch_job import BatchJob
 from commitlake.pipelines.messaging.consume.tasks import task_reader
 from commitlake.schemas import CONSUMER_OFFSETS
 from tests.harness import SCHEDULE, START_MS, StoreHarness
@@ -194,13 +194,13 @@ def test_no_batch_starts_after_max_seconds(
     """On this clock, each batch takes ten seconds."""
     store = harness()
     store.fill(START_MS, *[{"topic": "T", "queue_id": 0, "body": str(n)} for n in range(5)])
-    deliver, pages = ListenerDelivery.deliver, list[Any]()
+    deliver, pages = BatchJob.deliver, list[Any]()
 
     def counted(*arguments: Any) -> Any:
         pages.append(deliver(*arguments))
         return pages[-1]
 
-    monkeypatch.setattr(ListenerDelivery, "deliver", counted)
+    monkeypatch.setattr(BatchJob, "deliver", counted)
     for module in (consumer_run, task_reader):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: 10.0 * len(pages)))
     monkeypatch.setattr(pacing.Pace, "entries", lambda *_: 1)

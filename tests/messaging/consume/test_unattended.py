@@ -16,7 +16,7 @@ from commitlake.pipelines.messaging.consume import run as consumer_run
 from commitlake.pipelines.messaging.consume.batch_outcome import BatchOutcome
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch
-from commitlake.pipelines.messaging.consume.listeners.batch_job import ListenerDelivery
+from commitlake.pipelines.messaging.consume.listeners.batch_job import BatchJob
 from commitlake.pipelines.messaging.consume.operation import ConsumeResult, consume
 from commitlake.pipelines.messaging.consume.tasks import task_reader
 from commitlake.schemas import CONSUMER_OFFSETS
@@ -115,9 +115,9 @@ def test_gaps_of_an_interrupted_direct_batch_are_filled_once(
 ) -> None:
     store, bodies = harness(), [str(number) for number in range(10)]
     fill(store, *bodies)
-    deliver, modes = ListenerDelivery.deliver, []
+    deliver, modes = BatchJob.deliver, []
 
-    def interrupted(self: ListenerDelivery, batch: FetchBatch, *arguments: Any) -> BatchOutcome:
+    def interrupted(self: BatchJob, batch: FetchBatch, *arguments: Any) -> BatchOutcome:
         """In a direct batch, act as if the task that has offset 2 had run out of time."""
         modes.append(arguments[-1])
         if not modes[-1]:
@@ -127,7 +127,7 @@ def test_gaps_of_an_interrupted_direct_batch_are_filled_once(
             outcome, pending=batch.rows.where("queue_offset = 2").select("queue", "queue_offset").toArrow()
         )
 
-    monkeypatch.setattr(ListenerDelivery, "deliver", interrupted)
+    monkeypatch.setattr(BatchJob, "deliver", interrupted)
     monkeypatch.setattr(pacing, "FIRST_ENTRIES", 2)
     monkeypatch.setattr(pacing, "FAST_SECONDS", 60)
     result = run(store, recording(tmp_path / "seen", 0))

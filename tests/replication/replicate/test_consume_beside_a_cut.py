@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.messaging.consume.listeners.batch_job import ListenerDelivery
+from commitlake.pipelines.messaging.consume.listeners.batch_job import BatchJob
 from commitlake.pipelines.messaging.produce import put
 from commitlake.pipelines.replication.replicate import truncate
 from commitlake.pipelines.storage.store import commit
@@ -26,15 +26,15 @@ pytestmark = pytest.mark.slow
 
 def during_consume(monkeypatch: pytest.MonkeyPatch, do: Callable[[], object]) -> None:
     """Call this once, after the next batch is delivered and before its offsets are committed."""
-    call = ListenerDelivery.deliver
+    call = BatchJob.deliver
 
     def then_do(*arguments: Any) -> Any:
         outcomes = call(*arguments)
-        monkeypatch.setattr(ListenerDelivery, "deliver", call)
+        monkeypatch.setattr(BatchJob, "deliver", call)
         do()
         return outcomes
 
-    monkeypatch.setattr(ListenerDelivery, "deliver", then_do)
+    monkeypatch.setattr(BatchJob, "deliver", then_do)
 
 
 @pytest.mark.parametrize(

@@ -84,7 +84,7 @@ def message_rows(batch: FetchBatch) -> DataFrame:
 
 
 @dataclass(frozen=True)
-class ListenerDelivery:
+class BatchJob:
     """Delivers fetch batches to one listener, in at most `max_tasks` Spark tasks at once."""
 
     context: JobContext

@@ -55,7 +55,7 @@ class AbsentClients:
                 self._lagging[key] = set(lags)
                 if stalled := sorted(lags.keys() & before.get(key, ())):
                     self._reported.add(key)
-                    queues = ", ".join(f"queue {queue[1]} of {queue[0]}" for queue, _ in stalled)
+                    queues = ", ".join(f"queue {number} of {of}" for (of, number), _ in stalled)
                     self._context.warn(
                         f"Client {name} of group {group} is not running, and no other client reads its "
                         f"{plural(sum(lags[each] for each in stalled), 'unread message')} in {queues}. Start that client, "

@@ -20,7 +20,7 @@ from commitlake.pipelines.reading.query.replicas import expect_follows
 from commitlake.pipelines.storage.encodings.lease_names import LeasedQueue
 from commitlake.pipelines.storage.encodings.retry_positions import RetryPositions
 from commitlake.pipelines.storage.encodings.waits import Waits
-from commitlake.pipelines.storage.rocketmq.imported import Watermark
+from commitlake.pipelines.storage.rocketmq.imported import ImportWatermark
 from commitlake.pipelines.storage.rocketmq.names import retry_topic
 from commitlake.pipelines.storage.store.holes import lost_in_queue
 from commitlake.pipelines.storage.store.leases import MAX_CLOCK_SKEW_MS
@@ -111,8 +111,8 @@ class ClientQueues:
                 positions = read_retry_positions(snapshot, group).get(queue, RetryPositions())
                 ends[queue] = min(ends[queue], positions.surveyed_to)
                 # A retry that blocks another topic must not suspend this one.
-                others = {offset for topic, offset in positions.behind.items() if topic != origin}
-                waits = tuple(wait for wait in waits if wait.queue_offset in {starts[queue]} - others)
+                is_shared = starts[queue] in (at for topic, at in positions.behind.items() if topic != origin)
+                waits = tuple(wait for wait in waits if wait.queue_offset == starts[queue] and not is_shared)
             # A later due time was written by a wrong clock and is ignored.
             if is_held or (waits and 0 < waits[0].due_ms - now_ms <= MAX_SUSPEND_MS + MAX_CLOCK_SKEW_MS):
                 ends[queue] = starts[queue]
@@ -182,5 +182,5 @@ def clamped_to_end(snapshot: Snapshot, queue: Queue, offset: int) -> int:
     """
     log_offsets = read_log_offsets(snapshot)
     end = log_offsets.next_of(*queue)
-    is_beyond = offset > end and Watermark.DISPATCH.read(snapshot) <= log_offsets.next_offset
+    is_beyond = offset > end and ImportWatermark.DISPATCH.read(snapshot) <= log_offsets.next_offset
     return end if is_beyond else offset

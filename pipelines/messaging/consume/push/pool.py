@@ -18,9 +18,9 @@ from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.flow import Flow, callers_for, first_in_line
 from commitlake.pipelines.messaging.consume.listeners.finished_calls import MAX_ERROR_CHARS, error_chars
-from commitlake.pipelines.messaging.consume.push.assignment import Capacity, ProcessLoad, assign
 from commitlake.pipelines.messaging.consume.push.buffer import BufferLimits, CallSpeed
 from commitlake.pipelines.messaging.consume.push.call_gate import GATE
+from commitlake.pipelines.messaging.consume.push.process_choice import Capacity, ProcessLoad, assign
 from commitlake.pipelines.messaging.consume.push.suspects import Suspects
 from commitlake.pipelines.messaging.consume.push.work import (
     BufferedQueue,

@@ -6,7 +6,7 @@ from typing import Any
 
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.delivery import Delivery
-from commitlake.pipelines.messaging.consume.listeners.batch_job import ListenerDelivery, LoadedListener
+from commitlake.pipelines.messaging.consume.listeners.batch_job import BatchJob, LoadedListener
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import CallOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
@@ -43,7 +43,7 @@ class TaskDelivery(Delivery):
         trackers: Sequence[OffsetTracker],
         class_filters: Mapping[Subscription, ClassFilter],
     ) -> None:
-        batches = ListenerDelivery(self._context, self._listener, run.options, run.poll.max_tasks, run.flow)
+        batches = BatchJob(self._context, self._listener, run.options, run.poll.max_tasks, run.flow)
         reached: list[tuple[Queue, int]] = []
         failure = None
         # A group that has just been held may be held again, which would leave gaps in an unsorted batch.

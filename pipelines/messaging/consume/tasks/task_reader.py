@@ -18,7 +18,7 @@ from commitlake.pipelines.messaging.consume.client_reader import (
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch, QueueRange, next_ranges
 from commitlake.pipelines.messaging.consume.flow import first_in_line
-from commitlake.pipelines.messaging.consume.listeners.batch_job import ListenerDelivery
+from commitlake.pipelines.messaging.consume.listeners.batch_job import BatchJob
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.push.call_gate import GATE
 from commitlake.pipelines.messaging.consume.queues import Queue
@@ -43,7 +43,7 @@ class TaskReader(ClientReader):
         run: ConsumerRun,
         offsets: OffsetTracker,
         class_filter: ClassFilter | None,
-        delivery: ListenerDelivery,
+        delivery: BatchJob,
         must_sort: bool = False,
     ) -> None:
         super().__init__(run, offsets, class_filter)

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from commitlake.pipelines.messaging.consume.push.assignment import Capacity, ProcessLoad, assign
+from commitlake.pipelines.messaging.consume.push.process_choice import Capacity, ProcessLoad, assign
 
 
 def situations(count=3_000):
