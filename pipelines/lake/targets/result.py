@@ -119,9 +119,10 @@ class FailureWarnings:
 def closing_error(result: MaterializeResult) -> StoreError:
     """Return the error that ends a run whose failures `FailureWarnings` has described."""
     first = result.errors[0]
-    return StoreError(
-        f"{_failure_counts(result)}; see the warnings above.", code=first.code, remedy=first.remedy
-    )
+    text = f"{_failure_counts(result)}; see the warnings above."
+    error = StoreError(text, code=first.code, remedy=first.remedy)
+    error.__cause__ = first  # so that a traceback names the table
+    return error
 
 
 def describe_rows(written: int, deleted: int) -> str:

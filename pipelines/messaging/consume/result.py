@@ -28,7 +28,7 @@ class ConsumeResult(OperationResult):
         errors: The 20 most frequent exceptions, timeouts, crashes and missing statuses, with their numbers of messages.
         queues_left: Queues skipped because another run holds their locks.
         awaiting_dispatch: Messages of the consumed topics that were not readable because they were not dispatched yet.
-        held_until_ms: The end of the group's latest hold, in epoch milliseconds, if `RetryLater` has stopped the run.
+        held_until_ms: The end of the latest hold by `RetryLater`, in epoch milliseconds, if there was one. It may be over.
         paused: True if the run has found the group's consumption disabled.
     """
 

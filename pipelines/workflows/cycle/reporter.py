@@ -177,8 +177,8 @@ def _describe(key: str, result: OperationResult) -> str | None:
             )
         case DispatchResult() if result.queue_entries:
             return (
-                f"dispatch: {result.queue_entries:,} queue entries and {result.index_entries:,} keys, "
-                f"up to byte {result.dispatched_to:,} of the log"
+                f"dispatch: {plural(result.queue_entries, 'queue entry', 'queue entries')} and "
+                f"{plural(result.index_entries, 'key')}, up to byte {result.dispatched_to:,} of the log"
             )
         case DeliverResult() if result.delivered or result.skipped:
             reasons = " (cancelled, undeliverable, or delivered before an import)" if result.skipped else ""

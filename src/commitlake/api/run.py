@@ -64,10 +64,15 @@ class LibraryRun(BaseRun):
         return session
 
     def info(self, text: str) -> None:
-        log.info(with_argument_names(text, self.parameters))
+        log.info(self._logged(text))
 
     def warn(self, text: str) -> None:
-        log.warning(with_argument_names(text, self.parameters))
+        log.warning(self._logged(text))
+
+    def _logged(self, text: str) -> str:
+        # A cycle also logs the advice of its refresh, whose --topic and --time-zone are not those of an input.
+        ignored = {"input_options"} if "materialize" in self.parameters else set()
+        return with_argument_names(text, {*self.parameters} - ignored)
 
     def execute[Result: OperationResult](self, operation: Callable[[JobContext], Result]) -> Result:
         """Run the operation and record it in `job_runs` as the CLI does. Every failure raises a `StoreError`."""

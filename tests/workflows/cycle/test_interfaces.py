@@ -3,6 +3,7 @@
 import json
 import shutil
 import threading
+import traceback
 
 import pytest
 
@@ -20,7 +21,7 @@ from tests.workflows.cycle.queue import Project
 
 
 @pytest.mark.slow
-def test_failed_refresh_fails_the_run(harness, tmp_path):
+def test_failed_refresh_fails_the_run(harness, tmp_path, caplog):
     orders = Scenario(harness(), "id INT")
     orders.append({"id": 1})
     orders.materialize()
@@ -37,6 +38,8 @@ def test_failed_refresh_fails_the_run(harness, tmp_path):
             store.run_cycle(**options)
         assert (raised.value.code, raised.value.result.materialize.failed_targets) == ("TARGET_NOT_FOUND", 1)
     assert failed_runs() == ["TARGET_NOT_FOUND"] * 2
+    assert str(orders.to) in "".join(traceback.format_exception(raised.value))
+    assert "Create it again with --topic" in caplog.text
 
     for call in (
         lambda: store.run_cycle(consumers=file, **options),
