@@ -31,6 +31,8 @@ DEFAULT_ARRIVAL = 0
 BAD_ROWS_SHOWN = 20
 # The `reason` of a row that is left out although it is valid.
 SKIPPED = ""
+# Stands for the queue of a round-robin row. It is no int32, because an imported message may have a negative queue id.
+NO_QUEUE = -(2**32)
 # A struct column whose values the driver collects, and the field that it adds for a row's number in its split.
 CARRIED, CARRIED_ROW = "carried", "row"
 
@@ -44,7 +46,7 @@ class CountedSplit:
         good_rows: Number of valid rows that are not skipped.
         size_bytes: Total record size of the valid rows.
         sizes: Record size (int32) of each valid row; None unless `CountRules.with_sizes` is set.
-        rows_by_queue: Rows with an explicit or hashed queue, per queue.
+        rows_by_queue: Per queue, the offsets that the rows with an explicit or hashed queue take.
         turns: Rows whose queue is chosen by round robin, per topic.
         parked: Delayed and transactional ("parked") rows, per system queue in which they wait.
         parked_for: Parked rows with an explicit or hashed target queue, per target queue.
@@ -128,44 +130,48 @@ def counted_splits(projected: DataFrame, rules: CountRules, is_short: bool = Fal
 
     Args:
         projected: Rows with `file_hash`, `block_start`, `topic` and `size_bytes`, and optionally `queue_id`, `shard`
-            (hash of the sharding key), `batch`, `wire_bytes`, `arrival`, `notices` and `reason` (the validation error).
+            (hash of the sharding key), `batch`, `wire_bytes`, `arrival`, `notices`, `reason` (the validation error)
+            and, for rows with a `queue_id`, `places` (the number of queue offsets that the row takes).
         is_short: Count on the driver, which saves more than a second of Python worker startup for small inputs.
     """
-    count = split_counter(rules)
     if is_short:
-        batches = (batch for batch in projected.toArrow().to_batches() if batch.num_rows)
-        pickled = [one for counted in count(batches) for one in counted.column(0).to_pylist()]
-    else:
-        pickled = [row.counted for row in projected.mapInArrow(count, "counted binary").collect()]
-    return [pickle.loads(one) for one in pickled]  # trusted: produced by split_counter
+        return list(count_batches(projected.toArrow().to_batches(), rules))
+    counted = projected.mapInArrow(split_counter(rules), "counted binary").collect()
+    return [pickle.loads(row.counted) for row in counted]  # trusted: produced by split_counter
 
 
 def split_counter(rules: CountRules) -> Callable[[Iterable[pa.RecordBatch]], Iterator[pa.RecordBatch]]:
     """Return a `mapInArrow` function that emits one pickled CountedSplit per split, in the column `counted`."""
 
     def count(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        for split, runs in runs_by_split(batches):
-            counted = CountedSplit(split)
-            sizes: list[np.ndarray] = []
-            kept: list[pa.RecordBatch] = []
-            for run in runs:
-                first_good_row = counted.good_rows
-                good = _count_rows(counted, run)
-                if counted.carried_bytes > rules.max_carried_bytes:
-                    counted.carried.clear()
-                if "batch" in run.schema.names:
-                    kept.append(run)
-                good_rows = run.filter(good) if good is not None else run
-                digits = _count_queues(counted, good_rows, rules, first_good_row)
-                if rules.with_sizes:
-                    sizes.append(good_rows.column("size_bytes").to_numpy(zero_copy_only=False) + digits)
-            if any(run.column("batch").null_count < run.num_rows for run in kept):
-                _count_units(counted, pa.Table.from_batches(kept), rules)
-            elif rules.with_sizes:
-                counted.sizes = np.concatenate(sizes).astype(np.int32) if sizes else np.zeros(0, np.int32)
+        for counted in count_batches(batches, rules):
             yield pa.RecordBatch.from_pydict({"counted": pa.array([pickle.dumps(counted)], pa.binary())})
 
     return count
+
+
+def count_batches(batches: Iterable[pa.RecordBatch], rules: CountRules) -> Iterator[CountedSplit]:
+    """Count the splits in Arrow batches that have the columns of `counted_splits`."""
+    for split, runs in runs_by_split(batches):
+        counted = CountedSplit(split)
+        sizes: list[np.ndarray] = []
+        kept: list[pa.RecordBatch] = []
+        for run in runs:
+            first_good_row = counted.good_rows
+            good = _count_rows(counted, run)
+            if counted.carried_bytes > rules.max_carried_bytes:
+                counted.carried.clear()
+            if "batch" in run.schema.names:
+                kept.append(run)
+            good_rows = run.filter(good) if good is not None else run
+            digits = _count_queues(counted, good_rows, rules, first_good_row)
+            if rules.with_sizes:
+                sizes.append(good_rows.column("size_bytes").to_numpy(zero_copy_only=False) + digits)
+        if any(run.column("batch").null_count < run.num_rows for run in kept):
+            _count_units(counted, pa.Table.from_batches(kept), rules)
+        elif rules.with_sizes:
+            counted.sizes = np.concatenate(sizes).astype(np.int32) if sizes else np.zeros(0, np.int32)
+        yield counted
 
 
 def runs_by_split(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[SplitId, Iterator[pa.RecordBatch]]]:
@@ -276,8 +282,8 @@ def _count_queues(
         for code, rows in enumerate(np.bincount(codes, minlength=len(topics)).tolist()):
             counted.turns[topics[code]] += rows
         return 0
-    queue = np.full(len(codes), -1, np.int64) if queue is None else queue
-    turning = queue < 0
+    queue = np.full(len(codes), NO_QUEUE, np.int64) if queue is None else queue
+    turning = queue == NO_QUEUE
     if parked is not None:
         explicit = parked & ~turning
         counted.parked_for.update(rows_by_queue(codes[explicit], queue[explicit], topics))
@@ -286,7 +292,8 @@ def _count_queues(
         if rows:
             counted.turns[topics[code]] += rows
     own = ~turning if parked is None else ~turning & ~parked
-    counted.rows_by_queue.update(rows_by_queue(codes[own], queue[own], topics))
+    places = run.column("places").to_numpy()[own] if "places" in run.schema.names else None
+    counted.rows_by_queue.update(rows_by_queue(codes[own], queue[own], topics, places))
     return 0 if parked is None else np.where(parked, extra_digits(queue), 0)
 
 
@@ -326,17 +333,20 @@ def is_parked(run: pa.RecordBatch) -> np.ndarray | None:
     return pc.is_valid(run.column("parked_topic")).to_numpy(zero_copy_only=False)
 
 
-def rows_by_queue(codes: np.ndarray, queue: np.ndarray, topics: list[str]) -> dict[Queue, int]:
-    """Count rows per (topic, queue id), given dictionary-encoded topics."""
-    pairs, counts = np.unique(codes.astype(np.int64) << 32 | queue, return_counts=True)
+def rows_by_queue(
+    codes: np.ndarray, queue: np.ndarray, topics: list[str], places: np.ndarray | None = None
+) -> dict[Queue, int]:
+    """Count rows, or add up their `places`, per (topic, queue id), given dictionary-encoded topics."""
+    pairs, pair_of_row = np.unique(codes.astype(np.int64) << 32 | (queue + 2**31), return_inverse=True)
+    counts = np.bincount(pair_of_row, places).astype(np.int64)
     return {
-        (topics[pair >> 32], pair & 0xFFFFFFFF): rows
+        (topics[pair >> 32], (pair & 0xFFFFFFFF) - 2**31): rows
         for pair, rows in zip(pairs.tolist(), counts.tolist(), strict=True)
     }
 
 
 def extra_digits(queue: np.ndarray) -> np.ndarray:
-    """Return each queue id's number of decimal digits minus one, or 0 for an unknown queue (-1)."""
+    """Return each queue id's number of decimal digits minus one, or 0 for NO_QUEUE."""
     return (np.floor(np.log10(np.maximum(queue, 1)) + 1e-9)).astype(np.int64)
 
 
@@ -374,22 +384,22 @@ def topic_codes(topics: pa.Array) -> tuple[np.ndarray, list[str]]:
 def chosen_queues(
     run: pa.RecordBatch, codes: np.ndarray, topics: list[str], queues: Callable[[str], int]
 ) -> np.ndarray | None:
-    """Return each row's explicit or hashed queue id, with -1 for round robin. Return None if all rows use round robin.
+    """Return each row's explicit or hashed queue id, with NO_QUEUE for round robin. Return None if all rows use that.
 
     Hashing follows RocketMQ's SelectMessageQueueByHash, which takes the absolute value of the remainder
     (docs/rocketmq/consume-filter-ha.md 1.4).
     """
     queue = None
     if "queue_id" in run.schema.names and run.column("queue_id").null_count < run.num_rows:
-        queue = run.column("queue_id").fill_null(-1).to_numpy(zero_copy_only=False).astype(np.int64)
+        queue = run.column("queue_id").cast(pa.int64()).fill_null(NO_QUEUE).to_numpy()
     if "shard" in run.schema.names and run.column("shard").null_count < run.num_rows:
         shard = run.column("shard")
         sharded = pc.is_valid(shard).to_numpy(zero_copy_only=False)
         nums = np.array([queues(topic) for topic in topics], np.int64)[codes]
         by_hash = np.abs(np.fmod(shard.fill_null(0).to_numpy(zero_copy_only=False).astype(np.int64), nums))
         queue = (
-            np.where(sharded & (queue < 0), by_hash, queue)
+            np.where(sharded & (queue == NO_QUEUE), by_hash, queue)
             if queue is not None
-            else np.where(sharded, by_hash, -1)
+            else np.where(sharded, by_hash, NO_QUEUE)
         )
     return queue

@@ -1,4 +1,4 @@
-"""The columns that give a put's rows their offsets during the write, from the ranges that `place` has reserved."""
+"""The columns that give an append's rows their offsets during the write, from the ranges that `place` has reserved."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
@@ -85,7 +85,8 @@ def with_offsets(messages: DataFrame, placement: Placement) -> DataFrame:
 
     # Queue offsets come from the send unit if there is one, otherwise from a running counter.
     queue_id = target.stored_queue_id
-    queue_offset = running_counter(*starts.queues, starts.queue(target.stored_pair, queue_id), one)
+    places = F.col("places").cast("long") if "places" in names else one
+    queue_offset = running_counter(*starts.queues, starts.queue(target.stored_pair, queue_id), places)
     if has_units:
         in_unit = number_at(units.queue_offsets, unit) + row - number_at(units.first_rows, unit)
         queue_id = F.coalesce(number_at(units.queue_ids, unit), queue_id).cast("int")
