@@ -14,12 +14,11 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.messaging.delay.deliver import (
     FOLLOWER,
     WAITING_KINDS,
-    delivery_columns,
     is_too_far,
     log_time_ms,
-    with_settled_flag,
 )
 from commitlake.pipelines.messaging.delay.imported import roll_times
+from commitlake.pipelines.messaging.delay.settled import delivery_columns, few_with_settled_flag
 from commitlake.pipelines.messaging.transaction.halves import ROLL, halves, settled_before_import
 from commitlake.pipelines.storage.log.claims import (
     SETTLE,
@@ -89,7 +88,7 @@ def _next_waiting(snapshot: Snapshot, log_start: int, limit: int, now_ms: int) -
         if not batch.num_rows:
             return batch
         # The batch holds only some rows of its timer slots, so cancellations must be looked up outside it too.
-        left = with_settled_flag(snapshot, batch, is_whole=False)
+        left = few_with_settled_flag(snapshot, batch, is_whole=False)
         is_cancelled = F.col("sent") < F.col("bound")
         is_kept = ~F.col("is_settled") | (F.col("keeps_key") & is_cancelled)
         pending = left.where(is_kept).select("source_offset", F.col("due_ms").alias("order"))

@@ -11,7 +11,7 @@ from pyspark.sql import Column
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import Command
-from commitlake.pipelines.messaging.delay.deliver import delivery_columns
+from commitlake.pipelines.messaging.delay.settled import delivery_columns
 from commitlake.pipelines.messaging.unique.keys import real_topic
 from commitlake.pipelines.storage.log.claims import unclaimed
 from commitlake.pipelines.storage.log.park import parked_rows

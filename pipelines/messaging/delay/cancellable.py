@@ -11,9 +11,8 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.messaging.delay.deliver import (
     DELIVER,
     WAITING_KINDS,
-    delivery_columns,
-    with_settled_flag,
 )
+from commitlake.pipelines.messaging.delay.settled import delivery_columns, few_with_settled_flag
 from commitlake.pipelines.storage.log.park import HAS_DUE_TIME, is_withdrawn, parked_rows
 from commitlake.pipelines.storage.rocketmq.cancel_bounds import NO_BOUND, bound_sql
 from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC
@@ -43,7 +42,7 @@ def pending_named(snapshot: Snapshot, names: DataFrame) -> pa.Table:
     found = scheduled.join(names, "name", "left_semi").toArrow().sort_by("due_ms")
     if not found.num_rows:
         return found.select(TARGET_COLUMNS)
-    pending = with_settled_flag(snapshot, found, is_whole=False).where(~F.col("is_settled"))
+    pending = few_with_settled_flag(snapshot, found, is_whole=False).where(~F.col("is_settled"))
     return pending.select(*TARGET_COLUMNS).toArrow()
 
 

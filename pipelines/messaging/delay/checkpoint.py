@@ -7,11 +7,12 @@ from dataclasses import dataclass, replace
 
 from commitlake.pipelines.messaging.delay.deliver import (
     FOLLOWER,
-    DeliveryCursor,
     DeliveryStep,
+    DueBacklog,
     plan_deliver,
     settled_ms,
 )
+from commitlake.pipelines.storage.log.backlog import Backlog
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import NOTHING_SEEN, ClockProgress, seen_by, seen_write
@@ -54,15 +55,15 @@ class DeferredCheckpoint:
         snapshot: Snapshot,
         now_ms: int,
         run_id: str,
-        after: DeliveryCursor | None,
+        backlog: Backlog[DueBacklog] | None,
         timers_until_ms: int | None = None,
     ) -> Plan[DeliveryStep]:
         """Like the function of this name. Call `note_commit` once the plan is committed."""
         stored, self._planned = seen_by(snapshot, FOLLOWER), None
         plan = plan_deliver(
-            snapshot, now_ms, run_id, after, known=self._seen_in(snapshot), timers_until_ms=timers_until_ms
+            snapshot, now_ms, run_id, backlog, known=self._seen_in(snapshot), timers_until_ms=timers_until_ms
         )
-        if plan.afterwards is None or after is not None or stored == NOTHING_SEEN:
+        if plan.afterwards is None or backlog is not None or stored == NOTHING_SEEN:
             return plan
         clock_ms = settled_ms(now_ms, plan.result["held_due_ms"])
         self._planned = ClockProgress(snapshot.transaction_version(COMMITLOG), clock_ms), stored

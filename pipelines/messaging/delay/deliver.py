@@ -6,7 +6,7 @@ docs/rocketmq/delay-retry-transaction.md 1.3 to 1.5, 2.3 and 2.4.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypedDict
 
@@ -15,15 +15,23 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.jvm import per_application
-from commitlake.pipelines.messaging.delay.imported import settled_by_import
 from commitlake.pipelines.messaging.delay.level_lists import levels_of, rest_of
+from commitlake.pipelines.messaging.delay.settled import (
+    Extent,
+    cancellations_in,
+    delivery_columns,
+    few_with_settled_flag,
+    is_cancellation,
+    with_settled_flag,
+)
+from commitlake.pipelines.storage.log.backlog import FEW_COPIES, Backlog, Selection, StagedRows
 from commitlake.pipelines.storage.log.claims import (
     SETTLE,
-    spans_of_offsets,
-    unclaimed,
+    at_offsets,
+    in_spans,
     unclaimed_of_many,
 )
-from commitlake.pipelines.storage.log.copies import MAX_COPIES_PER_APPEND, CopyPlan, copies_of, plan_copies
+from commitlake.pipelines.storage.log.copies import CopyPlan, copies_of, plan_copies
 from commitlake.pipelines.storage.log.park import (
     LEVEL_LIST,
     clamped_level,
@@ -34,21 +42,21 @@ from commitlake.pipelines.storage.log.park import (
     parked_rows,
     target_queue,
 )
-from commitlake.pipelines.storage.rocketmq.cancel_bounds import bound_sql
+from commitlake.pipelines.storage.log.staged_copies import in_bulk
 from commitlake.pipelines.storage.rocketmq.imported import (
     IMPORT_PREFIX,
     ImportWatermark,
     has_imports,
     is_imported,
 )
-from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, REVIVE_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.storage.rocketmq.names import REVIVE_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import LONGEST, NAME_END, property_value, without
 from commitlake.pipelines.storage.rocketmq.record import property_pair
 from commitlake.pipelines.storage.rocketmq.times import FARTHEST_MS, clamp_time
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import ClockProgress, seen_by, seen_write
-from commitlake.pipelines.storage.store.row_filter import RowFilter, between, starts_with
+from commitlake.pipelines.storage.store.row_filter import RowFilter, between, equal_to, starts_with
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import CLAIMS, COMMITLOG, FLOORS, PARKED
 
@@ -58,24 +66,10 @@ FOLLOWER = "deliver"
 # Values of `purpose`: delivery to the target topic, or a move to the next level of a level list.
 DELIVER, HOP = "deliver", "hop"
 WAITING_KINDS = ("schedule", "timer")
-# Pending rows to read per batch when searching for the next due time.
+# The earliest pending rows that the driver reads when searching for the next due time.
 NEXT_DUE_PAGE = 1_000
 # The maximum size of the properties TIMER_ENQUEUE_MS and TIMER_DEQUEUE_MS together.
 TIMER_STAMP_BYTES = 76
-
-
-@dataclass(frozen=True)
-class DeliveryCursor:
-    """Where a delivery that needs several commits resumes: messages up to (due_ms, physical_offset) are done.
-
-    Attributes:
-        first_append: The log's transaction version when the run started. Later commits may add messages due before
-            the cursor, which the next run delivers.
-    """
-
-    due_ms: int
-    physical_offset: int
-    first_append: int
 
 
 class DeliveryStep(TypedDict):
@@ -83,23 +77,27 @@ class DeliveryStep(TypedDict):
     hops: int
     skipped: int
     too_large: tuple[tuple[int, int], ...]
-    stopped: DeliveryCursor | None
+    more: Backlog[DueBacklog] | None
     held_due_ms: int | None
+
+
+_NOTHING = DeliveryStep(delivered=0, hops=0, skipped=0, too_large=(), more=None, held_due_ms=None)
 
 
 def plan_deliver(
     snapshot: Snapshot,
     now_ms: int,
     run_id: str,
-    after: DeliveryCursor | None = None,
-    limit: int = MAX_COPIES_PER_APPEND,
+    backlog: Backlog[DueBacklog] | None = None,
+    limit: int | None = None,
     known: ClockProgress | None = None,
     timers_until_ms: int | None = None,
 ) -> Plan[DeliveryStep]:
-    """Plan one commit that appends up to `limit` due messages to their target topics, earliest first.
+    """Plan one commit that appends due messages to their target topics, earliest first. See `commit_copies`.
 
     Args:
-        after: The cursor from the run's previous append.
+        backlog: What the run's previous plan has left.
+        limit: About how many messages an append takes, if not the default.
         known: A later checkpoint than the stored one.
         timers_until_ms: Hold back the timers that are due after this time. Delay levels and retries cannot be cancelled,
             so they are delivered regardless.
@@ -107,71 +105,65 @@ def plan_deliver(
     Returns:
         A plan whose result has `delivered` (excluding POP checkpoints and acknowledgements), `hops` (messages that began
         the next stage of a multi-level delay), `skipped` (such as cancelled timers), `too_large` (oversized messages,
-        left out so that they do not block others), `stopped` (the next cursor, or None when done) and `held_due_ms` (the
-        due time of the earliest timer that was held back).
+        left out so that they do not block others), `more` (the backlog, or None when done) and `held_due_ms` (the due
+        time of the earliest timer that was held back).
     """
+    if backlog is not None:
+        return _plan_of(snapshot, backlog.selection.due, *backlog.plan_next(snapshot, now_ms, run_id))
     known = known or seen_by(snapshot, FOLLOWER)
-    nothing: DeliveryStep = {
-        "delivered": 0,
-        "hops": 0,
-        "skipped": 0,
-        "too_large": (),
-        "stopped": None,
-        "held_due_ms": None,
-    }
-    if after is None and not _may_be_due(snapshot, now_ms, known):
-        return Plan((), nothing)
+    if not _may_be_due(snapshot, now_ms, known):
+        return Plan((), _NOTHING)
+    due = DueRange(now_ms, known, snapshot.transaction_version(COMMITLOG))
     candidates = due_messages(snapshot, now_ms, known)
-    held_due_ms = None
     if timers_until_ms is not None:
-        is_held = (F.col("kind") == "timer") & (F.col("due_ms") > timers_until_ms)
-        held_due_ms = candidates.where(is_held).agg(F.min("due_ms")).toArrow()[0][0].as_py()
-        candidates, nothing["held_due_ms"] = candidates.where(~is_held), held_due_ms
-    if after is not None:
-        candidates = candidates.where(_follows(after.due_ms, after.physical_offset))
-    # About 40 bytes per row. The extra row shows whether another append is needed.
-    found = candidates.orderBy(*_due_order()).limit(limit + 1).toArrow()
-    is_last = found.num_rows <= limit
-    first_append = snapshot.transaction_version(COMMITLOG) if after is None else after.first_append
-    all_seen = partial(
-        seen_write, job=FOLLOWER, seen=ClockProgress(first_append, settled_ms(now_ms, held_due_ms))
-    )
-    chunk = found.slice(0, limit)
-    if not chunk.num_rows:
+        held = candidates.where(_is_timer_from(timers_until_ms + 1)).agg(F.min("due_ms"))
+        due = replace(due, held_due_ms=held.toArrow()[0][0].as_py())
+        candidates = due.without_held(candidates)
+    # About 40 bytes per row. The extra row shows whether there are more than a few.
+    few = limit or FEW_COPIES
+    found = candidates.orderBy(*_due_order()).limit(few + 1).toArrow()
+    if not found.num_rows:
         # An idle run does not update progress, because that would not make the next run cheaper.
-        writes = () if after is None else (all_seen(snapshot),)
-        return Plan(writes, nothing)
-    # Earlier runs read no timer due after their clock, so this run's only chunk contains its timer slots completely.
-    is_whole = after is None and is_last and chunk.column("due_ms")[0].as_py() > known.clock_ms
-    chosen, left = _delivery_order(chunk), None
-    if _only_claims_settle(snapshot, chunk, is_whole):
+        return Plan((), {**_NOTHING, "held_due_ms": due.held_due_ms})
+    if found.num_rows > few:
+        return Plan((), {**_NOTHING, "more": Backlog(DueBacklog.of(snapshot, due, candidates), limit)})
+    return _plan_of(snapshot, due, _plan_few(snapshot, due, found, run_id), None)
+
+
+def _plan_few(snapshot: Snapshot, due: DueRange, found: pa.Table, run_id: str) -> CopyPlan:
+    # Earlier runs read no timer due after their clock, so `found` then contains its timer slots completely.
+    is_whole = found.column("due_ms")[0].as_py() > due.since.clock_ms
+    chosen, left = _delivery_order(found), None
+    if _only_claims_settle(snapshot, found, is_whole):
         chosen = unclaimed_of_many(snapshot, chosen, SETTLE)
     else:
-        left = with_settled_flag(snapshot, chunk, is_whole).select(
-            "source_offset", F.col("due_ms").alias("order"), "is_settled"
-        )
+        left = _in_delivery_order(few_with_settled_flag(snapshot, found, is_whole))
     settings = snapshot.store.settings
 
     def plan(levels_ms: Sequence[int] | None) -> CopyPlan:
         copy = partial(
-            delivered_copies, now_ms=now_ms, levels_ms=levels_ms, precision_ms=settings["timerPrecisionMs"]
+            delivered_copies,
+            now_ms=due.now_ms,
+            levels_ms=levels_ms,
+            precision_ms=settings["timerPrecisionMs"],
         )
-        return plan_copies(snapshot, chosen, copy, now_ms, run_id, left, leaves_out_too_large=True)
+        return plan_copies(snapshot, chosen, copy, due.now_ms, run_id, left, leaves_out_too_large=True)
 
     # Level lists are rare, and their expressions generate more code than the JVM compiles, so the first plan omits them.
     planned = plan(None)
-    if HOP in planned.rows_by_purpose or planned.too_large:
-        planned = plan(settings.delay_levels_ms)
-    stopped = None
-    if not is_last:
-        last = chunk.slice(limit - 1).to_pylist()[0]
-        stopped = DeliveryCursor(last["due_ms"], last["source_offset"], first_append)
+    return plan(settings.delay_levels_ms) if HOP in planned.rows_by_purpose or planned.too_large else planned
+
+
+def _plan_of(
+    snapshot: Snapshot, due: DueRange, planned: CopyPlan, more: Backlog[DueBacklog] | None
+) -> Plan[DeliveryStep]:
     by_purpose, log_offsets = planned.rows_by_purpose, read_log_offsets(snapshot)
     pop_bookkeeping = sum(
         next_offset - log_offsets.next_of(topic, queue_id)
         for (topic, queue_id), next_offset in planned.log_offsets.next_queue_offsets.items()
         if topic.startswith(REVIVE_PREFIX)
     )
+    seen = ClockProgress(due.last_append, settled_ms(due.now_ms, due.held_due_ms))
     return Plan(
         planned.writes,
         {
@@ -179,11 +171,78 @@ def plan_deliver(
             "hops": by_purpose.get(HOP, 0),
             "skipped": planned.passed_over + len(planned.too_large),
             "too_large": planned.too_large,
-            "stopped": stopped,
-            "held_due_ms": held_due_ms,
+            "more": more,
+            "held_due_ms": due.held_due_ms,
         },
-        afterwards=all_seen if is_last else None,
+        afterwards=partial(seen_write, job=FOLLOWER, seen=seen) if more is None else None,
     )
+
+
+@dataclass(frozen=True)
+class DueRange:
+    """The messages that a run delivers. It leaves those that fall due or arrive after its start to the next run.
+
+    Attributes:
+        since: The checkpoint of the previous run.
+        last_append: The log's transaction version at the start.
+        held_due_ms: The timers from this due time on are held back.
+    """
+
+    now_ms: int
+    since: ClockProgress
+    last_append: int
+    held_due_ms: int | None = None
+
+    def without_held(self, rows: DataFrame) -> DataFrame:
+        return rows if self.held_due_ms is None else rows.where(~_is_timer_from(self.held_due_ms))
+
+
+def _is_timer_from(due_ms: int) -> Column:
+    return (F.col("kind") == "timer") & (F.col("due_ms") >= due_ms)
+
+
+@dataclass(frozen=True)
+class DueBacklog(Selection):
+    """More due messages than the driver takes.
+
+    Attributes:
+        levels_ms: See `delivered_copies`.
+    """
+
+    due: DueRange
+    extent: Extent
+    levels_ms: Sequence[int] | None
+    precision_ms: int
+
+    @classmethod
+    def of(cls, snapshot: Snapshot, due: DueRange, candidates: DataFrame) -> DueBacklog:
+        extent, settings = Extent.of_many(candidates), snapshot.store.settings
+        delayed = at_offsets(extent.spans) & equal_to(topic=SCHEDULE_TOPIC) & extent.due_times
+        has_lists = not snapshot.read(COMMITLOG, delayed).where(_has_level_list()).isEmpty()
+        return cls(due, extent, settings.delay_levels_ms if has_lists else None, settings["timerPrecisionMs"])
+
+    def choose(self, snapshot: Snapshot) -> DataFrame:
+        candidates = self.due.without_held(due_messages(snapshot, self.due.now_ms, self.due.since))
+        first = candidates.where(in_spans("source_offset", self.extent.spans))
+        return _in_delivery_order(with_settled_flag(snapshot, first, self.extent))
+
+    def copy(self, rows: DataFrame) -> DataFrame:
+        return delivered_copies(rows, self.due.now_ms, self.levels_ms, self.precision_ms)
+
+    def is_overtaken(self, snapshot: Snapshot, staged: StagedRows) -> bool:
+        """A cancellation since the staging may also have hit one of the timers."""
+        if super().is_overtaken(snapshot, staged):
+            return True
+        new = staged.later & self.extent.due_times
+        if not snapshot.may_have(COMMITLOG, new):
+            return False
+        cancels = parked_messages(snapshot.read(COMMITLOG, new)).where(is_cancellation())
+        if cancels.isEmpty():
+            return False
+        timers = parked_rows(snapshot, in_spans("physical_offset", staged.spans), self.extent.due_times)
+        named = cancels.select(*delivery_columns()).select("due_ms", F.col("cancels").alias("named"))
+        hit = timers.select(*delivery_columns()).join(named, ["due_ms", "named"], "left_semi")
+        return staged.meet(hit, "source_offset")
 
 
 def settled_ms(now_ms: int, held_due_ms: int | None) -> int:
@@ -272,54 +331,16 @@ def _delivery_order(chunk: pa.Table) -> pa.Table:
     return pa.table({name: chunk.column(column) for name, column in columns.items()})
 
 
+def _in_delivery_order(flagged: DataFrame) -> DataFrame:
+    """Like `_delivery_order`, for the rows of `with_settled_flag`."""
+    return flagged.select("source_offset", F.col("due_ms").alias("order"), "is_settled")
+
+
 def _only_claims_settle(snapshot: Snapshot, chunk: pa.Table, is_whole: bool) -> bool:
     """Return whether the checks for timer cancellations and for an imported broker's deliveries can be skipped."""
     if has_imports(snapshot) or chunk.column("cancels").null_count < chunk.num_rows:
         return False
-    return is_whole or _cancels_in_time_of(snapshot, chunk).isEmpty()
-
-
-def with_settled_flag(snapshot: Snapshot, chunk: pa.Table, is_whole: bool) -> DataFrame:
-    """Drop the messages that this store has already delivered, and flag with `is_settled` others that need no delivery.
-
-    These are cancelled timers, the cancellations themselves, messages without a valid target topic, and messages that a
-    broker delivered before the import.
-
-    Args:
-        chunk: Rows with the columns of `delivery_columns`.
-        is_whole: True if no timer record outside `chunk` shares a due time with one inside it. Otherwise
-            cancellations are also looked up outside `chunk`.
-    """
-    spans = spans_of_offsets(chunk.column("source_offset").to_numpy())
-    rows = unclaimed(snapshot, snapshot.store.spark.createDataFrame(chunk.combine_chunks()), spans)
-    settled = F.col("has_no_target")
-    is_cancel = F.col("cancels").isNotNull()
-    cancels = None
-    if not is_whole:
-        cancels = _cancels_in_time_of(snapshot, chunk)
-    elif chunk.column("cancels").null_count < chunk.num_rows:
-        cancels = rows.where(is_cancel)
-    if cancels is not None:
-        bounds = cancels.groupBy("due_ms", F.col("cancels").alias("named")).agg(F.max("sent").alias("bound"))
-        rows = rows.join(bounds, ["due_ms", "named"], "left")
-        settled = settled | is_cancel | F.coalesce(F.col("sent") < F.col("bound"), F.lit(False))
-    if not has_imports(snapshot):
-        return rows.withColumn("is_settled", settled)
-    delivered = settled_by_import(snapshot, rows, chunk).select("source_offset", F.lit(True).alias("is_back"))
-    return rows.join(delivered, "source_offset", "left").withColumn(
-        "is_settled", settled | F.coalesce("is_back", F.lit(False))
-    )
-
-
-def _cancels_in_time_of(snapshot: Snapshot, chunk: pa.Table) -> DataFrame:
-    """Return the timer cancellations due between the first and last message of `chunk`, which is sorted by due time.
-
-    A message and its cancellation have the same due time, but may be processed in different batches or runs.
-    """
-    times = chunk.column("due_ms")
-    is_near = between("due_ms", times[0].as_py(), times[-1].as_py())
-    is_cancel = (F.col("kind") == "timer") & F.col("cancels").isNotNull()
-    return parked_rows(snapshot, is_cancel, is_near).select(*delivery_columns())
+    return is_whole or cancellations_in(snapshot, Extent.of_few(chunk)).isEmpty()
 
 
 def delivered_copies(
@@ -373,9 +394,8 @@ def _delivery_expressions(precision_ms: int) -> tuple[dict[str, Column], Column,
     has_room = F.octet_length(properties) <= LONGEST - TIMER_STAMP_BYTES
     back = F.when((F.col("topic") == TIMER_TOPIC) & has_room, timed)
     is_deliverable = ~F.col("is_settled") & has_target
-    has_list = (F.col("topic") == SCHEDULE_TOPIC) & properties.contains(f"{LEVEL_LIST}{NAME_END}")
     delivered = {
-        "purpose": F.when(is_deliverable, F.when(has_list, HOP).otherwise(DELIVER)),
+        "purpose": F.when(is_deliverable, F.when(_has_level_list(), HOP).otherwise(DELIVER)),
         "topic": F.col("real_topic"),
         "queue_id": F.col("real_queue_id"),
         "properties": back.otherwise(properties),
@@ -383,6 +403,10 @@ def _delivery_expressions(precision_ms: int) -> tuple[dict[str, Column], Column,
     }
     target = {"real_topic": topic, "real_queue_id": queue_id, "claim": F.lit(SETTLE)}
     return target, is_deliverable, back, delivered
+
+
+def _has_level_list() -> Column:
+    return (F.col("topic") == SCHEDULE_TOPIC) & F.col("properties").contains(f"{LEVEL_LIST}{NAME_END}")
 
 
 def _next_levels(rows: DataFrame, now_ms: int, levels_ms: Sequence[int]) -> DataFrame:
@@ -424,52 +448,25 @@ def next_due_ms(snapshot: Snapshot, now_ms: int) -> int | None:
 
 
 def _next_due_ms(snapshot: Snapshot, now_ms: int) -> int | None:
-    after = (now_ms, 2**63 - 1)
-    while True:
-        waiting = parked_rows(snapshot, _waits(), between("due_ms", after[0]))
-        later = waiting.select(*delivery_columns()).where(_follows(*after))
-        page = later.orderBy("due_ms", "source_offset").limit(NEXT_DUE_PAGE).toArrow()
-        if not page.num_rows:
-            return None
-        left = with_settled_flag(snapshot, page, page.num_rows < NEXT_DUE_PAGE).where(~F.col("is_settled"))
-        found = left.agg(F.min("due_ms").alias("due_ms")).toArrow()
-        due_ms: int | None = found.column("due_ms")[0].as_py()
-        if due_ms is not None:
-            return due_ms
-        last = page.slice(page.num_rows - 1).to_pylist()[0]
-        after = (last["due_ms"], last["source_offset"])
+    """The answer is nearly always among the earliest messages. If all of those are settled, one query joins the others."""
+
+    def waiting_from(due_ms: int) -> DataFrame:
+        return parked_rows(snapshot, _waits(), between("due_ms", due_ms)).select(*delivery_columns())
+
+    def earliest(flagged: DataFrame) -> int | None:
+        due_ms: int | None = flagged.where(~F.col("is_settled")).agg(F.min("due_ms")).toArrow()[0][0].as_py()
+        return due_ms
+
+    page = waiting_from(now_ms + 1).orderBy(*_due_order()).limit(NEXT_DUE_PAGE).toArrow()
+    if not page.num_rows:
+        return None
+    is_whole = page.num_rows < NEXT_DUE_PAGE
+    if (due_ms := earliest(few_with_settled_flag(snapshot, page, is_whole))) is not None or is_whole:
+        return due_ms
+    others = waiting_from(page.column("due_ms")[-1].as_py())
+    return earliest(in_bulk(with_settled_flag(snapshot, others, Extent.of_many(others))))
 
 
 @per_application
 def _due_order() -> list[Column]:
     return [F.col("due_ms"), F.col("source_offset")]
-
-
-def _follows(due_ms: int, physical_offset: int) -> Column:
-    """Return whether a row comes after the given position in delivery order."""
-    due, offset = F.col("due_ms"), F.col("source_offset")
-    return (due > due_ms) | ((due == due_ms) & (offset > physical_offset))
-
-
-@per_application
-def delivery_columns() -> list[Column]:
-    """Return the few columns needed to decide whether a scheduled message still has to be delivered.
-
-    The columns are `source_offset`, `claim`, `due_ms`, `kind` and `has_no_target` (no valid target topic). Timers also have
-    `named` (the hash of their cancellation key) and `cancels` (the hash of the key that they cancel). `sent` is the offset
-    at which a message was first appended, or a cancellation's bound.
-    """
-    is_timer = F.col("kind") == "timer"
-    name = F.concat(F.col("real_topic"), F.lit("+"), F.col("unique_key"))
-    return [
-        F.col("physical_offset").alias("source_offset"),
-        F.lit(SETTLE).alias("claim"),
-        F.col("due_ms"),
-        F.col("kind"),
-        (F.col("real_topic").isNull() | (F.col("real_topic") == HALF_TOPIC)).alias("has_no_target"),
-        F.when(is_timer & name.isNotNull(), F.xxhash64(name)).alias("named"),
-        F.when(is_timer & F.col("cancels").isNotNull(), F.xxhash64("cancels")).alias("cancels"),
-        F.when(F.col("cancels").isNull(), F.col("origin_offset"))
-        .otherwise(F.expr(bound_sql("unique_key")))
-        .alias("sent"),
-    ]

@@ -1,12 +1,12 @@
 """Find the scheduled messages that a broker delivered or cancelled before the import, so that they are not repeated."""
 
-import pyarrow as pa
-import pyarrow.compute as pc
+from collections.abc import Sequence
+
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.dispatch.entries import message_index_entries
-from commitlake.pipelines.storage.log.claims import at_offsets, spans_of, spans_of_offsets
+from commitlake.pipelines.storage.log.claims import Span, at_offsets, spans_of
 from commitlake.pipelines.storage.rocketmq.imported import (
     ImportWatermark,
     is_imported,
@@ -16,18 +16,22 @@ from commitlake.pipelines.storage.rocketmq.imported import (
 from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append
+from commitlake.pipelines.storage.store.row_filter import RowFilter
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.waiting import RETURNED_BY_BROKER, RETURNED_COLUMNS, is_returned_sql
 from commitlake.schemas import COMMITLOG, MESSAGE_INDEX
 
 
-def settled_by_import(snapshot: Snapshot, rows: DataFrame, chunk: pa.Table) -> DataFrame:
+def settled_by_import(
+    snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span], slots: RowFilter | None
+) -> DataFrame:
     """Return the offsets of scheduled messages that the broker delivered, rescheduled or cancelled before the import.
 
     Args:
-        rows: A subset of `chunk`, with `source_offset`, `due_ms` and `kind`.
+        rows: Candidates with `source_offset`, `due_ms` and `kind`.
+        spans: Offset ranges that cover them.
+        slots: The range of their due times, or None if none is a timer.
     """
-    spans = spans_of_offsets(chunk.column("source_offset").to_numpy())
     properties = F.col("properties")
     log = snapshot.read(COMMITLOG, at_offsets(spans))
     imported = log.where(is_imported()).select(
@@ -41,14 +45,8 @@ def settled_by_import(snapshot: Snapshot, rows: DataFrame, chunk: pa.Table) -> D
     of_import = rows.select("source_offset", "due_ms", "kind").join(imported, "source_offset")
     below, beyond = of_import.where("is_below").select("source_offset"), of_import.where("NOT is_below")
     settled = below.unionByName(_delivered_by_broker(snapshot, beyond))
-    slots = chunk.filter(pc.equal(chunk.column("kind"), "timer")).column("due_ms")
-    if len(slots):
-        times = pc.min_max(slots).as_py()
-        timed = snapshot.read(COMMITLOG).where(
-            is_imported()
-            & (F.col("topic") == TIMER_TOPIC)
-            & F.col("due_ms").between(times["min"], times["max"])
-        )
+    if slots is not None:
+        timed = snapshot.read(COMMITLOG, slots).where(is_imported() & (F.col("topic") == TIMER_TOPIC))
         settled = settled.unionByName(_settled_in_the_timer(timed, beyond.where(F.col("kind") == "timer")))
     return settled.distinct()
 

@@ -9,10 +9,10 @@ from commitlake.pipelines.messaging.delay.checkpoint import DeferredCheckpoint
 from commitlake.pipelines.messaging.delay.deliver import DeliveryStep, next_due_ms, plan_deliver
 from commitlake.pipelines.messaging.delay.revive import plan_revive, unread_revive_ranges
 from commitlake.pipelines.storage.log.append import commit_append
+from commitlake.pipelines.storage.log.backlog import commit_copies
 from commitlake.pipelines.storage.log.copies import warn_of_oversized
 from commitlake.pipelines.storage.log.log_time import warn_if_log_is_ahead
 from commitlake.pipelines.storage.metadata.group_offsets import plan_advance_offsets
-from commitlake.pipelines.storage.store.commit_in_parts import commit_in_parts
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.result import PYTHON_ONLY, SUMMED, OperationResult
@@ -59,7 +59,10 @@ def next_delivery_ms(context: JobContext, delivered: DeliverResult, after_ms: in
 
 
 def deliver_due(
-    context: JobContext, checkpoint: DeferredCheckpoint | None = None, timers_until_ms: int | None = None
+    context: JobContext,
+    checkpoint: DeferredCheckpoint | None = None,
+    timers_until_ms: int | None = None,
+    between_appends: Callable[[], None] = lambda: None,
 ) -> DeliverResult:
     """Like `deliver`, but save the queries for `next_due_ms`, which then covers only POP messages.
 
@@ -67,6 +70,7 @@ def deliver_due(
         checkpoint: Keeps the progress, which is otherwise committed after the messages.
         timers_until_ms: Hold back the timers that are due after this time, because their cancellations may still be on
             the way.
+        between_appends: Called before each append of a large delivery. It may append to the log itself.
     """
     snapshot = context.store.snapshot()
     expect_master(snapshot)
@@ -84,13 +88,14 @@ def deliver_due(
                 checkpoint.note_commit(context.store.snapshot())
             advance(part["delivered"] + part["hops"])
             warn_of_oversized(context, "a due message cannot be delivered and remains pending", part)
+            if part["more"] is not None:
+                between_appends()
 
-        result = commit_in_parts(
-            partial(commit_append, context),
-            lambda snapshot, stopped: plan(snapshot, context.now_ms, context.run_id, stopped),
+        result = commit_copies(
+            context,
+            lambda snapshot, backlog: plan(snapshot, context.now_ms, context.run_id, backlog),
             ("delivered", "skipped", "hops"),
-            left="stopped",
-            after_each=after_each,
+            after_each,
         )
     if result["hops"]:
         context.info(f"{result['hops']:,} messages advanced to the next level of their list")

@@ -17,7 +17,8 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.runtime.query_size import isolated_reads
 from commitlake.pipelines.engine.spark_internals.catalyst import search
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import row_count
-from commitlake.pipelines.messaging.delay.deliver import WAITING_KINDS, delivery_columns, with_settled_flag
+from commitlake.pipelines.messaging.delay.deliver import WAITING_KINDS
+from commitlake.pipelines.messaging.delay.settled import delivery_columns, few_with_settled_flag
 from commitlake.pipelines.messaging.unique.keys import content_hash, real_topic, stored_name
 from commitlake.pipelines.messaging.unique.rule import Holder, State
 from commitlake.pipelines.storage.log.claims import SETTLE, at_offsets, spans_of_offsets, unclaimed_of_many
@@ -163,7 +164,7 @@ def _cancelled_flags(snapshot: Snapshot, scheduled: pa.Table) -> dict[int, bool]
     chunk = parked.where(F.col("kind").isin(*WAITING_KINDS)).select(*delivery_columns()).toArrow()
     if not chunk:
         return {}
-    left = with_settled_flag(snapshot, chunk.sort_by("due_ms"), is_whole=False)
+    left = few_with_settled_flag(snapshot, chunk, is_whole=False)
     flags = left.select("source_offset", "is_settled").toArrow()
     return dict(zip(flags["source_offset"].to_pylist(), flags["is_settled"].to_pylist(), strict=True))
 

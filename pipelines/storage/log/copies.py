@@ -1,12 +1,12 @@
 """Append an existing message to the log again with changes, such as a new topic, and record which row it came from.
 
 The log is immutable, so delayed delivery, retries, redrives and transaction commits all work this way
-(docs/rocketmq/delay-retry-transaction.md 0). Offsets are planned from a few narrow columns, so bodies are read only once,
-during the write.
+(docs/rocketmq/delay-retry-transaction.md 0). The new rows get their offsets in the two passes of a put. `plan_copies` makes
+the first pass on the driver, over a few narrow columns, and `backlog.py` leaves both to the executors.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import reduce
 from typing import Any
 
@@ -18,10 +18,13 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.runtime.query_size import has_one_partition
 from commitlake.pipelines.engine.spark_internals.jvm import per_application, per_application_by
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.storage.log.append import append_writes, log_offsets_after, log_rows
-from commitlake.pipelines.storage.log.claims import at_offsets, spans_of_offsets
+from commitlake.pipelines.storage.log.append import append_writes, log_rows
+from commitlake.pipelines.storage.log.claims import Span, at_offsets, spans_of_offsets
+from commitlake.pipelines.storage.log.copy_order import SORT_COLUMNS, Key, in_splits, splits_by_size
+from commitlake.pipelines.storage.log.count import CountedSplit, CountRules, QueueNums, count_batches
 from commitlake.pipelines.storage.log.decisions import joined, with_decisions
-from commitlake.pipelines.storage.log.place import relative_queue_offsets, running_offsets, segment_starts
+from commitlake.pipelines.storage.log.offset_columns import with_offsets
+from commitlake.pipelines.storage.log.place import place
 from commitlake.pipelines.storage.log.whole_import import expect_whole_import
 from commitlake.pipelines.storage.rocketmq.flags import BORN_HOST_IPV6, STORE_HOST_IPV6
 from commitlake.pipelines.storage.rocketmq.queue_slots import slots_taken
@@ -33,18 +36,16 @@ from commitlake.pipelines.storage.rocketmq.record import (
     v2_bytes,
 )
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
+from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_log_offsets
-from commitlake.pipelines.storage.store.plan import PlannedContents, Write
+from commitlake.pipelines.storage.store.plan import Write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
-# Maximum messages per re-append. The driver holds a few bytes for each, and a commit conflict replans all of them.
+# Maximum messages for `plan_copies`. The driver holds some bytes for each, and a commit conflict replans all of them.
 MAX_COPIES_PER_APPEND = 1_000_000
-# Target file size when re-appended messages are shuffled.
-TARGET_FILE_BYTES = 128 * 1024 * 1024
-# The shuffle is skipped only if more than this fraction of the scanned bytes is re-appended. Otherwise each task would
-# write a small file, or one task would scan too much.
+# If more than this fraction of the scanned bytes is re-appended to a single file, the task that writes it also scans them.
 MIN_SELECTED_FRACTION = 0.5
 
 # Maximum number of oversized messages to report individually per append.
@@ -63,21 +64,11 @@ INHERITED_COLUMNS = (
     "queue_id",
 )
 
-# Columns with the assigned physical offset and queue offset.
-NEW_OFFSET_COLUMNS = ("copy_offset", "copy_queue_offset")
 ORIGINS = pa.schema([("source_offset", pa.int64()), ("origin_offset", pa.int64())])
-# The columns from which those offsets are planned.
-_PLANNED_COLUMNS = (
-    *ORIGINS.names,
-    "rank",
-    "order",
-    "topic",
-    "queue_id",
-    "size_bytes",
-    "purpose",
-    "claim",
-    "places",
-)
+# What the first pass reads. Every row names its queue and is no producer batch, so no limit of a topic or a batch applies.
+COUNTED_COLUMNS = ("file_hash", "block_start", "topic", "queue_id", "size_bytes", "places")
+COUNT_RULES = CountRules(QueueNums({}, 1), INT_MAX)
+_PLANNED_COLUMNS = (*SORT_COLUMNS, *COUNTED_COLUMNS[2:], "origin_offset", "purpose", "claim")
 
 
 @dataclass(frozen=True)
@@ -89,7 +80,9 @@ class CopyPlan:
         log_offsets: The end offsets of the log and its queues after the append.
         passed_over: Number of selected messages for which the caller chose no action, so that nothing is appended.
         too_large: (source_offset, size_bytes) of messages that are skipped because they would not fit a segment.
-        origins: `source_offset` and `origin_offset` of the selected messages that are still in the log.
+        origins: From `plan_copies`, `source_offset` and `origin_offset` of the selected messages that are still in the log.
+        staged: From a backlog, the rows of `copies_of` instead, also those that are not appended; None if there is none.
+        spans: Offset ranges that cover the `source_offset` of `staged`.
     """
 
     writes: tuple[Write, ...]
@@ -98,21 +91,21 @@ class CopyPlan:
     passed_over: int = 0
     too_large: tuple[tuple[int, int], ...] = ()
     origins: pa.Table = field(default_factory=ORIGINS.empty_table)
+    staged: DataFrame | None = None
+    spans: Sequence[Span] = ()
 
 
 def copies_of(chosen: DataFrame, columns: Mapping[str, Column]) -> DataFrame:
     """Derive new log rows from existing messages, applying overrides and recording each row's source message.
 
-    The new offsets are included only if `chosen` already has them.
-
     Args:
         chosen: Log rows with `claim` (idempotency key), `purpose` (action) and `order` (sort key), plus an integer
-            `rank` that orders the new rows if one message yields several.
+            `rank` that orders the new rows if one message yields several. A column `notes` is kept for the caller.
         columns: Overrides for any of INHERITED_COLUMNS, `due_ms`, `due_after_ms` (relative to the append),
             `prepared_transaction_offset`, `purpose`, `body` and `body_bytes`.
     """
     names = chosen.columns
-    carried = tuple(name for name in ("rank", *NEW_OFFSET_COLUMNS) if name in names)
+    carried = tuple(name for name in ("rank", "notes") if name in names)
     if "properties" in columns:
         # The value and its length are both needed. A separate column makes Spark evaluate the expression once.
         chosen = chosen.withColumn("properties_of_copy", columns["properties"])
@@ -142,10 +135,10 @@ def _copy_columns(columns: Mapping[str, Column], carried: Sequence[str]) -> tupl
         "purpose": columns.get("purpose", F.col("purpose")),
         "claim": F.col("claim"),
         "order": F.col("order"),
-        "rank": F.col("rank") if "rank" in carried else F.lit(0),
+        "rank": F.lit(0),
         # Queue slots. Re-appending never changes the number of messages in a batch record.
         "places": slots_taken(),
-        **{name: F.col(name) for name in NEW_OFFSET_COLUMNS if name in carried},
+        **{name: F.col(name) for name in carried},
     }
     return [column.alias(name) for name, column in given.items()], overrides
 
@@ -176,7 +169,7 @@ def plan_copies(
     left: DataFrame | None = None,
     leaves_out_too_large: bool = False,
 ) -> CopyPlan:
-    """Plan one commit that appends existing messages again, for example to deliver or retry them.
+    """Plan one commit that appends messages again that the driver has chosen, for example to deliver or retry them.
 
     Messages that are erased or no longer in the log are skipped.
 
@@ -208,32 +201,69 @@ def plan_copies(
     too_large: tuple[tuple[int, int], ...] = ()
     if leaves_out_too_large:
         is_too_large = pa.compute.greater(projected.column("size_bytes"), segment_bytes - BLANK_BYTES)
-        sizes = projected.filter(is_too_large).sort_by("order").select(["source_offset", "size_bytes"])
-        too_large = tuple((row["source_offset"], row["size_bytes"]) for row in sizes.to_pylist())
+        left_out = projected.filter(is_too_large).sort_by("order").select(["source_offset", "size_bytes"])
+        too_large = tuple((row["source_offset"], row["size_bytes"]) for row in left_out.to_pylist())
         projected = projected.filter(pa.compute.invert(is_too_large)) if too_large else projected
     if not projected.num_rows:
         return CopyPlan((), {}, log_offsets, passed_over, too_large, origins)
     _expect_once(projected)
-    placed, after = assign_offsets(
-        projected, log_offsets, segment_bytes, max(now_ms, log_offsets.last_store_timestamp)
+    ordered = projected.sort_by([(name, "ascending") for name in SORT_COLUMNS])
+    orders, offsets, sizes = (ordered[name].to_numpy() for name in ("order", "source_offset", "size_bytes"))
+    splits = splits_by_size(orders, offsets, sizes, spark.sparkContext.defaultParallelism)
+    numbered = ordered.append_column("file_hash", [splits * 0]).append_column("block_start", [splits])
+    counted = list(count_batches(numbered.select(COUNTED_COLUMNS).to_batches(), COUNT_RULES))
+    if ordered.num_rows < candidates.num_rows:
+        is_kept = F.col("purpose").isNotNull()
+        rows = rows.where(is_kept & fits_a_segment(snapshot) if too_large else is_kept)
+    cuts = [Key(int(orders[at]), int(offsets[at])) for at in np.flatnonzero(np.diff(splits)) + 1]
+    is_dense = sizes.sum() > sum(last - first for first, last in spans) * MIN_SELECTED_FRACTION
+    planned = plan_counted(snapshot, _in_order(rows, cuts, is_dense), counted, now_ms, append_id)
+    counts = ordered.column("purpose").value_counts().to_pylist()
+    return replace(
+        planned,
+        rows_by_purpose={count["values"]: count["counts"] for count in counts},
+        passed_over=passed_over,
+        too_large=too_large,
+        origins=origins,
     )
-    copies_bytes = int(pa.compute.sum(projected.column("size_bytes")).as_py())
-    keys = ["source_offset", "rank"] if "rank" in chosen.column_names else ["source_offset"]
-    found = chosen.join(placed.select([*keys, *NEW_OFFSET_COLUMNS]), keys, join_type="inner")
-    placed_copies = copy(with_decisions(log, found))
-    is_dense = copies_bytes > sum(last - first for first, last in spans) * MIN_SELECTED_FRACTION
-    if not (is_dense and _can_keep_scan_order(placed, copies_bytes)):
-        files = _files_of(copies_bytes, spark.sparkContext.defaultParallelism)
-        placed_copies = partition_by_offset(
-            placed_copies, log_offsets.next_offset, after.next_offset, files, is_dense
-        )
-    rows = log_rows_of(placed_copies, after, segment_bytes, append_id)
-    offsets = placed.column("copy_offset")
-    planned = PlannedContents(projected.num_rows, offsets[0].as_py(), offsets[-1].as_py(), after.next_offset)
-    writes = append_writes(snapshot, rows, planned, after)
-    counts = projected.column("purpose").value_counts().to_pylist()
-    rows_by_purpose = {count["values"]: count["counts"] for count in counts}
-    return CopyPlan(writes, rows_by_purpose, after, passed_over, too_large, origins)
+
+
+def _in_order(rows: DataFrame, cuts: Sequence[Key], is_dense: bool) -> DataFrame:
+    """Sort the rows into the splits that were counted."""
+    if cuts or not (is_dense or has_one_partition(rows.sparkSession)):
+        rows = in_splits(rows, cuts).select(*_first_split()[:2])
+    else:
+        rows = rows.select(*_first_split()).coalesce(1)
+    return rows.sortWithinPartitions(*_columns(*SORT_COLUMNS))
+
+
+@per_application
+def _first_split() -> list[Column]:
+    return [F.col("*"), *(F.lit(0).cast("long").alias(name) for name in ("file_hash", "block_start"))]
+
+
+def plan_counted(
+    snapshot: Snapshot, rows: DataFrame, counted: Sequence[CountedSplit], now_ms: int, append_id: str
+) -> CopyPlan:
+    """Plan the second pass, which writes rows from `copies_of` with their offsets. Each split must be read in order."""
+    before, segment_bytes = read_log_offsets(snapshot), snapshot.store.settings.segment_bytes
+    placement = place(counted, 0, before, segment_bytes, {}, max(now_ms, before.last_store_timestamp))
+    after = placement.log_offsets
+    placed = log_rows(with_offsets(rows, placement), _placed_columns(), after, append_id, segment_bytes)
+    return CopyPlan(append_writes(snapshot, placed, placement.planned, after), {}, after)
+
+
+@per_application
+def _placed_columns() -> dict[str, Column]:
+    return {
+        "body_crc": body_crc(F.col("body")),
+        "due_ms": F.col("due_ms"),
+        "due_after_ms": F.col("due_after_ms"),
+    }
+
+
+def fits_a_segment(snapshot: Snapshot) -> Column:
+    return F.col("size_bytes") <= snapshot.store.settings.segment_bytes - BLANK_BYTES
 
 
 @per_application
@@ -280,93 +310,12 @@ def _expect_once(projected: pa.Table) -> None:
         twice = counts.filter(pa.compute.greater(counts.column("count_all"), 1)).slice(0, 1).to_pylist()
         if twice:
             source, what = (twice[0][name] for name in names)
-            raise StoreError(
-                f"Internal error: the message at offset {source} was selected {twice[0]['count_all']} times for "
-                f"{names[1]} {what}; expected once. Nothing was written. Please report this with the output of --debug.",
-                code="DUPLICATE_CLAIM",
-            )
+            raise selected_twice(source, f"{names[1]} {what}", twice[0]["count_all"])
 
 
-def assign_offsets(
-    projected: pa.Table, log_offsets: LogOffsets, segment_bytes: int, store_timestamp: int
-) -> tuple[pa.Table, LogOffsets]:
-    """Assign log and queue offsets to the messages being re-appended. Also return the new end offsets."""
-    last_key_first = ("rank", "source_offset", "order")
-    ordered = projected.take(np.lexsort([projected.column(name).to_numpy() for name in last_key_first]))
-    sizes = ordered.column("size_bytes").to_numpy().astype(np.int64)
-    roll_rows, roll_offsets, next_offset = segment_starts(sizes, log_offsets.next_offset, segment_bytes)
-    offsets = running_offsets(sizes, roll_rows, roll_offsets)
-    topics = ordered.column("topic").combine_chunks().dictionary_encode()
-    names = topics.dictionary.to_pylist()
-    # Pack as unsigned, because an imported message may have a negative queue id.
-    queue_ids = ordered.column("queue_id").to_numpy().astype(np.int64) & 0xFFFFFFFF
-    pairs, codes = np.unique(
-        topics.indices.to_numpy().astype(np.int64) << 32 | queue_ids, return_inverse=True
+def selected_twice(source_offset: int, action: str, times: int) -> StoreError:
+    return StoreError(
+        f"Internal error: the message at offset {source_offset} was selected {times} times for {action}; expected once. "
+        "Nothing was written. Please report this with the output of --debug.",
+        code="DUPLICATE_CLAIM",
     )
-    taken, before = relative_queue_offsets(codes, ordered.column("places").to_numpy())
-    next_offsets = dict(log_offsets.next_queue_offsets)
-    starts = np.zeros(len(pairs), np.int64)
-    for code, pair in enumerate(pairs.tolist()):
-        key = (names[pair >> 32], (pair & 0xFFFFFFFF ^ 0x80000000) - 0x80000000)
-        starts[code] = next_offsets.get(key, 0)
-        next_offsets[key] = next_offsets.get(key, 0) + taken[code]
-    table = pa.table(
-        {
-            "source_offset": ordered.column("source_offset"),
-            "rank": ordered.column("rank"),
-            "copy_offset": offsets,
-            "copy_queue_offset": starts[codes] + before,
-        }
-    )
-    after = log_offsets_after(log_offsets, next_offset, store_timestamp, next_offsets)
-    return table, after
-
-
-def _can_keep_scan_order(placed: pa.Table, copies_bytes: int) -> bool:
-    """Return whether each task can write the messages that it scans, which saves a third of a large append's time.
-
-    The messages must already be in order and fill more than one output file.
-    """
-    is_ordered = bool(np.all(np.diff(placed.column("source_offset").to_numpy()) >= 0))
-    return copies_bytes > TARGET_FILE_BYTES and is_ordered
-
-
-def _files_of(copies_bytes: int, cores: int) -> int:
-    """Return the number of output files, rounded up to a multiple of `cores` if there is work for every core.
-
-    >>> _files_of(5 * TARGET_FILE_BYTES, 2), _files_of(5 * TARGET_FILE_BYTES, 100), _files_of(1, 2)
-    (6, 5, 1)
-    """
-    files = max(1, -(-copies_bytes // TARGET_FILE_BYTES))
-    return files if files < cores else -(-files // cores) * cores
-
-
-def partition_by_offset(
-    copies: DataFrame, first_offset: int, next_offset: int, files: int, is_dense: bool = False
-) -> DataFrame:
-    """Range-partition rows by their new offset into `files` sorted partitions.
-
-    Args:
-        is_dense: The rows are most of what is scanned, so the task that writes a single file can also scan them.
-    """
-    if files == 1 and (is_dense or has_one_partition(copies.sparkSession)):
-        return copies.coalesce(1).sortWithinPartitions("copy_offset")
-    part = -(-(next_offset - first_offset) // files)
-    file = F.floor((F.col("copy_offset") - first_offset) / part).cast("int")
-    return copies.repartitionById(files, file).sortWithinPartitions("copy_offset")
-
-
-def log_rows_of(copies: DataFrame, after: LogOffsets, segment_bytes: int, append_id: str) -> DataFrame:
-    """Project re-appended messages with assigned offsets onto the commit log schema."""
-    return log_rows(copies, _placed_columns(), after, append_id, segment_bytes)
-
-
-@per_application
-def _placed_columns() -> dict[str, Column]:
-    return {
-        "physical_offset": F.col("copy_offset"),
-        "queue_offset": F.col("copy_queue_offset"),
-        "body_crc": body_crc(F.col("body")),
-        "due_ms": F.col("due_ms"),
-        "due_after_ms": F.col("due_after_ms"),
-    }

@@ -248,9 +248,17 @@ class Cycle:
         """Timers do not overtake the inbox's backlog, which could contain their cancellations."""
         checkpoint = self.dispatcher.checkpoint if self._defers else None
         until_ms = None if self.result.inbox is None else self.result.inbox.drained_to_ms
-        delivered = deliver_due(self.context, checkpoint, until_ms)
+        delivered = deliver_due(self.context, checkpoint, until_ms, self._keep_up)
         self._delivered_ms = self.context.now_ms
         return delivered
+
+    def _keep_up(self) -> None:
+        """Between the appends of a large delivery, a service passes new messages and the delivered ones to its groups."""
+        if self._is_repeating:
+            self._run(self._drain_inbox, "inbox")
+            self._run(self._dispatch, "dispatch")
+            self._run(self._start_polls)
+            self._run(self._catch_up, "dispatch")
 
     def _end_transactions(self) -> EndTransactionsResult | None:
         return None if self._ends is None else apply_end_requests(self.context, self._ends)

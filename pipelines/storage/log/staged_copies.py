@@ -1,0 +1,279 @@
+"""Write the new rows of a large re-append to temporary Parquet files, in their final order and with one file per split.
+
+Those files are then what a put's input is: executors count them, and write them with their offsets. The driver sees a row
+per block of the log and per split, and a sample of the keys.
+"""
+
+import uuid
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import batched, pairwise
+from typing import NamedTuple
+
+import numpy as np
+from pyspark.sql import Column, DataFrame, SparkSession
+from pyspark.sql import functions as F
+from pyspark.sql.types import StructType
+
+from commitlake.pipelines.engine.runtime.query_size import (
+    COMPILED,
+    QuerySize,
+    note_large_read,
+    session_for,
+)
+from commitlake.pipelines.engine.spark_internals.catalyst import number_at
+from commitlake.pipelines.engine.spark_internals.sessions import moved
+from commitlake.pipelines.storage.log import copy_order
+from commitlake.pipelines.storage.log.claims import NEAR_BYTES, Span, at_offsets, joined_spans
+from commitlake.pipelines.storage.log.copies import fits_a_segment, selected_twice
+from commitlake.pipelines.storage.log.copy_order import SORT_COLUMNS, Key, in_splits, in_whole_waves
+from commitlake.pipelines.storage.log.offset_columns import last_not_above
+from commitlake.pipelines.storage.rocketmq.redaction import has_content
+from commitlake.pipelines.storage.store.old_files import list_files
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.uris import literal_path
+from commitlake.schemas import COMMITLOG
+
+# An append takes this many messages per core, within these bounds. The driver holds four bytes for each.
+APPEND_ROWS_PER_CORE, MIN_APPEND_ROWS, MAX_APPEND_ROWS = 250_000, 1_000_000, 16_000_000
+# A task takes at least this many messages, unless they are large. More tasks would only leave tiny files.
+MIN_SPLIT_ROWS = 20_000
+# The selected messages are summarized per block of this many log bytes.
+BLOCK_BYTES = 4 * 1024**2
+SAMPLES_PER_SPLIT = 100
+# The bitmap that keeps most unselected messages out of the shuffle has this many bits per message, up to a limit.
+BITS_PER_MESSAGE, MAX_BITMAP_WORDS = 16, 2 * 1024**2
+
+_JOINING = COMPILED | {
+    # Offsets compress so well that a small file can hold millions, which a broadcast would bring to the driver.
+    "spark.sql.autoBroadcastJoinThreshold": "-1",
+    "spark.sql.adaptive.autoBroadcastJoinThreshold": "1m",
+}
+# Each task reads one whole file.
+_READING = _JOINING | {"spark.sql.files.maxPartitionBytes": "1t", "spark.sql.files.openCostInBytes": "1t"}
+# The files are read at once and then deleted, so favour speed.
+_WRITE_OPTIONS = {
+    "compression": "uncompressed",
+    "maxRecordsPerFile": "0",
+    "parquet.block.size": str(32 * 1024**2),
+    "parquet.column.statistics.enabled": "false",
+    "parquet.size.statistics.enabled": "false",
+    "parquet.page.write-checksum.enabled": "false",
+    **{
+        f"parquet.enable.dictionary#{name}": "false"
+        for name in ("body", "properties", "source_offset", "origin_offset")
+    },
+}
+
+
+class Block(NamedTuple):
+    """The selected messages in one block of the log: their number, their ranges, and some of their keys."""
+
+    rows: int
+    first_offset: int
+    last_offset: int
+    first_order: int
+    last_order: int
+    sample: Sequence[Key] = ()
+
+
+@dataclass(frozen=True)
+class StagedAppend:
+    """The staged rows of one append.
+
+    Attributes:
+        start: The key at which its range begins; None for the first append.
+        end: The key at which the next append's range begins; None for the last.
+        spans: Offset ranges that cover the messages that the rows come from.
+        rows_by_purpose: The number of rows to append, per action.
+        passed_over: The number of rows without a purpose.
+        too_large: The number of rows that would not fit a segment.
+    """
+
+    files: Sequence[str]
+    schema: StructType
+    start: Key | None
+    end: Key | None
+    spans: Sequence[Span]
+    rows_by_purpose: Counter[str]
+    passed_over: int
+    too_large: int
+
+    def rows(self, spark: SparkSession) -> DataFrame:
+        """Read the rows from `copies_of`, with their splits in `file_hash` and `block_start`."""
+        return _read(spark, self.files, self.schema).withColumn("file_hash", F.lit(0).cast("long"))
+
+
+def in_bulk(rows: DataFrame) -> DataFrame:
+    """Move a query over many messages to a session that compiles it, and that broadcasts only what is known to be small."""
+    return moved(rows, session_for(rows.sparkSession, QuerySize.LARGE, _JOINING))
+
+
+def stage_copies(
+    snapshot: Snapshot,
+    chosen: DataFrame,
+    copy: Callable[[DataFrame], DataFrame],
+    directory: str,
+    append_rows: int | None = None,
+) -> list[StagedAppend]:
+    """Stage the new rows in a new folder of `directory`, and divide them into appends. See `Selection` for the arguments.
+
+    Args:
+        append_rows: About how many messages an append takes. By default it depends on the cluster's cores.
+    """
+    spark = snapshot.store.spark
+    note_large_read(spark)
+    cores = spark.sparkContext.defaultParallelism
+    append_rows = append_rows or min(max(cores * APPEND_ROWS_PER_CORE, MIN_APPEND_ROWS), MAX_APPEND_ROWS)
+    chosen = in_bulk(chosen)
+    blocks = _survey(chosen, max(1, min(MIN_SPLIT_ROWS, append_rows) // SAMPLES_PER_SPLIT))
+    if not blocks:
+        return []
+    rows = sum(block.rows for block in blocks)
+    log = in_bulk(snapshot.read_in_tasks(COMMITLOG, at_offsets(_spans_of(blocks))))
+    scanned, mean_bytes = log.agg(F.count("*"), F.avg("size_bytes")).collect()[0]
+    splits, splits_per_append = count_splits(rows, mean_bytes or 0, append_rows, cores)
+    sources = log.where(has_content()).drop(*chosen.columns)
+    if scanned > 2 * rows:
+        sources = sources.where(_may_be_chosen(chosen, rows))
+    if (cuts := cuts_between_blocks(blocks, splits)) is not None:
+        copies = copy(_joined_in_splits(sources, chosen, cuts)).withColumn(
+            "block_start", F.spark_partition_id().cast("long")
+        )
+    else:
+        cuts = cuts_from_sample(blocks, splits)
+        copies = in_splits(copy(_joined(sources, chosen, splits)), cuts)
+    folder = f"{directory}/{uuid.uuid4().hex}"
+    copies.sortWithinPartitions(*SORT_COLUMNS).write.options(**_WRITE_OPTIONS).parquet(folder)
+    return _appends_in(snapshot, folder, copies.schema, cuts, splits_per_append)
+
+
+def count_splits(rows: int, mean_bytes: float, append_rows: int, cores: int) -> tuple[int, int]:
+    """Return into how many splits to divide some messages, and how many of those each append takes.
+
+    >>> count_splits(3_000_000, 600, 1_000_000, 2), count_splits(900_000, 600, 16_000_000, 400)
+    ((18, 6), (45, 45))
+    """
+    appends = -(-rows // append_rows)
+    each = rows / appends
+    files = int(-(-each * mean_bytes // copy_order.TARGET_FILE_BYTES))
+    per_append = in_whole_waves(max(files, min(cores, int(each // MIN_SPLIT_ROWS)), 1), cores)
+    return appends * per_append, per_append
+
+
+def cuts_between_blocks(blocks: Sequence[Block], splits: int) -> list[Key] | None:
+    """Divide the messages by offset alone. Return None if that would break their order or be too uneven."""
+    rows = np.array([block.rows for block in blocks])
+    is_in_order = all(before.last_order <= after.first_order for before, after in pairwise(blocks))
+    if splits > 1 and not (is_in_order and rows.max() * splits <= rows.sum()):
+        return None
+    split_of_block = (np.cumsum(rows) - rows) * splits // rows.sum()
+    firsts = np.flatnonzero(np.diff(split_of_block)) + 1
+    return [Key(blocks[at].first_order, blocks[at].first_offset) for at in firsts]
+
+
+def cuts_from_sample(blocks: Sequence[Block], splits: int) -> list[Key]:
+    """Divide the messages into splits of about equal numbers."""
+    sample = sorted(key for block in blocks for key in block.sample)
+    return sorted({sample[len(sample) * split // splits] for split in range(1, splits)}) if sample else []
+
+
+def _survey(chosen: DataFrame, sample_interval: int) -> list[Block]:
+    offset, order = F.col("source_offset"), F.col("order").cast("long")
+    is_sampled = F.pmod(F.xxhash64(offset), F.lit(sample_interval)) == 0
+    summary = chosen.groupBy(F.floor(offset / BLOCK_BYTES)).agg(
+        F.count("*"),
+        *(extreme(column) for column in (offset, order) for extreme in (F.min, F.max)),
+        F.collect_list(F.when(is_sampled, F.struct(order, offset))),
+    )
+    return [Block._make((*row[1:-1], [Key(*key) for key in row[-1]])) for row in sorted(summary.collect())]
+
+
+def _spans_of(blocks: Sequence[Block]) -> list[Span]:
+    spans = [(blocks[0].first_offset, blocks[0].last_offset)]
+    for block in blocks[1:]:
+        first = spans.pop()[0] if block.first_offset - spans[-1][1] <= NEAR_BYTES else block.first_offset
+        spans.append((first, block.last_offset))
+    return joined_spans(spans)
+
+
+def _may_be_chosen(chosen: DataFrame, rows: int) -> Column:
+    """Match the log rows of the chosen messages, and about one in BITS_PER_MESSAGE of the others."""
+    bitmap = np.zeros(min(rows * BITS_PER_MESSAGE // 64 + 1, MAX_BITMAP_WORDS), np.int64)
+
+    def word(offset: str) -> Column:
+        return F.pmod(F.xxhash64(offset), F.lit(len(bitmap))).cast("int")
+
+    def bit(offset: str) -> Column:
+        return F.expr(f"shiftleft(1L, hash({offset}))")  # a shift uses the low six bits of its distance
+
+    words = chosen.groupBy(word("source_offset")).agg(F.bit_or(bit("source_offset"))).toArrow()
+    bitmap[words.column(0).to_numpy()] = words.column(1).to_numpy()
+    return number_at(bitmap, word("physical_offset")).bitwiseAND(bit("physical_offset")) != 0
+
+
+def _joined(sources: DataFrame, chosen: DataFrame, splits: int) -> DataFrame:
+    """Join log rows with their decisions. A hash join saves sorting the bodies."""
+    decided = chosen.withColumnRenamed("source_offset", "physical_offset")
+    left, right = (each.repartition(splits, "physical_offset") for each in (sources, decided))
+    return left.join(right.hint("shuffle_hash"), "physical_offset")
+
+
+def _joined_in_splits(sources: DataFrame, chosen: DataFrame, cuts: Sequence[Key]) -> DataFrame:
+    """Like `_joined`, if the offset decides a message's split. The join's shuffle is then the only one."""
+    offsets = np.array([cut.source_offset for cut in cuts], np.int64)
+    split = last_not_above(offsets, F.col("physical_offset")) + 1
+    decided = chosen.withColumnRenamed("source_offset", "physical_offset")
+    left, right = (
+        each.withColumn("split", split).repartitionById(len(cuts) + 1, "split") for each in (sources, decided)
+    )
+    return left.join(right.hint("shuffle_hash"), ["split", "physical_offset"])
+
+
+def _read(spark: SparkSession, files: Sequence[str], schema: StructType) -> DataFrame:
+    reader = session_for(spark, QuerySize.LARGE, _READING).read.schema(schema)
+    return reader.option("ignoreMissingFiles", False).parquet(*map(literal_path, files))
+
+
+def _appends_in(
+    snapshot: Snapshot, folder: str, schema: StructType, cuts: Sequence[Key], splits_per_append: int
+) -> list[StagedAppend]:
+    """Check and summarize the staged files. An append may have no rows, but the ranges leave no gap."""
+    spark = snapshot.store.spark
+    rows = _read(spark, [folder], schema)
+    _expect_once(rows)
+    append = F.floor(F.col("block_start") / splits_per_append).alias("append")
+    summary = (
+        rows.groupBy(append, "purpose", fits_a_segment(snapshot).alias("fits"))
+        .agg(
+            F.count("*").alias("rows"), F.array(F.min("source_offset"), F.max("source_offset")).alias("span")
+        )
+        .collect()
+    )
+    names = [file.name for file in list_files(spark, folder) if file.name.startswith("part-")]
+    bounds, appends = [None, *cuts, None], []
+    for number, splits in enumerate(batched(range(len(cuts) + 1), splits_per_append, strict=False)):
+        own = [row for row in summary if row.append == number]
+        acted_on = [row for row in own if row.purpose is not None]
+        appends.append(
+            StagedAppend(
+                [f"{folder}/{name}" for name in names if int(name.split("-")[1]) in splits],
+                schema,
+                bounds[splits[0]],
+                bounds[splits[-1] + 1],
+                [(min(row.span[0] for row in own), max(row.span[1] for row in own))] if own else [],
+                Counter({row.purpose: row.rows for row in acted_on if row.fits}),
+                sum(row.rows for row in own if row.purpose is None),
+                sum(row.rows for row in acted_on if not row.fits),
+            )
+        )
+    return appends
+
+
+def _expect_once(rows: DataFrame) -> None:
+    """Raise StoreError if the same action would be performed twice on one message."""
+    claiming = rows.where(F.col("purpose").isNotNull() & F.col("claim").isNotNull())
+    counts = claiming.groupBy("source_offset", "claim").agg(F.count("*").alias("times"))
+    if twice := counts.where(F.col("times") > 1).orderBy("source_offset").take(1):
+        raise selected_twice(twice[0].source_offset, f"claim {twice[0].claim}", twice[0].times)
