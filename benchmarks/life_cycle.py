@@ -195,13 +195,13 @@ def flag(name: str, value: object) -> str:
     return f"--{name}={value}"
 
 
-def with_preceding(names: Sequence[str]) -> list[str]:
+def with_preceding(names: Sequence[str], steps: Mapping[str, Any] = STEPS) -> list[str]:
     """Return the named steps and those that lead up to them, in the order in which they run."""
     needed = set(names)
-    for name, step in reversed([*STEPS.items()]):
+    for name, step in reversed([*steps.items()]):
         if name in needed and step.after:
             needed.add(step.after)
-    return [name for name in STEPS if name in needed]
+    return [name for name in steps if name in needed]
 
 
 def message(number: int, topic: str, draw: random.Random) -> dict[str, Any]:

@@ -40,6 +40,7 @@ class TreeSampler:
 
     def __init__(self, pid: int) -> None:
         self.peak_bytes, self._root, self._lock = 0, psutil.Process(pid), threading.Lock()
+        self.sampling_seconds = 0.0  # the processor time of the sampling thread
         self._members = {self._root}
         self._samples: dict[int, _Sample] = {}
         self._live: set[int] = set()
@@ -54,6 +55,7 @@ class TreeSampler:
     def _keep_sampling(self) -> None:
         for number in count():
             self.sample(finds_new=number % 5 == 0)
+            self.sampling_seconds = time.thread_time()
             if not self._members or self._is_stopped.wait(0.1):
                 return
 

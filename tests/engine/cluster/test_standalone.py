@@ -2,21 +2,18 @@
 
 import json
 import os
-import re
 import shlex
-import signal
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import pyspark
 import pytest
 
+from benchmarks.peer.standalone import standalone_cluster
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.brokers.remoting.fake_cluster import fake_cluster
 from tests.conftest import JobRun, write_jsonl
@@ -28,7 +25,6 @@ from tests.workflows.sync.shop import ORDERS, Shop
 
 PROFILE = PROJECT / "dist" / "standalone.conf"
 WORKERS = 2
-PATIENCE_SECONDS = 120
 
 pytestmark = pytest.mark.slow
 
@@ -85,44 +81,11 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         for name, value in os.environ.items()
         if not name.startswith(("PYTHON", "PYSPARK", "SPARK"))
     }
-    env = bare | {"PATH": f"{sys.base_prefix}/bin:{os.environ['PATH']}", "SPARK_LOCAL_IP": "127.0.0.1"}
-    here = ("--host", "127.0.0.1", "--webui-port", "0")
-    with started(folder / "master.log", env, "master.Master", *here, "--port", "0") as log:
-        master = said(log, r"Starting Spark master at (spark://\S+)")[0]
-        folders = [folder / f"worker{number}" for number in range(WORKERS)]
-        with (
-            started(
-                folder / "0.log", env, "worker.Worker", *here, "-c", "1", "-m", "2g", "-d", folders[0], master
-            ),
-            started(
-                folder / "1.log", env, "worker.Worker", *here, "-c", "1", "-m", "2g", "-d", folders[1], master
-            ),
-        ):
-            said(log, r"Registering worker", times=WORKERS)
-            yield Cluster(master, folders)
-
-
-@contextmanager
-def started(log: Path, env: dict[str, str], part: str, *arguments: object) -> Iterator[Path]:
-    """Start a Spark master or worker, and yield its log."""
-    spark_class = Path(pyspark.__file__).parent / "bin" / "spark-class"
-    command = [spark_class, f"org.apache.spark.deploy.{part}", *map(str, arguments)]
-    with log.open("w") as output:
-        process = subprocess.Popen(command, env=env, stdout=output, stderr=output, start_new_session=True)
-    try:
-        yield log
-    finally:
-        os.killpg(process.pid, signal.SIGTERM)
-        process.wait(timeout=30)
-
-
-def said(log: Path, pattern: str, times: int = 1) -> list[str]:
-    """Wait until a log contains a text the given number of times, and return the log."""
-    deadline = time.monotonic() + PATIENCE_SECONDS
-    while len(found := re.findall(pattern, log.read_text())) < times:
-        assert time.monotonic() < deadline, log.read_text()
-        time.sleep(0.2)
-    return found
+    folders = [folder / f"worker{number}" for number in range(WORKERS)]
+    with standalone_cluster(
+        folders, bare | {"PATH": f"{sys.base_prefix}/bin:{os.environ['PATH']}"}
+    ) as master:
+        yield Cluster(master, folders)
 
 
 # The user's own, which notes in its executor's folder what it was handed.
