@@ -15,9 +15,11 @@ from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.files import sizes_and_times
+from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.messaging.inputs.arrow_reader import ArrowReader
 from commitlake.pipelines.messaging.inputs.column_names import MESSAGE_COLUMNS
+from commitlake.pipelines.messaging.inputs.detection import compression_of
 from commitlake.pipelines.messaging.inputs.files import (
     InputFile,
     InputListing,
@@ -36,6 +38,13 @@ from commitlake.pipelines.messaging.inputs.scan import (
     split_columns,
     translating_read_errors,
 )
+from commitlake.pipelines.messaging.inputs.splits import (
+    MAX_SPLIT_BYTES,
+    busy_cores,
+    max_split_bytes,
+    open_cost_bytes,
+)
+from commitlake.pipelines.messaging.inputs.table_reader import DeltaReader
 
 # Uncompressed text up to this size has few enough rows to count on the driver.
 SHORT_BYTES = 1024**2
@@ -57,6 +66,7 @@ class MessageInput:
         staged_from: For such temporary files, the format of the original input.
         is_kafka: Whether the rows are Kafka records.
         lacks_raw_requests: Whether the driver has seen every `properties_raw`, and none asks for its message to wait.
+        split_limit_bytes: One of `split_limits`.
     """
 
     path: str
@@ -70,6 +80,7 @@ class MessageInput:
     staged_from: str | None = None
     is_kafka: bool = False
     lacks_raw_requests: bool = False
+    split_limit_bytes: int = MAX_SPLIT_BYTES
 
     @property
     def given_format(self) -> str:
@@ -123,12 +134,41 @@ class MessageInput:
         )
         return is_text and self.size_bytes <= SHORT_BYTES
 
-    def stored_bytes(self, spark: SparkSession) -> int:
-        """Return the total file size. For a Delta table, whose listing has no sizes, this asks the file system."""
-        if self.version is None:
-            return self.size_bytes
-        statuses = sizes_and_times(spark, [file.uri for file in self.files])
-        return sum(status[0] for status in statuses if status is not None)
+    @property
+    def stored_bytes(self) -> int:
+        """The total file size, even of a Delta table, whose listing has no sizes."""
+        return self.reader.stored_bytes if isinstance(self.reader, DeltaReader) else self.size_bytes
+
+    def split_bytes(self, whole_files: bool) -> int:
+        """Return the size at which Spark splits the files."""
+        return max_split_bytes([file.size_bytes for file in self.files], whole_files, self.split_limit_bytes)
+
+    def session_with_splits(self, spark: SparkSession, whole_files: bool) -> SparkSession:
+        """Return a clone of the session, which concurrent puts may share, with this input's splits and tasks."""
+        session = cloned(spark)
+        session.conf.set("spark.sql.files.maxPartitionBytes", str(self.split_bytes(whole_files)))
+        session.conf.set("spark.sql.files.openCostInBytes", str(self._open_cost_bytes(spark, whole_files)))
+        # Otherwise reading a subset of the files would use smaller splits.
+        session.conf.set("spark.sql.files.minPartitionNum", "1")
+        for name, value in ALL_FILES.items():
+            session.conf.set(f"spark.sql.files.{name}", value)
+        return session
+
+    def expected_tasks(self, spark: SparkSession, whole_files: bool) -> int:
+        """Estimate the number of tasks that read the whole input."""
+        packed_bytes = self.stored_bytes + len(self.files) * self._open_cost_bytes(spark, whole_files)
+        tasks = max(1, -(-packed_bytes // self.split_bytes(whole_files)))
+        return tasks if self._is_splittable else min(tasks, len(self.files))
+
+    @property
+    def _is_splittable(self) -> bool:
+        if isinstance(self.reader, JsonReader):
+            return self.reader.is_splittable and not any(compression_of(file.name) for file in self.files)
+        return self.format in ("parquet", "delta")
+
+    def _open_cost_bytes(self, spark: SparkSession, whole_files: bool) -> int:
+        tasks = busy_cores(self.stored_bytes, spark.sparkContext.defaultParallelism)
+        return open_cost_bytes(len(self.files), self.split_bytes(whole_files), tasks)
 
     def expect_unchanged(self, spark: SparkSession, files: Sequence[int]) -> None:
         """Raise StoreError if a file with one of these indexes was modified or deleted since it was listed.

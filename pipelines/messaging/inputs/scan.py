@@ -23,6 +23,7 @@ from commitlake.pipelines.messaging.inputs import limits
 from commitlake.pipelines.messaging.inputs.decoding import SAMPLE_SIZE
 from commitlake.pipelines.messaging.inputs.detection import PARQUET_MAGIC, compression_of
 from commitlake.pipelines.messaging.inputs.files import InputFile
+from commitlake.pipelines.messaging.inputs.splits import FEW_CORES, MIN_SPLIT_BYTES
 
 # Overrides the session's settings, because either option would drop rows silently.
 ALL_FILES = {"ignoreMissingFiles": "false", "ignoreCorruptFiles": "false"}
@@ -114,8 +115,12 @@ class FileScan:
         `partitions`, and the parser's values as the string columns `names`.
         """
         session = cloned(spark)
+        task_bytes, cores = _TASK_BYTES, spark.sparkContext.defaultParallelism
+        if cores > FEW_CORES:
+            share_bytes = sum(file.size_bytes for file in files) // cores
+            task_bytes = min(task_bytes, max(share_bytes, MIN_SPLIT_BYTES))
         # A record can span lines, so each file must be a single split.
-        split_bytes = max(_TASK_BYTES, *(file.size_bytes for file in files))
+        split_bytes = max(task_bytes, *(file.size_bytes for file in files))
         session.conf.set("spark.sql.files.maxPartitionBytes", str(split_bytes))
         session.conf.set("spark.sql.files.minPartitionNum", "1")
         session.conf.set("spark.sql.execution.arrow.maxBytesPerBatch", str(_BATCH_BYTES))

@@ -15,6 +15,8 @@ from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.types import BinaryType, DataType, LongType, NullType, NumericType, StructField, StructType
 
 from commitlake.pipelines.engine.spark_internals.catalyst import search
+from commitlake.pipelines.engine.spark_internals.delta_snapshot import listed_bytes
+from commitlake.pipelines.engine.spark_internals.files import sizes_and_times
 from commitlake.pipelines.engine.spark_internals.jvm import innermost_text
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.errors import BadInput
@@ -35,6 +37,8 @@ from commitlake.pipelines.uris import literal_path
 _UNITS_PER_SECOND = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
 # The footer's length and the magic number.
 _TRAILER_BYTES = 8
+# Up to this many files, asking the file system for their sizes is cheaper than the job that Delta may need for the total.
+_FEW_FILES = 32
 
 
 @dataclass(frozen=True)
@@ -82,6 +86,7 @@ class DeltaReader:
     scan: FileScan
     mapping: ColumnMapping
     listing: InputListing
+    stored_bytes: int
 
     def rows(self, spark: SparkSession, files: Sequence[InputFile]) -> DataFrame:
         """Read the given data files into message or request columns, plus each row's file split and JSON form."""
@@ -146,7 +151,13 @@ def open_delta(
     spark: SparkSession, scan: FileScan, spec: ColumnSpec, options: InputOptions, listing: InputListing
 ) -> DeltaReader:
     """Create a reader for a Delta table, matching its columns to message or request columns."""
-    return DeltaReader(scan, map_columns(_delta_table(spark, listing).columns, spec, options), listing)
+    table = _delta_table(spark, listing)
+    if listing.is_subset or len(listing.files) <= _FEW_FILES:
+        statuses = sizes_and_times(spark, [file.uri for file in listing.files])
+        stored_bytes = sum(status[0] for status in statuses if status is not None)
+    else:
+        stored_bytes = listed_bytes(table)
+    return DeltaReader(scan, map_columns(table.columns, spec, options), listing, stored_bytes)
 
 
 def open_parquet(

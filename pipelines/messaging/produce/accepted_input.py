@@ -7,10 +7,8 @@ from functools import cached_property
 from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.pipelines.engine.spark_internals.arrow import MAX_BYTES_PER_BATCH, NO_LIMIT
-from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.messaging.inputs.message_values import with_typed_columns
 from commitlake.pipelines.messaging.inputs.messages import MessageInput
-from commitlake.pipelines.messaging.inputs.scan import ALL_FILES
 from commitlake.pipelines.messaging.produce.accept import accepted
 from commitlake.pipelines.messaging.produce.divert import may_divert
 from commitlake.pipelines.messaging.produce.unique_columns import Uniqueness, with_uniqueness
@@ -32,28 +30,6 @@ _COUNTED_OPTIONAL = (
     "reason",
     CARRIED,
 )
-
-_MIB = 1024**2
-_SMALL_FILE_TASKS, _MAX_FILES_PER_TASK = 16, 1_000
-
-
-def max_split_bytes(file_sizes: Sequence[int], whole_files: bool) -> int:
-    """Return the size at which Spark splits a file and up to which it packs files into a task.
-
-    Delta data files are listed with size 0, so reading them whole requires a size that no file reaches.
-    """
-    split_bytes = min(max(-(-sum(file_sizes) // 8), 8 * _MIB), 128 * _MIB)
-    return max(split_bytes, max(file_sizes) or 2**40) if whole_files else split_bytes
-
-
-def open_cost_bytes(file_count: int, split_bytes: int) -> int:
-    """Return the size that Spark should add to each file when it packs files into tasks. Splits do not depend on it.
-
-    Every task writes its own log file. Spark's default of 4 MiB would turn 10,000 small inputs into 5,000 log files,
-    which slow every later job until compaction.
-    """
-    files_per_task = min(-(-file_count // _SMALL_FILE_TASKS), _MAX_FILES_PER_TASK)
-    return min(4 * _MIB, split_bytes // files_per_task)
 
 
 @dataclass(frozen=True)
@@ -82,26 +58,13 @@ class AcceptedInput:
         return reader
 
     def session_with_splits(self) -> SparkSession:
-        """Return a session whose file splits depend only on the input, not on the cluster or on which files are read.
-
-        The session is a clone, because concurrent puts may share the original.
-        """
-        session = cloned(self.spark)
-        sizes = [file.size_bytes for file in self.source.files]
-        split_bytes = max_split_bytes(sizes, self.whole_files)
-        session.conf.set("spark.sql.files.maxPartitionBytes", str(split_bytes))
-        session.conf.set("spark.sql.files.openCostInBytes", str(open_cost_bytes(len(sizes), split_bytes)))
-        # Otherwise reading a subset of the files would use smaller splits.
-        session.conf.set("spark.sql.files.minPartitionNum", "1")
-        for name, value in ALL_FILES.items():
-            session.conf.set(f"spark.sql.files.{name}", value)
-        return session
+        """Return a session whose file splits do not depend on which files are read."""
+        return self.source.session_with_splits(self.spark, self.whole_files)
 
     def max_splits(self) -> int:
         """Return an upper bound on the number of file splits."""
-        sizes = [file.size_bytes for file in self.source.files]
-        whole_splits = self.source.stored_bytes(self.spark) // max_split_bytes(sizes, self.whole_files)
-        return max(whole_splits + len(sizes), 1)
+        whole_splits = self.source.stored_bytes // self.source.split_bytes(self.whole_files)
+        return max(whole_splits + len(self.source.files), 1)
 
     def messages(self, files: Sequence[int] | None = None) -> DataFrame:
         """Return the messages to store, without offsets, from the files with these indexes (default: all)."""

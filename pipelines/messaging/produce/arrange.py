@@ -1,7 +1,7 @@
 """Rewrite an input to temporary files when a put must sort it or call a Python queue selector.
 
 Only unsorted input and Python selectors need this; other input is read twice in place. File boundaries depend only on the
-input, so a resumed put stages the same rows in the same files.
+input and its split limit, so a resumed put stages the same rows in the same files.
 """
 
 from collections.abc import Sequence
@@ -14,10 +14,12 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.spark_internals.catalyst import search
 from commitlake.pipelines.messaging.inputs.message_values import with_typed_columns
 from commitlake.pipelines.messaging.inputs.messages import staged_input
+from commitlake.pipelines.messaging.inputs.splits import MAX_SPLIT_BYTES
 from commitlake.pipelines.messaging.produce.accepted_input import AcceptedInput
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
 from commitlake.pipelines.messaging.produce.selectors import Selector, with_selected_queues
 from commitlake.pipelines.messaging.produce.violations import AcceptRules
+from commitlake.pipelines.messaging.produce.whole_batches import join_divided_batches
 from commitlake.pipelines.storage.log.count import DEFAULT_ARRIVAL, SAMPLE_INTERVAL_ROWS, CountedSplit
 from commitlake.pipelines.storage.log.offset_columns import input_row, last_not_above
 
@@ -53,29 +55,35 @@ def arrange(
     )
     if selects:
         rows = rows.transform(with_selected_queues, select, counted.rules.queue_nums.of, batch_id)
-    # A message batch consists of adjacent rows in one file, so a file boundary could split it.
-    has_batches = any(split.units is not None for split in counted.splits)
-    wanted = 1 if has_batches else _files_of(source.stored_bytes(spark))
+    # A file boundary could divide a message batch. Only a large cluster makes up for the cost of joining it again.
+    has_batches = any(split.has_batches for split in counted.splits)
+    is_one_file = has_batches and source.split_limit_bytes == MAX_SPLIT_BYTES
+    wanted = 1 if is_one_file else _files_of(source.stored_bytes, source.split_limit_bytes)
     borders = file_boundaries(counted.splits, by_arrival, wanted)
     files = len(borders[0]) + 1
     ordered = rows.repartitionById(files, _file_of(*borders)).sortWithinPartitions("order", "position")
     helpers = ["file_hash", "block_start", "position", "order", "sharding_key"]
-    ordered.drop(*helpers).write.mode("overwrite").option("maxRecordsPerFile", 0).parquet(directory)
+    kept = ordered.drop(*helpers)
+    kept.write.mode("overwrite").option("maxRecordsPerFile", 0).parquet(directory)
+    if has_batches and not is_one_file:
+        join_divided_batches(spark, directory, kept.schema, "batch")
     columns = source.columns | ({"queue_id"} if selects else set())
-    staged = replace(staged_input(spark, directory, source), columns=columns)
+    staged = replace(
+        staged_input(spark, directory, source), columns=columns, split_limit_bytes=source.split_limit_bytes
+    )
     # Read whole files: file boundaries are deterministic, but row group boundaries may not be.
     return replace(
         counted.given, source=staged, rules=replace(rules, queues_are_selected=selects), whole_files=True
     )
 
 
-def _files_of(stored_bytes: int) -> int:
+def _files_of(stored_bytes: int, limit_bytes: int = MAX_SPLIT_BYTES) -> int:
     """Return the number of temporary files to write when sorting an input of this size.
 
     >>> _files_of(0), _files_of(SMALL_FILE_BYTES + 1), _files_of(100 * FILE_BYTES)
     (1, 2, 100)
     """
-    each = min(max(stored_bytes // 8, SMALL_FILE_BYTES), FILE_BYTES)
+    each = min(max(stored_bytes // 8, SMALL_FILE_BYTES), FILE_BYTES, limit_bytes)
     return max(1, -(-stored_bytes // each))
 
 

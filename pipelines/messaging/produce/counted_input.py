@@ -1,7 +1,7 @@
 """Run the first pass of a put, which validates and sizes the input, and divide the input into appends."""
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 
@@ -9,20 +9,25 @@ from pyspark.sql import DataFrame
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.messages import MessageInput, reporting_read_errors
+from commitlake.pipelines.messaging.inputs.splits import FEW_CORES
 from commitlake.pipelines.messaging.produce.accepted_input import AcceptedInput
 from commitlake.pipelines.messaging.produce.put_topics import PutTopics
 from commitlake.pipelines.storage.log.count import CountedSplit, CountRules, counted_splits
-from commitlake.pipelines.storage.log.offset_columns import is_placed, with_offsets
+from commitlake.pipelines.storage.log.offset_columns import is_in_splits, is_placed, with_offsets
 from commitlake.pipelines.storage.log.place import Placement, place
 from commitlake.pipelines.storage.rocketmq.record import BLANK_BYTES
+from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets
 
-# Record bytes per append. This takes about ten seconds, which bounds both the lock time and the cost of a conflict.
+# Record bytes per append on two cores. This takes about ten seconds, which bounds both the lock time and the cost of a
+# conflict. More cores append more in that time.
 APPEND_BYTES = 2 * 1024**3
+# Rows per append on any cluster, because the driver holds their sizes.
+APPEND_ROWS = 2**25
 # Approximate maximum number of appends per file, because each of them scans the file.
 MAX_APPENDS_PER_FILE = 8
-# Up to this input size, all record sizes are collected at once (four bytes per row); above it, per append.
-COUNT_AT_ONCE_BYTES = 8 * 1024**3
+# The first pass returns at most what the largest append needs. Other record sizes are collected per append.
+COUNT_AT_ONCE_BYTES = 4 * APPEND_ROWS
 # The driver holds the keys of a put's rows for unique topics, at about 100 bytes per row.
 MAX_KEY_BYTES = 100 * 1024**2
 
@@ -99,6 +104,16 @@ class CountedInput:
             for (first, to), rows in parts.items()
         )
 
+    def is_aligned_with(self, parts: Iterable[tuple[int, int]]) -> bool:
+        """Return whether each of these half-open ranges of input rows consists of whole splits."""
+        boundaries = {0, *accumulate(split.rows for split in self.splits)}
+        return all(first in boundaries and to in boundaries for first, to in parts)
+
+    def splits_in(self, first: int, to: int) -> list[CountedSplit]:
+        """Return the splits that end within a half-open range of input rows."""
+        ends = accumulate(split.rows for split in self.splits)
+        return [split for split, end in zip(self.splits, ends, strict=True) if first < end <= to]
+
     @property
     def is_out_of_order(self) -> bool:
         """Whether the valid rows are not sorted by `arrival`. Raises BadInput if only some of them have a value."""
@@ -115,14 +130,21 @@ class CountedInput:
 
     def appends(self) -> Iterator[tuple[int, list[CountedSplit]]]:
         """Divide the input into commits of bounded size. Yield each one's first row number and file splits."""
-        bytes_of_file = Counter[int]()
+        bytes_of_file, rows_of_file = Counter[int](), Counter[int]()
         for split in self.splits:
             bytes_of_file[split.id[0]] += split.size_bytes
-        limit = max(APPEND_BYTES, max(bytes_of_file.values(), default=0) // MAX_APPENDS_PER_FILE)
+            rows_of_file[split.id[0]] += split.rows
+        cores = max(self.given.spark.sparkContext.defaultParallelism, FEW_CORES)
+        max_bytes = max(
+            APPEND_BYTES * cores // FEW_CORES, max(bytes_of_file.values(), default=0) // MAX_APPENDS_PER_FILE
+        )
+        max_rows = max(APPEND_ROWS, max(rows_of_file.values(), default=0) // MAX_APPENDS_PER_FILE)
         part: list[CountedSplit] = []
         first = next_row = part_bytes = 0
         for split in self.splits:
-            if part and part_bytes + split.size_bytes > limit:
+            if part and (
+                part_bytes + split.size_bytes > max_bytes or next_row + split.rows - first > max_rows
+            ):
                 yield first, part
                 first, part, part_bytes = next_row, [], 0
             part.append(split)
@@ -132,20 +154,19 @@ class CountedInput:
             yield first, part
 
     def with_sizes(self, splits: Sequence[CountedSplit]) -> list[CountedSplit]:
-        """Return the file splits with each record's size, scanning them again if the first pass kept only totals."""
-        if all(split.sizes is not None or split.units is not None for split in splits):
+        """Return the file splits with each record's size, scanning those again of which the first pass kept only totals."""
+        missing = [split for split in splits if split.sizes is None]
+        if not missing:
             return list(splits)
-        wanted = {split.id for split in splits}
-        rules = replace(self.rules, with_sizes=True)
-        again = _counted(self.given, rules, not self.has_only_good_rows, self._files_of(splits))
-        return [split for split in again if split.id in wanted]
-
-    def _files_of(self, splits: Sequence[CountedSplit]) -> list[int]:
-        return sorted({self.source.hashes[split.id[0]] for split in splits})
+        rules = replace(self.rules, max_array_bytes=LONG_MAX)
+        again = {
+            split.id: split for split in _counted(self.given, rules, not self.has_only_good_rows, missing)
+        }
+        return [again.get(split.id, split) for split in splits]
 
     def expect_unchanged(self, splits: Sequence[CountedSplit]) -> None:
         """Raise StoreError if a file of these splits has changed since it was listed."""
-        self.source.expect_unchanged(self.given.spark, self._files_of(splits))
+        self.source.expect_unchanged(self.given.spark, _files_of(self.source, splits))
 
     def place(
         self, splits: Sequence[CountedSplit], first_row: int, log_offsets: LogOffsets, store_timestamp: int
@@ -156,11 +177,11 @@ class CountedInput:
 
     def placed(self, placement: Placement) -> DataFrame:
         """Read the input rows of one append and add their offsets. Invalid and skipped rows get a null `physical_offset`."""
-        files = sorted({self.source.hashes[file_hash] for file_hash, _ in placement.splits})
-        messages = self.given.messages(files)
+        files = {self.source.hashes[file_hash] for file_hash, _ in placement.splits}
+        messages = self.given.messages(sorted(files))
         if self.has_only_good_rows:
             messages = messages.drop("reason")  # avoids validating the rows again
-        counted = {split.id for split in self.splits if self.source.hashes[split.id[0]] in set(files)}
+        counted = {split.id for split in self.splits if self.source.hashes[split.id[0]] in files}
         if counted - set(placement.splits):
             messages = messages.where(is_placed(placement))
         return with_offsets(messages, placement)
@@ -184,17 +205,27 @@ def count_for(given: AcceptedInput, topics: PutTopics, split_batches: bool) -> C
     rules = CountRules(
         topics.queue_nums,
         settings.max_message_bytes,
-        with_sizes=given.source.size_bytes <= COUNT_AT_ONCE_BYTES,
+        _array_bytes_per_task(given),
         split_batches=split_batches,
         max_unit_bytes=settings.segment_bytes - BLANK_BYTES,
     )
     splits = _counted(given, rules)
-    if any(split.units is not None for split in splits) and not given.whole_files:
+    if any(split.has_batches for split in splits) and not given.whole_files:
         # Read whole files, because a split boundary could fall inside a message batch.
         given = replace(given, whole_files=True)
-        if len({split.id[0] for split in splits}) < len(splits):
-            splits = _counted(given, replace(rules, with_sizes=True))
+        rules = replace(rules, max_array_bytes=_array_bytes_per_task(given))
+        # A Parquet file's only row group belongs to the split that has its middle, which need not be the first.
+        if any(block_start for _, block_start in (split.id for split in splits)):
+            splits = _counted(given, rules)
     return CountedInput(given, tuple(splits), rules)
+
+
+def _array_bytes_per_task(given: AcceptedInput) -> int:
+    return COUNT_AT_ONCE_BYTES // given.source.expected_tasks(given.spark, given.whole_files)
+
+
+def _files_of(source: MessageInput, splits: Sequence[CountedSplit]) -> list[int]:
+    return sorted({source.hashes[split.id[0]] for split in splits})
 
 
 def overrun_queues(counted: CountedInput, topics: PutTopics) -> dict[str, int]:
@@ -205,10 +236,19 @@ def overrun_queues(counted: CountedInput, topics: PutTopics) -> dict[str, int]:
 
 
 def _counted(
-    given: AcceptedInput, rules: CountRules, with_reasons: bool = True, files: Sequence[int] | None = None
+    given: AcceptedInput,
+    rules: CountRules,
+    with_reasons: bool = True,
+    only: Sequence[CountedSplit] | None = None,
 ) -> list[CountedSplit]:
     with reporting_read_errors(given.source):
-        projected = given.messages(files).select(*given.counted_columns(with_reasons))
+        if only is None:
+            messages = given.messages()
+        else:
+            messages = given.messages(_files_of(given.source, only)).where(
+                is_in_splits(split.id for split in only)
+            )
+        projected = messages.select(*given.counted_columns(with_reasons))
         if given.unique.windows and given.unique.limits_keys:
             counted = _counted_with_limited_keys(projected, given, rules)
         else:

@@ -271,31 +271,37 @@ class Put:
     def _expect_same_content(self, snapshot: Snapshot, parts: Collection[InputRows]) -> None:
         """Raise BadInput if the batch's messages in the log differ from the input.
 
-        If the first messages have expired, the remaining ones are compared with the end of the input.
+        The appends are compared one at a time, because each needs its record sizes on the driver. If the first messages
+        have expired, the remaining ones are compared with the end of their append.
         """
-        end = max(to for _, to in parts)
-        splits, rows = [], 0
-        for split in self.counted.splits:
-            if rows < end:
-                splits.append(split)
-                rows += split.rows
-        if rows != end:
+        counted, ranges = self.counted, sorted(parts)
+        if not counted.is_aligned_with(ranges):
             raise _misaligned_batch_error(self.batch_id, parts)
-        placement = self.counted.place(self.counted.with_sizes(splits), 0, EMPTY_LOG_OFFSETS, 0)
-        is_mine = F.col("append_id").isin([f"{self.batch_id}:{first}-{to}" for first, to in parts])
-        planned, there = self.log_rows(placement), snapshot.read(COMMITLOG).where(is_mine)
+        end = 0
+        for first, to in ranges:
+            there = snapshot.read(COMMITLOG).where(F.col("append_id") == f"{self.batch_id}:{first}-{to}")
+            lacks_rows = any(split.good_rows for split in counted.splits_in(end, first))
+            if (lacks_rows and not _begins_the_log(snapshot, there)) or not self._is_stored(
+                snapshot, first, to, there
+            ):
+                raise BadInput(
+                    f"Batch id {self.batch_id} was already used with a different input or different options. Nothing "
+                    "was written. Use a new id for a new input, or repeat the put with its original options.",
+                    code="BATCH_ID_REUSED",
+                )
+            end = to
+
+    def _is_stored(self, snapshot: Snapshot, first: int, to: int, there: DataFrame) -> bool:
+        """Return whether the log rows of one append match the input rows from `first` to `to`."""
+        splits = self.counted.with_sizes(self.counted.splits_in(first, to))
+        planned = self.log_rows(self.counted.place(splits, first, EMPTY_LOG_OFFSETS, 0))
         expected, found = self._content(planned), self._content(there)
         if found[0] < expected[0] and _begins_the_log(snapshot, there):
             expected = self._content(planned.orderBy(F.desc("physical_offset")).limit(found[0]))
-        if found != expected and not self._differs_only_by_erasure(planned, there):
-            raise BadInput(
-                f"Batch id {self.batch_id} was already used with a different input or different options. Nothing was "
-                "written. Use a new id for a new input, or repeat the put with its original options.",
-                code="BATCH_ID_REUSED",
-            )
+        return found == expected or self._differs_only_by_erasure(planned, there)
 
     def _differs_only_by_erasure(self, planned: DataFrame, there: DataFrame) -> bool:
-        """Return whether some of the batch's messages were erased, and the input has all the others."""
+        """Return whether some of an append's messages were erased, and the input has all the others."""
         if there.where(is_redacted()).isEmpty() or there.count() != planned.count():
             return False
         row_hash = self._row_hash()
@@ -347,8 +353,9 @@ def end_of(snapshot: Snapshot, batch_id: str) -> int:
 def _misaligned_batch_error(batch_id: str, parts: Collection[InputRows]) -> BadInput:
     first, end = min(first for first, _ in parts), max(to for _, to in parts)
     return BadInput(
-        f"Batch id {batch_id} already covers input rows {first} to {end}, which do not align with this input: either the "
-        "input differs or an older release put it. Nothing was written. Use a new id for a new input. To finish the same "
-        f"input without duplicates, put only the rows from {end} on under a new id.",
+        f"Batch id {batch_id} already covers input rows {first} to {end}, which do not align with this input: the "
+        "input differs, an older release put it, or a cluster of another size is putting it now. In that last case, repeat "
+        "this put. This append was not written. Use a new id for a new input. To finish an older release's input without "
+        f"duplicates, put only the rows from {end} on under a new id.",
         code="BATCH_ID_REUSED",
     )

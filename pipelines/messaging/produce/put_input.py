@@ -18,6 +18,7 @@ from commitlake.pipelines.messaging.delay.cancellable import (
 from commitlake.pipelines.messaging.inputs.files import InputListing
 from commitlake.pipelines.messaging.inputs.messages import open_input
 from commitlake.pipelines.messaging.inputs.options import InputOptions
+from commitlake.pipelines.messaging.inputs.splits import split_limits
 from commitlake.pipelines.messaging.produce.accepted_input import AcceptedInput
 from commitlake.pipelines.messaging.produce.arrange import arrange
 from commitlake.pipelines.messaging.produce.cancellations import Cancellations, cancellations_of_input
@@ -205,27 +206,21 @@ def put_input(
     with ExitStack() as cleanup:
         with spark_thread_pool(context.spark) as thread, context.progress("counting", None, "rows"):
             lookup = thread.submit(read_batch_progress, store.snapshot(), batch_id, journaled)
-            counted = count_input(given, topics, options.split_batches)
-            progress = lookup.result()
-            if options.on_bad == "reject":
-                counted = _revalidate_started_batch(counted, progress, topics, options)
-            # Report errors before staging, which loses file names and line numbers. Message batches must wait for the
-            # selector, because it decides whether they have a single queue.
-            if not (options.selects and "batch" in source.columns):
-                _reject_invalid_rows(counted, options, progress)
-            listed = counted
-            if counted.rows and (options.selects or counted.is_out_of_order):
-                context.info(
-                    "sorting the input by arrival"
-                    if counted.is_out_of_order
-                    else "calling the selector for each row"
-                )
-                staging = f"{store.path_of('_staging')}/{context.run_id}"
-                cleanup.callback(store.remove, staging)
-                select = None if isinstance(options.selector, str) else options.selector
-                with _detecting_changed_input():
-                    arranged = arrange(counted, rules, staging, batch_id, options.selects, select)
-                counted = count_input(arranged, topics, options.split_batches)
+            staging = f"{store.path_of('_staging')}/{context.run_id}"
+            # An earlier run may have had another number of cores, and the splits must end where its appends did.
+            for limit_bytes in split_limits(
+                source.stored_bytes, context.spark.sparkContext.defaultParallelism
+            ):
+                limited = replace(given, source=replace(source, split_limit_bytes=limit_bytes))
+                counted = count_input(limited, topics, options.split_batches)
+                progress = lookup.result()
+                listed = counted = _checked_before_staging(counted, progress, topics, options)
+                if counted.rows and (options.selects or counted.is_out_of_order):
+                    cleanup.callback(store.remove, staging)
+                    arranged = _arranged(context, counted, rules, options, staging, batch_id)
+                    counted = count_input(arranged, topics, options.split_batches)
+                if counted.is_aligned_with(progress.parts):
+                    break
         counted = _revalidate_started_batch(counted, progress, topics, options)
         put = Put(counted, listed, batch_id, is_user_id, journaled, options.withdrawn)
         prepare = _Preparation(context, options, before_append)
@@ -234,6 +229,34 @@ def put_input(
         if options.reserve_batch is not None:
             options.reserve_batch(put.batch_id)
         return _put_with_cancellations(context, put, topics, progress, prepare)
+
+
+def _checked_before_staging(
+    counted: CountedInput, progress: BatchProgress, topics: PutTopics, options: PutOptions
+) -> CountedInput:
+    """Report invalid rows now, because staging loses their file names and line numbers."""
+    if options.on_bad == "reject":
+        counted = _revalidate_started_batch(counted, progress, topics, options)
+    # Message batches must wait for the selector, because it decides whether they have a single queue.
+    if not (options.selects and "batch" in counted.source.columns):
+        _reject_invalid_rows(counted, options, progress)
+    return counted
+
+
+def _arranged(
+    context: JobContext,
+    counted: CountedInput,
+    rules: AcceptRules,
+    options: PutOptions,
+    staging: str,
+    batch_id: str,
+) -> AcceptedInput:
+    context.info(
+        "sorting the input by arrival" if counted.is_out_of_order else "calling the selector for each row"
+    )
+    select = None if isinstance(options.selector, str) else options.selector
+    with _detecting_changed_input():
+        return arrange(counted, rules, staging, batch_id, options.selects, select)
 
 
 def _uniqueness(topics: PutTopics, options: PutOptions, limits_keys: bool) -> Uniqueness:

@@ -6,12 +6,12 @@ from typing import NamedTuple
 
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.query_size import SMALL_ROWS
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
-from commitlake.pipelines.storage.log.count import SKIPPED, CountedSplit
-from commitlake.pipelines.storage.log.offset_columns import input_row
+from commitlake.pipelines.storage.log.count import SKIPPED, CountedSplit, rejected_rows
+from commitlake.pipelines.storage.log.offset_columns import input_row, is_in_ranges
 from commitlake.pipelines.storage.rocketmq.redaction import ERASED_TEXT
-from commitlake.pipelines.storage.store.log_offsets import EMPTY_LOG_OFFSETS
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import REJECTED_MESSAGES
@@ -84,10 +84,10 @@ def plan_quarantine(snapshot: Snapshot, counted: CountedInput, batch_id: str) ->
     """
     if not counted.bad_rows:
         return Plan()
-    placement = counted.place(counted.with_sizes(counted.splits), 0, EMPTY_LOG_OFFSETS, 0)
-    bad = counted.placed(placement).where(
-        F.col("physical_offset").isNull() & ~F.col("reason").eqNullSafe(SKIPPED)
-    )
+    is_bad = F.col("reason") != SKIPPED
+    if len(rejected := rejected_rows(counted.splits)):
+        is_bad = F.coalesce(is_bad, is_in_ranges(F.col("input_row"), rejected))
+    bad = counted.given.messages().withColumn("input_row", input_row(counted.splits)).where(is_bad)
     batch_reason = F.lit("its batch was rejected")
     rows = bad.select(
         F.lit(batch_id).alias("batch_id"),
@@ -99,6 +99,8 @@ def plan_quarantine(snapshot: Snapshot, counted: CountedInput, batch_id: str) ->
     if quarantined.isEmpty():
         return Plan((snapshot.append(REJECTED_MESSAGES, rows),))
     known = quarantined.select("arrival", F.col("raw").alias("known_raw"))
+    if counted.bad_rows > SMALL_ROWS:
+        known = known.hint("merge")  # a broadcast would take the rows through the driver
     is_known = F.col("raw").eqNullSafe(F.col("known_raw")) | F.col("known_raw").eqNullSafe(ERASED_TEXT)
     if not rows.join(known, "arrival").where(~is_known).isEmpty():
         raise BadInput(

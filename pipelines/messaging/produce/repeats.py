@@ -149,11 +149,9 @@ def _input_keys(counted: CountedInput) -> pa.Table | None:
             part = pa.Table.from_batches(split.carried)
             rows = part[CARRIED_ROW].to_numpy()
             part = part.set_column(part.schema.get_field_index(CARRIED_ROW), CARRIED_ROW, [rows + first_row])
-            if split.units is not None:  # the rows of an invalid message batch are in no unit
-                valid = [
-                    row for unit in split.units for row in range(unit.first_row, unit.first_row + unit.rows)
-                ]
-                part = part.filter(pa.array(np.isin(rows, valid)))
+            if split.rejected is not None:
+                is_valid = np.searchsorted(split.rejected.ravel(), rows, side="right") % 2 == 0
+                part = part.filter(pa.array(is_valid))
             parts.append(part)
         first_row += split.rows
     return pa.concat_tables(parts) if any(parts) else None

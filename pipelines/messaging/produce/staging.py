@@ -1,7 +1,7 @@
 """Write a DataFrame to temporary Parquet files, because a put needs two identical passes over its input."""
 
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -10,19 +10,19 @@ from pyspark.sql import functions as F
 from pyspark.sql.types import ArrayType, MapType, StructType, VariantType
 
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.messaging.inputs.column_names import normalized
 from commitlake.pipelines.messaging.inputs.files import InputListing, list_input
 from commitlake.pipelines.messaging.inputs.options import InputOptions
+from commitlake.pipelines.messaging.inputs.splits import FEW_CORES, MIN_SPLIT_BYTES
 from commitlake.pipelines.messaging.inputs.values import plain_type
+from commitlake.pipelines.messaging.produce.whole_batches import (
+    WRITE_OPTIONS,
+    join_divided_batches,
+    partition_of,
+)
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.sql_text import quoted_name
 from commitlake.pipelines.times import JSON_TIME_FORMATS
-
-# Staged files are short-lived, so favour speed. These options also override the settings of the DataFrame's session.
-_WRITE_OPTIONS = {
-    "compression": "snappy",
-    "maxRecordsPerFile": "0",
-    "parquet.enable.dictionary#body": "false",
-}
 
 
 @contextmanager
@@ -47,9 +47,28 @@ def stage(rows: DataFrame, directory: str, options: InputOptions) -> None:
     for column in rows.schema:
         if (storable := plain_type(column.dataType)) != column.dataType:
             rows = rows.withColumn(column.name, F.col(quoted_name(column.name)).cast(storable))
-    if "batch" in options.columns or ("batch" in names and not options.row_as_body):
-        rows = rows.coalesce(1)  # a message batch consists of adjacent rows in one file
-    rows.write.options(**_WRITE_OPTIONS).parquet(directory)
+    batch = _batch_column(rows.columns, options)
+    is_spread = rows.sparkSession.sparkContext.defaultParallelism > FEW_CORES
+    # A message batch consists of adjacent rows in one file. Skipping tombstones can make any two rows adjacent.
+    is_one_file = batch is not None and (not is_spread or options.tombstones == "skip")
+    # Spark can split a Parquet file only between row groups.
+    row_groups = {"parquet.block.size": str(MIN_SPLIT_BYTES)} if is_spread else {}
+    (rows.coalesce(1) if is_one_file else rows).write.options(**WRITE_OPTIONS, **row_groups).parquet(
+        directory
+    )
+    if batch is not None and not is_one_file:
+        join_divided_batches(rows.sparkSession, directory, rows.schema, batch)
+
+
+def _batch_column(names: Sequence[str], options: InputOptions) -> str | None:
+    """Return the name of the column that forms message batches, if there is one."""
+    default = None if options.row_as_body else "batch"
+    source = next(
+        (source for name, source in options.columns.items() if normalized(name) == "batch"), default
+    )
+    if source is None or source in names:
+        return source
+    return next((name for name in names if normalized(name) == normalized(source)), None)
 
 
 def rows_checksum(rows: DataFrame, salt: str) -> int:
@@ -71,8 +90,8 @@ def rows_checksum(rows: DataFrame, salt: str) -> int:
 def staged_files(context: JobContext, directory: str, options: InputOptions) -> InputListing:
     """List staged files in partition order, with names that make sense in validation errors."""
     listing = list_input(context.spark, directory, options)
-    by_partition = sorted(
-        ((int(file.name.split("-")[1]), file) for file in listing.files), key=lambda pair: pair[0]
+    files = tuple(
+        replace(file, name=f"DataFrame partition {partition_of(file)}")
+        for file in sorted(listing.files, key=partition_of)
     )
-    files = tuple(replace(file, name=f"DataFrame partition {partition}") for partition, file in by_partition)
     return replace(listing, files=files)

@@ -92,6 +92,21 @@ def units_of(
     return units, bad
 
 
+def as_rows(units: list[SendUnit]) -> pa.RecordBatch:
+    """Describe each send unit as one row, with the columns that `counted_splits` takes."""
+    parked = [unit.parked or (None, None) for unit in units]
+    return pa.record_batch(
+        {
+            "topic": pa.array([unit.topic for unit in units], pa.string()),
+            "size_bytes": pa.array([unit.size_bytes for unit in units], pa.int64()),
+            "queue_id": pa.array([unit.queue_id for unit in units], pa.int64()),
+            "places": pa.array([unit.rows for unit in units], pa.int64()),
+            "parked_topic": pa.array([topic for topic, _ in parked], pa.string()),
+            "parked_queue": pa.array([queue for _, queue in parked], pa.int64()),
+        }
+    )
+
+
 def _queue(rows: pa.Table, row: int, topic: str | None, queues: Callable[[str], int]) -> int | None:
     if "queue_id" in rows.column_names and (given := rows.column("queue_id")[row].as_py()) is not None:
         return int(given)

@@ -7,7 +7,7 @@ follow input order, so counts are kept per split. A row's *turn* is its index am
 import pickle
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -16,7 +16,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import DataFrame
 
-from commitlake.pipelines.storage.log.batches import SendUnit, units_of
+from commitlake.pipelines.storage.log.batches import BadRange, as_rows, units_of
 from commitlake.pipelines.storage.rocketmq.names import belongs_to_group
 from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
 
@@ -45,14 +45,18 @@ class CountedSplit:
         rows: Number of rows.
         good_rows: Number of valid rows that are not skipped.
         size_bytes: Total record size of the valid rows.
-        sizes: Record size (int32) of each valid row; None unless `CountRules.with_sizes` is set.
+        sizes: Record size of each valid single message or message batch, in the smallest unsigned type. None if it
+            exceeded `CountRules.max_array_bytes`, and then `wide` and `continues` are None too.
         rows_by_queue: Per queue, the offsets that the rows with an explicit or hashed queue take.
-        turns: Rows whose queue is chosen by round robin, per topic.
+        turns: Single messages and message batches whose queue is chosen by round robin, per topic.
         parked: Delayed and transactional ("parked") rows, per system queue in which they wait.
         parked_for: Parked rows with an explicit or hashed target queue, per target queue.
         parked_turns: Parked round-robin rows per (topic, round-robin position modulo queue count).
-        wide: For topics with over ten queues, the valid-row indexes and round-robin positions of parked rows. These
-            store their target queue id as text, so their size depends on the queue.
+        batched_turns: Likewise, the rows that follow the first one of a round-robin message batch.
+        wide: Parked rows store their target queue id as text, so in a topic with over ten queues, their size depends on
+            the queue. For each of `sizes`, this has 0, or such a row's round-robin position modulo the queue count, plus
+            its topic's number in `wide_topics`. None if there is no such row.
+        wide_topics: The first of the consecutive numbers that stand for each topic's positions in `wide`.
         bad: (row, reason) of the first BAD_ROWS_SHOWN invalid rows.
         bad_rows: Number of invalid rows.
         skipped_rows: Number of rows whose reason is SKIPPED.
@@ -62,7 +66,9 @@ class CountedSplit:
         arrival: (first, last, is sorted) for the valid rows' `arrival`; None if none has a value.
         without_arrival: Number of valid rows with a null `arrival`.
         arrivals: Sampled `arrival` values (int64), used to range-partition unsorted input.
-        units: If the split has producer batches, its batches and single messages in order. Replaces `sizes`.
+        has_batches: Whether a row belongs to a message batch.
+        continues: With batches, one bit per row (little-endian), which is set if it continues the batch of the row before.
+        rejected: The half-open ranges of rows that are invalid only because their batch is, as an array of pairs.
     """
 
     id: SplitId
@@ -75,7 +81,9 @@ class CountedSplit:
     parked: Counter[Queue] = field(default_factory=Counter)
     parked_for: Counter[Queue] = field(default_factory=Counter)
     parked_turns: Counter[Queue] = field(default_factory=Counter)
-    wide: dict[str, tuple[np.ndarray, np.ndarray]] = field(default_factory=dict)
+    batched_turns: Counter[Queue] = field(default_factory=Counter)
+    wide: np.ndarray | None = None
+    wide_topics: dict[str, int] = field(default_factory=dict)
     bad: list[tuple[int, str]] = field(default_factory=list)
     bad_rows: int = 0
     skipped_rows: int = 0
@@ -85,7 +93,9 @@ class CountedSplit:
     arrival: tuple[int, int, bool] | None = None
     without_arrival: int = 0
     arrivals: list[np.ndarray] = field(default_factory=list)
-    units: list[SendUnit] | None = None
+    has_batches: bool = False
+    continues: np.ndarray | None = None
+    rejected: np.ndarray | None = None
 
     @property
     def topics(self) -> set[str]:
@@ -109,7 +119,7 @@ class CountRules:
 
     Attributes:
         max_message_bytes: Maximum wire size of a message batch.
-        with_sizes: Collect every record size on the driver, at 4 bytes per row.
+        max_array_bytes: How many bytes one task may return in the arrays that have a value per row, such as `sizes`.
         split_batches: Split oversized message batches instead of rejecting them.
         max_unit_bytes: Maximum stored size of a message batch, which cannot span segments.
         max_carried_bytes: A split with more bytes of CARRIED than this returns only their size.
@@ -117,7 +127,7 @@ class CountRules:
 
     queue_nums: QueueNums
     max_message_bytes: int
-    with_sizes: bool = True
+    max_array_bytes: int = LONG_MAX
     split_batches: bool = False
     max_unit_bytes: int = LONG_MAX
     max_carried_bytes: int = LONG_MAX
@@ -126,7 +136,7 @@ class CountRules:
 def counted_splits(projected: DataFrame, rules: CountRules, is_short: bool = False) -> list[CountedSplit]:
     """Count the rows and bytes of each Spark file split, so that offsets can be assigned without a shuffle.
 
-    Collects one small row per split, plus 4 bytes per message if sizes are requested.
+    Collects one small row per split, plus a few bytes per message, mostly two, up to `rules.max_array_bytes` per task.
 
     Args:
         projected: Rows with `file_hash`, `block_start`, `topic` and `size_bytes`, and optionally `queue_id`, `shard`
@@ -152,26 +162,58 @@ def split_counter(rules: CountRules) -> Callable[[Iterable[pa.RecordBatch]], Ite
 
 def count_batches(batches: Iterable[pa.RecordBatch], rules: CountRules) -> Iterator[CountedSplit]:
     """Count the splits in Arrow batches that have the columns of `counted_splits`."""
+    room_bytes = rules.max_array_bytes
     for split, runs in runs_by_split(batches):
-        counted = CountedSplit(split)
-        sizes: list[np.ndarray] = []
-        kept: list[pa.RecordBatch] = []
-        for run in runs:
-            first_good_row = counted.good_rows
-            good = _count_rows(counted, run)
-            if counted.carried_bytes > rules.max_carried_bytes:
-                counted.carried.clear()
-            if "batch" in run.schema.names:
-                kept.append(run)
-            good_rows = run.filter(good) if good is not None else run
-            digits = _count_queues(counted, good_rows, rules, first_good_row)
-            if rules.with_sizes:
-                sizes.append(good_rows.column("size_bytes").to_numpy(zero_copy_only=False) + digits)
-        if any(run.column("batch").null_count < run.num_rows for run in kept):
-            _count_units(counted, pa.Table.from_batches(kept), rules)
-        elif rules.with_sizes:
-            counted.sizes = np.concatenate(sizes).astype(np.int32) if sizes else np.zeros(0, np.int32)
-        yield counted
+        counted = _count_split(split, runs, rules)
+        arrays = (counted.sizes, counted.wide, counted.continues)
+        array_bytes = sum(array.nbytes for array in arrays if array is not None)
+        if array_bytes > room_bytes:
+            yield replace(counted, sizes=None, wide=None, continues=None)
+        else:
+            room_bytes -= array_bytes
+            yield counted
+
+
+class _RunSizes(NamedTuple):
+    """The part of a split's `sizes` and `wide` that comes from one Arrow batch."""
+
+    sizes: np.ndarray
+    wide: np.ndarray | None = None
+
+
+def _count_split(split: SplitId, runs: Iterable[pa.RecordBatch], rules: CountRules) -> CountedSplit:
+    counted = CountedSplit(split)
+    parts: list[_RunSizes] = []
+    kept: list[pa.RecordBatch] = []
+    for run in runs:
+        good = _count_rows(counted, run)
+        if counted.carried_bytes > rules.max_carried_bytes:
+            counted.carried.clear()
+        if "batch" in run.schema.names:
+            kept.append(run)
+        parts.append(_count_queues(counted, run.filter(good) if good is not None else run, rules))
+    if any(run.column("batch").null_count < run.num_rows for run in kept):
+        parts = [_count_units(counted, pa.Table.from_batches(kept), rules)]
+    counted.sizes = _narrowed(np.concatenate([part.sizes for part in parts]))
+    if counted.wide_topics:
+        wide = [np.zeros(len(part.sizes), np.int32) if part.wide is None else part.wide for part in parts]
+        counted.wide = _narrowed(np.concatenate(wide))
+    return counted
+
+
+def _narrowed(numbers: np.ndarray) -> np.ndarray:
+    """Convert non-negative integers to the smallest type that holds them."""
+    return numbers.astype(np.min_scalar_type(int(numbers.max(initial=0))))
+
+
+def rejected_rows(splits: Iterable[CountedSplit], first_row: int = 0) -> np.ndarray:
+    """Join the `rejected` ranges of consecutive splits, as rows of the input in which these begin at `first_row`."""
+    ranges = [np.zeros((0, 2), np.int64)]
+    for split in splits:
+        if split.rejected is not None:
+            ranges.append(split.rejected.astype(np.int64) + first_row)
+        first_row += split.rows
+    return np.concatenate(ranges)
 
 
 def runs_by_split(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[SplitId, Iterator[pa.RecordBatch]]]:
@@ -267,34 +309,34 @@ def _count_arrival(
     counted.arrival = (first, last, in_order)
 
 
-def _count_queues(
-    counted: CountedSplit, run: pa.RecordBatch, rules: CountRules, first_row: int
-) -> np.ndarray | int:
-    """Add an Arrow batch to the per-queue message counts, and return the bytes to add to each row's record size.
+def _count_queues(counted: CountedSplit, run: pa.RecordBatch, rules: CountRules) -> _RunSizes:
+    """Add an Arrow batch of valid rows to the per-queue message counts, and return their sizes.
 
     Delayed and transactional messages store their target queue id as text. Their size was computed for a one-digit id, so
     each further digit adds a byte.
     """
     codes, topics = topic_codes(run.column("topic"))
     queue = chosen_queues(run, codes, topics, rules.queue_nums.of)
-    parked = is_parked(run)
+    parked, wide = is_parked(run), None
+    sizes = run.column("size_bytes").to_numpy(zero_copy_only=False)
     if queue is None and parked is None:
         for code, rows in enumerate(np.bincount(codes, minlength=len(topics)).tolist()):
             counted.turns[topics[code]] += rows
-        return 0
+        return _RunSizes(sizes)
     queue = np.full(len(codes), NO_QUEUE, np.int64) if queue is None else queue
     turning = queue == NO_QUEUE
     if parked is not None:
         explicit = parked & ~turning
         counted.parked_for.update(rows_by_queue(codes[explicit], queue[explicit], topics))
-        _count_parked(counted, run, codes, topics, turning, parked, rules, first_row)
+        wide = _count_parked(counted, run, codes, topics, turning, parked, rules)
+        sizes = sizes + np.where(parked, extra_digits(queue), 0)
     for code, rows in enumerate(np.bincount(codes[turning], minlength=len(topics)).tolist()):
         if rows:
             counted.turns[topics[code]] += rows
     own = ~turning if parked is None else ~turning & ~parked
     places = run.column("places").to_numpy()[own] if "places" in run.schema.names else None
     counted.rows_by_queue.update(rows_by_queue(codes[own], queue[own], topics, places))
-    return 0 if parked is None else np.where(parked, extra_digits(queue), 0)
+    return _RunSizes(sizes, wide)
 
 
 def _count_parked(
@@ -305,25 +347,24 @@ def _count_parked(
     turning: np.ndarray,
     parked: np.ndarray,
     rules: CountRules,
-    first_row: int,
-) -> None:
+) -> np.ndarray:
+    """Count the parked rows per system queue and per round-robin position. Return the rows' values of `wide`."""
     parked_codes, parked_topics = topic_codes(run.column("parked_topic").filter(pa.array(parked)))
     parked_queues = run.column("parked_queue").to_numpy(zero_copy_only=False)[parked].astype(np.int64)
     counted.parked.update(rows_by_queue(parked_codes, parked_queues, parked_topics))
+    wide = np.zeros(len(codes), np.int32)
     for code, topic in enumerate(topics):
         takes_turn = turning & (codes == code)
-        turns = counted.turns[topic] + np.arange(int(takes_turn.sum()))
-        parked_turns = turns[parked[takes_turn]]
-        if not len(parked_turns):
-            continue
         queues = rules.queue_nums.of(topic)
-        counted.parked_turns.update(
-            {(topic, r): n for r, n in Counter((parked_turns % queues).tolist()).items()}
-        )
+        positions = (counted.turns[topic] + np.flatnonzero(parked[takes_turn])) % queues
+        if not len(positions):
+            continue
+        counted.parked_turns.update({(topic, r): n for r, n in Counter(positions.tolist()).items()})
         if queues > 10:
-            rows = first_row + np.flatnonzero(takes_turn & parked)
-            before = counted.wide.get(topic, (np.zeros(0, np.int64), np.zeros(0, np.int64)))
-            counted.wide[topic] = (np.r_[before[0], rows], np.r_[before[1], parked_turns])
+            if topic not in counted.wide_topics:
+                counted.wide_topics[topic] = 1 + sum(map(rules.queue_nums.of, counted.wide_topics))
+            wide[takes_turn & parked] = counted.wide_topics[topic] + positions
+    return wide
 
 
 def is_parked(run: pa.RecordBatch) -> np.ndarray | None:
@@ -350,29 +391,48 @@ def extra_digits(queue: np.ndarray) -> np.ndarray:
     return (np.floor(np.log10(np.maximum(queue, 1)) + 1e-9)).astype(np.int64)
 
 
-def _count_units(counted: CountedSplit, rows: pa.Table, rules: CountRules) -> None:
+def _count_units(counted: CountedSplit, rows: pa.Table, rules: CountRules) -> _RunSizes:
     """Recount a file that contains producer batches, treating each batch as one item with one queue.
 
     `rows` must be the whole file, so that no batch is incomplete.
     """
     counted.turns.clear()
+    counted.wide_topics.clear()
     for queues in (counted.rows_by_queue, counted.parked, counted.parked_for, counted.parked_turns):
         queues.clear()
-    counted.units, bad = units_of(
+    units, bad = units_of(
         rows, rules.queue_nums.of, rules.max_message_bytes, rules.split_batches, rules.max_unit_bytes
     )
-    counted.bad_rows += sum(end - start for start, end, _ in bad)
-    for start, end, reason in bad:
-        counted.bad.extend((row, reason) for row in range(start, end))
-    counted.bad = sorted(counted.bad)[:BAD_ROWS_SHOWN]
-    counted.good_rows = sum(unit.rows for unit in counted.units)
-    counted.size_bytes = sum(unit.size_bytes for unit in counted.units)
-    for unit in counted.units:
+    _count_rejected(counted, bad)
+    counted.has_batches = True
+    counted.good_rows = sum(unit.rows for unit in units)
+    counted.size_bytes = sum(unit.size_bytes for unit in units)
+    continues, turns = np.zeros(rows.num_rows, bool), Counter[str]()
+    for unit in units:
+        continues[unit.first_row + 1 : unit.first_row + unit.rows] = True
         if unit.queue_id is None:
-            counted.turns[unit.topic] += 1
+            if unit.rows > 1:
+                position = turns[unit.topic] % rules.queue_nums.of(unit.topic)
+                counted.batched_turns[unit.topic, position] += unit.rows - 1
+            turns[unit.topic] += 1
+    counted.continues = np.packbits(continues, bitorder="little")
+    return _count_queues(counted, as_rows(units), rules)
+
+
+def _count_rejected(counted: CountedSplit, bad: list[BadRange]) -> None:
+    """Add the rows that are invalid only because their message batch is."""
+    if not bad:
+        return
+    ranges: list[list[int]] = []
+    for start, end, reason in bad:
+        counted.bad_rows += end - start
+        counted.bad.extend((row, reason) for row in range(start, end))
+        if ranges and ranges[-1][1] == start:
+            ranges[-1][1] = end
         else:
-            explicit = counted.rows_by_queue if unit.parked is None else counted.parked_for
-            explicit[unit.topic, unit.queue_id] += unit.rows
+            ranges.append([start, end])
+    counted.bad = sorted(counted.bad)[:BAD_ROWS_SHOWN]
+    counted.rejected = _narrowed(np.array(ranges))
 
 
 def topic_codes(topics: pa.Array) -> tuple[np.ndarray, list[str]]:

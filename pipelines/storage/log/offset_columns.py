@@ -12,18 +12,12 @@ from commitlake.pipelines.engine.spark_internals.catalyst import (
     number_at,
     number_of,
     running_counter,
+    runtime_literal,
     search,
 )
 from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.storage.log.count import CountedSplit, SplitId
-from commitlake.pipelines.storage.log.place import (
-    NO_TURNS,
-    NO_UNITS,
-    CounterRange,
-    Placement,
-    SendUnitOffsets,
-    SplitStarts,
-)
+from commitlake.pipelines.storage.log.place import NO_TURNS, CounterRange, Placement, SplitStarts
 
 # Multipliers that pack a composite key into one long for binary search. The keys are (file, byte position),
 # (split, topic), which is called a pair below, and (pair, queue id).
@@ -39,7 +33,17 @@ def describe_count_mismatch(failure: BaseException) -> str | None:
 
 def is_placed(placement: Placement) -> Column:
     """Match the input rows whose file splits are part of this append."""
-    return _CounterLookup(placement.splits, {}).split >= 0
+    return is_in_splits(placement.splits)
+
+
+def is_in_splits(splits: Iterable[SplitId]) -> Column:
+    """Match the input rows of these file splits."""
+    return _split_number(tuple(sorted(splits))) >= 0
+
+
+def is_in_ranges(row: Column, ranges: np.ndarray) -> Column:
+    """Match the row numbers in ascending half-open ranges, which are given as an array of pairs."""
+    return F.coalesce(row < number_at(ranges[:, 1], last_not_above(ranges[:, 0], row)), F.lit(False))
 
 
 def input_row(splits: Sequence[CountedSplit]) -> Column:
@@ -69,28 +73,27 @@ def with_offsets(messages: DataFrame, placement: Placement) -> DataFrame:
     every counter has reached its end, so no queue has a gap.
     """
     # Spark analyzes the whole plan again for each step, so columns that do not depend on each other share one.
-    starts, units = _CounterLookup(placement.splits, placement.queue_nums), _units(placement)
-    names, has_units = frozenset(messages.columns), len(units.first_rows) > 0
-    one, split, unit, row, chosen = _fixed_columns()
+    starts, names = _CounterLookup(placement.splits, placement.queue_nums), frozenset(messages.columns)
+    one, split, row, chosen = _fixed_columns()
     target = _target_columns(starts.layout, names)
     numbered = {"split": starts.split, "pair": target.pair}
     rows = messages.withColumns({**numbered, "input_row": running_counter(*starts.rows, starts.split, one)})
+    if len(placement.rejected):
+        rows = rows.withColumn("pair", F.when(~is_in_ranges(row, placement.rejected), F.col("pair")))
 
-    # The target queue comes from the send unit, the row itself or round robin, in that order.
-    queue_ids = [*target.explicit, running_counter(*starts.turns, target.turning, one) % target.queue_nums]
-    if has_units:
-        rows = rows.withColumn("unit", _unit_of(row, units))
-        queue_ids.insert(0, number_at(units.chosen_queue_ids, unit))
-    rows = rows.withColumn("chosen_queue_id", F.coalesce(*queue_ids).cast("int"))
+    # The target queue comes from the row itself or from round robin, in which a message batch takes one turn.
+    if placement.continues is None:
+        turn = running_counter(*starts.turns, target.turning, one)
+    else:
+        continues = _bit_at(placement.continues, row - runtime_literal(placement.from_row))
+        turn = running_counter(*starts.turns, target.turning, one - continues) - continues
+    rows = rows.withColumn(
+        "chosen_queue_id", F.coalesce(*target.explicit, turn % target.queue_nums).cast("int")
+    )
 
-    # Queue offsets come from the send unit if there is one, otherwise from a running counter.
     queue_id = target.stored_queue_id
     places = F.col("places").cast("long") if "places" in names else one
     queue_offset = running_counter(*starts.queues, starts.queue(target.stored_pair, queue_id), places)
-    if has_units:
-        in_unit = number_at(units.queue_offsets, unit) + row - number_at(units.first_rows, unit)
-        queue_id = F.coalesce(number_at(units.queue_ids, unit), queue_id).cast("int")
-        queue_offset = F.coalesce(in_unit, queue_offset)
     size_bytes = target.stored_bytes
     bytes_before = running_counter(*starts.bytes, F.when(chosen.isNotNull(), split), size_bytes.cast("long"))
     rows = rows.withColumns(
@@ -115,13 +118,11 @@ class _Layout(NamedTuple):
     """The splits and topics of an append, without their offsets. Consecutive small puts mostly have the same.
 
     Attributes:
-        has_units: Per split, whether it has producer batches.
         pairs: The (split number, topic) pairs that have counters.
         queue_nums: Per pair, the queue count of its topic.
     """
 
     splits: tuple[SplitId, ...]
-    has_units: tuple[bool, ...]
     pairs: tuple[tuple[int, str], ...]
     queue_nums: tuple[int, ...]
 
@@ -130,7 +131,7 @@ class _TargetColumns(NamedTuple):
     """The expressions of `with_offsets` that do not depend on the reserved offsets.
 
     Attributes:
-        pair: The number of the row's (split, topic) pair; null for an invalid row, and in a split with send units.
+        pair: The number of the row's (split, topic) pair; null for an invalid row.
         queue_nums: The queue count of its topic.
         explicit: The queues that the row itself can name.
         turning: Its pair if it takes a round-robin turn.
@@ -150,7 +151,7 @@ class _TargetColumns(NamedTuple):
 
 @per_application
 def _fixed_columns() -> tuple[Column, ...]:
-    return F.lit(1).cast("long"), *map(F.col, ("split", "unit", "input_row", "chosen_queue_id"))
+    return F.lit(1).cast("long"), *map(F.col, ("split", "input_row", "chosen_queue_id"))
 
 
 @per_application
@@ -164,8 +165,6 @@ def _target_columns(layout: _Layout, names: frozenset[str]) -> _TargetColumns:
 
     split = _split_number(layout.splits)
     has_pair = F.col("reason").isNull() if "reason" in names else F.lit(True)
-    if any(layout.has_units):
-        has_pair = has_pair & (number_at(_longs(layout.has_units), split) == 0)
     pair, queue_id, size_bytes = map(F.col, ("pair", "chosen_queue_id", "size_bytes"))
     is_alone, queue_nums = pair.isNotNull(), number_at(_longs(layout.queue_nums), pair)
     # Hashing must match count.chosen_queues.
@@ -202,8 +201,7 @@ class _CounterLookup:
         topics_of = [{*split.turns, *(topic for topic, _ in split.queues)} for split in starts]
         pairs = tuple((number, topic) for number, topics in enumerate(topics_of) for topic in sorted(topics))
         pair_of = {pair: number for number, pair in enumerate(pairs)}
-        has_units = tuple(split.units is not None for split in starts)
-        self.layout = _Layout(keys, has_units, pairs, tuple(queue_nums.get(topic, 1) for _, topic in pairs))
+        self.layout = _Layout(keys, pairs, tuple(queue_nums.get(topic, 1) for _, topic in pairs))
         self.turns = _starts_and_ends(starts[number].turns.get(topic, NO_TURNS) for number, topic in pairs)
         queues = sorted(
             (pair_of[number, topic], queue_id, offsets)
@@ -227,16 +225,10 @@ def _starts_and_ends(counted: Iterable[CounterRange]) -> tuple[np.ndarray, np.nd
     return both[:, 0], both[:, 1]
 
 
-def _units(placement: Placement) -> SendUnitOffsets:
-    """Merge the per-split queue assignments of producer batches into one set of arrays, in input order."""
-    splits = [split.units for split in placement.splits.values() if split.units is not None]
-    return SendUnitOffsets(*map(np.concatenate, zip(NO_UNITS, *splits, strict=True)))
-
-
-def _unit_of(row: Column, units: SendUnitOffsets) -> Column:
-    """Return the index of the producer batch or single message that an input row belongs to, or null."""
-    begun = last_not_above(units.first_rows, row)
-    return F.when(row < number_at(units.end_rows, begun), begun)
+def _bit_at(words: np.ndarray, index: Column) -> Column:
+    """Return bit number `index` of an array of 64-bit words, as a long."""
+    word = number_at(words, F.shiftright(index, 6).cast("int"))
+    return F.getbit(word, (index % 64).cast("int")).cast("long")
 
 
 def last_not_above(ascending: np.ndarray, number: Column) -> Column:

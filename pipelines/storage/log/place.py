@@ -4,18 +4,21 @@ The driver computes each split's start offsets from the counts. The counters in 
 """
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import numpy as np
 
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.log.append import log_offsets_after
-from commitlake.pipelines.storage.log.count import CountedSplit, Queue, SplitId, extra_digits
+from commitlake.pipelines.storage.log.count import CountedSplit, Queue, SplitId, extra_digits, rejected_rows
 from commitlake.pipelines.storage.rocketmq.record import BLANK_BYTES
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets
 from commitlake.pipelines.storage.store.plan import PlannedContents
+
+# The driver expands this many of a split's record sizes at a time to 64 bits.
+CHUNK_ROWS = 2**16
 
 
 class CounterRange(NamedTuple):
@@ -34,36 +37,15 @@ class SplitStarts:
         bytes: Cumulative record bytes since the start of the append, excluding end-of-segment padding.
         turns: Values of each topic's round-robin counter.
         queues: Queue offsets per (topic, queue id).
-        units: If the split has producer batches, the queue and offset of each. Replaces `turns` and `queues`.
     """
 
     rows: CounterRange
     bytes: CounterRange
     turns: Mapping[str, CounterRange] = field(default_factory=dict)
     queues: Mapping[Queue, CounterRange] = field(default_factory=dict)
-    units: SendUnitOffsets | None = None
-
-
-class SendUnitOffsets(NamedTuple):
-    """The queues and queue offsets assigned to an input, as arrays with one element per producer batch or single message.
-
-    Attributes:
-        first_rows: The number of its first input row.
-        end_rows: The number of the input row after its last.
-        queue_ids: The queue in which it is stored. For a delayed or transactional message, this is in a system topic.
-        queue_offsets: The offset of its first message in that queue.
-        chosen_queue_ids: The queue in its target topic.
-    """
-
-    first_rows: np.ndarray
-    end_rows: np.ndarray
-    queue_ids: np.ndarray
-    queue_offsets: np.ndarray
-    chosen_queue_ids: np.ndarray
 
 
 NO_TURNS = CounterRange(0, 0)
-NO_UNITS = SendUnitOffsets(*[np.zeros(0, np.int64)] * 5)
 
 
 @dataclass(frozen=True)
@@ -71,12 +53,14 @@ class Placement:
     """The offset ranges reserved for each input split of one append, and the log's end offsets after it.
 
     Attributes:
-        roll_bytes: Cumulative record bytes at the start of each split and segment, ascending from 0.
+        roll_bytes: Cumulative record bytes at the start of each chunk of a split and each segment, ascending from 0.
         roll_gaps: For each of `roll_bytes`, the amount to add to cumulative bytes to get physical offsets.
         from_row: First input row.
         to_row: End input row, exclusive.
         first_offset: Physical offset of the first message; None if there is none.
         last_offset: Physical offset of the last message; None for message batches, which have only a total size.
+        continues: The splits' `continues` as one array of 64-bit words that begins at `from_row`; None without batches.
+        rejected: The ranges of input rows in invalid message batches. See `rejected_rows`.
     """
 
     splits: Mapping[SplitId, SplitStarts]
@@ -89,6 +73,8 @@ class Placement:
     first_offset: int | None
     last_offset: int | None
     log_offsets: LogOffsets
+    continues: np.ndarray | None
+    rejected: np.ndarray
 
     @property
     def planned(self) -> PlannedContents:
@@ -123,24 +109,20 @@ def place(
     roll_bytes, roll_gaps = [np.zeros(0, np.int64)], [np.zeros(0, np.int64)]
     last_offset = None
     for split in splits:
-        chosen = _unit_queues(split, turns, queue_nums)
-        sizes = _unit_sizes(split, chosen, turns, queue_nums)
-        roll_units, roll_offsets, log_offset = segment_starts(sizes, log_offset, segment_bytes)
-        bytes_before = byte_of_next + np.r_[0, np.cumsum(sizes)]
-        roll_bytes.append(bytes_before[roll_units])
-        roll_gaps.append(roll_offsets - bytes_before[roll_units])
-        if len(sizes):
-            last_offset = log_offset - int(sizes[-1]) if chosen is None else None
-        taken = SplitStarts(
+        first_byte = byte_of_next
+        for sizes in _stored_sizes(split, turns, queue_nums):
+            roll_units, roll_offsets, log_offset = segment_starts(sizes, log_offset, segment_bytes)
+            bytes_before = byte_of_next + np.r_[0, np.cumsum(sizes)]
+            roll_bytes.append(bytes_before[roll_units])
+            roll_gaps.append(roll_offsets - bytes_before[roll_units])
+            last_offset = None if split.has_batches else log_offset - int(sizes[-1])
+            byte_of_next = int(bytes_before[-1])
+        starts[split.id] = SplitStarts(
             CounterRange(row_of_next, row_of_next + split.rows),
-            CounterRange(byte_of_next, int(bytes_before[-1])),
+            CounterRange(first_byte, byte_of_next),
+            *_turn_queues(split, turns, next_offsets, queue_nums),
         )
-        if chosen is not None:
-            starts[split.id] = replace(taken, units=_place_units(split, row_of_next, chosen, next_offsets))
-        else:
-            turns_taken, queues_taken = _turn_queues(split, turns, next_offsets, queue_nums)
-            starts[split.id] = replace(taken, turns=turns_taken, queues=queues_taken)
-        row_of_next, byte_of_next = taken.rows.end, taken.bytes.end
+        row_of_next += split.rows
 
     rows = sum(split.good_rows for split in splits)
     all_bytes, gaps = np.concatenate(roll_bytes), np.concatenate(roll_gaps)
@@ -156,44 +138,40 @@ def place(
         first_offset,
         last_offset,
         log_offsets_after(before, log_offset, store_timestamp, next_offsets),
+        _joined_continues(splits),
+        rejected_rows(splits, from_row),
     )
 
 
-def _unit_queues(
-    split: CountedSplit, turns: dict[str, int], queue_nums: Mapping[str, int]
-) -> np.ndarray | None:
-    """Choose the queue of each producer batch or single message, advancing the round-robin counters in `turns`.
-
-    Returns None if the split has no producer batches.
-    """
-    if split.units is None:
-        return None
-    queue_ids = []
-    for unit in split.units:
-        queue_id = unit.queue_id
-        if queue_id is None:
-            queue_id = turns[unit.topic] % queue_nums[unit.topic]
-            turns[unit.topic] += 1
-        queue_ids.append(queue_id)
-    return np.array(queue_ids, np.int64)
-
-
-def _unit_sizes(
-    split: CountedSplit, chosen: np.ndarray | None, turns: Mapping[str, int], queue_nums: Mapping[str, int]
-) -> np.ndarray:
-    """Return the stored size of each message or producer batch, now that its queue is known.
+def _stored_sizes(
+    split: CountedSplit, turns: Mapping[str, int], queue_nums: Mapping[str, int]
+) -> Iterator[np.ndarray]:
+    """Yield the stored size of each message or message batch in chunks, now that its queue is known.
 
     Delayed and transactional messages store their target queue id as text, so their size depends on its digits.
     """
-    if split.units is not None and chosen is not None:
-        sizes = np.array([unit.size_bytes for unit in split.units], np.int64)
-        parked = np.array([unit.parked is not None for unit in split.units], bool)
-        return sizes + np.where(parked, extra_digits(chosen), 0)
     assert split.sizes is not None, "splits are placed from counts with sizes"
-    sizes = split.sizes.astype(np.int64)
-    for topic, (rows, taken) in split.wide.items():
-        sizes[rows] += extra_digits((turns[topic] + taken) % queue_nums[topic])
-    return sizes
+    queue_ids = [
+        (turns[topic] + np.arange(queue_nums[topic])) % queue_nums[topic] for topic in split.wide_topics
+    ]
+    digits = extra_digits(np.concatenate([[0], *queue_ids]))
+    for first in range(0, len(split.sizes), CHUNK_ROWS):
+        sizes = split.sizes[first : first + CHUNK_ROWS].astype(np.int64)
+        yield sizes if split.wide is None else sizes + digits[split.wide[first : first + CHUNK_ROWS]]
+
+
+def _joined_continues(splits: Sequence[CountedSplit]) -> np.ndarray | None:
+    if all(split.continues is None for split in splits):
+        return None
+    words, row = np.zeros(sum(split.rows for split in splits) // 64 + 1, "<i8"), 0
+    for split in splits:
+        if split.continues is not None:
+            byte, shift = divmod(row, 8)
+            bits = np.unpackbits(split.continues, count=split.rows, bitorder="little")
+            shifted = np.packbits(np.pad(bits, (shift, 0)), bitorder="little")
+            words.view(np.uint8)[byte : byte + len(shifted)] |= shifted
+        row += split.rows
+    return words
 
 
 def segment_starts(
@@ -245,6 +223,8 @@ def _turn_queues(
     rows = Counter(split.rows_by_queue) + split.parked
     for (topic, turn), parked in split.parked_turns.items():
         rows[topic, (turns[topic] + turn) % queue_nums[topic]] -= parked
+    for (topic, turn), batched in split.batched_turns.items():
+        rows[topic, (turns[topic] + turn) % queue_nums[topic]] += batched
     for topic, taken in split.turns.items():
         queues = queue_nums[topic]
         whole_rounds, rest = divmod(taken, queues)
@@ -260,27 +240,6 @@ def _turn_queues(
     }
     next_offsets.update(counts)
     return turns_taken, queues_taken
-
-
-def _place_units(
-    split: CountedSplit, first_row: int, chosen: np.ndarray, next_offsets: Counter[Queue]
-) -> SendUnitOffsets:
-    """Assign the first queue offset of each producer batch or single message in a split, advancing `next_offsets`."""
-    units = split.units or []
-    queue_ids, queue_offsets = [], []
-    for unit, chosen_queue in zip(units, chosen.tolist(), strict=True):
-        queue = unit.parked or (unit.topic, chosen_queue)
-        queue_ids.append(queue[1])
-        queue_offsets.append(next_offsets[queue])
-        next_offsets[queue] += unit.rows
-    first_rows = np.array([first_row + unit.first_row for unit in units], np.int64)
-    return SendUnitOffsets(
-        first_rows,
-        first_rows + np.array([unit.rows for unit in units], np.int64),
-        np.array(queue_ids, np.int64),
-        np.array(queue_offsets, np.int64),
-        chosen,
-    )
 
 
 def running_offsets(sizes: np.ndarray, roll_units: np.ndarray, roll_offsets: np.ndarray) -> np.ndarray:

@@ -8,7 +8,6 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from commitlake.pipelines.storage.log.batches import SendUnit
 from commitlake.pipelines.storage.log.count import (
     BAD_ROWS_SHOWN,
     CountedSplit,
@@ -144,15 +143,14 @@ def test_parked_rows_with_variable_queue_digits_keep_their_position() -> None:
     parked = {"parked_topic": "W", "parked_queue": 0}
     many = {"topic": "many"}
     [split] = counted(batch({}, many, {**many, **parked}), batch({**parked}, {**many, **parked}))
-    assert set(split.wide) == {"many"}  # three queues have one digit
-    rows, turns = split.wide["many"]
-    assert (rows.tolist(), turns.tolist()) == ([2, 4], [1, 2])
+    assert split.wide_topics == {"many": 1}  # three queues have one digit
+    assert split.wide.tolist() == [0, 0, 1 + 1, 0, 1 + 2]
 
 
 def test_of_eleven_queues_one_has_two_digits() -> None:
     parked = {"parked_topic": "W", "parked_queue": 0}
     [split] = counted(batch({"topic": "ten", **parked}, {"topic": "eleven", **parked}))
-    assert set(split.wide) == {"eleven"}
+    assert set(split.wide_topics) == {"eleven"}
 
 
 def test_bad_rows_are_counted_but_take_no_queue_or_space() -> None:
@@ -213,17 +211,13 @@ def test_every_hundredth_arrival_is_sampled_across_batches() -> None:
 def test_each_batch_advances_round_robin_once() -> None:
     rows = [{"wire_bytes": 50, "batch": name} for name in ("a", "a", None, "b", "b")]
     [split] = counted(batch(*rows[:1]), batch(*rows[1:]))  # a batch may lie in two of Arrow's
-    assert split.units == [
-        SendUnit(0, 2, "few", None, 200),
-        SendUnit(2, 1, "few", None, 100),
-        SendUnit(3, 2, "few", None, 200),
-    ]
-    assert (split.turns, split.sizes) == (Counter({"few": 3}), None)
+    assert (split.sizes.tolist(), split.continues.tolist()) == ([200, 100, 200], [0b10010])
+    assert (split.turns, split.batched_turns) == ({"few": 3}, {("few", 0): 1, ("few", 2): 1})
 
 
 def test_unused_batch_column_changes_nothing() -> None:
     [split] = counted(batch({"wire_bytes": 50, "batch": None}, {"wire_bytes": 50, "batch": None}))
-    assert (split.units, list(split.sizes), split.turns) == (None, [100, 100], Counter({"few": 2}))
+    assert (split.has_batches, list(split.sizes), split.turns) == (False, [100, 100], Counter({"few": 2}))
 
 
 def test_parked_message_among_batches_uses_its_parking_queue() -> None:
@@ -239,3 +233,28 @@ def test_rejected_batch_marks_all_its_rows() -> None:
     [split] = counted(batch(*rows, {"wire_bytes": 50, "batch": None}))
     assert (split.good_rows, split.bad_rows, split.size_bytes) == (1, 2, 100)
     assert [(row, "2 topics" in reason) for row, reason in split.bad] == [(0, True), (1, True)]
+    assert split.rejected.tolist() == [[0, 2]]
+
+
+def test_task_returns_arrays_only_up_to_its_limit() -> None:
+    rows = [{"block_start": start, "size_bytes": 300} for start in (0, 0, 64, 64, 128)]
+    splits = counted(batch(*rows), rules=replace(RULES, max_array_bytes=6))
+    assert [split.sizes is not None for split in splits] == [True, False, True]
+    assert [split.size_bytes for split in splits] == [600, 600, 300]
+
+
+@pytest.mark.parametrize(
+    ("row", "most_bytes"),
+    [
+        (lambda n: {}, 2),
+        (lambda n: {"topic": "many", "parked_topic": "W", "parked_queue": 0}, 3),
+        (lambda n: {"wire_bytes": 50, "batch": f"b{n // 2}" if n % 10 < 2 else None}, 2.2),
+    ],
+    ids=["plain", "timers in many queues", "batches among single messages"],
+)
+def test_each_further_row_adds_only_a_few_bytes(row: Any, most_bytes: float) -> None:
+    few, many = (
+        len(pickle.dumps(counted(batch(*[{"size_bytes": 300 + n % 7} | row(n) for n in range(rows)]))))
+        for rows in (4_000, 8_000)
+    )
+    assert (many - few) / 4_000 <= most_bytes + 0.01

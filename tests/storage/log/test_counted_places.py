@@ -10,6 +10,7 @@ import pyarrow as pa
 import pytest
 from pyspark.sql import DataFrame, SparkSession
 
+from commitlake.pipelines.storage.log import place as place_module
 from commitlake.pipelines.storage.log.count import CountedSplit, CountRules, QueueNums, split_counter
 from commitlake.pipelines.storage.log.offset_columns import input_row, is_placed, with_offsets
 from commitlake.pipelines.storage.log.place import Placement, place
@@ -152,7 +153,10 @@ def placed_rows(messages: DataFrame, placement: Placement) -> list[tuple[Any, ..
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seed", [1, 2])
-def test_offsets_match_a_sequential_loop(spark: SparkSession, kind: str, seed: int) -> None:
+def test_offsets_match_a_sequential_loop(
+    spark: SparkSession, monkeypatch: pytest.MonkeyPatch, kind: str, seed: int
+) -> None:
+    monkeypatch.setattr(place_module, "CHUNK_ROWS", 11)
     rows = random_slim(random.Random(f"{kind} {seed}"), KINDS[kind])
     unused = tuple(
         name
