@@ -46,8 +46,9 @@ def deliver(context: JobContext) -> DeliverResult:
     Raises:
         BadInput: If the store is a slave.
     """
+    began_ms = context.now_ms  # what falls due during the run is left for the next one
     result = deliver_due(context)
-    return replace(result, next_due_ms=next_delivery_ms(context, result, context.now_ms))
+    return replace(result, next_due_ms=next_delivery_ms(context, result, began_ms))
 
 
 def next_delivery_ms(context: JobContext, delivered: DeliverResult, after_ms: int) -> int | None:

@@ -62,19 +62,18 @@ def without(properties: Column, *names: str) -> Column:
 
     A string that needs no change keeps its bytes, even if they are not UTF-8.
     """
-    # The pattern starts with a literal and branches by first letter, which matters for a long list of names.
+    # The pattern branches by first letter, which matters for a long list of names.
     by_letter = (
         (letter, "|".join(rf"\Q{name[1:]}\E" for name in own))
         for letter, own in groupby(sorted(names), itemgetter(0))
     )
     named = "|".join(rf"\Q{letter}\E(?:{rests})" for letter, rests in by_letter)
-    named_or_nameless = f"(?:{named})?{NAME_END}[^{PROPERTY_END}]*+"
-    without_value = f"[^{NAME_END}{PROPERTY_END}]*+{NAME_END}?(?={PROPERTY_END})"
-    removed = f"{PROPERTY_END}(?:{named_or_nameless}|{without_value})"
-    end = F.lit(PROPERTY_END)
-    is_unchanged = properties.endswith(end) & ~F.concat(end, properties).rlike(removed)
-    kept = F.substr(F.regexp_replace(F.concat(end, properties, end), removed, ""), F.lit(2))
-    return F.when(is_unchanged, properties).otherwise(kept)
+    entry = f"[^{NAME_END}{PROPERTY_END}]+{NAME_END}[^{PROPERTY_END}]+{PROPERTY_END}"
+    # Matching the runs of entries to keep takes half as long as searching for those to remove.
+    run = f"(?:(?!(?:{named}){NAME_END}){entry})*+"
+    ended = F.concat(properties, F.lit(PROPERTY_END))
+    kept = F.regexp_replace(ended, rf"\G({run})[^{PROPERTY_END}]*{PROPERTY_END}", "$1")
+    return F.when(properties.rlike(rf"\A{run}\z"), properties).otherwise(kept)
 
 
 def _is_whole(piece: Column) -> Column:

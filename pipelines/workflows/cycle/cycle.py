@@ -85,7 +85,7 @@ class Cycle:
         self._defers = False
         self._ends: DataFrame | None = None
         self._source: StateSource | None = None
-        # Of the current round: the log's last append before it, whether it has dispatched, and when it has delivered.
+        # Of the current round: the log's last append before it, whether it has dispatched, and when it began to deliver.
         self._append_before: int | None = None
         self._has_dispatched = False
         self._delivered_ms = 0
@@ -248,9 +248,8 @@ class Cycle:
         """Timers do not overtake the inbox's backlog, which could contain their cancellations."""
         checkpoint = self.dispatcher.checkpoint if self._defers else None
         until_ms = None if self.result.inbox is None else self.result.inbox.drained_to_ms
-        delivered = deliver_due(self.context, checkpoint, until_ms, self._keep_up)
         self._delivered_ms = self.context.now_ms
-        return delivered
+        return deliver_due(self.context, checkpoint, until_ms, self._keep_up)
 
     def _keep_up(self) -> None:
         """Between the appends of a large delivery, a service passes new messages and the delivered ones to its groups."""

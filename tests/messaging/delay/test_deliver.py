@@ -264,6 +264,21 @@ def test_cancellation_applies_across_append_boundaries(
 
 
 @pytest.mark.slow
+def test_idle_run_needs_no_more_jobs_for_more_cancelled_timers(harness, monkeypatch) -> None:
+    store = harness()
+    monkeypatch.setattr(module, "NEXT_DUE_PAGE", 2)
+    store.put(START_MS, timed("waits", 60))
+    scheduler, jobs = store.store.spark.sparkContext._jsc.sc().dagScheduler(), []
+    for keys in ("ab", "cdefghijkl"):
+        cancels = ({**timed(f"not {key}", 10), "cancel_unique_key": key} for key in keys)
+        store.put(START_MS, *(timed(key, 10) for key in keys), *cancels)
+        before = scheduler.numTotalJobs()
+        assert store.deliver(START_MS)["next_due_ms"] == START_MS + 60_000
+        jobs.append(scheduler.numTotalJobs() - before)
+    assert jobs[0] == jobs[1]
+
+
+@pytest.mark.slow
 def test_next_due_time_ignores_cancelled_messages(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:

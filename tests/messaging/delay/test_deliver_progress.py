@@ -160,9 +160,11 @@ def test_each_plan_of_a_run_reads_the_clock(
     monkeypatch.setattr(Run, "now_ms", property(lambda _: clock[-1]))
     monkeypatch.setattr(deliver, "plan_deliver", plan_slowly)
     run = store.commitlake("deliver", "--store", store.store.uri, "--quiet")
-    assert (run.exit_status, run.result["delivered"]) == (0, 4), run.stderr
+    assert (run.exit_status, run.result["delivered"]) == (0, 3), run.stderr
+    assert run.result["next_due_ms"] == START_MS + 20_000  # it has fallen due during the run
     delivered = [row.store_timestamp - START_MS for row in store.rows() if row.topic == "T"]
-    assert delivered == [10_000, 10_000, 20_000, 20_000]
+    assert delivered == [20_000] * 3
+    assert store.commitlake("deliver", "--store", store.store.uri, "--quiet").result["delivered"] == 1
 
 
 @pytest.mark.slow

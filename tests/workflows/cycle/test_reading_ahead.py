@@ -15,7 +15,7 @@ from commitlake.pipelines.messaging.consume.fetching import pacing, tail
 from commitlake.pipelines.messaging.consume.offsets.committed import read_offsets
 from commitlake.pipelines.messaging.consume.push import buffered_reader
 from commitlake.pipelines.messaging.consume.retries import send_back_failures
-from commitlake.pipelines.messaging.delay.deliver import FOLLOWER
+from commitlake.pipelines.messaging.delay.deliver import FOLLOWER, plan_deliver
 from commitlake.pipelines.messaging.retry.backoff import with_backoff
 from commitlake.pipelines.reading.query.kinds import QueryKind, QueryRequest
 from commitlake.pipelines.reading.query.queues import is_up_to_date, read_queues
@@ -293,6 +293,31 @@ def test_delivery_waits_for_a_cancellation_in_the_backlog(queue, project, inbox,
         service.settle()
         service.finish()
     assert project.calls("g") == ["1", "2", "b"]
+
+
+@pytest.mark.slow
+def test_inbox_is_drained_between_the_appends_of_a_large_delivery(queue, project, inbox, monkeypatch):
+    now_ms = time.time_ns() // 1_000_000
+    reminders = [
+        {"topic": "T", "body": key, "unique_key": key, "deliver_at_ms": now_ms - 20_000} for key in "abcd"
+    ]
+    queue.put_messages(queue.spark.createDataFrame(reminders), now_ms=now_ms - 40_000)
+    sends = [{"body": "urgent"}, {"cancel_unique_key": "d", "body": ""}]
+
+    def plan_and_send(snapshot, clock_ms, run_id, backlog, **options):
+        if backlog is not None and sends:  # the reminders are staged, and the first two are being appended
+            while sends:
+                drop(Path(inbox), f"shop-{len(sends)}.jsonl", sends.pop())
+        return plan_deliver(snapshot, clock_ms, run_id, backlog, limit=2, **options)
+
+    monkeypatch.setattr("commitlake.pipelines.messaging.delay.operation.plan_deliver", plan_and_send)
+    with running(queue, project.with_groups(g={}), inbox=inbox) as service:
+        service.round()
+        stored = queue.messages.where("topic = 'T'").orderBy("physical_offset")
+        assert [row.body_text for row in stored.collect()] == ["a", "b", "urgent", "c"]
+        service.settle()
+        service.finish()
+    assert sorted(project.calls("g")) == ["a", "b", "c", "urgent"]
 
 
 @pytest.mark.slow
