@@ -8,16 +8,19 @@ import pyarrow as pa
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.messaging.delay.deliver import (
-    DELIVER,
-    WAITING_KINDS,
+from commitlake.pipelines.messaging.delay.deliver import DELIVER, WAITING_KINDS
+from commitlake.pipelines.messaging.delay.settled import (
+    Extent,
+    delivery_columns,
+    few_with_settled_flag,
+    with_settled_flag,
 )
-from commitlake.pipelines.messaging.delay.settled import delivery_columns, few_with_settled_flag
 from commitlake.pipelines.storage.log.park import HAS_DUE_TIME, is_withdrawn, parked_rows
 from commitlake.pipelines.storage.rocketmq.cancel_bounds import NO_BOUND, bound_sql
 from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.row_filter import between, equal_to
+from commitlake.pipelines.storage.store.scratch import Scratch
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, CUTS
@@ -33,25 +36,41 @@ def message_name(topic: str, unique_key: str) -> Column:
 
 def pending_named(snapshot: Snapshot, names: DataFrame) -> pa.Table:
     """Collect the undelivered, uncancelled messages whose name is in the column `name`. Returns TARGET_COLUMNS."""
+    found = _named(snapshot, names).toArrow()
+    if not found.num_rows:
+        return found.select(TARGET_COLUMNS)
+    return _pending(few_with_settled_flag(snapshot, found, is_whole=False)).toArrow()
+
+
+def join_pending(snapshot: Snapshot, names: DataFrame, scratch: Scratch) -> DataFrame:
+    """Like `pending_named`, for any number of names. The rows stay on the executors."""
+    found = scratch.kept(_named(snapshot, names.select("name")))
+    extent = Extent.of_many(found)
+    return (
+        _pending(with_settled_flag(snapshot, found, extent))
+        if extent.spans
+        else found.select(*TARGET_COLUMNS)
+    )
+
+
+def _named(snapshot: Snapshot, names: DataFrame) -> DataFrame:
     # `parked` can still list expired messages, whose delivery is no longer in the log.
     is_retained = F.col("physical_offset") >= read_log_offsets(snapshot).min_offset
     is_message = F.col("kind").isin(*WAITING_KINDS) & F.col("cancels").isNull()
     scheduled = parked_rows(snapshot, is_retained & is_message).select(
         *delivery_columns(), message_name("real_topic", "unique_key").alias("name")
     )
-    found = scheduled.join(names, "name", "left_semi").toArrow().sort_by("due_ms")
-    if not found.num_rows:
-        return found.select(TARGET_COLUMNS)
-    pending = few_with_settled_flag(snapshot, found, is_whole=False).where(~F.col("is_settled"))
-    return pending.select(*TARGET_COLUMNS).toArrow()
+    return scheduled.join(names, "name", "left_semi")
 
 
-def delivered_since(store: StoreTables, earlier: Snapshot, offsets: pa.ChunkedArray) -> pa.ChunkedArray:
-    """Return those of the scheduled messages at `offsets` that have been delivered since the `earlier` snapshot."""
+def _pending(flagged: DataFrame) -> DataFrame:
+    return flagged.where(~F.col("is_settled")).select(*TARGET_COLUMNS)
+
+
+def delivered_since(store: StoreTables, earlier: Snapshot) -> DataFrame:
+    """Return the `source_offset` of each scheduled message that has been delivered since a snapshot."""
     appended = store.snapshot().read_after(COMMITLOG, earlier.transaction_version(COMMITLOG))
-    wanted = store.spark.createDataFrame(pa.table({"source_offset": offsets}).combine_chunks())
-    delivered = appended.where(F.col("purpose") == DELIVER).join(wanted, "source_offset", "left_semi")
-    return delivered.select("source_offset").toArrow()["source_offset"]
+    return appended.where(F.col("purpose") == DELIVER).select("source_offset")
 
 
 def has_unbounded_cancellations(snapshot: Snapshot, end_offset: int, clean_to: int) -> bool:
@@ -79,7 +98,8 @@ def count_cancelled_on_arrival(snapshot: Snapshot, first_offset: int, end_offset
         snapshot, is_timer & F.col("cancels").isNull() & offset.between(first_offset, end_offset - 1)
     )
     named = arrived.select("due_ms", message_name("real_topic", "unique_key").alias("cancels"))
-    return named.join(earlier, ["due_ms", "cancels"], "left_semi").count()
+    # A broadcast would bring the earlier cancellations to the driver.
+    return named.join(earlier.hint("merge"), ["due_ms", "cancels"], "left_semi").count()
 
 
 def _is_unbounded() -> Column:

@@ -6,6 +6,7 @@ from functools import cached_property
 
 from pyspark.sql import DataFrame, SparkSession
 
+from commitlake.pipelines.engine.runtime.query_size import SMALL_INPUT_BYTES
 from commitlake.pipelines.engine.spark_internals.arrow import MAX_BYTES_PER_BATCH, NO_LIMIT
 from commitlake.pipelines.messaging.inputs.message_values import with_typed_columns
 from commitlake.pipelines.messaging.inputs.messages import MessageInput
@@ -61,10 +62,11 @@ class AcceptedInput:
         """Return a session whose file splits do not depend on which files are read."""
         return self.source.session_with_splits(self.spark, self.whole_files)
 
-    def max_splits(self) -> int:
-        """Return an upper bound on the number of file splits."""
-        whole_splits = self.source.stored_bytes // self.source.split_bytes(self.whole_files)
-        return max(whole_splits + len(self.source.files), 1)
+    def key_shares(self) -> int:
+        """Return among how many splits the driver's room for keys is divided: all of them, unless the input is small."""
+        if self.source.stored_bytes <= SMALL_INPUT_BYTES:
+            return 1
+        return self.source.stored_bytes // self.source.split_bytes(self.whole_files) + len(self.source.files)
 
     def messages(self, files: Sequence[int] | None = None) -> DataFrame:
         """Return the messages to store, without offsets, from the files with these indexes (default: all)."""

@@ -8,45 +8,65 @@ A request spares later messages. The record for a stored message therefore has t
 in the same put has no offset yet, so it is withdrawn instead: the message and its record are stored one millisecond off
 their slot, where no live message can be. The request's own row is withdrawn too.
 
-The driver holds about 100 bytes per request and per matching message.
+For a few requests, the driver holds about 100 bytes per request and per matching message. Many requests are staged and
+joined with `parked` on the executors, which return only a bitmap of the withdrawn rows.
 """
 
+import pickle
 import uuid
-from collections.abc import Callable, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import DataFrame, SparkSession, Window
 from pyspark.sql import functions as F
+from pyspark.sql.pandas.types import from_arrow_schema
+from pyspark.sql.types import StructType
 
+from commitlake.pipelines.engine.runtime.bitmap import Bitmap
+from commitlake.pipelines.engine.spark_internals.catalyst import number_at, search
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.messaging.delay.cancellable import delivered_since, message_name, pending_named
+from commitlake.pipelines.messaging.delay.cancellable import (
+    delivered_since,
+    join_pending,
+    message_name,
+    pending_named,
+)
+from commitlake.pipelines.messaging.produce.cancel_matches import (
+    REQUESTS,
+    SLOTS,
+    TARGETS,
+    CancelOutcome,
+    RequestSample,
+    in_task,
+    match,
+    pickled_outcome,
+    slots_of,
+    withdrawn_of,
+)
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
 from commitlake.pipelines.messaging.produce.divert import cancelled_name, cancels_by_key
+from commitlake.pipelines.messaging.produce.notices import Notice, rows_with
 from commitlake.pipelines.storage.log.offset_columns import input_row
 from commitlake.pipelines.storage.rocketmq.cancel_bounds import BOUND_PREFIX
 from commitlake.pipelines.storage.rocketmq.limits import RECALLED_DUE_MS
 from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
+from commitlake.pipelines.storage.store.scratch import Scratch
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import StoreTables
 
-# `slot` is the due time that a request names. If it is `by_key`, only a recall has one, which is not rounded yet.
-# `request` is its row number in the input.
-REQUESTS = pa.schema({"name": pa.string(), "slot": pa.int64(), "by_key": pa.bool_(), "request": pa.int64()})
-# `row` is the input row number of a message in the same put, which has no `source_offset` yet. It is -1 otherwise.
-TARGETS = pa.schema(
-    {
-        "name": pa.string(),
-        "kind": pa.string(),
-        "due_ms": pa.int64(),
-        "source_offset": pa.int64(),
-        "row": pa.int64(),
-    }
-)
-_NAMED = 5
-WIDEST_SLOT_MS = 1_000
+# Up to this many requests of an input are matched on the driver, which needs fewer Spark jobs and no files.
+FEW_REQUESTS = 20_000
+# About this many requests and messages are in the memory of one task.
+TASK_ROWS = 100_000
+
+_RECORD_ORDER = ("request_min", "due_ms", "is_stored")
 
 
 @dataclass(frozen=True)
@@ -54,54 +74,30 @@ class CancellationRecords:
     """The input rows of a put that carries out requests by key, and the numbers of those for withdrawn messages."""
 
     rows: DataFrame
-    withdrawn: Sequence[int]
+    withdrawn: Bitmap
 
 
 @dataclass(frozen=True)
-class Cancellations:
+class Cancellations(ABC):
     """Requests to cancel, and the messages with their names that were pending in `snapshot` or are in the same put."""
 
     snapshot: Snapshot
-    requests: pa.Table
-    targets: pa.Table
 
-    def records(self, spark: SparkSession) -> CancellationRecords | None:
+    def records(self) -> CancellationRecords | None:
         """Return the records that carry out the requests without a time; None if none is needed."""
-        matches = self._by_key()
-        matches = matches.append_column("is_stored", pc.less(matches["row"], 0))
-        slots = matches.group_by(["name", "due_ms", "is_stored"], use_threads=False).aggregate(
-            [("request", "min")]
-        )
-        if not slots.num_rows:
+        if (slots := self._slots()) is None:
             return None
-        slots = slots.sort_by([(name, "ascending") for name in ("request_min", "due_ms", "is_stored")])
         bound, put_id = read_log_offsets(self.snapshot).next_offset, uuid.uuid4().hex[:16]
         # Erasure treats records that share a unique key as one message.
-        keys = [
-            f"{BOUND_PREFIX}{bound}-{put_id}{number}" if is_stored else None
-            for number, is_stored in enumerate(slots["is_stored"].to_pylist())
-        ]
+        key = F.concat(F.lit(f"{BOUND_PREFIX}{bound}-{put_id}"), F.col("number").cast("string"))
         topic = F.substring_index("name", "+", 1)
-        rows = (
-            spark.createDataFrame(
-                slots.append_column("unique_key", pa.array(keys, pa.string())).combine_chunks()
-            )
-            .coalesce(1)
-            .select(
-                topic.alias("topic"),
-                F.substr("name", F.length(topic) + 2).alias("cancel_unique_key"),
-                F.col("due_ms").alias("deliver_at_ms"),
-                "unique_key",
-            )
+        rows = slots.rows.select(
+            topic.alias("topic"),
+            F.substr("name", F.length(topic) + 2).alias("cancel_unique_key"),
+            F.col("due_ms").alias("deliver_at_ms"),
+            F.when(F.col("is_stored"), key).alias("unique_key"),
         )
-        return CancellationRecords(rows, [number for number, key in enumerate(keys) if key is None])
-
-    def withdrawn_rows(self) -> list[int]:
-        """Return the input rows that are requests by key, or messages that such a request cancels, in ascending order."""
-        messages = self._by_key().filter(pc.field("row") >= 0)["row"]
-        return sorted(
-            {*messages.to_pylist(), *self.requests.filter(pc.field("by_key"))["request"].to_pylist()}
-        )
+        return CancellationRecords(rows, slots.withdrawn)
 
     def report(
         self, context: JobContext, explain: Callable[[list[str]], str] | None = None
@@ -113,61 +109,123 @@ class Cancellations:
         Args:
             explain: Says what has become of the messages with some names, which were no longer pending.
         """
-        matches = match(self.requests, self.targets)
-        if len(stored := matches["source_offset"].drop_null()):
-            lost_race = delivered_since(context.store, self.snapshot, stored).combine_chunks()
-            matches = matches.filter(pc.invert(pc.is_in(matches["source_offset"], lost_race)))
-        missed = self.requests.filter(
-            pc.invert(pc.is_in(self.requests["request"], matches["request"].unique()))
-        )
-        delayed = self.targets.filter(pc.field("kind") == "schedule")["name"].unique()
-        for_levels = self.requests.filter(pc.is_in(self.requests["name"], delayed))
-        if for_levels.num_rows:
+        outcome = self._outcome(context.store)
+        others = outcome.unexplained
+        if outcome.for_levels.count:
             context.warn(
-                f"Messages that wait by delay level cannot be cancelled and will be delivered: {_describe(for_levels)}. "
-                "Only those with delay_ms or deliver_at_ms can."
+                "Messages that wait by delay level cannot be cancelled and will be delivered: "
+                f"{_describe(outcome.for_levels)}. Only those with delay_ms or deliver_at_ms can."
             )
-        others = missed.filter(pc.invert(pc.is_in(missed["name"], delayed)))
-        if others.num_rows and explain is not None:
-            states = explain(others["name"][:_NAMED].to_pylist())
-            context.warn(f"{plural(others.num_rows, 'cancellation')} matched no pending message. {states}")
-        elif others.num_rows:
-            is_timed = not pc.all(others["by_key"]).as_py()
+        if others.count and explain is not None:
             context.warn(
-                f"{plural(others.num_rows, 'cancellation')} matched no pending message: {_describe(others)}. It is "
+                f"{plural(others.count, 'cancellation')} matched no pending message. {explain(others.names)}"
+            )
+        elif others.count:
+            context.warn(
+                f"{plural(others.count, 'cancellation')} matched no pending message: {_describe(others)}. It is "
                 "unknown, delivered or already cancelled"
                 + (
                     ", or due at another time; give only topic and cancel_unique_key to match any time."
-                    if is_timed
+                    if outcome.has_unexplained_time
                     else "."
                 )
                 + " The view message_states shows what has become of each message."
             )
-        return matches.group_by(["source_offset", "row"]).aggregate([]).num_rows, missed.num_rows
+        return outcome.cancelled, outcome.missed
 
-    def _by_key(self) -> pa.Table:
-        return match(self.requests, self.targets).filter(pc.field("by_key"))
+    @abstractmethod
+    def withdrawn_rows(self) -> Bitmap:
+        """Return the input rows that are requests by key, or messages that such a request cancels."""
+
+    @abstractmethod
+    def _slots(self) -> CancellationRecords | None:
+        """Like `records`, but the rows are SLOTS in _RECORD_ORDER, with their `number` in that order."""
+
+    @abstractmethod
+    def _outcome(self, store: StoreTables) -> CancelOutcome:
+        """A timer that was delivered after `snapshot` has won the race, and does not count as cancelled."""
 
 
-def match(requests: pa.Table, targets: pa.Table) -> pa.Table:
-    """Pair each request with the timed messages that it cancels: those in its slot, or by key, those before it."""
-    slot, due_ms, is_earlier = pc.field("slot"), pc.field("due_ms"), pc.field("row") < pc.field("request")
-    # The precision may have changed since the message's due time was rounded up.
-    is_named = slot.is_null() | ((slot <= due_ms) & (due_ms - WIDEST_SLOT_MS < slot))
-    applies = pc.if_else(pc.field("by_key"), is_earlier & is_named, slot == due_ms)
-    timers = targets.filter(pc.field("kind") == "timer")
-    return requests.join(timers, "name", join_type="inner", use_threads=False).filter(applies)
+@dataclass(frozen=True)
+class _FewCancellations(Cancellations):
+    requests: pa.Table
+    targets: pa.Table
+
+    def withdrawn_rows(self) -> Bitmap:
+        return Bitmap.of(withdrawn_of(self.requests, self.targets)["row"])
+
+    def _slots(self) -> CancellationRecords | None:
+        if not (slots := slots_of(self.requests, self.targets)):
+            return None
+        slots = slots.sort_by([(name, "ascending") for name in _RECORD_ORDER])
+        slots = slots.append_column("number", [np.arange(len(slots))]).combine_chunks()
+        withdrawn = Bitmap.of(slots.filter(~pc.field("is_stored"))["number"])
+        return CancellationRecords(self.snapshot.store.spark.createDataFrame(slots).coalesce(1), withdrawn)
+
+    def _outcome(self, store: StoreTables) -> CancelOutcome:
+        targets = self.targets
+        if len(stored := match(self.requests, targets)["source_offset"].drop_null()):
+            wanted = store.spark.createDataFrame(pa.table({"source_offset": stored}).combine_chunks())
+            delivered = (
+                delivered_since(store, self.snapshot).join(wanted, "source_offset", "left_semi").toArrow()
+            )
+            is_delivered = pc.is_in(targets["source_offset"], delivered["source_offset"].combine_chunks())
+            targets = targets.filter(pc.invert(is_delivered))
+        return CancelOutcome.of(self.requests, targets)
+
+
+@dataclass(frozen=True)
+class _ManyCancellations(Cancellations):
+    requests: DataFrame
+    targets: DataFrame
+    tasks: int
+    scratch: Scratch
+
+    def withdrawn_rows(self) -> Bitmap:
+        return Bitmap.collected(self._in_tasks(withdrawn_of, self.targets, "row long"), F.col("row"))
+
+    def _slots(self) -> CancellationRecords | None:
+        slots = self.scratch.kept(self._in_tasks(slots_of, self.targets, from_arrow_schema(SLOTS)))
+        # Each range of requests is numbered by one task, and becomes one file of the records' put.
+        ranged = slots.withColumn("range", F.floor(F.col("request_min") / TASK_ROWS))
+        if not (counts := ranged.groupBy("range").count().toArrow().sort_by("range")):
+            return None
+        ranges, sizes = counts["range"].to_numpy(), counts["count"].to_numpy()
+        file = search(ranges, F.col("range"))
+        in_file = F.row_number().over(Window.partitionBy("range").orderBy(*_RECORD_ORDER)) - 1
+        numbered = ranged.withColumn("number", number_at(np.cumsum(sizes) - sizes, file) + in_file)
+        has_own = not slots.where("NOT is_stored").isEmpty()
+        withdrawn = (
+            Bitmap.collected(numbered.where("NOT is_stored"), F.col("number")) if has_own else Bitmap()
+        )
+        ordered = numbered.repartitionById(len(ranges), file).sortWithinPartitions("number")
+        return CancellationRecords(ordered, withdrawn)
+
+    def _outcome(self, store: StoreTables) -> CancelOutcome:
+        delivered = delivered_since(store, self.snapshot).toDF("delivered")
+        is_delivered = (F.col("source_offset") == F.col("delivered")) & (F.col("kind") == "timer")
+        targets = self.targets.join(delivered, is_delivered, "left_anti")
+        parts = self._in_tasks(pickled_outcome, targets, "outcome binary").collect()
+        return sum((pickle.loads(part.outcome) for part in parts), CancelOutcome())  # trusted: from our tasks
+
+    def _in_tasks(
+        self, function: Callable[[pa.Table, pa.Table], pa.Table], targets: DataFrame, schema: StructType | str
+    ) -> DataFrame:
+        rows = self.requests.unionByName(targets, allowMissingColumns=True)
+        return rows.repartition(self.tasks, "name").mapInArrow(partial(in_task, function), schema)
 
 
 def cancellations_of_names(snapshot: Snapshot, names: list[str]) -> Cancellations:
     """Look up the pending messages with these `TOPIC+UNIQUE_KEY` names."""
     columns = [names, [None] * len(names), [True] * len(names), range(len(names))]
     requests = pa.table(dict(zip(REQUESTS.names, columns, strict=True)), REQUESTS)
-    return Cancellations(snapshot, requests, _stored_targets(snapshot, requests))
+    return _FewCancellations(snapshot, requests, _stored_targets(snapshot, requests))
 
 
-def cancellations_of_input(snapshot: Snapshot, counted: CountedInput, *, is_resumed: bool) -> Cancellations:
-    """Collect the requests of a put's input, and look up their messages in that input and in the store.
+def cancellations_of_input(
+    snapshot: Snapshot, counted: CountedInput, scratch: Scratch, *, is_resumed: bool
+) -> Cancellations:
+    """Read the requests of a put's input, and look up their messages in that input and in the store.
 
     Args:
         is_resumed: Whether some rows are already appended. Messages of other puts were then dealt with before.
@@ -179,8 +237,7 @@ def cancellations_of_input(snapshot: Snapshot, counted: CountedInput, *, is_resu
     name, by_key = cancelled_name(source), cancels_by_key(source)
     recalled_ms = F.col("properties")[RECALLED_DUE_MS] if "properties" in source.columns else F.lit(None)
     slot = F.when(by_key, recalled_ms.try_cast("long")).otherwise(F.col("due_at_ms"))
-    requested = rows.where(name.isNotNull()).select(name, slot, by_key, "row")
-    requests = requested.toDF(*REQUESTS.names).toArrow().cast(REQUESTS).sort_by("request")
+    requested = rows.where(name.isNotNull()).select(name, slot, by_key, "row").toDF(*REQUESTS.names)
     own = rows.where(name.isNull() & F.col("parked_topic").isNotNull() & ~F.col("is_half")).select(
         message_name("topic", "transaction_key").alias("name"),
         F.when(F.col("parked_topic") == SCHEDULE_TOPIC, "schedule").otherwise("timer").alias("kind"),
@@ -188,11 +245,20 @@ def cancellations_of_input(snapshot: Snapshot, counted: CountedInput, *, is_resu
         F.lit(None).cast("long").alias("source_offset"),
         "row",
     )
+    count = rows_with(Notice.CANCELS, counted.splits)
+    if count > FEW_REQUESTS and not counted.given.unique.are_sends:  # an inbox bounds its own batches
+        staged = scratch.kept(requested)
+        named = own.join(staged.select("name"), "name", "left_semi")
+        if not is_resumed:
+            named = named.unionByName(join_pending(snapshot, staged, scratch).withColumn("row", F.lit(-1)))
+        named = scratch.kept(named)
+        return _ManyCancellations(snapshot, staged, named, -(-(count + named.count()) // TASK_ROWS), scratch)
+    requests = requested.toArrow().cast(REQUESTS)
     names = F.broadcast(_names(rows.sparkSession, requests))
     targets = own.join(names, "name", "left_semi").toArrow().cast(TARGETS)
     if not is_resumed:
         targets = pa.concat_tables([_stored_targets(snapshot, requests), targets])
-    return Cancellations(snapshot, requests, targets)
+    return _FewCancellations(snapshot, requests, targets)
 
 
 def _stored_targets(snapshot: Snapshot, requests: pa.Table) -> pa.Table:
@@ -204,9 +270,9 @@ def _names(spark: SparkSession, requests: pa.Table) -> DataFrame:
     return spark.createDataFrame(pa.table({"name": requests["name"].unique()}))
 
 
-def _describe(requests: pa.Table) -> str:
-    names = [name.partition("+") for name in requests["name"][:_NAMED].to_pylist()]
-    more = f" and {requests.num_rows - _NAMED:,} more" if requests.num_rows > _NAMED else ""
+def _describe(requests: RequestSample) -> str:
+    names = [name.partition("+") for name in requests.names]
+    more = f" and {requests.count - len(names):,} more" if requests.count > len(names) else ""
     return (
         ", ".join(f"{key!r} in topic {topic}" if plus else repr(topic) for topic, plus, key in names) + more
     )

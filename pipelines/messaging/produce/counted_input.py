@@ -28,8 +28,8 @@ APPEND_ROWS = 2**25
 MAX_APPENDS_PER_FILE = 8
 # The first pass returns at most what the largest append needs. Other record sizes are collected per append.
 COUNT_AT_ONCE_BYTES = 4 * APPEND_ROWS
-# The driver holds the keys of a put's rows for unique topics, at about 100 bytes per row.
-MAX_KEY_BYTES = 100 * 1024**2
+# Up to this size, at about 100 bytes per row, the keys for unique topics are decided on the driver, which needs fewer jobs.
+MAX_KEY_BYTES = 4 * 1024**2
 
 
 @dataclass(frozen=True)
@@ -158,7 +158,7 @@ class CountedInput:
         missing = [split for split in splits if split.sizes is None]
         if not missing:
             return list(splits)
-        rules = replace(self.rules, max_array_bytes=LONG_MAX)
+        rules = replace(self.rules, max_array_bytes=LONG_MAX, max_carried_bytes=0)
         again = {
             split.id: split for split in _counted(self.given, rules, not self.has_only_good_rows, missing)
         }
@@ -249,7 +249,8 @@ def _counted(
                 is_in_splits(split.id for split in only)
             )
         projected = messages.select(*given.counted_columns(with_reasons))
-        if given.unique.windows and given.unique.limits_keys:
+        # An inbox bounds its own batches.
+        if only is None and given.unique.windows and not given.unique.are_sends:
             counted = _counted_with_limited_keys(projected, given, rules)
         else:
             counted = counted_splits(projected, rules, given.source.is_short)
@@ -260,21 +261,9 @@ def _counted_with_limited_keys(
     projected: DataFrame, given: AcceptedInput, rules: CountRules
 ) -> list[CountedSplit]:
     """Until their total size is known, each split returns its keys only if they fit its share of the limit."""
-    for share in (MAX_KEY_BYTES // given.max_splits(), MAX_KEY_BYTES):
+    for share in (MAX_KEY_BYTES // given.key_shares(), MAX_KEY_BYTES):
         counted = counted_splits(projected, replace(rules, max_carried_bytes=share), given.source.is_short)
-        _expect_keys_fit(counted)
-        if all(split.carried_bytes <= share for split in counted):
+        sizes = [split.carried_bytes for split in counted]
+        if max(sizes, default=0) <= share or sum(sizes) > MAX_KEY_BYTES:
             break
     return counted
-
-
-def _expect_keys_fit(splits: Sequence[CountedSplit]) -> None:
-    key_bytes, rows = sum(split.carried_bytes for split in splits), sum(split.rows for split in splits)
-    if key_bytes > MAX_KEY_BYTES:
-        raise BadInput(
-            f"The input has {rows:,} rows, but one put can compare the unique keys of only about "
-            f"{rows * MAX_KEY_BYTES // key_bytes:,} such rows ({MAX_KEY_BYTES // 1024**2} MiB). Nothing was written. "
-            "Put it in smaller parts: fewer files at a time, or filtered DataFrames. A unique topic also recognizes "
-            "repeats between the parts. For a Delta table, then pass --starting-version to continue with later commits.",
-            code="INPUT_LIMIT_EXCEEDED",
-        )

@@ -5,15 +5,15 @@ its last append, and a repeated put appends nothing.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import NotRequired, TypedDict
 
-import numpy as np
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.bitmap import Bitmap
 from commitlake.pipelines.engine.runtime.method_size import split_method
-from commitlake.pipelines.engine.spark_internals.catalyst import runtime_literal, search
+from commitlake.pipelines.engine.spark_internals.catalyst import runtime_literal
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.produce.accept import final_properties
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
@@ -120,7 +120,7 @@ class Put:
         listed: The counts of the original files. Differs from `counted` if the input was sorted or has a selector.
         is_user_id: Whether the user chose the id, in which case existing appends must be compared with the input.
         journaled: Appends of the batch according to the ingestion journal.
-        withdrawn: The input rows, in ascending order, that are stored outside their timer slots. See `Cancellations`.
+        withdrawn: The input rows that are stored outside their timer slots. See `Cancellations`.
         key_check: The state in which unique topics accepted the rows; None if their rule does not apply.
         has_quarantined: Whether this put, and not an earlier one, has written invalid rows to `rejected_messages`.
     """
@@ -130,7 +130,7 @@ class Put:
     batch_id: str
     is_user_id: bool
     journaled: Mapping[InputRows, int] | None = None
-    withdrawn: Sequence[int] = ()
+    withdrawn: Bitmap = field(default_factory=Bitmap)
     key_check: KeyCheck | None = None
     has_quarantined: bool = False
 
@@ -163,7 +163,8 @@ class Put:
             raise QueuesChangedError
         if self.key_check is not None:
             snapshot.version(QUEUE_BOUNDS)  # must not be newer than the log
-            self.key_check.expect_current(snapshot, self.counted.topics)
+            rows = range(first_row, first_row + sum(split.rows for split in splits))
+            self.key_check.expect_current(snapshot, self.counted.topics, rows)
         found = self.known(snapshot, found)
         log_offsets = found.log_offsets
         first_row, splits = self._next_splits(first_row, splits, found.parts)
@@ -190,7 +191,7 @@ class Put:
         """Return the put after one of its own appends, whose keys do not make its verdicts stale."""
         if self.key_check is None:
             return self
-        return replace(self, key_check=replace(self.key_check, append_seq=placement.log_offsets.append_seq))
+        return replace(self, key_check=self.key_check.after_append(placement.log_offsets.append_seq))
 
     def known(self, snapshot: Snapshot, found: BatchProgress) -> BatchProgress:
         """Return which input rows are already in the log: `found`, refreshed if another writer has committed since.
@@ -258,7 +259,7 @@ class Put:
         if not self.counted.has_only_good_rows:
             placed = placed.where(F.col("physical_offset").isNotNull())
         if self.withdrawn:
-            is_listed = search(np.array(self.withdrawn, np.int64), F.col("input_row")) >= 0
+            is_listed = self.withdrawn.contains(F.col("input_row"))
             placed = with_withdrawals(placed, is_listed, rules.settings["timerPrecisionMs"])
         placed = split_method(placed)
         if may_divert(source):  # the properties then refer to the key up to four times

@@ -1,7 +1,7 @@
 """Put one batch: validate and count its input, sort it if necessary, and append the rows that the log lacks."""
 
 import uuid
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -9,6 +9,7 @@ from typing import Any
 
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.bitmap import Bitmap
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.delay.cancellable import (
@@ -28,7 +29,7 @@ from commitlake.pipelines.messaging.produce.counted_input import (
     count_input,
     overrun_queues,
 )
-from commitlake.pipelines.messaging.produce.micro_batches import current_micro_batch
+from commitlake.pipelines.messaging.produce.key_rows import EarlierAttempt
 from commitlake.pipelines.messaging.produce.notices import Notice, rows_with, warn_of_notices
 from commitlake.pipelines.messaging.produce.put import (
     BatchProgress,
@@ -41,7 +42,6 @@ from commitlake.pipelines.messaging.produce.put import (
 from commitlake.pipelines.messaging.produce.put_topics import PutTopics
 from commitlake.pipelines.messaging.produce.quarantine import first_bad_rows, plan_quarantine
 from commitlake.pipelines.messaging.produce.repeats import (
-    EarlierAttempt,
     KeysChangedError,
     decide_rows,
     leaving_out,
@@ -67,6 +67,7 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.recent_versions import forget_versions
 from commitlake.pipelines.storage.store.replicas import expect_enough_copies
 from commitlake.pipelines.storage.store.role import expect_master, expect_not_mirror
+from commitlake.pipelines.storage.store.scratch import Scratch
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.threads import spark_thread_pool
 from commitlake.schemas import COMMITLOG, QUEUE_BOUNDS
@@ -96,7 +97,7 @@ class PutOptions:
     hook: Any = None
     body_schemas: Mapping[str, SchemaHistory] | None = None
     is_resolved: bool = False
-    withdrawn: Sequence[int] = ()
+    withdrawn: Bitmap = field(default_factory=Bitmap)
     reserve_batch: Callable[[str], object] | None = None
     delays_from_birth: bool = False
     are_sends: bool = False
@@ -200,9 +201,7 @@ def put_input(
         body_schemas=options.body_schemas,
         delays_from_birth=options.delays_from_birth,
     )
-    # The journal, an inbox or a stream's checkpoint would offer the same rows again after every refusal.
-    limits_keys = journaled is None and current_micro_batch(context.spark) is None
-    given = AcceptedInput(context.spark, source, rules, unique=_uniqueness(topics, options, limits_keys))
+    given = AcceptedInput(context.spark, source, rules, unique=_uniqueness(topics, options))
     with ExitStack() as cleanup:
         with spark_thread_pool(context.spark) as thread, context.progress("counting", None, "rows"):
             lookup = thread.submit(read_batch_progress, store.snapshot(), batch_id, journaled)
@@ -223,7 +222,7 @@ def put_input(
                     break
         counted = _revalidate_started_batch(counted, progress, topics, options)
         put = Put(counted, listed, batch_id, is_user_id, journaled, options.withdrawn)
-        prepare = _Preparation(context, options, before_append)
+        prepare = _Preparation(context, options, before_append, Scratch(store, cleanup))
         put, progress = prepare(put, progress, has_cancelled=bool(progress.parts))
         warn_of_notices(context, put.counted.splits)
         if options.reserve_batch is not None:
@@ -259,12 +258,12 @@ def _arranged(
         return arrange(counted, rules, staging, batch_id, options.selects, select)
 
 
-def _uniqueness(topics: PutTopics, options: PutOptions, limits_keys: bool) -> Uniqueness:
+def _uniqueness(topics: PutTopics, options: PutOptions) -> Uniqueness:
     """Select the unique topics that the input can have rows for."""
     windows = {} if options.keeps_repeats else unique_windows(topics.existing)
     only = None if options.input.topic_map else options.input.topic
     return Uniqueness(
-        {topic: ms for topic, ms in windows.items() if only in (None, topic)}, options.are_sends, limits_keys
+        {topic: ms for topic, ms in windows.items() if only in (None, topic)}, options.are_sends
     )
 
 
@@ -275,6 +274,7 @@ class _Preparation:
     context: JobContext
     options: PutOptions
     before_append: Callable[[Put], None] | None
+    scratch: Scratch
 
     def __call__(
         self, put: Put, progress: BatchProgress, *, has_cancelled: bool
@@ -304,7 +304,8 @@ class _Preparation:
                 )
         append_ids = [f"{put.batch_id}:{first}-{end}" for first, end in progress.parts]
         end_row = max((end for _, end in progress.parts), default=0)
-        refused, check = decide_rows(snapshot, counted, EarlierAttempt(append_ids, end_row, has_cancelled))
+        earlier = EarlierAttempt(append_ids, end_row, has_cancelled)
+        refused, check = decide_rows(snapshot, counted, earlier, self.scratch)
         counted = leaving_out(counted, refused)
         listed = put.listed if counted.source.is_staged else counted
         return replace(put, counted=counted, listed=listed, key_check=check), progress
@@ -312,7 +313,7 @@ class _Preparation:
 
 def append_cancellations(context: JobContext, cancellations: Cancellations) -> int | None:
     """Append the records that carry out requests to cancel by key. Returns their end offset, or None if there are none."""
-    if (records := cancellations.records(context.spark)) is None:
+    if (records := cancellations.records()) is None:
         return None
     options = PutOptions(
         InputOptions("parquet"), is_resolved=True, withdrawn=records.withdrawn, keeps_repeats=True
@@ -332,7 +333,7 @@ def _put_with_cancellations(
         snapshot = context.store.snapshot()
         is_resumed = is_resumed or bool(appended_ranges(snapshot, put.batch_id))
         with _detecting_changed_input():
-            cancellations = cancellations_of_input(snapshot, counted, is_resumed=is_resumed)
+            cancellations = cancellations_of_input(snapshot, counted, prepare.scratch, is_resumed=is_resumed)
         append_cancellations(context, cancellations)
         put = replace(put, withdrawn=cancellations.withdrawn_rows())
     counts = _put_counted(context, put, topics, progress, prepare)

@@ -1,48 +1,54 @@
 """Apply the rule of unique topics to a put's input, and notice when the verdicts are out of date.
 
-The counting pass brings the keys to the driver, and refuses a new input with more than MAX_KEY_BYTES. The verdicts hold
-for one version of the log. Each append checks them against later versions, under its compare-and-swap.
+The counting pass brings the keys of a small input to the driver. Those of a large one are staged, and joined with the key
+index on the executors, which return a bitmap of the refused rows. The verdicts hold for one version of the log. Each append
+checks those of its own rows against later versions, under its compare-and-swap.
 
 No verdict is stored. A resumed put finds the rows that it has appended by their keys, and leaves out the others again.
 """
 
-from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
+from itertools import accumulate, pairwise
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
+from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F
+from pyspark.sql.pandas.types import from_arrow_schema
 
-from commitlake.pipelines.messaging.produce.cancellations import WIDEST_SLOT_MS
+from commitlake.pipelines.engine.runtime.bitmap import Bitmap
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
-from commitlake.pipelines.messaging.produce.unique_columns import content_of
+from commitlake.pipelines.messaging.produce.key_rows import (
+    OTHER_RECORD,
+    OWN_RECORD,
+    REFUSED,
+    EarlierAttempt,
+    KeyRow,
+    refused_rows,
+)
+from commitlake.pipelines.messaging.produce.unique_columns import Refusals, content_of
 from commitlake.pipelines.messaging.transaction.halves import settled_before_import
 from commitlake.pipelines.messaging.unique.holders import (
     find_records,
-    holders_among,
     is_any_key_appended,
+    join_records,
+    join_states,
     plain_body,
+    states_among,
 )
-from commitlake.pipelines.messaging.unique.rule import (
-    Cancellation,
-    Holder,
-    Offer,
-    State,
-    Verdict,
-    verdicts_on,
-)
-from commitlake.pipelines.storage.log.count import CARRIED_ROW
+from commitlake.pipelines.storage.log.count import CARRIED, CARRIED_ROW, rejected_rows
 from commitlake.pipelines.storage.log.offset_columns import input_row
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.metadata.unique_windows import Windows, unique_windows
 from commitlake.pipelines.storage.rocketmq.imported import has_imports
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC
+from commitlake.pipelines.storage.store.row_filter import RowFilter
+from commitlake.pipelines.storage.store.scratch import Scratch
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
-
-_ANY_TIME = range(-(2**63), 2**63)
 
 
 class KeysChangedError(Exception):
@@ -56,65 +62,54 @@ class KeyCheck:
     Attributes:
         windows: The windows of the input's unique topics.
         keys: The keys of the accepted rows; None if the input has none.
-        append_seq: The last append of the log that the verdicts take into account.
+        known_appends: The last append that the verdicts take into account, and then the put's own appends.
         holder_offset: The offset of the newest record of an earlier message with one of the input's keys.
     """
 
     windows: Windows
-    keys: pa.Table | None = None
-    append_seq: int = -1
+    keys: pa.Table | DataFrame | None = None
+    known_appends: tuple[int, ...] = ()
     holder_offset: int | None = None
 
-    def expect_current(self, snapshot: Snapshot, topics: frozenset[str]) -> None:
-        """Raise KeysChangedError if the verdicts may not hold in `snapshot`. The put appends to `topics`."""
+    def after_append(self, append_seq: int) -> KeyCheck:
+        """Return the check after one of the put's own appends, whose keys do not make its verdicts stale."""
+        return replace(self, known_appends=(*self.known_appends, append_seq))
+
+    def expect_current(self, snapshot: Snapshot, topics: frozenset[str], rows: range) -> None:
+        """Raise KeysChangedError if the verdicts may not hold in `snapshot`.
+
+        Before the first append, all rows are checked, so that a conflict leaves nothing written. A later append checks
+        only its own `rows`, so that each key is read twice, and not once per append.
+
+        Args:
+            topics: The topics to which the put appends.
+        """
         if not _agree(unique_windows(read_topics(snapshot)), self.windows, topics):
             raise KeysChangedError
-        if not self.keys or self.append_seq == snapshot.transaction_version(COMMITLOG):
+        if self.keys is None:
             return
-        if is_any_key_appended(snapshot, self.keys, self.windows, self.append_seq):
+        known = pairwise([*self.known_appends, snapshot.transaction_version(COMMITLOG) + 1])
+        if not (others := [(before + 1, after - 1) for before, after in known if after > before + 1]):
+            return
+        keys = self.keys
+        if len(self.known_appends) > 1:
+            row = F.col(CARRIED_ROW) if isinstance(keys, DataFrame) else pc.field(CARRIED_ROW)
+            keys = keys.filter((row >= rows.start) & (row < rows.stop))
+        if is_any_key_appended(snapshot, keys, self.windows, RowFilter({"append_seq": others})):
             raise KeysChangedError
-
-
-@dataclass(frozen=True)
-class EarlierAttempt:
-    """What a batch has already done.
-
-    Attributes:
-        append_ids: The ids of its appends.
-        end_row: The input row that those have reached.
-        has_cancelled: Whether its requests to cancel by key have been carried out.
-    """
-
-    append_ids: list[str]
-    end_row: int
-    has_cancelled: bool
 
 
 def decide_rows(
-    snapshot: Snapshot, counted: CountedInput, earlier: EarlierAttempt
-) -> tuple[Mapping[int, Verdict], KeyCheck]:
-    """Return the verdict on each input row that a unique topic refuses. Rows that `counted` has left out stay out."""
-    unique, now_ms = counted.given.unique, counted.given.rules.now_ms
-    windows = {topic: ms for topic, ms in unique.windows.items() if topic in counted.topics}
-    if (keys := _input_keys(counted)) is None:
-        return unique.refused, KeyCheck(windows)
-    since_ms = None if earlier.append_ids else now_ms - max(windows.values())
-    records = find_records(snapshot, keys, windows, since_ms)
-    contested = _with_plain_bodies(counted, _contested(keys, records))
-    is_own = pc.is_in(records["append_id"], pa.array(earlier.append_ids, pa.string()))
-    own, others = records.filter(is_own), records.filter(pc.invert(is_own))
-    holders = holders_among(snapshot, _without_ended_imports(snapshot, others), windows, now_ms)
-    refused = dict(unique.refused)
-    for name, rows in _rows_by_name(contested, own, unique.are_sends, earlier).items():
-        for row, verdict in zip(rows, verdicts_on(rows.values(), holders.get(name, ())), strict=True):
-            if verdict is not Verdict.ACCEPTED:
-                refused[row] = verdict
-    refused |= dict.fromkeys(
-        _left_out_earlier(contested, own, earlier.end_row) - refused.keys(), Verdict.REPEAT
-    )
-    accepted = keys.filter(pc.invert(pc.is_in(keys[CARRIED_ROW], pa.array(list(refused), pa.int64()))))
-    append_seq = snapshot.transaction_version(COMMITLOG)
-    return refused, KeyCheck(windows, accepted, append_seq, pc.max(others["source_offset"]).as_py())
+    snapshot: Snapshot, counted: CountedInput, earlier: EarlierAttempt, scratch: Scratch
+) -> tuple[Refusals, KeyCheck]:
+    """Return the input rows that unique topics refuse, other than those that `counted` has left out already."""
+    windows = {topic: ms for topic, ms in counted.given.unique.windows.items() if topic in counted.topics}
+    if not windows or not any(split.carried_bytes for split in counted.splits):
+        return Refusals(), KeyCheck(windows)
+    decision = _Decision(snapshot, counted, earlier, windows)
+    if all(split.carried or not split.carried_bytes for split in counted.splits):
+        return decision.on_driver()
+    return decision.on_executors(scratch)
 
 
 def with_current_windows(snapshot: Snapshot, counted: CountedInput) -> CountedInput:
@@ -122,39 +117,142 @@ def with_current_windows(snapshot: Snapshot, counted: CountedInput) -> CountedIn
     given, current = counted.given, unique_windows(read_topics(snapshot))
     if _agree(current, given.unique.windows, counted.topics):
         return counted
-    unique = replace(given.unique, windows=current, limits_keys=False)  # the put has begun
-    return counted.counted_again(replace(given, unique=unique))
+    return counted.counted_again(replace(given, unique=replace(given.unique, windows=current)))
 
 
 def _agree(windows: Windows, others: Windows, topics: frozenset[str]) -> bool:
     return all(windows.get(topic) == others.get(topic) for topic in topics)
 
 
-def leaving_out(counted: CountedInput, refused: Mapping[int, Verdict]) -> CountedInput:
-    """Count the input again without the refused rows, unless it is counted that way already."""
-    given = counted.given
-    if refused == given.unique.refused:
+def leaving_out(counted: CountedInput, refused: Refusals) -> CountedInput:
+    """Count the input again without some more rows, if there are any."""
+    if not refused:
         return counted
-    numbered = tuple(replace(split, carried=[]) for split in counted.splits)
-    return counted.counted_again(
-        replace(given, unique=replace(given.unique, refused=refused, splits=numbered))
-    )
+    given, numbered = counted.given, tuple(replace(split, carried=[]) for split in counted.splits)
+    unique = replace(given.unique, refused=given.unique.refused | refused, splits=numbered)
+    return counted.counted_again(replace(given, unique=unique))
 
 
-def _input_keys(counted: CountedInput) -> pa.Table | None:
-    """Join the keys of the valid rows, in input order and with their row numbers in the whole input."""
-    parts, first_row = [], 0
-    for split in counted.splits:
+@dataclass(frozen=True)
+class _Decision:
+    """Gathers the rows that `refused_rows` needs: each contested input row, and the records with its key."""
+
+    snapshot: Snapshot
+    counted: CountedInput
+    earlier: EarlierAttempt
+    windows: Windows
+
+    def on_driver(self) -> tuple[Refusals, KeyCheck]:
+        snapshot, keys = self.snapshot, _carried_keys(self.counted)
+        if not keys:
+            return Refusals(), KeyCheck(self.windows)
+        records = find_records(snapshot, keys, self.windows, self._since_ms)
+        is_own = pc.is_in(records["append_id"], pa.array(self.earlier.append_ids, pa.string()))
+        own, others = records.filter(is_own), records.filter(pc.invert(is_own))
+        contested = _contested(keys, records)
+        if pc.any(contested["is_compressed"]).as_py():
+            plain = _plain_contents(self.counted).toArrow()
+            places = pc.index_in(contested[CARRIED_ROW], plain[CARRIED_ROW].combine_chunks())
+            contested = contested.drop_columns("content").append_column(
+                "content", plain["content"].take(places)
+            )
+        stored = {OWN_RECORD: own.select(["name", "content"]), OTHER_RECORD: self._few_states(others)}
+        parts = [rows.append_column(CARRIED_ROW, pa.repeat(row, len(rows))) for row, rows in stored.items()]
+        rows = pa.concat_tables([contested, *parts], promote_options="default").select(KeyRow._fields)
+        ordered = rows.sort_by([("name", "ascending"), (CARRIED_ROW, "ascending")])
+        found = pa.Table.from_batches(self._refused_rows(ordered.to_batches()), REFUSED)
+        numbers, is_repeat = found["row"].to_numpy(), found["is_repeat"].to_numpy()
+        refused = Refusals(Bitmap.of(numbers), Bitmap.of(numbers[~is_repeat]))
+        accepted = keys.filter(pa.array(~refused.rows.has(keys[CARRIED_ROW])))
+        return refused, self._check(accepted or None, pc.max(others["source_offset"]).as_py())
+
+    def on_executors(self, scratch: Scratch) -> tuple[Refusals, KeyCheck]:
+        snapshot, row = self.snapshot, F.col(CARRIED_ROW)
+        keys = scratch.kept(_input_keys(self.counted))
+        records = join_records(snapshot, keys, self.windows, self._since_ms, scratch)
+        rows, holder_offset = keys, None
+        if "sys_flag" in self.counted.source.columns and not keys.where("is_compressed").isEmpty():
+            rows = keys.drop("content").join(scratch.kept(_plain_contents(self.counted)), CARRIED_ROW)
+        if records is None:
+            rows = rows.withColumns(
+                {"state": F.lit(None).cast("string"), "timer_ms": F.lit(None).cast("long")}
+            )
+        else:
+            is_own = F.col("append_id").isin(self.earlier.append_ids)
+            own, others = records.where(is_own).select("name", "content"), records.where(~is_own)
+            for number, stored in ((OWN_RECORD, own), (OTHER_RECORD, self._many_states(others))):
+                numbered = stored.withColumn(CARRIED_ROW, F.lit(number).cast("long"))
+                rows = rows.unionByName(numbered, allowMissingColumns=True)
+            holder_offset = others.agg(F.max("source_offset")).collect()[0][0]
+        of_key = Window.partitionBy("name").orderBy(row)
+        is_contested = F.lag(row).over(of_key).isNotNull() | F.lead(row).over(of_key).isNotNull()
+        contested = rows.select(*KeyRow._fields, is_contested.alias("is_contested")).where("is_contested")
+        ordered = contested.drop("is_contested").sortWithinPartitions("name", row)
+        found = scratch.kept(ordered.mapInArrow(self._refused_rows, from_arrow_schema(REFUSED)))
+        refused = Refusals(Bitmap.collected(found, row), Bitmap.collected(found.where("NOT is_repeat"), row))
+        return refused, self._check(keys.where(~refused.rows.contains(row)), holder_offset)
+
+    @property
+    def _now_ms(self) -> int:
+        return self.counted.given.rules.now_ms
+
+    @property
+    def _since_ms(self) -> int | None:
+        """A resumed put needs its own records, however old they are."""
+        return None if self.earlier.append_ids else self._now_ms - max(self.windows.values())
+
+    @property
+    def _refused_rows(self) -> Callable[[Iterable[pa.RecordBatch]], Iterator[pa.RecordBatch]]:
+        return partial(refused_rows, are_sends=self.counted.given.unique.are_sends, earlier=self.earlier)
+
+    def _few_states(self, records: pa.Table) -> pa.Table:
+        """A half message holds no key if a broker had ended its transaction before the import, which left no claim."""
+        states = states_among(self.snapshot, records, self.windows, self._now_ms)
+        halves = records.filter(pc.field("topic") == HALF_TOPIC)
+        if not halves or not has_imports(self.snapshot):
+            return states
+        rows = self.snapshot.store.spark.createDataFrame(halves.combine_chunks())
+        ended = settled_before_import(self.snapshot, rows).toArrow()["source_offset"].combine_chunks()
+        state = pc.if_else(pc.is_in(states["source_offset"], ended), None, states["state"])
+        return states.drop_columns("state").append_column("state", state)
+
+    def _many_states(self, records: DataFrame) -> DataFrame:
+        states = join_states(self.snapshot, records, self.windows, self._now_ms)
+        if not has_imports(self.snapshot):
+            return states
+        ended = settled_before_import(self.snapshot, records.where(F.col("topic") == HALF_TOPIC))
+        state = F.when(F.col("settled_as").isNull(), F.col("state"))
+        return states.join(ended, "source_offset", "left").withColumn("state", state)
+
+    def _check(self, accepted: pa.Table | DataFrame | None, holder_offset: int | None) -> KeyCheck:
+        return KeyCheck(
+            self.windows, accepted, (self.snapshot.transaction_version(COMMITLOG),), holder_offset
+        )
+
+
+def _carried_keys(counted: CountedInput) -> pa.Table:
+    """Join the keys that the counting pass has collected, in input order and with their row numbers in the whole input."""
+    parts, first_rows = [], accumulate((split.rows for split in counted.splits), initial=0)
+    for first_row, split in zip(first_rows, counted.splits, strict=False):
         if split.carried:
             part = pa.Table.from_batches(split.carried)
-            rows = part[CARRIED_ROW].to_numpy()
-            part = part.set_column(part.schema.get_field_index(CARRIED_ROW), CARRIED_ROW, [rows + first_row])
-            if split.rejected is not None:
-                is_valid = np.searchsorted(split.rejected.ravel(), rows, side="right") % 2 == 0
-                part = part.filter(pa.array(is_valid))
-            parts.append(part)
-        first_row += split.rows
-    return pa.concat_tables(parts) if any(parts) else None
+            rows = part[CARRIED_ROW].to_numpy() + first_row
+            parts.append(part.set_column(part.schema.get_field_index(CARRIED_ROW), CARRIED_ROW, [rows]))
+    keys = pa.concat_tables(parts)
+    return keys.filter(pa.array(~_rejected_batches(counted).has(keys[CARRIED_ROW])))
+
+
+def _input_keys(counted: CountedInput) -> DataFrame:
+    """Read the rows of `_carried_keys` from the input."""
+    rows = counted.given.messages().withColumn(CARRIED_ROW, input_row(counted.splits))
+    is_valid = F.col("reason").isNull() & ~_rejected_batches(counted).contains(F.col(CARRIED_ROW))
+    return rows.where(is_valid & F.col("own_key").isNotNull()).select(f"{CARRIED}.*", CARRIED_ROW)
+
+
+def _rejected_batches(counted: CountedInput) -> Bitmap:
+    """Return the rows of invalid message batches, which have no `reason` of their own."""
+    ranges = rejected_rows(counted.splits).reshape(-1, 2)
+    return Bitmap.of([row for first, end in ranges.tolist() for row in range(first, end)])
 
 
 def _contested(keys: pa.Table, records: pa.Table) -> pa.Table:
@@ -165,69 +263,9 @@ def _contested(keys: pa.Table, records: pa.Table) -> pa.Table:
     return keys.filter(pc.or_(is_shared, pc.is_in(keys["name"], records["name"].combine_chunks())))
 
 
-def _with_plain_bodies(counted: CountedInput, contested: pa.Table) -> pa.Table:
+def _plain_contents(counted: CountedInput) -> DataFrame:
     """Hash the bodies that the producer has compressed again. That needs Python workers, so the count leaves it out."""
-    if not pc.any(contested["is_compressed"]).as_py():
-        return contested
     body = plain_body(F.col("plain_body"), counted.given.rules.settings["maxUnpackedBytes"])
-    numbered = counted.given.messages().withColumn("row", input_row(counted.splits))
+    numbered = counted.given.messages().withColumn(CARRIED_ROW, input_row(counted.splits))
     keyed = numbered.where(F.col("own_key").isNotNull()).fillna({"sys_flag": 0})
-    hashes = keyed.select("row", content_of(counted.source, body).alias("content")).toArrow()
-    contents = hashes["content"].take(pc.index_in(contested[CARRIED_ROW], hashes["row"].combine_chunks()))
-    return contested.drop_columns("content").append_column("content", contents)
-
-
-def _without_ended_imports(snapshot: Snapshot, records: pa.Table) -> pa.Table:
-    """Drop the half messages whose transactions a broker had ended before the import, which left no claim."""
-    halves = records.filter(pc.field("topic") == HALF_TOPIC).select(
-        ["source_offset", "queue_offset", "append_id"]
-    )
-    if not halves or not has_imports(snapshot):
-        return records
-    ended = settled_before_import(
-        snapshot, snapshot.store.spark.createDataFrame(halves.combine_chunks())
-    ).toArrow()
-    return records.filter(~pc.field("source_offset").isin(ended["source_offset"].combine_chunks()))
-
-
-def _values(rows: pa.Table, *names: str) -> Iterator[tuple]:
-    return zip(*(rows[name].to_pylist() for name in names), strict=True)
-
-
-def _appended_rows(contested: pa.Table, own: pa.Table, end_row: int) -> set[int]:
-    """Match each of the batch's own records with the first input row that has its key and content."""
-    if not own:
-        return set()
-    unmatched, rows = Counter(_values(own, "name", "content")), set()
-    for row, name, content, cancels in _values(contested, CARRIED_ROW, "name", "content", "cancels"):
-        if row < end_row and not cancels and unmatched[name, content]:
-            unmatched[name, content] -= 1
-            rows.add(row)
-    return rows
-
-
-def _left_out_earlier(contested: pa.Table, own: pa.Table, end_row: int) -> set[int]:
-    """Return the contested messages that the batch's appends have passed over, whose keys may have become free since."""
-    passed = contested.filter(pc.field(CARRIED_ROW) < end_row)
-    messages = {row for row, cancels in _values(passed, CARRIED_ROW, "cancels") if not cancels}
-    return messages - _appended_rows(passed, own, end_row)
-
-
-def _rows_by_name(
-    contested: pa.Table, own: pa.Table, are_sends: bool, earlier: EarlierAttempt
-) -> dict[str, dict[int, Offer | Cancellation]]:
-    """Describe the contested rows to the rule, by name and row number."""
-    appended = _appended_rows(contested, own, earlier.end_row)
-    rows: dict[str, dict[int, Offer | Cancellation]] = defaultdict(dict)
-    for row, name, content, is_half, cancels, by_key, due_ms in _values(
-        contested, CARRIED_ROW, "name", "content", "is_half", "cancels", "by_key", "due_ms"
-    ):
-        if not cancels:
-            message = Holder(content, State.OPEN if is_half else State.COMMITTED, due_ms)
-            rows[name][row] = Offer(message, are_sends, row in appended)
-        elif by_key:
-            slots = _ANY_TIME if due_ms is None else range(due_ms, due_ms + WIDEST_SLOT_MS)
-            rows[name][row] = Cancellation(slots, reaches_store=not earlier.has_cancelled)
-        else:
-            rows[name][row] = Cancellation(range(due_ms, due_ms + 1))
-    return rows
+    return keyed.select(CARRIED_ROW, content_of(counted.source, body).alias("content"))

@@ -1,21 +1,18 @@
 """The columns with which a put collects the keys of unique topics, and leaves out the rows that those topics refuse."""
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-import numpy as np
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.bitmap import Bitmap
 from commitlake.pipelines.engine.runtime.method_size import split_method
-from commitlake.pipelines.engine.spark_internals.catalyst import number_at, search
 from commitlake.pipelines.engine.spark_internals.jvm import per_application_by
 from commitlake.pipelines.messaging.inputs.messages import MessageInput
 from commitlake.pipelines.messaging.inputs.values import quoted
 from commitlake.pipelines.messaging.produce.accept import own_unique_key
 from commitlake.pipelines.messaging.produce.divert import cancelled_name, cancels_by_key, may_divert
 from commitlake.pipelines.messaging.unique.keys import content_hash, indexed_word, key_columns
-from commitlake.pipelines.messaging.unique.rule import Verdict
 from commitlake.pipelines.storage.log.count import CARRIED, SKIPPED, CountedSplit
 from commitlake.pipelines.storage.log.offset_columns import input_row
 from commitlake.pipelines.storage.metadata.unique_windows import Windows
@@ -25,20 +22,35 @@ from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC
 
 
 @dataclass(frozen=True)
+class Refusals:
+    """The numbers of the input rows that unique topics do not accept.
+
+    Attributes:
+        conflicts: Those of the `rows` that are invalid. The others are repeats.
+    """
+
+    rows: Bitmap = field(default_factory=Bitmap)
+    conflicts: Bitmap = field(default_factory=Bitmap)
+
+    def __bool__(self) -> bool:
+        return bool(self.rows)
+
+    def __or__(self, other: Refusals) -> Refusals:
+        return Refusals(self.rows | other.rows, self.conflicts | other.conflicts)
+
+
+@dataclass(frozen=True)
 class Uniqueness:
     """How unique topics apply to one input.
 
     Attributes:
         are_sends: Whether the rows are an application's sends, which need no key of their own.
-        limits_keys: Whether too many keys are an error. False if the user could not put the input in smaller parts.
-        refused: The verdict on each input row that is not accepted.
         splits: The input's splits, by which its rows are numbered.
     """
 
     windows: Windows = field(default_factory=dict)
     are_sends: bool = False
-    limits_keys: bool = True
-    refused: Mapping[int, Verdict] = field(default_factory=dict)
+    refused: Refusals = field(default_factory=Refusals)
     splits: tuple[CountedSplit, ...] = ()
 
 
@@ -60,24 +72,19 @@ def with_uniqueness(
         messages = messages.withColumns(added)
     if not unique.refused:
         return messages
-    rows = sorted(unique.refused)
-    is_repeat = np.array([unique.refused[row] is Verdict.REPEAT for row in rows], np.int64)
-    place = F.col("place_of_verdict")
+    row = F.col("row_of_verdict")
     conflict = F.format_string(
         "topic %s is unique, and already has the unique_key %s with another body, tag or due time; to replace a "
         "scheduled message, first `cancel` it",
         "topic",
         quoted(own_unique_key(source)),
     )
-    reason = (
-        F.when(place < 0, F.col("reason")).when(number_at(is_repeat, place) == 1, SKIPPED).otherwise(conflict)
-    )
+    is_refused, is_conflict = unique.refused.rows.contains(row), unique.refused.conflicts.contains(row)
+    reason = F.when(~is_refused, F.col("reason")).when(is_conflict, conflict).otherwise(SKIPPED)
     # A refused row leaves its message batch, which would otherwise be invalid as a whole.
-    batch = {"batch": F.when(place < 0, F.col("batch"))} if "batch" in source.columns else {}
-    placed = messages.withColumn(
-        "place_of_verdict", search(np.array(rows, np.int64), input_row(unique.splits))
-    )
-    return placed.withColumns({"reason": reason, **batch}).drop("place_of_verdict")
+    batch = {"batch": F.when(~is_refused, F.col("batch"))} if "batch" in source.columns else {}
+    numbered = messages.withColumn("row_of_verdict", input_row(unique.splits))
+    return numbered.withColumns({"reason": reason, **batch}).drop("row_of_verdict")
 
 
 def content_of(source: MessageInput, plain_body: Column) -> Column:
@@ -93,7 +100,7 @@ def _own_content(source: MessageInput) -> Column:
 
 @per_application_by(lambda source, topics: (source.columns, may_divert(source), topics))
 def _key_columns(source: MessageInput, topics: tuple[str, ...]) -> tuple[Column, Column, Column, Column]:
-    """Build `own_key`, `own_word`, the struct that the driver gets for each key, and the reason for lacking a key.
+    """Build `own_key`, `own_word`, the struct by which each key is decided, and the reason for lacking a key.
 
     The `own_key` of a cancellation is that of its message, and its `due_ms` is the time that it names.
     """

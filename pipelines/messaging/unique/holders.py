@@ -2,31 +2,51 @@
 
 The key index and the undispatched rows give candidates, and only those are read from the log. A lookup of new keys
 therefore reads no bodies.
+
+For keys on the driver, call `find_records` and then `states_among`. For keys in a DataFrame, `join_records` and
+`join_states` give the same rows, which stay on the executors.
 """
 
 from collections import defaultdict
 from collections.abc import Collection
-from functools import reduce
+from dataclasses import dataclass
+from functools import partial, reduce
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
+from pyspark.sql.pandas.types import from_arrow_schema
 
+from commitlake.pipelines.engine.runtime.bitmap import Bitmap
 from commitlake.pipelines.engine.runtime.query_size import isolated_reads
 from commitlake.pipelines.engine.spark_internals.catalyst import search
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import row_count
 from commitlake.pipelines.messaging.delay.deliver import WAITING_KINDS
-from commitlake.pipelines.messaging.delay.settled import delivery_columns, few_with_settled_flag
-from commitlake.pipelines.messaging.unique.keys import content_hash, real_topic, stored_name
+from commitlake.pipelines.messaging.delay.settled import (
+    Extent,
+    delivery_columns,
+    few_with_settled_flag,
+    with_settled_flag,
+)
+from commitlake.pipelines.messaging.unique.keys import content_hash, indexed_word, real_topic, stored_name
+from commitlake.pipelines.messaging.unique.records import RECORDS, STATES, record_states, states_in
 from commitlake.pipelines.messaging.unique.rule import Holder, State
-from commitlake.pipelines.storage.log.claims import SETTLE, at_offsets, spans_of_offsets, unclaimed_of_many
-from commitlake.pipelines.storage.log.park import parked_messages
+from commitlake.pipelines.storage.log.claims import (
+    NEAR_BYTES,
+    SETTLE,
+    at_offsets,
+    in_spans,
+    spans_of,
+    spans_of_offsets,
+    unclaimed,
+    unclaimed_of_many,
+)
+from commitlake.pipelines.storage.log.park import parked_messages, parked_rows
 from commitlake.pipelines.storage.metadata.unique_windows import Windows
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, PLAIN, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.names import (
-    DISCARD_TOPIC,
     HALF_TOPIC,
     HOLDING_TOPICS,
     SCHEDULE_TOPIC,
@@ -37,6 +57,7 @@ from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append, undispatched
 from commitlake.pipelines.storage.store.row_filter import RowFilter, between, one_of
+from commitlake.pipelines.storage.store.scratch import Scratch, without_broadcasts
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.bodies import decompressed_body, may_be_compressed
 from commitlake.schemas import COMMITLOG, MESSAGE_INDEX
@@ -49,20 +70,8 @@ LARGE_INDEX_ENTRIES = 1_000_000
 # Without any range, the index would be read through Delta, which first runs queries of its own.
 _EVERY_ENTRY = between("key_hash")
 _HOUR_MS, _HASH_VALUES = 3_600_000, 2**31
-
-RECORDS = pa.schema(
-    {
-        "name": pa.string(),
-        "content": pa.int64(),
-        "topic": pa.string(),
-        "real_topic": pa.string(),
-        "source_offset": pa.int64(),
-        "queue_offset": pa.int64(),
-        "store_timestamp": pa.int64(),
-        "due_ms": pa.int64(),
-        "append_id": pa.string(),
-    }
-)
+# A sieve with this many bits per key passes about 6% of the other keys. Its size is limited, because every task gets it.
+_SIEVE_BITS_PER_KEY, _MAX_SIEVE_BITS = 16, 2**24
 
 
 def find_records(
@@ -79,68 +88,89 @@ def find_records(
         offsets = _candidates(snapshot, keys, topics, since_ms)
     if not len(offsets):
         return RECORDS.empty_table()
-    body = F.col("body")
-    if may_be_compressed(snapshot):
-        body = plain_body(body, snapshot.store.settings["maxUnpackedBytes"])
-    is_message = (F.col("topic") != TIMER_TOPIC) | stored_property("TIMER_DEL_UNIQKEY").isNull()
-    # A broker's log can have prepared and rolled-back records in an ordinary topic, where no consumer sees them.
-    is_visible = F.col("topic").isin(*HOLDING_TOPICS) | F.col("sys_flag").bitwiseAND(TRANSACTION_BITS).isin(
-        PLAIN, COMMITTED
-    )
-    found = (
-        rows_at(snapshot, offsets)
-        # Any number of messages can share a word with a key, so these must not reach the driver.
-        .where(is_message & is_visible & _is_among(keys["name_hash"], F.xxhash64(stored_name())))
-        .withColumns({"name": stored_name(), "real_topic": real_topic()})
-        .withColumn("content", content_hash(body, F.col("properties")))
-        .withColumn("source_offset", F.col("physical_offset"))
-        .select(*RECORDS.names)
-        .toArrow()
-        .cast(RECORDS)
-    )
+    # Any number of messages can share a word with a key, so these must not reach the driver.
+    rows = rows_at(snapshot, offsets).where(_is_among(keys["name_hash"], F.xxhash64(stored_name())))
+    found = _as_records(snapshot, rows).select(*RECORDS.names).toArrow().cast(RECORDS)
     return found.filter(pc.is_in(found["name"], keys["name"].combine_chunks())).sort_by("source_offset")
 
 
+def join_records(
+    snapshot: Snapshot, keys: DataFrame, topics: Collection[str], since_ms: int | None, scratch: Scratch
+) -> DataFrame | None:
+    """Like `find_records`, for any number of keys. The rows also have `segment`. Returns None if there is no candidate.
+
+    Args:
+        keys: Several queries read them, so they should come from `scratch`.
+    """
+    stored_topics, hash_columns = _stored_topics(snapshot, topics)
+    if not stored_topics:
+        return None
+    is_needed, later = _is_needed(stored_topics, since_ms), undispatched(snapshot, MESSAGE_INDEX)
+    sieve, found = _Sieve.of(snapshot, keys), []
+    if last_derived_append(snapshot, MESSAGE_INDEX) >= 0:
+        entries = followed_rows(snapshot, MESSAGE_INDEX, _covering_all(snapshot, keys, hash_columns))
+        entries = entries.where(is_needed & sieve.may_have(F.col("key")))
+        found.append(_semi_joined(entries.withColumn("word_hash", F.xxhash64("key")), keys, "word_hash"))
+    if snapshot.may_have(COMMITLOG, unindexed := later & one_of("topic", stored_topics)):
+        found.append(_with_keys(snapshot, keys, unindexed))
+    if not found or not (spans := spans_of(reduce(DataFrame.union, found), "physical_offset")):
+        return None
+    rows = snapshot.read(COMMITLOG, at_offsets(spans) & one_of("topic", stored_topics))
+    may_have_key = real_topic().isin(*topics) & sieve.may_have(indexed_word(stored_property("UNIQ_KEY")))
+    rows = rows.where((is_needed | later.condition()) & has_content() & may_have_key)
+    records = _as_records(snapshot, rows).join(keys.select("name"), "name", "left_semi")
+    return scratch.kept(records.select(*RECORDS.names, "segment"))
+
+
 def is_any_key_appended(
-    snapshot: Snapshot, keys: pa.Table, topics: Collection[str], after_append: int
+    snapshot: Snapshot, keys: pa.Table | DataFrame, topics: Collection[str], appends: RowFilter
 ) -> bool:
-    """Return whether the log has gained a record with one of the keys since an append."""
-    later = between("append_seq", after_append + 1) & one_of("topic", [*topics, *HOLDING_TOPICS])
+    """Return whether some appends, which are ranges of `append_seq`, have a record with one of the keys."""
+    later = appends & one_of("topic", [*topics, *HOLDING_TOPICS])
     return snapshot.may_have(COMMITLOG, later) and not _with_keys(snapshot, keys, later).isEmpty()
+
+
+def states_among(snapshot: Snapshot, records: pa.Table, windows: Windows, now_ms: int) -> pa.Table:
+    """Return whether and how each of the RECORDS holds its key now, as STATES."""
+    is_cancelled = _cancelled_flags(
+        snapshot, records.filter(pc.field("topic").isin([SCHEDULE_TOPIC, TIMER_TOPIC]))
+    )
+    if halves := records.filter(pc.field("topic") == HALF_TOPIC):
+        open_halves = unclaimed_of_many(snapshot, halves, SETTLE)
+        is_cancelled |= dict.fromkeys(open_halves["source_offset"].to_pylist(), False)
+    flags = pa.array(map(is_cancelled.get, records["source_offset"].to_pylist()), pa.bool_())
+    return record_states(records.append_column("is_cancelled", flags), windows, now_ms)
+
+
+def join_states(snapshot: Snapshot, records: DataFrame, windows: Windows, now_ms: int) -> DataFrame:
+    """Like `states_among`, for rows of `join_records`."""
+    halves = records.where(F.col("topic") == HALF_TOPIC)
+    claims = halves.select("source_offset", F.lit(SETTLE).alias("claim"))
+    flags = unclaimed(snapshot, claims, spans_of(halves)).select(
+        "source_offset", F.lit(False).alias("is_cancelled")
+    )
+    scheduled = records.where(F.col("topic").isin(SCHEDULE_TOPIC, TIMER_TOPIC))
+    extent = Extent.of_many(scheduled.withColumn("kind", F.when(F.col("topic") == TIMER_TOPIC, "timer")))
+    if extent.spans:
+        is_near = in_spans("physical_offset", extent.spans) & F.col("real_topic").isin(*windows)
+        near = parked_rows(snapshot, F.col("kind").isin(*WAITING_KINDS) & is_near, extent.due_times)
+        left = with_settled_flag(snapshot, without_broadcasts(near.select(*delivery_columns())), extent)
+        flags = flags.union(left.select("source_offset", "is_settled"))
+    flagged = records.join(flags, "source_offset", "left").drop("append_id", "queue_offset", "segment")
+    return flagged.mapInArrow(
+        partial(states_in, windows=dict(windows), now_ms=now_ms), from_arrow_schema(STATES)
+    )
 
 
 def holders_among(
     snapshot: Snapshot, records: pa.Table, windows: Windows, now_ms: int
 ) -> dict[str, list[Holder]]:
-    """Return the messages among `records` that hold their key now, by name.
-
-    A key is held while its message waits, and for the window after the message has arrived in its topic. A cancelled
-    message counts as having arrived when it was due.
-    """
-    is_cancelled = _cancelled_flags(
-        snapshot, records.filter(pc.field("topic").isin([SCHEDULE_TOPIC, TIMER_TOPIC]))
-    )
-    halves = records.filter(pc.field("topic") == HALF_TOPIC)
-    open_halves = set(
-        unclaimed_of_many(snapshot, halves, SETTLE)["source_offset"].to_pylist() if halves else ()
-    )
+    """Return the messages among `records` that hold their key now, by name."""
     holders = defaultdict(list)
-    names = ("name", "content", "topic", "real_topic", "source_offset", "store_timestamp", "due_ms")
-    for name, content, topic, real, offset, stored_ms, due_ms in zip(
-        *(records[each].to_pylist() for each in names), strict=True
-    ):
-        expired_ms = now_ms - windows[real]
-        if topic == HALF_TOPIC:
-            state, is_held = State.OPEN, offset in open_halves
-        elif topic not in (SCHEDULE_TOPIC, TIMER_TOPIC):
-            state, is_held = State.OPEN if topic == DISCARD_TOPIC else State.COMMITTED, stored_ms > expired_ms
-        elif is_cancelled.get(offset):
-            state, is_held = State.CANCELLED, max(stored_ms, due_ms) > expired_ms
-        else:
-            state, is_held = State.COMMITTED, offset in is_cancelled
-        if is_held:
-            holders[name].append(
-                Holder(content, state, due_ms if topic == TIMER_TOPIC else None, is_stored=True)
+    for each in states_among(snapshot, records, windows, now_ms).to_pylist():
+        if each["state"] is not None:
+            holders[each["name"]].append(
+                Holder(each["content"], State(each["state"]), each["timer_ms"], is_stored=True)
             )
     return holders
 
@@ -154,6 +184,26 @@ def rows_at(snapshot: Snapshot, offsets: np.ndarray) -> DataFrame:
     """Read the log rows at some ascending offsets, except those that are erased or have expired."""
     rows = snapshot.read(COMMITLOG, at_offsets(spans_of_offsets(offsets)))
     return rows.where((search(offsets, F.col("physical_offset")) >= 0) & has_content())
+
+
+def _as_records(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
+    """Keep the log rows that are messages, and add the columns of RECORDS."""
+    body = F.col("body")
+    if may_be_compressed(snapshot):
+        body = plain_body(body, snapshot.store.settings["maxUnpackedBytes"])
+    is_message = (F.col("topic") != TIMER_TOPIC) | stored_property("TIMER_DEL_UNIQKEY").isNull()
+    # A broker's log can have prepared and rolled-back records in an ordinary topic, where no consumer sees them.
+    is_visible = F.col("topic").isin(*HOLDING_TOPICS) | F.col("sys_flag").bitwiseAND(TRANSACTION_BITS).isin(
+        PLAIN, COMMITTED
+    )
+    return rows.where(is_message & is_visible).withColumns(
+        {
+            "name": stored_name(),
+            "real_topic": real_topic(),
+            "content": content_hash(body, F.col("properties")),
+            "source_offset": F.col("physical_offset"),
+        }
+    )
 
 
 def _cancelled_flags(snapshot: Snapshot, scheduled: pa.Table) -> dict[int, bool]:
@@ -174,12 +224,10 @@ def _candidates(
 ) -> np.ndarray:
     """Return the ascending offsets of all log rows that may have one of the keys."""
     last_indexed = last_derived_append(snapshot, MESSAGE_INDEX)
-    used = {topic for (topic, _), end in read_log_offsets(snapshot).next_queue_offsets.items() if end}
-    hash_columns = {f"index_hash_{n}": topic for n, topic in enumerate(HOLDING_TOPICS) if topic in used}
-    stored_topics = [*used.intersection(topics), *hash_columns.values()]
+    stored_topics, hash_columns = _stored_topics(snapshot, topics)
     found = []
     if stored_topics and last_indexed >= 0:
-        hashes = np.unique(np.concatenate([keys[name].to_numpy() for name in ("index_hash", *hash_columns)]))
+        hashes = np.unique(np.concatenate([keys[name].to_numpy() for name in hash_columns]))
         hashes, within = _narrowed(snapshot, hashes.astype(np.int64), stored_topics)
         if len(hashes):
             found.append(_indexed(snapshot, within, hashes, keys, stored_topics, since_ms))
@@ -191,13 +239,23 @@ def _candidates(
     return np.unique(reduce(DataFrame.union, found).toArrow()["physical_offset"].to_numpy())
 
 
+def _stored_topics(snapshot: Snapshot, topics: Collection[str]) -> tuple[list[str], list[str]]:
+    """Return the topics of the log that may have messages for `topics`, and the key columns with their index hashes."""
+    used = {topic for (topic, _), end in read_log_offsets(snapshot).next_queue_offsets.items() if end}
+    holding = {f"index_hash_{n}": topic for n, topic in enumerate(HOLDING_TOPICS) if topic in used}
+    return [*used.intersection(topics), *holding.values()], ["index_hash", *holding]
+
+
+def _index_entries(snapshot: Snapshot) -> int:
+    return row_count(snapshot.listed_files(MESSAGE_INDEX) or ()) or 0
+
+
 def _narrowed(snapshot: Snapshot, hashes: np.ndarray, topics: list[str]) -> tuple[np.ndarray, RowFilter]:
     """Return the hashes that the index may have, and a filter that covers their entries.
 
     If there are too many to name in the filter, a scan without the keys may leave few enough.
     """
-    entries = row_count(snapshot.listed_files(MESSAGE_INDEX) or ()) or 0
-    if entries <= LARGE_INDEX_ENTRIES:
+    if (entries := _index_entries(snapshot)) <= LARGE_INDEX_ENTRIES:
         return hashes, _EVERY_ENTRY
     chance_hits = len(hashes) * entries / _HASH_VALUES
     if len(hashes) > MAX_NAMED_HASHES >= chance_hits:
@@ -218,6 +276,19 @@ def covering(hashes: np.ndarray) -> RowFilter:
     """
     if len(hashes) <= MAX_NAMED_HASHES:
         return one_of("key_hash", hashes.tolist())
+    return _in_ranges_of(hashes)
+
+
+def _covering_all(snapshot: Snapshot, keys: DataFrame, hash_columns: list[str]) -> RowFilter:
+    """Like `covering`, from the least and greatest hash in each range that is too short to be divided."""
+    if _index_entries(snapshot) <= LARGE_INDEX_ENTRIES:
+        return _EVERY_ENTRY
+    hashes = keys.select(F.explode(F.array(*hash_columns)).alias("code"))
+    ends = hashes.groupBy(F.floor(F.col("code") / NEAR_BYTES)).agg(F.min("code"), F.max("code")).toArrow()
+    return _in_ranges_of(np.r_[ends[1].to_numpy(), ends[2].to_numpy()].astype(np.int64))
+
+
+def _in_ranges_of(hashes: np.ndarray) -> RowFilter:
     spans = spans_of_offsets(hashes)
     # Testing wide ranges on each row costs more than they save.
     is_narrow = sum(last - first for first, last in spans) < _HASH_VALUES / 4
@@ -232,20 +303,61 @@ def _indexed(
     stored_topics: list[str],
     since_ms: int | None,
 ) -> DataFrame:
-    is_needed = F.col("topic").isin(*stored_topics) & _is_among(keys["word_hash"], F.xxhash64("key"))
-    if since_ms is not None:
-        # Spark compiles the query again whenever this literal changes.
-        since_ms -= since_ms % _HOUR_MS
-        is_needed &= (F.col("store_timestamp") >= since_ms) | F.col("topic").isin(*HOLDING_TOPICS)
     has_hash = search(hashes, F.col("key_hash").cast("long")) >= 0
+    is_needed = _is_among(keys["word_hash"], F.xxhash64("key")) & _is_needed(stored_topics, since_ms)
     return (
         followed_rows(snapshot, MESSAGE_INDEX, within).where(has_hash & is_needed).select("physical_offset")
     )
 
 
-def _with_keys(snapshot: Snapshot, keys: pa.Table, within: RowFilter) -> DataFrame:
-    has_key = _is_among(keys["name_hash"], F.xxhash64(stored_name()))
-    return snapshot.read(COMMITLOG, within).where(has_key).select("physical_offset")
+def _is_needed(stored_topics: list[str], since_ms: int | None) -> Column:
+    """Match the index entries or log rows of messages that wait, or have arrived in their topic since a time."""
+    is_needed = F.col("topic").isin(*stored_topics)
+    if since_ms is None:
+        return is_needed
+    # Spark compiles the query again whenever this literal changes.
+    since_ms -= since_ms % _HOUR_MS
+    return is_needed & ((F.col("store_timestamp") >= since_ms) | F.col("topic").isin(*HOLDING_TOPICS))
+
+
+def _with_keys(snapshot: Snapshot, keys: pa.Table | DataFrame, within: RowFilter) -> DataFrame:
+    rows, name_hash = snapshot.read(COMMITLOG, within), F.xxhash64(stored_name())
+    if isinstance(keys, DataFrame):
+        return _semi_joined(rows.withColumn("name_hash", name_hash), keys, "name_hash")
+    return rows.where(_is_among(keys["name_hash"], name_hash)).select("physical_offset")
+
+
+def _semi_joined(rows: DataFrame, keys: DataFrame, column: str) -> DataFrame:
+    return (
+        without_broadcasts(rows)
+        .join(keys.select(column), column, "left_semi")
+        .select("segment", "physical_offset")
+    )
+
+
+@dataclass(frozen=True)
+class _Sieve:
+    """A Bloom filter with one hash function, which keeps most rows of a large store out of a join with fewer keys.
+
+    Attributes:
+        set_bits: None if it passes every row.
+    """
+
+    size_bits: int = 0
+    set_bits: Bitmap | None = None
+
+    @classmethod
+    def of(cls, snapshot: Snapshot, keys: DataFrame) -> _Sieve:
+        entries = _index_entries(snapshot)
+        if entries <= LARGE_INDEX_ENTRIES or entries <= 2 * (count := keys.count()):
+            return cls()
+        size_bits = min(max(count, 1) * _SIEVE_BITS_PER_KEY, _MAX_SIEVE_BITS)
+        return cls(size_bits, Bitmap.collected(keys, F.pmod("word_hash", F.lit(size_bits))))
+
+    def may_have(self, word: Column) -> Column:
+        if self.set_bits is None:
+            return F.lit(True)
+        return self.set_bits.contains(F.pmod(F.xxhash64(word), F.lit(self.size_bits)))
 
 
 def _is_among(hashes: pa.ChunkedArray, value: Column) -> Column:

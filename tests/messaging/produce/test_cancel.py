@@ -1,15 +1,21 @@
 """Cancelling scheduled messages by topic and unique key."""
 
+import itertools
+import uuid
+from types import SimpleNamespace
+
 import pyarrow as pa
 import pytest
 
 from commitlake import BadInput, Store
-from commitlake.pipelines.messaging.produce import cancel
-from commitlake.pipelines.messaging.produce.cancellations import REQUESTS, TARGETS, match
+from commitlake.pipelines.messaging.produce import cancel, cancellations
+from commitlake.pipelines.messaging.produce import put_input as putting
+from commitlake.pipelines.messaging.produce.cancel_matches import REQUESTS, TARGETS, match
 from tests.harness import START_MS, WHEEL
 from tests.messaging.produce.input_rows import accepted_rows
 from tests.messaging.produce.puts import put
 from tests.model.log import read_properties
+from tests.stored import log_records
 
 MINUTE_MS, LATER_MS = 60_000, START_MS + 86_400_000
 
@@ -95,7 +101,64 @@ def test_put_cancels_by_key_and_reports_the_rest(harness, tmp_path):
 
 
 @pytest.mark.slow
-def test_request_applies_only_to_earlier_messages(harness, crash_after, tmp_path):
+def test_joins_cancel_as_the_driver_does(harness, monkeypatch, caplog):
+    stored = [timed(key, body=f"stored {key}") for key in "abcdefghijkl"]
+    level = {"topic": "T", "body": "level", "unique_key": "level", "delay_level": 18}
+    rows = [
+        timed("a", 20 * MINUTE_MS),
+        timed("own"),
+        *(
+            {"topic": "T", "cancel_unique_key": key}
+            for key in [*"lkjihgfedcbaa", "own", "level", "gone", "raced"]
+        ),
+        *({"topic": "T", "cancel_unique_key": key} for key in "zyxw"),
+        {"topic": "T", "cancel_unique_key": "in its slot", "deliver_at_ms": LATER_MS},
+        {"topic": "T", "cancel_unique_key": "spared", "deliver_at_ms": LATER_MS},
+        timed("b", body="later"),
+    ]
+    append = putting.append_cancellations
+
+    def history():
+        numbers = itertools.count()
+        for module in (cancellations, putting):
+            monkeypatch.setattr(module, "uuid", SimpleNamespace(uuid4=lambda: uuid.UUID(int=next(numbers))))
+        scenario = harness()
+        store = Store(scenario.store.spark, scenario.store.uri)
+        early = [
+            timed("gone", 1_000),
+            timed("raced", MINUTE_MS),
+            timed("spared"),
+            timed("in its slot", LATER_MS - START_MS),
+        ]
+        store.put_messages(
+            str(scenario.input(*early, *stored, level)), batch_id="stored", dispatch=True, now_ms=START_MS
+        )
+        store.deliver(now_ms=START_MS + 1_000)
+
+        def after_a_delivery(*arguments):
+            store.deliver(now_ms=START_MS + MINUTE_MS)
+            return append(*arguments)
+
+        monkeypatch.setattr(putting, "append_cancellations", after_a_delivery)
+        caplog.clear()
+        result = store.put_messages(
+            str(scenario.input(*rows)), batch_id="requests", now_ms=START_MS + MINUTE_MS
+        )
+        log = [(each.physical_offset, each.due_ms, each.properties) for each in log_records(scenario.store)]
+        return result.cancelled, [each.message for each in caplog.records if each.levelname == "WARNING"], log
+
+    on_driver = history()
+    monkeypatch.setattr(cancellations, "FEW_REQUESTS", 0)
+    monkeypatch.setattr(cancellations, "TASK_ROWS", 10)
+    assert history() == on_driver
+    assert on_driver[0] == 15
+    assert "7 cancellations matched no pending message: 'gone' in topic T, 'raced'" in on_driver[1][1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("few_requests", [0, 100])
+def test_request_applies_only_to_earlier_messages(harness, crash_after, monkeypatch, few_requests):
+    monkeypatch.setattr(cancellations, "FEW_REQUESTS", few_requests)
     scenario = harness()
     scenario.put(START_MS, timed("k", body="stored"))
     request = {"topic": "T", "cancel_unique_key": "k"}

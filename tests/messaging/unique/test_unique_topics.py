@@ -10,12 +10,13 @@ import pytest
 
 from commitlake import BadInput, Producer, Store
 from commitlake.pipelines.messaging.inbox.kept import list_kept
-from commitlake.pipelines.messaging.produce import counted_input, put_input
+from commitlake.pipelines.messaging.produce import accepted_input, counted_input, put_input
 from commitlake.pipelines.messaging.transaction import TransactionState
 from commitlake.pipelines.messaging.unique import holders
 from commitlake.pipelines.storage.store import direct_reads
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.scratch import Scratch
 from commitlake.schemas import STORE_SETTINGS
 from tests.brokers.gateway.serving import serving
 from tests.harness import HALF, START_MS, apply_retention
@@ -70,6 +71,13 @@ class Billing:
 @pytest.fixture
 def billing(spark, new_store, tmp_path):
     return Billing(spark, new_store(**SETTINGS), tmp_path)
+
+
+@pytest.fixture(params=["on the driver", "by joins"])
+def either_way(request, monkeypatch):
+    """Run a test with each way to decide a put's keys."""
+    if request.param == "by joins":
+        monkeypatch.setattr(counted_input, "MAX_KEY_BYTES", 0)
 
 
 def code_of(call, *arguments, **options):
@@ -326,8 +334,9 @@ def test_repeat_leaves_the_rest_of_its_batch_and_a_sorted_input(billing):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("batch_id", [None, "night"])
-def test_resumed_put_leaves_out_the_same_rows(billing, crash_after, batch_id):
+@pytest.mark.parametrize(("batch_id", "key_bytes"), [(None, 1_000), ("night", 1_000), ("night", 0)])
+def test_resumed_put_leaves_out_the_same_rows(billing, crash_after, monkeypatch, batch_id, key_bytes):
+    monkeypatch.setattr(counted_input, "MAX_KEY_BYTES", key_bytes)
     billing.put(row("old"))
     files = [billing.file(row("old"), row("a")), billing.file(row("a"), row("b"))]
     directory = billing.directory / "night"
@@ -363,6 +372,70 @@ def test_append_notices_what_happened_since_its_lookup(billing, monkeypatch, riv
     # The journal has the file as complete, although its batch has no append.
     assert billing.store.put_messages(path, now_ms=START_MS + 3 * HOUR_MS).already == 2
     assert billing.bodies() == ["a", "b"]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("either_way", "crash_after")
+def test_later_append_notices_a_key_that_was_stored_before_an_earlier_one(billing, monkeypatch):
+    files, commit_append, appends = [billing.file(row(key)) for key in "abc"], put_input.commit_append, []
+
+    def with_a_rival(context, planner):
+        appends.append(planner)
+        if len(appends) == 2:
+            billing.store.send("T", "c", unique_key="c", now_ms=START_MS)
+        return commit_append(context, planner)
+
+    monkeypatch.setattr(put_input, "commit_append", with_a_rival)
+    result = billing.store.put_messages(files, now_ms=START_MS)
+    assert (result.appended, result.duplicates) == (2, 1)
+    assert billing.bodies() == ["a", "c", "b"]
+
+
+@pytest.mark.slow
+def test_joins_decide_as_the_driver_does(spark, new_store, tmp_path, monkeypatch):
+    monkeypatch.setattr(holders, "LARGE_INDEX_ENTRIES", 0)
+    billing, hour = Billing(spark, new_store(**SETTINGS), tmp_path), {"delay_ms": HOUR_MS}
+    billing.put(row("expired"), hours=-2)
+    waiting = [row(key, **hour) for key in ("waits", "cancelled", "corrected", "replaced")]
+    others = [row("Aa", keys=" ".join(["x", *map(str, range(80))])), row("x 1"), row("packed", "p" * 50)]
+    halves = [half("open"), half("rolled back")]
+    billing.put(*waiting, *others, *halves, row("delivered", delay_ms=1), row("level", delay_level=18))
+    billing.end("ROLLBACK", "rolled back")
+    billing.store.cancel("T", ["cancelled", "corrected"], now_ms=START_MS)
+    billing.store.deliver(now_ms=START_MS + 1_000)
+    billing.store.dispatch(now_ms=START_MS + 1_000)
+    billing.put(row("undispatched"), hours=0.1)
+    packed = {"body": None, "body_base64": base64.b64encode(zlib.compress(b"p" * 50)).decode(), "sys_flag": 1}
+    accepted = [
+        *(row(key) for key in ("expired", "BB", "x", "open", "new")),
+        half("rolled back"),
+        row("corrected", "other", **hour),
+        {"topic": "T", "cancel_unique_key": "replaced"},
+        row("replaced", "other", **hour),
+        row("in a bad batch"),
+    ]
+    repeats = [
+        *(row(key) for key in ("Aa", "x 1", "delivered", "level", "undispatched", "new")),
+        *waiting[:2],
+        half("open"),
+        row("packed") | packed,
+    ]
+    bad_batch = [row("in a bad batch", batch="b", queue_id=0), row("too", batch="b", queue_id=1)]
+    path = billing.file(*bad_batch, *accepted, *repeats, row("new", "other"), row("waits", "other", **hour))
+
+    def put_into_a_copy(name):
+        store = Store(spark, shutil.copytree(billing.tables.uri, tmp_path / name))
+        result = store.put_messages(
+            path, batch_id="night", on_bad="quarantine", now_ms=START_MS + HOUR_MS // 2
+        )
+        assert (result.appended, result.duplicates, result.rejected) == (len(accepted) - 1, len(repeats), 4)
+        assert not list((tmp_path / name / "_staging").glob("*"))
+        own = [each for each in log_records(store) if each.append_id.startswith("night")]
+        return own, sorted((each.arrival, each.reason) for each in table_rows(store, "rejected_messages"))
+
+    on_driver = put_into_a_copy("driver")
+    monkeypatch.setattr(counted_input, "MAX_KEY_BYTES", 0)
+    assert put_into_a_copy("joins") == on_driver
 
 
 @pytest.mark.slow
@@ -456,21 +529,19 @@ def test_export_reports_the_lost_window_and_imported_messages_hold_their_keys(bi
 
 
 @pytest.mark.slow
-def test_input_with_too_many_keys_is_refused_and_fits_in_parts(billing, monkeypatch):
-    monkeypatch.setattr(counted_input, "MAX_KEY_BYTES", 10_000)
-    rows = [row(str(number)) for number in range(200)]
-    assert code_of(billing.put, *rows) == "INPUT_LIMIT_EXCEEDED"
-    assert (billing.bodies(), table_rows(billing.tables, "ingestions")) == ([], [])
-    assert billing.put(*rows[:100]) == (100, 0, 0)
-    # The first file exceeds its share of the limit, so the keys are collected in a second pass.
-    files = [billing.file(*rows[10:110]), billing.file(rows[0])]
-    result = billing.store.put_messages(files, now_ms=START_MS)
-    assert (result.appended, result.duplicates) == (10, 91)
+def test_file_over_its_share_of_the_keys_is_counted_again(billing, monkeypatch):
+    monkeypatch.setattr(counted_input, "MAX_KEY_BYTES", 15_000)
+    monkeypatch.setattr(accepted_input, "SMALL_INPUT_BYTES", 0)
+    monkeypatch.delattr(Scratch, "kept")
+    rows = [row(str(number)) for number in range(100)]
+    result = billing.store.put_messages([billing.file(*rows), billing.file(rows[0])], now_ms=START_MS)
+    assert (result.appended, result.duplicates) == (100, 1)
 
 
 @pytest.mark.slow
-def test_inbox_is_not_refused_for_its_keys(billing, monkeypatch):
+def test_inbox_keeps_its_keys_on_the_driver(billing, monkeypatch):
     monkeypatch.setattr(counted_input, "MAX_KEY_BYTES", 1)
+    monkeypatch.delattr(Scratch, "kept")
     for key in "aab":
         Producer(billing.inbox).send("T", key, unique_key=key, now_ms=START_MS)
     result = billing.store.drain(billing.inbox, now_ms=START_MS)
