@@ -220,15 +220,17 @@ def _expiring(snapshot: Snapshot, now_ms: int, retention: Retention) -> ExpiryCa
     for table in (CONSUMER_OFFSETS, PROGRESS, *DERIVED, QUEUE_BOUNDS):
         snapshot.version(table)
     found = expiring(snapshot, now_ms, retention)
-    if not (is_slave(snapshot) or is_mirror(snapshot)) or not found.segments:
+    if not (is_slave(snapshot) or is_mirror(snapshot)):
         return found
     # Slaves and mirrors cannot append, so they wait until their source has settled the pending messages.
-    for segment in found.segments:
-        segment_end = segment.start + snapshot.store.settings.segment_bytes
-        if next_pending(snapshot, segment_end, 1, now_ms).num_rows:
-            kept = tuple(each for each in found.segments if each.start < segment.start)
-            reason = f"segment {segment.start} is retained: a replica or mirror cannot re-append its pending messages"
-            return ExpiryCandidates(kept, segment.start, reason)
+    segment_bytes = snapshot.store.settings.segment_bytes
+    while found.segments:
+        pending = next_pending(snapshot, found.segments[-1].start + segment_bytes, 1, now_ms)
+        if not pending.num_rows:
+            break
+        start = pending.column("source_offset")[0].as_py() // segment_bytes * segment_bytes
+        reason = f"segment {start} is retained: a replica or mirror cannot re-append its pending messages"
+        found = ExpiryCandidates(tuple(each for each in found.segments if each.start < start), start, reason)
     return found
 
 

@@ -18,8 +18,14 @@ from commitlake.pipelines.messaging.delay.deliver import (
     log_time_ms,
 )
 from commitlake.pipelines.messaging.delay.imported import roll_times
-from commitlake.pipelines.messaging.delay.settled import delivery_columns, few_with_settled_flag
+from commitlake.pipelines.messaging.delay.settled import (
+    Extent,
+    delivery_columns,
+    few_with_settled_flag,
+    with_settled_flag,
+)
 from commitlake.pipelines.messaging.transaction.halves import ROLL, halves, settled_before_import
+from commitlake.pipelines.storage.log.backlog import FEW_COPIES
 from commitlake.pipelines.storage.log.claims import (
     SETTLE,
     Span,
@@ -30,6 +36,7 @@ from commitlake.pipelines.storage.log.claims import (
 )
 from commitlake.pipelines.storage.log.copies import CopyPlan, copies_of, plan_copies
 from commitlake.pipelines.storage.log.park import parked_rows
+from commitlake.pipelines.storage.log.staged_copies import in_bulk
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.metadata.unique_windows import unique_windows
 from commitlake.pipelines.storage.rocketmq.imported import has_imports
@@ -41,9 +48,6 @@ from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.progress import seen_by
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
-
-# Maximum number of scheduled messages evaluated per batch.
-BATCH_ROWS = 1_000_000
 
 
 def next_pending(snapshot: Snapshot, log_start: int, limit: int, now_ms: int) -> pa.Table:
@@ -66,7 +70,7 @@ def count_pending(snapshot: Snapshot, log_start: int, limit: int, now_ms: int) -
 
 
 def _next_waiting(snapshot: Snapshot, log_start: int, limit: int, now_ms: int) -> pa.Table:
-    """Return the next batch of undelivered scheduled messages below offset `log_start`, earliest due time first.
+    """Return up to `limit` undelivered scheduled messages below offset `log_start`, earliest due time first.
 
     A unique topic's cancelled messages are among them until they are due, because they still hold their keys.
     """
@@ -79,27 +83,27 @@ def _next_waiting(snapshot: Snapshot, log_start: int, limit: int, now_ms: int) -
         .select(*delivery_columns(), "append_seq", F.coalesce(keeps_key, F.lit(False)).alias("keeps_key"))
     )
     candidates = unclaimed(snapshot, waiting, [(0, log_start - 1)])
-    due, offset = F.col("due_ms"), F.col("source_offset")
-    after = F.lit(True)
-    while True:
-        batch = (
-            candidates.where(after).orderBy("due_ms", "source_offset").limit(min(BATCH_ROWS, limit)).toArrow()
-        )
-        if not batch.num_rows:
-            return batch
-        # The batch holds only some rows of its timer slots, so cancellations must be looked up outside it too.
-        left = few_with_settled_flag(snapshot, batch, is_whole=False)
-        is_cancelled = F.col("sent") < F.col("bound")
-        is_kept = ~F.col("is_settled") | (F.col("keeps_key") & is_cancelled)
-        pending = left.where(is_kept).select("source_offset", F.col("due_ms").alias("order"))
-        needed = pending.unionByName(_cancels_needed(snapshot, left, log_start))
-        spans = spans_of_offsets(batch.column("source_offset").to_numpy())
-        found = _in_log(snapshot, needed, spans).toArrow()
-        if found.num_rows:
-            return found
-        last = batch.slice(batch.num_rows - 1).to_pylist()[0]
-        is_later = (due == last["due_ms"]) & (offset > last["source_offset"])
-        after = (due > last["due_ms"]) | is_later
+    # The extra row shows whether there are more than a few.
+    few = candidates.orderBy("due_ms", "source_offset").limit(FEW_COPIES + 1).toArrow()
+    if not few.num_rows:
+        return few
+    if few.num_rows > FEW_COPIES:
+        extent = Extent.of_many(waiting)
+        needed = _needed(snapshot, with_settled_flag(snapshot, waiting, extent), extent.spans, log_start)
+        return in_bulk(needed).orderBy("order", "source_offset").limit(limit).toArrow()
+    # A timer slot can also have rows in later segments, so cancellations must be looked up there too.
+    flagged = few_with_settled_flag(snapshot, few, is_whole=False)
+    needed = _needed(snapshot, flagged, spans_of_offsets(few.column("source_offset").to_numpy()), log_start)
+    return needed.toArrow().sort_by([("order", "ascending"), ("source_offset", "ascending")])[:limit]
+
+
+def _needed(snapshot: Snapshot, flagged: DataFrame, spans: Sequence[Span], log_start: int) -> DataFrame:
+    """Select the `source_offset` and `order` of the rows from `with_settled_flag` that must survive retention."""
+    is_kept = ~F.col("is_settled")
+    if "bound" in flagged.columns:  # otherwise nothing is cancelled
+        is_kept |= F.col("keeps_key") & (F.col("sent") < F.col("bound"))
+    pending = flagged.where(is_kept).select("source_offset", F.col("due_ms").alias("order"))
+    return _in_log(snapshot, pending.unionByName(_cancels_needed(snapshot, flagged, log_start)), spans)
 
 
 def _cancels_needed(snapshot: Snapshot, rows: DataFrame, log_start: int) -> DataFrame:
