@@ -6,16 +6,16 @@ dead letter is also skipped if a redrive with any other id has sent it to the sa
 
 import hashlib
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import TypedDict
 
-import numpy as np
-import pyarrow as pa
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.retry.send_back import with_oversized_marked
+from commitlake.pipelines.storage.log.backlog import FEW_COPIES, Backlog, Selection, StagedRows
 from commitlake.pipelines.storage.log.claims import Span
-from commitlake.pipelines.storage.log.copies import MAX_COPIES_PER_APPEND, copies_of, plan_copies
+from commitlake.pipelines.storage.log.copies import copies_of, plan_copies
 from commitlake.pipelines.storage.log.park import LEVEL_LIST
 from commitlake.pipelines.storage.metadata.topics import TopicConfig
 from commitlake.pipelines.storage.rocketmq.flags import TRANSACTION_BITS
@@ -24,15 +24,16 @@ from commitlake.pipelines.storage.rocketmq.properties import property_value, wit
 from commitlake.pipelines.storage.rocketmq.record import property_pair, with_store_host_bit
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.storage.store.row_filter import RowFilter, between
+from commitlake.pipelines.storage.store.row_filter import EVERY_ROW, RowFilter, between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
 REDRIVE = "redrive"
 # Separates a group's name from the redrive id in a claim. Neither can contain it.
 GROUP_SEPARATOR = "#"
-# The columns by which the selected messages are appended.
-SEQUENCE = ("order", "source_offset", "claim")
+# The columns of a selected message that its new row needs, and those that `not_redriven` needs as well.
+_CHOSEN_COLUMNS = ("source_offset", "claim", "target", "original_topic", "original_queue", "order")
+PENDING_COLUMNS = (*_CHOSEN_COLUMNS, "once_per_group", "once_per_topic")
 # Delay and transaction properties of the source, which must not take effect again.
 REMOVED_PROPERTIES = (
     "DELAY", LEVEL_LIST, "REAL_TOPIC", "REAL_QID", "TRAN_MSG", "TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS",
@@ -53,9 +54,16 @@ def claim_without_group(claim: str) -> Column:
     return F.substring_index(claim, GROUP_SEPARATOR, 1)
 
 
-def not_redriven(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span]) -> DataFrame:
-    """Drop the rows from `select_messages` that an earlier redrive has dealt with. `spans` cover their offsets."""
-    if (earlier := _earlier_redrives(snapshot, spans)) is None:
+def not_redriven(
+    snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span], within: RowFilter = EVERY_ROW
+) -> DataFrame:
+    """Drop the rows from `select_messages` that an earlier redrive has dealt with.
+
+    Args:
+        spans: Ranges that cover the rows' offsets.
+        within: The part of the log to search.
+    """
+    if (earlier := _earlier_redrives(snapshot, spans, within)) is None:
         return rows
     has_same_id = claim_without_group("claim") == claim_without_group("earlier_claim")
     is_done = (
@@ -74,9 +82,11 @@ def count_repeats(snapshot: Snapshot, pending: DataFrame, spans: Sequence[Span])
     return pending.join(earlier, is_repeat, "left_semi").count()
 
 
-def _earlier_redrives(snapshot: Snapshot, spans: Sequence[Span]) -> DataFrame | None:
+def _earlier_redrives(
+    snapshot: Snapshot, spans: Sequence[Span], within: RowFilter = EVERY_ROW
+) -> DataFrame | None:
     """Read the redrives of the messages in `spans`. None if metadata shows that there is none."""
-    of_sources = between("claim") & RowFilter({"source_offset": spans})
+    of_sources = within & between("claim") & RowFilter({"source_offset": spans})
     if not snapshot.may_have(COMMITLOG, of_sources):
         return None
     redrives = snapshot.read(COMMITLOG, of_sources).where(F.col("purpose") == REDRIVE)
@@ -95,76 +105,75 @@ def _reaches_same_group() -> Column:
     )
 
 
+@dataclass(frozen=True)
+class PendingRedrive(Selection):
+    """The selected messages that had yet to be redriven at a version of the log.
+
+    Attributes:
+        rows: Rows from `in_key_order`, with at least PENDING_COLUMNS.
+        count: Their number.
+        spans: Offset ranges that cover them.
+        claims: Their distinct claims, sorted. A message has several if it is an oversized dead letter of several groups.
+        append_seq: The log's transaction version at which they were pending.
+        topics: The configuration of each target.
+    """
+
+    rows: DataFrame
+    count: int
+    spans: Sequence[Span]
+    claims: Sequence[str]
+    append_seq: int
+    topics: Mapping[str, TopicConfig]
+    settings: Settings
+
+    def choose(self, snapshot: Snapshot) -> DataFrame:
+        rows = not_redriven(snapshot, self.rows, self.spans, between("append_seq", self.append_seq + 1))
+        columns = [F.lit(REDRIVE).alias("purpose")]
+        if len(self.claims) > 1:
+            rank = F.array_position(F.lit(list(self.claims)), F.col("claim"))
+            columns.append(rank.cast("int").alias("rank"))
+        return rows.select(*_CHOSEN_COLUMNS, *columns)
+
+    def copy(self, rows: DataFrame) -> DataFrame:
+        return with_oversized_marked(redriven_copies(rows, self.topics, self.settings), self.settings)
+
+    def is_overtaken(self, snapshot: Snapshot, staged: StagedRows) -> bool:
+        """A redrive with any id may count, so `choose` has to decide again."""
+        later = staged.later_copies(snapshot)
+        return later is not None and staged.meet(later.where(F.col("purpose") == REDRIVE), "source_offset")
+
+
 class RedriveStep(TypedDict):
     redriven: int
     oversized: int
-    more: int | None
+    more: Backlog[PendingRedrive] | None
 
 
 def plan_redrive(
     snapshot: Snapshot,
-    rows: DataFrame,
-    spans: Sequence[Span],
-    at_most: int,
-    topics: Mapping[str, TopicConfig],
+    pending: PendingRedrive,
     now_ms: int,
     append_id: str,
-    from_order: int | None = None,
-    limit: int = MAX_COPIES_PER_APPEND,
+    backlog: Backlog[PendingRedrive] | None = None,
+    limit: int | None = None,
 ) -> Plan[RedriveStep]:
-    """Plan one append that republishes up to `limit` selected messages, oldest first, skipping those already done.
+    """Plan one append that republishes selected messages, oldest first, skipping those already done. See `commit_copies`.
+
+    Any append conflicts with this plan, so concurrent redrives with different ids cannot both take a dead letter.
 
     Args:
-        rows: Rows from `in_key_order`.
-        spans: Offset ranges that cover the rows.
-        at_most: An upper bound on their number.
-
-    Returns:
-        A plan whose result has the counts `redriven` and `oversized`, and `more`: the next `from_order`, or None after
-        the last append.
+        backlog: What the run's previous plan has left.
+        limit: About how many messages an append takes, if not the default.
     """
-    if from_order is not None:
-        rows = rows.where(F.col("order") >= from_order)
-    # Any append conflicts with this plan, so concurrent redrives with different ids cannot both take a dead letter.
-    pending = not_redriven(snapshot, rows, spans).select(
-        "source_offset",
-        "claim",
-        "target",
-        "original_topic",
-        "original_queue",
-        "order",
-    )
-    chosen = (pending if at_most <= limit else pending.orderBy(*SEQUENCE).limit(limit + 1)).toArrow()
-    more = None
-    if chosen.num_rows > limit:
-        # The next append resumes after an original, so this one takes all rows of its last, such as one per group.
-        last = chosen.column("order")[limit - 1].as_py()
-        is_split, more = chosen.column("order")[limit].as_py() == last, last + 1
-        chosen = (
-            pending.where(F.col("order") <= last).orderBy(*SEQUENCE).toArrow() if is_split else chosen[:limit]
-        )
-    chosen = chosen.sort_by([("source_offset", "ascending"), ("claim", "ascending")])
-    sources = chosen.column("source_offset").to_numpy()
-    ranks = np.arange(len(sources)) - np.searchsorted(sources, sources)
-    chosen = chosen.append_column("rank", pa.array(ranks, pa.int32()))
-    chosen = chosen.append_column("purpose", pa.repeat(REDRIVE, chosen.num_rows))
-    settings = snapshot.store.settings
-    planned = plan_copies(
-        snapshot,
-        chosen,
-        lambda log: with_oversized_marked(redriven_copies(log, topics, settings), settings),
-        now_ms,
-        append_id,
-        leaves_out_too_large=True,
-    )
-    return Plan(
-        planned.writes,
-        {
-            "redriven": planned.rows_by_purpose.get(REDRIVE, 0),
-            "oversized": len(planned.too_large),
-            "more": more,
-        },
-    )
+    if backlog is not None:
+        planned, more = backlog.plan_next(snapshot, now_ms, append_id)
+    elif pending.count > (limit or FEW_COPIES):
+        return Plan((), {"redriven": 0, "oversized": 0, "more": Backlog(pending, limit)})
+    else:
+        chosen, more = pending.choose(snapshot).toArrow(), None
+        planned = plan_copies(snapshot, chosen, pending.copy, now_ms, append_id, leaves_out_too_large=True)
+    redriven = planned.rows_by_purpose.get(REDRIVE, 0)
+    return Plan(planned.writes, {"redriven": redriven, "oversized": len(planned.too_large), "more": more})
 
 
 def redriven_copies(rows: DataFrame, topics: Mapping[str, TopicConfig], settings: Settings) -> DataFrame:

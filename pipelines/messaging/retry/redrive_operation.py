@@ -1,10 +1,10 @@
 """The redrive operation: publish dead letters, or any other messages in the log, again."""
 
 import re
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from functools import partial
 
 from pyspark.sql import DataFrame, Row
 from pyspark.sql import functions as F
@@ -12,13 +12,14 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.retry.redrive import (
-    SEQUENCE,
+    PENDING_COLUMNS,
+    PendingRedrive,
     count_repeats,
     default_redrive_id,
     not_redriven,
     plan_redrive,
 )
-from commitlake.pipelines.messaging.retry.redrive_order import Originals, in_key_order, order_warnings
+from commitlake.pipelines.messaging.retry.redrive_order import Originals, in_key_order, oldest, order_warnings
 from commitlake.pipelines.messaging.retry.redrive_selection import (
     Routing,
     ended_discards,
@@ -29,22 +30,21 @@ from commitlake.pipelines.messaging.retry.redrive_selection import (
 )
 from commitlake.pipelines.messaging.retry.redrive_topics import target_topics
 from commitlake.pipelines.reading.query.predicate_warnings import warn_of_misses
-from commitlake.pipelines.storage.log.append import commit_append
+from commitlake.pipelines.storage.log.backlog import FEW_COPIES, commit_copies
 from commitlake.pipelines.storage.log.claims import Span
+from commitlake.pipelines.storage.log.staged_copies import in_bulk
 from commitlake.pipelines.storage.metadata.deleted_groups import deleted_groups
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.metadata.topic_warnings import commit_topics
 from commitlake.pipelines.storage.metadata.topics import Topics, plan_make_topics, read_topics
 from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC
-from commitlake.pipelines.storage.store.commit_in_parts import commit_in_parts
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.result import PYTHON_ONLY, OperationResult
 from commitlake.pipelines.storage.store.role import expect_master, expect_not_mirror
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.views.answer import MAX_ROWS
 from commitlake.pipelines.storage.views.read_only_sql import sql_errors
-from commitlake.schemas import CONSUMER_OFFSETS, SUBSCRIPTIONS
+from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, SUBSCRIPTIONS
 
 ROUTES_LISTED = 50
 
@@ -130,16 +130,18 @@ def _redrive(
     with sql_errors():  # the predicate may fail on a value
         rows = select_messages(snapshot, where, f"redrive:{name}", routing, has_own_id)
         # The log is then searched only once. Unlike with a checkpoint, the result's `selection` outlives this cache.
-        cache.callback(rows.persist().unpersist)
-        matched = _routes(rows)
+        matched = _routes(_cached(cache, rows))
+        if _count(matched) > FEW_COPIES:
+            rows = in_bulk(rows)
         warn_of_misses(context, snapshot, where, bool(matched))
         _expect_groups(matched)
         rows, routes = _without_skipped(context, snapshot, rows, matched, routing)
         skipped = _count(matched) - _count(routes)
-        pending, originals = _pending_in_order(snapshot, rows, routes)
+        pending, originals = _pending_in_order(snapshot, cache, rows, routes, keeps_all=limit is not None)
+        count = sum(each.messages for each in originals)
         if limit is not None:
-            rows = pending = pending.orderBy(*SEQUENCE).limit(min(limit, MAX_ROWS))
-            routes = _routes(rows)
+            rows = pending = oldest(pending, count, limit)
+            routes, count = _routes(rows), min(count, limit)
         _expect_not_pending(snapshot, rows, routes)
     if routing.prefers_group and not routing.group_only:
         _expect_receivers(snapshot, routes, originals)
@@ -155,17 +157,18 @@ def _redrive(
     _warn_of_order(context, snapshot, originals, topics)
     redriven = oversized = new = 0
     if dry_run:
-        for route in routes[:ROUTES_LISTED]:
-            context.info(f"{plural(route.messages, 'message')} of {route.topic} would go to {route.target}")
-        new = pending.count()
+        _list_routes(context, routes)
+        new = count
     elif originals:
         if missing:
             commit_topics(context, lambda snapshot: plan_make_topics(snapshot, missing))
-        totals = commit_in_parts(
-            partial(commit_append, context),
-            lambda snapshot, start: plan_redrive(
-                snapshot, pending, _spans(routes), selected, topics, context.now_ms, context.run_id, start
-            ),
+        claims, version = sorted({route.claim for route in routes}), snapshot.transaction_version(COMMITLOG)
+        chosen = PendingRedrive(
+            pending, count, _spans(routes), claims, version, topics, context.store.settings
+        )
+        totals = commit_copies(
+            context,
+            lambda snapshot, backlog: plan_redrive(snapshot, chosen, context.now_ms, context.run_id, backlog),
             ("redriven", "oversized"),
         )
         redriven, oversized = totals["redriven"], totals["oversized"]
@@ -206,18 +209,31 @@ def _validate(routing: Routing, redrive_id: str | None, limit: int | None) -> No
         raise BadInput(f"--limit is {limit}; expected at least 1.", code="INVALID_OPTION")
 
 
+def _cached(cache: ExitStack, rows: DataFrame) -> DataFrame:
+    """Keep rows on the executors until the redrive ends."""
+    cache.callback(rows.persist().unpersist)
+    return rows
+
+
 def _routes(rows: DataFrame) -> list[Row]:
-    """Count the selected messages per source and target topic."""
-    counts = rows.groupBy("topic", "group", "target").agg(
+    """Count the selected messages per source, original and target topic."""
+    counts = rows.groupBy("topic", "group", "original_topic", "target", "claim").agg(
         F.count("*").alias("messages"),
         F.bool_or("is_parked").alias("has_parked"),
         F.bool_or("is_dead").alias("is_dead"),
         F.min("origin_offset").alias("first_origin"),
         F.min("source_offset").alias("first_source"),
         F.max("source_offset").alias("last_source"),
-        F.collect_set("original_topic").alias("original_topics"),
     )
     return sorted(counts.collect(), key=lambda route: (route.topic, route.target or ""))
+
+
+def _list_routes(context: JobContext, routes: Sequence[Row]) -> None:
+    counts = Counter[tuple[str, str]]()
+    for route in routes:
+        counts[route.topic, route.target] += route.messages
+    for (topic, target), messages in [*counts.items()][:ROUTES_LISTED]:
+        context.info(f"{plural(messages, 'message')} of {topic} would go to {target}")
 
 
 def _count(routes: Sequence[Row]) -> int:
@@ -249,13 +265,25 @@ def _without_skipped(
 
 
 def _pending_in_order(
-    snapshot: Snapshot, rows: DataFrame, routes: Sequence[Row]
+    snapshot: Snapshot, cache: ExitStack, rows: DataFrame, routes: Sequence[Row], keeps_all: bool
 ) -> tuple[DataFrame, list[Originals]]:
-    """Return the selected messages that have yet to be redriven, with their queue and order."""
+    """Return the selected messages that have yet to be redriven, with their queue and order.
+
+    Args:
+        keeps_all: Whether the caller needs other columns than PENDING_COLUMNS.
+    """
+
+    def keep(ordered: DataFrame) -> DataFrame:
+        if _count(routes) <= FEW_COPIES:
+            return ordered
+        return _cached(cache, ordered if keeps_all else ordered.select(*PENDING_COLUMNS, "chosen_at"))
+
     spans, first_origin = _spans(routes), min((route.first_origin for route in routes), default=0)
-    looked_up = {topic for route in routes for topic in route.original_topics if topic != route.topic}
+    looked_up = {route.original_topic for route in routes if route.original_topic != route.topic}
     pending = not_redriven(snapshot, rows, spans) if routes else rows.limit(0)
-    return in_key_order(snapshot, pending, read_topics(snapshot), looked_up, (first_origin, spans[0][1]))
+    return in_key_order(
+        snapshot, pending, read_topics(snapshot), looked_up, (first_origin, spans[0][1]), keep
+    )
 
 
 def _warn_of_order(

@@ -4,7 +4,7 @@ A message does not carry its sharding key, and a selector's choice is not record
 original message was put in. Messages that shared a queue therefore share one again, in the order of their originals.
 """
 
-from collections.abc import Iterator, Sequence, Set
+from collections.abc import Callable, Iterator, Sequence, Set
 from dataclasses import dataclass
 
 from pyspark.sql import Column, DataFrame
@@ -12,6 +12,8 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.retry.redrive import REDRIVE
+from commitlake.pipelines.storage.log.backlog import FEW_COPIES
+from commitlake.pipelines.storage.log.staged_copies import BLOCK_BYTES
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, Topics
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX
 from commitlake.pipelines.storage.rocketmq.properties import property_value
@@ -19,6 +21,9 @@ from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_o
 from commitlake.pipelines.storage.store.row_filter import between, one_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
+
+# The columns by which the selected messages are appended, with their types.
+_SEQUENCE = {"order": "long", "source_offset": "long", "claim": "string"}
 
 
 @dataclass(frozen=True)
@@ -56,15 +61,21 @@ class Originals:
 
 
 def in_key_order(
-    snapshot: Snapshot, rows: DataFrame, topics: Topics, looked_up: Set[str], span: tuple[int, int]
+    snapshot: Snapshot,
+    rows: DataFrame,
+    topics: Topics,
+    looked_up: Set[str],
+    span: tuple[int, int],
+    keep: Callable[[DataFrame], DataFrame],
 ) -> tuple[DataFrame, list[Originals]]:
-    """Add `order`, the sort key, and `original_queue` to selected messages, and summarize their originals.
+    """Add `order` (the sort key), `original_queue` and `chosen_at` to selected messages, and summarize their originals.
 
     Args:
         rows: Rows from `select_messages`.
         topics: The store's topics.
         looked_up: The original topics of the rows that are not in that topic themselves, such as dead letters.
         span: Physical offsets that include every row and its `origin_offset`.
+        keep: May cache the rows with these columns, so that the summary's search for the originals is the only one.
     """
     itself = F.struct(
         F.col("source_offset").alias("order"), "queue_id", F.col("origin_offset").alias("chosen_at")
@@ -72,22 +83,49 @@ def in_key_order(
     found = rows.withColumn("original", F.when(F.col("topic") == F.col("original_topic"), itself))
     if looked_up:
         found = _joined(found, _by_lineage(snapshot, looked_up, span), "origin_offset")
-    originals = _summarize(found)
+    ordered = keep(_with_order(found))
+    originals = _summarize(ordered)
     if missing := {each.topic for each in originals if each.unknown}:
-        found = _with_brokers_originals(snapshot, found, missing)
-        originals = _summarize(found)
+        ordered = keep(_with_order(_with_brokers_originals(snapshot, found, missing)))
+        originals = _summarize(ordered)
     shared = [
         F.lit(part)
         for each in originals
         if each.need_one_queue(topics.get(each.topic))
         for part in (f"{each.topic}\n{each.target}", each.newest_queue)
     ]
-    queue_id = F.col("original.queue_id")
     if shared:
-        route = F.concat_ws("\n", "original_topic", "target")
-        queue_id = F.coalesce(F.try_element_at(F.create_map(*shared), route), queue_id)
-    columns = {"order": F.coalesce("original.order", "origin_offset"), "original_queue": queue_id}
-    return found.withColumns(columns).drop("original"), originals
+        one_queue = F.try_element_at(F.create_map(*shared), F.concat_ws("\n", "original_topic", "target"))
+        ordered = ordered.withColumn("original_queue", F.coalesce(one_queue, "original_queue"))
+    return ordered, originals
+
+
+def oldest(rows: DataFrame, count: int, limit: int) -> DataFrame:
+    """Return the first `limit` of `count` rows from `in_key_order`."""
+    if limit >= count:
+        return rows
+    if limit <= FEW_COPIES:
+        return rows.orderBy(*_SEQUENCE).limit(limit)
+    # Spark's limit gathers its rows in one task, so apply it only to the block of the log that has the last original.
+    block, key = F.floor(F.col("order") / BLOCK_BYTES), F.struct(*_SEQUENCE)
+    blocks = iter(sorted(rows.groupBy(block).count().collect()))
+    number, rows_of_block = next(blocks)
+    while rows_of_block < limit:
+        limit -= rows_of_block
+        number, rows_of_block = next(blocks)
+    ((last,),) = rows.where(block == number).orderBy(*_SEQUENCE).limit(limit).agg(F.max(key)).collect()
+    last_key = F.struct(*(F.lit(last[name]).cast(kind).alias(name) for name, kind in _SEQUENCE.items()))
+    return rows.where(key <= last_key)
+
+
+def _with_order(rows: DataFrame) -> DataFrame:
+    """Replace the struct `original` by plain columns, which Spark caches much more compactly."""
+    columns = {
+        "order": F.coalesce("original.order", "origin_offset"),
+        "original_queue": F.col("original.queue_id"),
+        "chosen_at": F.col("original.chosen_at"),
+    }
+    return rows.withColumns(columns).drop("original")
 
 
 def _with_brokers_originals(snapshot: Snapshot, rows: DataFrame, topics: Set[str]) -> DataFrame:
@@ -148,7 +186,7 @@ def _candidates(log: DataFrame, key: Column) -> DataFrame:
 
 
 def _summarize(rows: DataFrame) -> list[Originals]:
-    queue_id, chosen_at = F.col("original.queue_id"), F.col("original.chosen_at")
+    queue_id, chosen_at = F.col("original_queue"), F.col("chosen_at")
     values = (
         F.count("*"),
         F.count_if(queue_id.isNull()),

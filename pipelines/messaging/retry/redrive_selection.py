@@ -7,10 +7,13 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.runtime.method_size import split_method
+from commitlake.pipelines.engine.spark_internals.delta_file_lists import row_count
 from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.messaging.retry.failures import oversized_failures
 from commitlake.pipelines.messaging.retry.redrive import GROUP_SEPARATOR, claim_without_group
+from commitlake.pipelines.storage.log.backlog import FEW_COPIES
 from commitlake.pipelines.storage.log.park import is_parking_topic
+from commitlake.pipelines.storage.log.staged_copies import in_bulk
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.imported import MARKED_OFFSETS_SQL, has_imports, is_imported
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id_sql
@@ -95,9 +98,11 @@ def select_messages(
     messages = messages_of(snapshot, snapshot.read(COMMITLOG), _STORED)
     searched = messages if is_predicate_over(messages, where) else _with_errors(snapshot, messages)
     matched = matching_rows(searched, "--where", where, "the view messages").drop("error")
-    has_oversized = not snapshot.is_empty(FAILURES) and not oversized_failures(snapshot).isEmpty()
-    if has_oversized:
-        matched = _with_oversized(snapshot, messages, matched, where, routing.prefers_group)
+    if oversized := _count_oversized(snapshot):
+        matched = _with_oversized(snapshot, messages, matched, where, routing.prefers_group, oversized)
+    # Failures compress so well that Spark would broadcast millions of them.
+    if oversized > FEW_COPIES or (searched is not messages and not _has_few_failures(snapshot)):
+        matched = in_bulk(matched)
     topic, properties = F.col("topic"), F.col("properties")
     is_internal = topic.isin(SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC, DISCARD_TOPIC)
     origin = F.coalesce(
@@ -111,7 +116,7 @@ def select_messages(
     is_dead = topic.startswith(DEAD_LETTER_PREFIX) | (topic == DISCARD_TOPIC)
     own_claim = F.lit(claim)
     if (
-        has_oversized and routing.prefers_group
+        oversized and routing.prefers_group
     ):  # several groups can share the log row of an oversized dead letter
         of_group = F.concat_ws(GROUP_SEPARATOR, own_claim, "group")
         own_claim = F.when(F.col("queue_offset").isNull(), of_group).otherwise(own_claim)
@@ -176,6 +181,19 @@ def _with_pop_group(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
     return rows.join(F.broadcast(pop_topics), F.col("topic") == F.col("pop_topic"), "left")
 
 
+def _count_oversized(snapshot: Snapshot) -> int:
+    """Count the oversized dead letters, but stop at one more than FEW_COPIES."""
+    if snapshot.is_empty(FAILURES):
+        return 0
+    return len(oversized_failures(snapshot).select().take(FEW_COPIES + 1))
+
+
+def _has_few_failures(snapshot: Snapshot) -> bool:
+    files = snapshot.listed_files(FAILURES)
+    count = None if files is None else row_count(files)
+    return count is not None and count <= FEW_COPIES
+
+
 def _with_errors(snapshot: Snapshot, messages: DataFrame) -> DataFrame:
     """Add `error`: a dead letter's last error, as in the view `dead_letters`. It is null for other messages."""
     errors = snapshot.read(FAILURES).selectExpr(
@@ -202,18 +220,18 @@ def without_other_records(rows: DataFrame) -> DataFrame:
 
 
 def _with_oversized(
-    snapshot: Snapshot, messages: DataFrame, matched: DataFrame, where: str, per_group: bool
+    snapshot: Snapshot, messages: DataFrame, matched: DataFrame, where: str, per_group: bool, count: int
 ) -> DataFrame:
     """Extend a redrive's selection with dead letters that were too large to copy to their dead-letter topic.
 
     The predicate is evaluated as if they were in that topic. A message is selected once, or with `per_group` once per
-    group that failed on it.
+    group that failed on it. `count` is from `_count_oversized`.
     """
     failures = oversized_failures(snapshot).selectExpr(
         "source_offset AS physical_offset", "`group` AS failed_group", "failed_ms", "error"
     )
     dead = (
-        messages.join(F.broadcast(failures), "physical_offset")
+        messages.join(F.broadcast(failures) if count <= FEW_COPIES else failures, "physical_offset")
         .where("failed_ms >= store_timestamp")
         .selectExpr(
             *(f"{_OVERSIZED_COLUMNS.get(name, name)} AS {name}" for name in messages.columns), "error"
