@@ -23,7 +23,7 @@ def split_method(rows: DataFrame) -> DataFrame:
     return _with_exploded(rows, "new_method", 0).drop("new_method") if _is_compiled(rows) else rows
 
 
-def with_constant(rows: DataFrame, name: str, number: int) -> DataFrame:
+def with_constant(rows: DataFrame, name: str, number: int | Column) -> DataFrame:
     """Start a new method, and add a long column whose value is not inlined, so that later queries reuse the code.
 
     Unlike `runtime_literal`, this lets Spark push filters below the column.
@@ -44,7 +44,7 @@ def with_first_of(rows: DataFrame, name: str, values: Sequence[Column]) -> DataF
     return rows
 
 
-def _with_exploded(rows: DataFrame, name: str, number: int) -> DataFrame:
+def _with_exploded(rows: DataFrame, name: str, number: int | Column) -> DataFrame:
     return rows.withColumn(name, F.explode(F.array(F.lit(number).cast("long"))))
 
 

@@ -64,6 +64,11 @@ def frame_of(spark: SparkSession, rows: Sequence[Any], columns: StructType | str
     return spark.createDataFrame(table, schema)
 
 
+def arrow_schema(schema: StructType) -> pa.Schema:
+    """Return the Arrow schema in which Spark exchanges such rows."""
+    return to_arrow_schema(schema)
+
+
 def table_of(rows: Sequence[Any], schema: StructType) -> pa.Table:
     """Convert local rows to Arrow: tuples in column order, or mappings in which a missing key is null.
 

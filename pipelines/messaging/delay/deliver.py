@@ -14,6 +14,7 @@ import pyarrow as pa
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.row_functions import RowFunction, with_values
 from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.messaging.delay.level_lists import levels_of, rest_of
 from commitlake.pipelines.messaging.delay.settled import (
@@ -36,6 +37,7 @@ from commitlake.pipelines.storage.log.park import (
     LEVEL_LIST,
     clamped_level,
     delayed_properties,
+    few_parked_rows,
     level_delay_ms,
     may_be_parked,
     parked_messages,
@@ -114,44 +116,46 @@ def plan_deliver(
     if not _may_be_due(snapshot, now_ms, known):
         return Plan((), _NOTHING)
     due = DueRange(now_ms, known, snapshot.transaction_version(COMMITLOG))
-    candidates = due_messages(snapshot, now_ms, known)
-    if timers_until_ms is not None:
-        held = candidates.where(_is_timer_from(timers_until_ms + 1)).agg(F.min("due_ms"))
-        due = replace(due, held_due_ms=held.toArrow()[0][0].as_py())
-        candidates = due.without_held(candidates)
-    # About 40 bytes per row. The extra row shows whether there are more than a few.
     few = limit or FEW_COPIES
-    found = candidates.orderBy(*_due_order()).limit(few + 1).toArrow()
+    found = _due_on_driver(snapshot, now_ms, known) if timers_until_ms is None else None
+    if found is None or found.num_rows > few:
+        candidates = due_messages(snapshot, now_ms, known)
+        if timers_until_ms is not None:
+            held = candidates.where(_is_timer_from(timers_until_ms + 1)).agg(F.min("due_ms"))
+            due = replace(due, held_due_ms=held.toArrow()[0][0].as_py())
+            candidates = due.without_held(candidates)
+        # About 40 bytes per row. The extra row shows whether there are more than a few.
+        found = candidates.orderBy(*_due_order()).limit(few + 1).toArrow()
+        if found.num_rows > few:
+            return Plan((), {**_NOTHING, "more": Backlog(DueBacklog.of(snapshot, due, candidates), limit)})
     if not found.num_rows:
         # An idle run does not update progress, because that would not make the next run cheaper.
         return Plan((), {**_NOTHING, "held_due_ms": due.held_due_ms})
-    if found.num_rows > few:
-        return Plan((), {**_NOTHING, "more": Backlog(DueBacklog.of(snapshot, due, candidates), limit)})
     return _plan_of(snapshot, due, _plan_few(snapshot, due, found, run_id), None)
 
 
 def _plan_few(snapshot: Snapshot, due: DueRange, found: pa.Table, run_id: str) -> CopyPlan:
     # Earlier runs read no timer due after their clock, so `found` then contains its timer slots completely.
     is_whole = found.column("due_ms")[0].as_py() > due.since.clock_ms
-    chosen, left = _delivery_order(found), None
+    chosen, left = with_values(_delivery_order(found), now_ms=due.now_ms), None
     if _only_claims_settle(snapshot, found, is_whole):
         chosen = unclaimed_of_many(snapshot, chosen, SETTLE)
     else:
         left = _in_delivery_order(few_with_settled_flag(snapshot, found, is_whole))
+        left = left.withColumn("now_ms", F.lit(due.now_ms).cast("long"))
     settings = snapshot.store.settings
 
     def plan(levels_ms: Sequence[int] | None) -> CopyPlan:
-        copy = partial(
-            delivered_copies,
-            now_ms=due.now_ms,
-            levels_ms=levels_ms,
-            precision_ms=settings["timerPrecisionMs"],
-        )
+        copy = RowFunction.of(_delivered_now, levels_ms, settings["timerPrecisionMs"])
         return plan_copies(snapshot, chosen, copy, due.now_ms, run_id, left, leaves_out_too_large=True)
 
     # Level lists are rare, and their expressions generate more code than the JVM compiles, so the first plan omits them.
     planned = plan(None)
     return plan(settings.delay_levels_ms) if HOP in planned.rows_by_purpose or planned.too_large else planned
+
+
+def _delivered_now(rows: DataFrame, levels_ms: Sequence[int] | None, precision_ms: int) -> DataFrame:
+    return delivered_copies(rows, F.col("now_ms"), levels_ms, precision_ms)
 
 
 def _plan_of(
@@ -252,11 +256,31 @@ def settled_ms(now_ms: int, held_due_ms: int | None) -> int:
 
 def _may_be_due(snapshot: Snapshot, now_ms: int, since: ClockProgress) -> bool:
     """Return False if metadata shows that `due_messages` has no rows, which spares an idle run its query."""
-    return (
-        may_be_parked(snapshot, between("due_ms", since.clock_ms + 1, now_ms))
-        or may_be_parked(snapshot, between("due_ms", last=now_ms), since.append_seq)
-        or _may_be_too_far(snapshot, log_time_ms(snapshot, now_ms), since)
-    )
+    may_be_new = any(may_be_parked(snapshot, *each) for each in _newly_due(now_ms, since))
+    return may_be_new or _may_be_too_far(snapshot, log_time_ms(snapshot, now_ms), since)
+
+
+def _newly_due(now_ms: int, since: ClockProgress) -> list[tuple[RowFilter, int]]:
+    """Describe the messages that became due, and those that arrived already due, by due time and preceding append."""
+    arrived_due = between("due_ms", last=min(now_ms, since.clock_ms))
+    return [(between("due_ms", since.clock_ms + 1, now_ms), -1), (arrived_due, since.append_seq)]
+
+
+def _due_on_driver(snapshot: Snapshot, now_ms: int, since: ClockProgress) -> pa.Table | None:
+    """Return the rows of `due_messages` in delivery order, or None if that takes a query."""
+    if _may_be_too_far(snapshot, log_time_ms(snapshot, now_ms), since):
+        return None
+    parts = []
+    for due, after_append in _newly_due(now_ms, since):
+        if (parked := few_parked_rows(snapshot, due, after_append)) is None:
+            return None
+        parts.append(parked)
+    found = RowFunction.of(_waiting).evaluate(snapshot.store.spark, pa.concat_tables(parts))
+    return found.sort_by([("due_ms", "ascending"), ("source_offset", "ascending")])
+
+
+def _waiting(parked: DataFrame) -> DataFrame:
+    return parked.where(_waits()).select(*delivery_columns())
 
 
 def due_messages(snapshot: Snapshot, now_ms: int, since: ClockProgress) -> DataFrame:
@@ -344,7 +368,7 @@ def _only_claims_settle(snapshot: Snapshot, chunk: pa.Table, is_whole: bool) -> 
 
 
 def delivered_copies(
-    rows: DataFrame, now_ms: int, levels_ms: Sequence[int] | None, precision_ms: int = 1_000
+    rows: DataFrame, now_ms: int | Column, levels_ms: Sequence[int] | None, precision_ms: int = 1_000
 ) -> DataFrame:
     """Build the log rows that deliver due messages, or that start the next stage of a multi-level delay.
 
@@ -409,7 +433,7 @@ def _has_level_list() -> Column:
     return (F.col("topic") == SCHEDULE_TOPIC) & F.col("properties").contains(f"{LEVEL_LIST}{NAME_END}")
 
 
-def _next_levels(rows: DataFrame, now_ms: int, levels_ms: Sequence[int]) -> DataFrame:
+def _next_levels(rows: DataFrame, now_ms: int | Column, levels_ms: Sequence[int]) -> DataFrame:
     """For messages that wait through several delay levels, work out which level comes next and when it ends.
 
     Adds `left_levels` (the remaining levels), `left_due_ms` (their due times) and `hop` (the next one to wait for).

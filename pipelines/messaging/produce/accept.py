@@ -38,20 +38,23 @@ from commitlake.pipelines.storage.views.bodies import decompressed_body
 TRANSACTION_ID = "__transactionId__"
 
 
-def accepted(rows: DataFrame, source: MessageInput, rules: AcceptRules) -> DataFrame:
+def accepted(
+    rows: DataFrame, source: MessageInput, rules: AcceptRules, clock: Column | None = None
+) -> DataFrame:
     """Validate input rows, and compute the body, properties and size with which each message will be stored.
 
     Adds `stored_body`, `stored_properties` (without a generated UNIQ_KEY), `makes_key` (whether one will be generated),
     `stored_sys_flag`, `stored_born_host`, `size_bytes`, `wire_bytes`, `notices` and `reason` (null if the row is valid).
     Depending on the input's columns, it also adds `shard` and the columns of `with_diversion`. `size_bytes` assumes a
-    one-digit REAL_QID.
+    one-digit REAL_QID. `clock` replaces the `now_ms` of the rules.
     """
     messages = rows if source.is_staged else rows.transform(with_typed_columns, source)
     plain_body, stored, sizes = _stored_columns(source, rules)
     messages = split_method(messages).withColumn("plain_body", plain_body).withColumns(stored)
     if may_divert(source):
+        now_ms = rules.now_ms if clock is None else clock
         messages = messages.transform(
-            with_diversion, source, rules.settings, rules.now_ms, rules.has_begun, rules.delays_from_birth
+            with_diversion, source, rules.settings, now_ms, rules.has_begun, rules.delays_from_birth
         )
         messages = messages.withColumns(_after_diversion(source))
     messages, violations = messages.withColumns(sizes), _violations(source, rules)
@@ -59,7 +62,7 @@ def accepted(rows: DataFrame, source: MessageInput, rules: AcceptRules) -> DataF
     return _with_schema_violations(with_notices(messages, source), source.columns, rules)
 
 
-def _without_clock(source: MessageInput, rules: AcceptRules) -> Hashable:
+def without_clock(source: MessageInput, rules: AcceptRules) -> Hashable:
     """Identify the kind of input and the rules, which rarely change between the puts of a session."""
     lasting = replace(rules, now_ms=0, topics=sorted(rules.topics), body_schemas=None)
     return (
@@ -72,12 +75,12 @@ def _without_clock(source: MessageInput, rules: AcceptRules) -> Hashable:
     )
 
 
-@per_application_by(_without_clock)
+@per_application_by(without_clock)
 def _violations(source: MessageInput, rules: AcceptRules) -> list[Column]:
     return violations_of(source, rules, _properties_bytes(source))
 
 
-@per_application_by(_without_clock)
+@per_application_by(without_clock)
 def _stored_columns(
     source: MessageInput, rules: AcceptRules
 ) -> tuple[Column, dict[str, Column], dict[str, Column]]:

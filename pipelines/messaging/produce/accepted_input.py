@@ -4,13 +4,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
+import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.runtime.query_size import SMALL_INPUT_BYTES
+from commitlake.pipelines.engine.runtime.row_functions import RowFunction, are_few, with_values
 from commitlake.pipelines.engine.spark_internals.arrow import MAX_BYTES_PER_BATCH, NO_LIMIT
+from commitlake.pipelines.messaging.inputs.arrow_reader import ArrowReader
 from commitlake.pipelines.messaging.inputs.message_values import with_typed_columns
 from commitlake.pipelines.messaging.inputs.messages import MessageInput
-from commitlake.pipelines.messaging.produce.accept import accepted
+from commitlake.pipelines.messaging.produce.accept import accepted, without_clock
 from commitlake.pipelines.messaging.produce.divert import may_divert
 from commitlake.pipelines.messaging.produce.unique_columns import Uniqueness, with_uniqueness
 from commitlake.pipelines.messaging.produce.violations import AcceptRules
@@ -82,6 +86,23 @@ class AcceptedInput:
     def _accepted(self, files: Sequence[int] | None) -> DataFrame:
         messages = self.source.read(self._reader, files).transform(accepted, self.source, self.rules)
         return with_uniqueness(messages, self.source, self.unique, self.rules.is_whole)
+
+    @cached_property
+    def local_messages(self) -> pa.Table | None:
+        """The rows of `messages` with the time in `clock`, if the input is a few sends that the driver holds; else None."""
+        source, rules, unique = self.source, self.rules, self.unique
+        if not isinstance(source.reader, ArrowReader) or not are_few(source.reader.table):
+            return None
+        if unique.refused or rules.body_schemas or "batch" in source.columns:
+            return None
+
+        def accept(rows: DataFrame) -> DataFrame:
+            messages = accepted(rows, source, rules, F.col("clock"))
+            return with_uniqueness(messages, source, unique, rules.is_whole)
+
+        key = without_clock(source, rules), repr(source.options), frozenset(unique.windows), unique.are_sends
+        rows = with_values(source.reader.table, file_hash=0, block_start=0, clock=rules.now_ms)
+        return RowFunction(accept, key).evaluate(self.spark, rows)
 
     def counted_columns(self, with_reasons: bool) -> list[str]:
         """List the small columns, such as topic and size, that a put's first pass needs to compute offsets."""

@@ -12,7 +12,7 @@ from commitlake.pipelines.messaging.inputs.messages import MessageInput, reporti
 from commitlake.pipelines.messaging.inputs.splits import FEW_CORES
 from commitlake.pipelines.messaging.produce.accepted_input import AcceptedInput
 from commitlake.pipelines.messaging.produce.put_topics import PutTopics
-from commitlake.pipelines.storage.log.count import CountedSplit, CountRules, counted_splits
+from commitlake.pipelines.storage.log.count import CountedSplit, CountRules, count_batches, counted_splits
 from commitlake.pipelines.storage.log.offset_columns import is_in_splits, is_placed, with_offsets
 from commitlake.pipelines.storage.log.place import Placement, place
 from commitlake.pipelines.storage.rocketmq.record import BLANK_BYTES
@@ -241,6 +241,8 @@ def _counted(
     with_reasons: bool = True,
     only: Sequence[CountedSplit] | None = None,
 ) -> list[CountedSplit]:
+    if (local := given.local_messages) is not None:
+        return list(count_batches(local.select(given.counted_columns(with_reasons)).to_batches(), rules))
     with reporting_read_errors(given.source):
         if only is None:
             messages = given.messages()

@@ -109,7 +109,7 @@ def with_diversion(
     rows: DataFrame,
     source: MessageInput,
     settings: Settings,
-    now_ms: int,
+    now_ms: int | Column,
     has_begun: bool = False,
     from_birth: bool = False,
 ) -> DataFrame:

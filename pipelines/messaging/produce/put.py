@@ -8,21 +8,25 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NotRequired, TypedDict
 
+import pyarrow as pa
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.runtime.bitmap import Bitmap
 from commitlake.pipelines.engine.runtime.method_size import split_method
+from commitlake.pipelines.engine.runtime.row_functions import RowFunction, with_values
 from commitlake.pipelines.engine.spark_internals.catalyst import runtime_literal
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.messaging.produce.accept import final_properties
+from commitlake.pipelines.messaging.inputs.messages import MessageInput
+from commitlake.pipelines.messaging.produce.accept import final_properties, without_clock
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
 from commitlake.pipelines.messaging.produce.divert import PARKING_PROPERTIES, may_divert, with_withdrawals
 from commitlake.pipelines.messaging.produce.put_topics import PutTopics
 from commitlake.pipelines.messaging.produce.repeats import KeyCheck
-from commitlake.pipelines.storage.log.append import append_writes, log_rows
+from commitlake.pipelines.storage.log.append import append_writes, log_rows, stamped_log_rows
 from commitlake.pipelines.storage.log.append_ids import is_put_by, near_batches
 from commitlake.pipelines.storage.log.count import CountedSplit
+from commitlake.pipelines.storage.log.local_rows import with_local_offsets
 from commitlake.pipelines.storage.log.park import is_parking_topic, target_queue
 from commitlake.pipelines.storage.log.place import Placement
 from commitlake.pipelines.storage.log.whole_import import expect_whole_import
@@ -31,6 +35,7 @@ from commitlake.pipelines.storage.rocketmq.ascii_case import upper_md5
 from commitlake.pipelines.storage.rocketmq.properties import without
 from commitlake.pipelines.storage.rocketmq.record import body_crc
 from commitlake.pipelines.storage.rocketmq.redaction import is_redacted
+from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.log_offsets import EMPTY_LOG_OFFSETS, LogOffsets, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -179,7 +184,9 @@ class Put:
         else:
             # Until its first append, another put may abandon this batch because any of its files has changed.
             self.listed.source.expect_unchanged(snapshot.store.spark, range(len(self.listed.source.files)))
-        writes = append_writes(snapshot, self.log_rows(placement), placement.planned, placement.log_offsets)
+        writes = append_writes(
+            snapshot, self._rows_to_write(placement), placement.planned, placement.log_offsets
+        )
         result: PutStep = {
             "next_offset": placement.log_offsets.next_offset,
             "placement": placement,
@@ -228,46 +235,37 @@ class Put:
             row = end
         return first_row, left
 
+    def _rows_to_write(self, placement: Placement) -> DataFrame | pa.Table:
+        given = self.counted.given
+        if given.local_messages is None or self.withdrawn or not self.counted.has_only_good_rows:
+            return self.log_rows(placement)
+        source, settings = given.source, given.rules.settings
+
+        def to_log_rows(placed: DataFrame) -> DataFrame:
+            keyed, columns = _with_log_columns(placed, source, settings, F.col("batch_id"), F.col("clock"))
+            return stamped_log_rows(keyed, columns, settings.segment_bytes)
+
+        placed = with_local_offsets(given.local_messages, placement, self._append_id(placement))
+        function = RowFunction(to_log_rows, (Put, without_clock(source, given.rules)))
+        return function.evaluate(given.spark, with_values(placed, batch_id=self.batch_id))
+
     def log_rows(self, placement: Placement) -> DataFrame:
         """Convert the input rows of one append to commit log rows, with their offsets and default values."""
         source, rules = self.counted.source, self.counted.given.rules
-        has = source.columns.__contains__
-        unique_key = upper_md5(F.concat(F.lit(f"{self.batch_id}:"), F.col("input_row").cast("string")))
-        # The born timestamp and delays count from validation time; the store timestamp is the time of the append.
-        now = runtime_literal(rules.now_ms)
-        columns = {
-            "flag": F.coalesce(F.col("flag"), F.lit(0)) if has("flag") else F.lit(0),
-            "sys_flag": F.col("stored_sys_flag"),
-            "body_crc": body_crc(F.col("stored_body")),
-            "born_timestamp": F.coalesce(F.col("born_timestamp"), now) if has("born_timestamp") else now,
-            "born_host": F.col("stored_born_host"),
-            "store_host": F.lit(rules.settings.store_host),
-            "reconsume_times": F.lit(0),
-            "prepared_transaction_offset": F.lit(0),
-            "body": F.col("stored_body"),
-            **{
-                name: F.lit(None) for name in ("due_ms", "source_offset", "origin_offset", "purpose", "claim")
-            },
-        }
-        if may_divert(source):
-            columns |= {
-                "topic": F.coalesce("parked_topic", "topic"),
-                "due_ms": F.col("due_at_ms"),
-                "due_after_ms": F.col("due_after_ms"),
-            }
         placed = self.counted.placed(placement)
         if not self.counted.has_only_good_rows:
             placed = placed.where(F.col("physical_offset").isNotNull())
         if self.withdrawn:
             is_listed = self.withdrawn.contains(F.col("input_row"))
             placed = with_withdrawals(placed, is_listed, rules.settings["timerPrecisionMs"])
-        placed = split_method(placed)
-        if may_divert(source):  # the properties then refer to the key up to four times
-            placed = placed.withColumn("made_key", F.when(F.col("makes_key"), unique_key))
-            unique_key = F.col("made_key")
-        columns["properties"] = final_properties(source, unique_key)
-        append_id = f"{self.batch_id}:{placement.from_row}-{placement.to_row}"
+        placed, columns = _with_log_columns(
+            placed, source, rules.settings, F.lit(self.batch_id), runtime_literal(rules.now_ms)
+        )
+        append_id = self._append_id(placement)
         return log_rows(placed, columns, placement.log_offsets, append_id, rules.settings.segment_bytes)
+
+    def _append_id(self, placement: Placement) -> str:
+        return f"{self.batch_id}:{placement.from_row}-{placement.to_row}"
 
     def _expect_same_content(self, snapshot: Snapshot, parts: Collection[InputRows]) -> None:
         """Raise BadInput if the batch's messages in the log differ from the input.
@@ -323,6 +321,41 @@ class Put:
             topic, size = F.when(is_parking_topic(topic), real_topic).otherwise(topic), F.lit(0)
             own = without(F.col("properties"), *PARKING_PROPERTIES)
         return F.xxhash64(topic, size, "body_crc", "flag", own)
+
+
+def _with_log_columns(
+    placed: DataFrame, source: MessageInput, settings: Settings, batch_id: Column, now: Column
+) -> tuple[DataFrame, dict[str, Column]]:
+    """Return the first two arguments of `log_rows` for accepted rows with offsets.
+
+    Args:
+        now: The time of the validation, from which the born timestamp counts. The store timestamp is that of the append.
+    """
+    has = source.columns.__contains__
+    unique_key = upper_md5(F.concat(batch_id, F.lit(":"), F.col("input_row").cast("string")))
+    columns = {
+        "flag": F.coalesce(F.col("flag"), F.lit(0)) if has("flag") else F.lit(0),
+        "sys_flag": F.col("stored_sys_flag"),
+        "body_crc": body_crc(F.col("stored_body")),
+        "born_timestamp": F.coalesce(F.col("born_timestamp"), now) if has("born_timestamp") else now,
+        "born_host": F.col("stored_born_host"),
+        "store_host": F.lit(settings.store_host),
+        "reconsume_times": F.lit(0),
+        "prepared_transaction_offset": F.lit(0),
+        "body": F.col("stored_body"),
+        **{name: F.lit(None) for name in ("due_ms", "source_offset", "origin_offset", "purpose", "claim")},
+    }
+    placed = split_method(placed)
+    if may_divert(source):
+        columns |= {
+            "topic": F.coalesce("parked_topic", "topic"),
+            "due_ms": F.col("due_at_ms"),
+            "due_after_ms": F.col("due_after_ms"),
+        }
+        # The properties then refer to the key up to four times.
+        placed = placed.withColumn("made_key", F.when(F.col("makes_key"), unique_key))
+        unique_key = F.col("made_key")
+    return placed, {**columns, "properties": final_properties(source, unique_key)}
 
 
 def _begins_the_log(snapshot: Snapshot, rows: DataFrame) -> bool:

@@ -6,11 +6,15 @@ watermark, so the next run replaces any rows that an interrupted run left above 
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import TypedDict
 
+import pyarrow as pa
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.row_functions import RowFunction
+from commitlake.pipelines.engine.spark_internals.arrow import arrow_schema
 from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.errors import CommitConflictError
 from commitlake.pipelines.storage.dispatch.entries import (
@@ -20,6 +24,7 @@ from commitlake.pipelines.storage.dispatch.entries import (
     message_index_entries,
 )
 from commitlake.pipelines.storage.dispatch.layout import (
+    LOOKUP_COLUMNS,
     compile_for,
     in_format_for,
     in_hash_order,
@@ -28,7 +33,7 @@ from commitlake.pipelines.storage.dispatch.layout import (
 )
 from commitlake.pipelines.storage.log.claims import claims_of
 from commitlake.pipelines.storage.log.park import is_parked, parked_messages
-from commitlake.pipelines.storage.rocketmq.imported import in_deleted_queue
+from commitlake.pipelines.storage.rocketmq.imported import deleted_topics, in_deleted_queue
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, PlannedContents, Write
 from commitlake.pipelines.storage.store.progress import (
@@ -69,10 +74,13 @@ class DispatchStep(TypedDict):
     dispatched_to: int
 
 
-def plan_dispatch(snapshot: Snapshot, rebuild: bool = False) -> Plan[DispatchStep]:
+def plan_dispatch(snapshot: Snapshot, rebuild: bool = False, is_frequent: bool = False) -> Plan[DispatchStep]:
     """Plan updating every derived table, or with `rebuild` recomputing it from the whole log.
 
     The result's `dispatched_to` is the log end offset as of the last dispatched append.
+
+    Args:
+        is_frequent: The process dispatches every few seconds, so it derives a few new rows on the driver.
     """
     # Pin these before the log, so that they are never ahead of it. A rebuild then conflicts with a concurrent dispatch
     # instead of overwriting its newer rows.
@@ -99,7 +107,7 @@ def plan_dispatch(snapshot: Snapshot, rebuild: bool = False) -> Plan[DispatchSte
             if followed[table.name].append_seq < last_append
             or _has_more(snapshot, table, followed[table.name])
         ]
-        writes = _new_rows_of(snapshot, lagging, followed, last_append)
+        writes = _new_rows_of(snapshot, lagging, followed, last_append, is_frequent)
     result: DispatchStep = {"dispatched_to": reached.log_end}
     if not lagging:
         return Plan((), result)
@@ -170,15 +178,24 @@ def _has_more(snapshot: Snapshot, table: Table, followed: DerivedProgress) -> bo
 
 
 def _new_rows_of(
-    snapshot: Snapshot, lagging: Sequence[Table], followed: Mapping[str, DerivedProgress], last_append: int
+    snapshot: Snapshot,
+    lagging: Sequence[Table],
+    followed: Mapping[str, DerivedProgress],
+    last_append: int,
+    is_frequent: bool,
 ) -> list[Write]:
     """Return the writes that bring derived tables up to date, replacing rows left by an interrupted dispatch."""
     writes: list[Write] = []
     # The tables share one watermark, unless one was recreated.
     for after_append in sorted({followed[table.name].append_seq for table in lagging}):
         tables = [table for table in lagging if followed[table.name].append_seq == after_append]
-        log = _up_to(snapshot, snapshot.read_after(COMMITLOG, after_append), last_append)
-        for table, rows, count in derived_rows(snapshot, tables, log):
+        new = between("append_seq", after_append + 1, last_append)
+        if is_frequent and (few := snapshot.read_few(COMMITLOG, new)) is not None:
+            derived = _derived_on_driver(snapshot, tables, few.drop_columns("body"))
+        else:
+            log = _up_to(snapshot, snapshot.read_after(COMMITLOG, after_append), last_append)
+            derived = derived_rows(snapshot, tables, log)
+        for table, rows, count in derived:
             if _has_more(snapshot, table, followed[table.name]):
                 planned = _planned(table, count)
                 if after_append < 0:
@@ -209,6 +226,20 @@ def derived_rows(
     ]
 
 
+def _derived_on_driver(
+    snapshot: Snapshot, tables: Sequence[Table], log: pa.Table
+) -> list[tuple[Table, Rows, int]]:
+    """Like `derived_rows`, for a few log rows. The counts are those of the derived rows."""
+    basis = repr((deleted_topics(snapshot), snapshot.store.settings.delay_levels_ms))
+    derived: list[tuple[Table, Rows, int]] = []
+    for table in tables:
+        function = RowFunction(partial(_entries, snapshot, table), (_entries, table.name, basis))
+        rows = function.evaluate(snapshot.store.spark, log).cast(arrow_schema(table.columns))
+        order = [(name, "ascending") for name in LOOKUP_COLUMNS[table.name]]
+        derived.append((table, rows.sort_by(order), rows.num_rows))
+    return derived
+
+
 def _entries(snapshot: Snapshot, table: Table, log: DataFrame) -> DataFrame:
     """Derive one table's rows from log rows."""
     match table.name:
@@ -231,8 +262,6 @@ def _sorted(table: Table, entries: DataFrame, count: int) -> DataFrame:
             rows = in_queue_order(entries, count, are_new=True)
         case MESSAGE_INDEX.name:
             rows = in_hash_order(entries, count * KEYS_OF_A_MESSAGE, are_new=True)
-        case PARKED.name:
-            rows = in_order_of(entries, count, "kind", "due_ms", are_new=True)
         case _:
-            rows = in_order_of(entries, count, "source_offset", are_new=True)
+            rows = in_order_of(entries, count, *LOOKUP_COLUMNS[table.name], are_new=True)
     return in_format_for(count, rows)

@@ -15,6 +15,13 @@ from commitlake.pipelines.engine.runtime.query_size import COMPILED, QuerySize, 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.schemas import CLAIMS, CONSUME_QUEUE, MESSAGE_INDEX, PARKED, Table
 
+# By table, the columns by which a run is sorted.
+LOOKUP_COLUMNS = {
+    CONSUME_QUEUE.name: ("topic", "queue_id", "queue_offset"),
+    MESSAGE_INDEX.name: ("key_hash",),
+    PARKED.name: ("kind", "due_ms"),
+    CLAIMS.name: ("source_offset",),
+}
 # Small enough to write in parallel, large enough that a billion rows need only 1,000 files of about 20 MB.
 ROWS_PER_FILE = 1_000_000
 # Up to this size, sorting in a single task is faster than shuffling.
@@ -71,7 +78,7 @@ def in_queue_order(entries: DataFrame, rows: int, are_new: bool = False) -> Data
     """
     tasks = _tasks_that_read(entries, rows, are_new)
     if tasks:
-        return entries.coalesce(tasks).sortWithinPartitions("topic", "queue_id", "queue_offset")
+        return entries.coalesce(tasks).sortWithinPartitions(*LOOKUP_COLUMNS[CONSUME_QUEUE.name])
     starts, total = [], 0
     for queue in sorted(queue_spans(entries), key=lambda queue: (queue.topic.encode(), queue.queue_id)):
         starts.append((queue.topic, queue.queue_id, total - queue.from_offset))
@@ -153,6 +160,6 @@ def arranged(table: Table, rows: DataFrame, count: int) -> DataFrame:
 _ARRANGED: dict[str, Callable[[DataFrame, int], DataFrame]] = {
     CONSUME_QUEUE.name: in_queue_order,
     MESSAGE_INDEX.name: in_hash_order,
-    PARKED.name: lambda rows, count: in_order_of(rows, count, "kind", "due_ms"),
-    CLAIMS.name: lambda rows, count: in_order_of(rows, count, "source_offset"),
+    PARKED.name: lambda rows, count: in_order_of(rows, count, *LOOKUP_COLUMNS[PARKED.name]),
+    CLAIMS.name: lambda rows, count: in_order_of(rows, count, *LOOKUP_COLUMNS[CLAIMS.name]),
 }

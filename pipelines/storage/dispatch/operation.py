@@ -5,12 +5,14 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from commitlake.pipelines.errors import TableMissingError
-from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
+from commitlake.pipelines.storage.dispatch.follow import DispatchStep, plan_dispatch
 from commitlake.pipelines.storage.dispatch.runs import FAN_IN, plan_merge
 from commitlake.pipelines.storage.provisioning.create import make_tables
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.recent_versions import forget_versions
 from commitlake.pipelines.storage.store.result import SUMMED, OperationResult
+from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import CONSUME_QUEUE, DERIVED, MESSAGE_INDEX, Table
 
 
@@ -46,15 +48,19 @@ def dispatch(context: JobContext, *, rebuild: bool = False) -> DispatchResult:
 
 
 def dispatch_without_merging(
-    context: JobContext, rebuild: bool = False
+    context: JobContext, rebuild: bool = False, is_frequent: bool = False
 ) -> tuple[DispatchResult, list[Table]]:
-    """Dispatch, and also return the tables that are due for `merge_runs`."""
+    """Dispatch, and also return the tables that are due for `merge_runs`. See `plan_dispatch`."""
+
+    def plan(snapshot: Snapshot) -> Plan[DispatchStep]:
+        return plan_dispatch(snapshot, rebuild, is_frequent)
+
     try:
-        committed = context.commit(lambda snapshot: plan_dispatch(snapshot, rebuild))
+        committed = context.commit(plan)
     except TableMissingError:
         make_tables(context.store)  # derived tables may have been deleted
         forget_versions()  # another job may have created them
-        committed = context.commit(lambda snapshot: plan_dispatch(snapshot, rebuild))
+        committed = context.commit(plan)
     written = [table for table in DERIVED if committed.counts.get(table.name)]
     result = DispatchResult(
         queue_entries=committed.counts.get(CONSUME_QUEUE.name, 0),

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
+import pyarrow as pa
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
@@ -56,7 +57,7 @@ def log_offsets_after(
 
 def append_writes(
     snapshot: Snapshot,
-    rows: DataFrame,
+    rows: DataFrame | pa.Table,
     planned: PlannedContents,
     after: LogOffsets,
     on_commit: Callable[[str], None] | None = None,
@@ -101,17 +102,22 @@ def log_rows(
         columns: Overrides. If `due_ms` is null, an optional `due_after_ms` is added to the store timestamp instead.
         after: The log's state after the append, which supplies its number and store timestamp.
     """
-    given = dict(columns)
-    due_after_ms = given.pop("due_after_ms", None)
-    if due_after_ms is not None:
-        waits_from = runtime_literal(min(after.last_store_timestamp, FARTHEST_MS))
-        given["due_ms"] = F.coalesce(given["due_ms"], waits_from + due_after_ms)
-    physical_offset = given.get("physical_offset", F.col("physical_offset"))
-    given |= {
-        "segment": segment_of(physical_offset, segment_bytes),
+    stamps = {
         "store_timestamp": runtime_literal(after.last_store_timestamp),
         **append_columns(after.append_seq, append_id),
     }
+    return stamped_log_rows(placed, {**columns, **stamps}, segment_bytes)
+
+
+def stamped_log_rows(placed: DataFrame, columns: Mapping[str, Column], segment_bytes: int) -> DataFrame:
+    """Like `log_rows`, if `placed` or `columns` also has `store_timestamp`, `append_seq` and `append_id`."""
+    given = dict(columns)
+    due_after_ms = given.pop("due_after_ms", None)
+    if due_after_ms is not None:
+        waits_from = F.least(given.get("store_timestamp", F.col("store_timestamp")), F.lit(FARTHEST_MS))
+        given["due_ms"] = F.coalesce(given["due_ms"], waits_from + due_after_ms)
+    physical_offset = given.get("physical_offset", F.col("physical_offset"))
+    given["segment"] = segment_of(physical_offset, segment_bytes)
     return placed.select(
         *[_log_column(name, given[name]) if name in given else _kept(name) for name in COMMITLOG.names]
     )

@@ -16,7 +16,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.catalyst import search
-from commitlake.pipelines.storage.store.progress import followed_rows, undispatched
+from commitlake.pipelines.storage.store.progress import dispatched, followed_rows, undispatched
 from commitlake.pipelines.storage.store.row_filter import EVERY_ROW, RowFilter, between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import CLAIMS, COMMITLOG
@@ -55,14 +55,17 @@ def unclaimed_of_many(snapshot: Snapshot, rows: pa.Table, claim: str) -> pa.Tabl
 
     `rows` is an Arrow table on the driver with unique, non-null `source_offset` values.
 
-    Spark looks up each claim in the sorted offsets by binary search and collects eight bytes per match.
+    If the claims are many, Spark looks each up in the sorted offsets by binary search, and collects eight bytes per match.
     """
     sources = np.sort(rows.column("source_offset").to_numpy())
     if not may_be_claimed(snapshot, spans := spans_of_offsets(sources)):
         return rows
-    taken = claims_taken(snapshot, spans)
-    is_of_a_row = (F.col("claim") == claim) & (search(sources, F.col("source_offset")) >= 0)
-    found = taken.where(is_of_a_row).select("source_offset").toArrow().column("source_offset")
+    if (few := _few_claims_taken(snapshot, spans)) is not None:
+        found = few.filter(pc.equal(few["claim"], claim)).column("source_offset")
+    else:
+        is_of_a_row = (F.col("claim") == claim) & (search(sources, F.col("source_offset")) >= 0)
+        taken = claims_taken(snapshot, spans).where(is_of_a_row)
+        found = taken.select("source_offset").toArrow().column("source_offset")
     if not len(found):
         return rows
     return rows.filter(pc.invert(pc.is_in(rows.column("source_offset"), found.combine_chunks())))
@@ -77,6 +80,15 @@ def claims_taken(snapshot: Snapshot, spans: Sequence[Span] | None = None) -> Dat
     if not snapshot.may_have(COMMITLOG, later):
         return derived
     return derived.unionByName(claims_of(snapshot.read(COMMITLOG, later)))
+
+
+def _few_claims_taken(snapshot: Snapshot, spans: Sequence[Span]) -> pa.Table | None:
+    """Read the `source_offset` and `claim` of `claims_taken` on the driver. None if they are too many."""
+    if (derived := snapshot.read_few(CLAIMS, _of_sources(spans) & dispatched(snapshot, CLAIMS))) is None:
+        return None
+    if (later := snapshot.read_few(COMMITLOG, _unindexed_claims(snapshot, spans))) is None:
+        return None
+    return pa.concat_tables(rows.select(["source_offset", "claim"]) for rows in (derived, later))
 
 
 def may_be_claimed(snapshot: Snapshot, spans: Sequence[Span] | None) -> bool:

@@ -16,13 +16,15 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.runtime.query_size import has_one_partition
+from commitlake.pipelines.engine.runtime.row_functions import RowFunction, are_few, with_values
 from commitlake.pipelines.engine.spark_internals.jvm import per_application, per_application_by
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.storage.log.append import append_writes, log_rows
+from commitlake.pipelines.storage.log.append import append_writes, log_rows, stamped_log_rows
 from commitlake.pipelines.storage.log.claims import Span, at_offsets, spans_of_offsets
 from commitlake.pipelines.storage.log.copy_order import SORT_COLUMNS, Key, in_splits, splits_by_size
 from commitlake.pipelines.storage.log.count import CountedSplit, CountRules, QueueNums, count_batches
 from commitlake.pipelines.storage.log.decisions import joined, with_decisions
+from commitlake.pipelines.storage.log.local_rows import with_local_offsets
 from commitlake.pipelines.storage.log.offset_columns import with_offsets
 from commitlake.pipelines.storage.log.place import place
 from commitlake.pipelines.storage.log.whole_import import expect_whole_import
@@ -177,7 +179,7 @@ def plan_copies(
         chosen: One row per new message, at most MAX_COPIES_PER_APPEND: the existing message's offset (`source_offset`),
             the sort key `order`, and any values that `copy` needs.
         copy: Builds the new rows through `copies_of`, from log rows joined with `chosen`. Rows with a null `purpose` are
-            not appended.
+            not appended. If it is a `RowFunction`, a few messages are copied on the driver, without a query.
         left: If given, only this subset of `chosen` is appended. It lets the caller filter without a separate query.
         leaves_out_too_large: Skip and report messages that would not fit a segment, instead of failing. A re-appended
             message can outgrow its source through a longer topic and additional properties.
@@ -187,14 +189,14 @@ def plan_copies(
     if not spans:
         return CopyPlan((), {}, log_offsets)
     expect_whole_import(snapshot, log_offsets.next_offset)
-    spark = snapshot.store.spark
     segment_bytes = snapshot.store.settings.segment_bytes
-    sources = snapshot.read(COMMITLOG, at_offsets(spans)).where(has_content())
-    names = set(chosen.column_names)
-    log = sources if names.isdisjoint(COMMITLOG.names) else sources.drop(*_columns(*sorted(names)))
-
-    rows = copy(with_decisions(log, chosen) if left is None else joined(log, left))
-    candidates = rows.select(*_columns(*_PLANNED_COLUMNS)).toArrow()
+    rows, candidates = None, _copied_on_driver(snapshot, chosen, copy, spans) if left is None else None
+    if candidates is None:
+        sources = snapshot.read(COMMITLOG, at_offsets(spans)).where(has_content())
+        names = set(chosen.column_names)
+        log = sources if names.isdisjoint(COMMITLOG.names) else sources.drop(*_columns(*sorted(names)))
+        rows = copy(with_decisions(log, chosen) if left is None else joined(log, left))
+        candidates = rows.select(*_columns(*_PLANNED_COLUMNS)).toArrow()
     origins = candidates.select(ORIGINS.names)
     projected = candidates.filter(candidates.column("purpose").is_valid())
     passed_over = candidates.num_rows - projected.num_rows
@@ -208,16 +210,14 @@ def plan_copies(
         return CopyPlan((), {}, log_offsets, passed_over, too_large, origins)
     _expect_once(projected)
     ordered = projected.sort_by([(name, "ascending") for name in SORT_COLUMNS])
-    orders, offsets, sizes = (ordered[name].to_numpy() for name in ("order", "source_offset", "size_bytes"))
-    splits = splits_by_size(orders, offsets, sizes, spark.sparkContext.defaultParallelism)
-    numbered = ordered.append_column("file_hash", [splits * 0]).append_column("block_start", [splits])
-    counted = list(count_batches(numbered.select(COUNTED_COLUMNS).to_batches(), COUNT_RULES))
-    if ordered.num_rows < candidates.num_rows:
-        is_kept = F.col("purpose").isNotNull()
-        rows = rows.where(is_kept & fits_a_segment(snapshot) if too_large else is_kept)
-    cuts = [Key(int(orders[at]), int(offsets[at])) for at in np.flatnonzero(np.diff(splits)) + 1]
-    is_dense = sizes.sum() > sum(last - first for first, last in spans) * MIN_SELECTED_FRACTION
-    planned = plan_counted(snapshot, _in_order(rows, cuts, is_dense), counted, now_ms, append_id)
+    if rows is None:
+        counted = _counted(ordered, np.zeros(ordered.num_rows, np.int64))
+        planned = plan_counted(snapshot, ordered, counted, now_ms, append_id)
+    else:
+        if ordered.num_rows < candidates.num_rows:
+            is_kept = F.col("purpose").isNotNull()
+            rows = rows.where(is_kept & fits_a_segment(snapshot) if too_large else is_kept)
+        planned = plan_counted(snapshot, *_in_counted_splits(rows, ordered, spans), now_ms, append_id)
     counts = ordered.column("purpose").value_counts().to_pylist()
     return replace(
         planned,
@@ -226,6 +226,37 @@ def plan_copies(
         too_large=too_large,
         origins=origins,
     )
+
+
+def _copied_on_driver(
+    snapshot: Snapshot, chosen: pa.Table, copy: Callable[[DataFrame], DataFrame], spans: Sequence[Span]
+) -> pa.Table | None:
+    """Return the whole rows of `copy`, or None if that takes a query."""
+    if not isinstance(copy, RowFunction) or not are_few(chosen):
+        return None
+    if (log := snapshot.read_few(COMMITLOG, at_offsets(spans))) is None:
+        return None
+    places = pa.compute.index_in(chosen["source_offset"], log["physical_offset"].combine_chunks())
+    decided = chosen.filter(places.is_valid())
+    rows = with_values(log.take(places.drop_null()), **{name: decided[name] for name in decided.column_names})
+    of_intact = RowFunction(lambda sources: copy(sources.where(has_content())), (has_content, copy.key))
+    return of_intact.evaluate(snapshot.store.spark, rows)
+
+
+def _counted(ordered: pa.Table, splits: np.ndarray) -> list[CountedSplit]:
+    numbered = with_values(ordered, file_hash=0, block_start=splits)
+    return list(count_batches(numbered.select(COUNTED_COLUMNS).to_batches(), COUNT_RULES))
+
+
+def _in_counted_splits(
+    rows: DataFrame, ordered: pa.Table, spans: Sequence[Span]
+) -> tuple[DataFrame, list[CountedSplit]]:
+    """Divide rows into splits of about a file each, and count those. `ordered` has the rows' _PLANNED_COLUMNS."""
+    orders, offsets, sizes = (ordered[name].to_numpy() for name in ("order", "source_offset", "size_bytes"))
+    splits = splits_by_size(orders, offsets, sizes, rows.sparkSession.sparkContext.defaultParallelism)
+    cuts = [Key(int(orders[at]), int(offsets[at])) for at in np.flatnonzero(np.diff(splits)) + 1]
+    is_dense = sizes.sum() > sum(last - first for first, last in spans) * MIN_SELECTED_FRACTION
+    return _in_order(rows, cuts, is_dense), _counted(ordered, splits)
 
 
 def _in_order(rows: DataFrame, cuts: Sequence[Key], is_dense: bool) -> DataFrame:
@@ -243,14 +274,26 @@ def _first_split() -> list[Column]:
 
 
 def plan_counted(
-    snapshot: Snapshot, rows: DataFrame, counted: Sequence[CountedSplit], now_ms: int, append_id: str
+    snapshot: Snapshot,
+    rows: DataFrame | pa.Table,
+    counted: Sequence[CountedSplit],
+    now_ms: int,
+    append_id: str,
 ) -> CopyPlan:
     """Plan the second pass, which writes rows from `copies_of` with their offsets. Each split must be read in order."""
     before, segment_bytes = read_log_offsets(snapshot), snapshot.store.settings.segment_bytes
     placement = place(counted, 0, before, segment_bytes, {}, max(now_ms, before.last_store_timestamp))
     after = placement.log_offsets
-    placed = log_rows(with_offsets(rows, placement), _placed_columns(), after, append_id, segment_bytes)
+    if isinstance(rows, DataFrame):
+        placed = log_rows(with_offsets(rows, placement), _placed_columns(), after, append_id, segment_bytes)
+    else:
+        numbered = with_local_offsets(rows, placement, append_id)
+        placed = RowFunction.of(_as_log_rows, segment_bytes).evaluate(snapshot.store.spark, numbered)
     return CopyPlan(append_writes(snapshot, placed, placement.planned, after), {}, after)
+
+
+def _as_log_rows(numbered: DataFrame, segment_bytes: int) -> DataFrame:
+    return stamped_log_rows(numbered, _placed_columns(), segment_bytes)
 
 
 @per_application

@@ -6,16 +6,23 @@ append time in `due_ms`. Section numbers refer to docs/rocketmq/delay-retry-tran
 
 from collections.abc import Sequence
 
+import pyarrow as pa
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.row_functions import RowFunction
 from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value, stored_property, without
 from commitlake.pipelines.storage.rocketmq.record import property_pair
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.rocketmq.times import FARTHEST_MS, clamp_time
-from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append, undispatched
+from commitlake.pipelines.storage.store.progress import (
+    dispatched,
+    followed_rows,
+    last_derived_append,
+    undispatched,
+)
 from commitlake.pipelines.storage.store.row_filter import RowFilter, between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, PARKED
@@ -163,9 +170,23 @@ def parked_rows(snapshot: Snapshot, condition: Column, due: RowFilter = HAS_DUE_
     return derived.unionByName(parked_messages(snapshot.read(COMMITLOG, later)).where(condition))
 
 
+def few_parked_rows(snapshot: Snapshot, due: RowFilter, after_append: int = -1) -> pa.Table | None:
+    """Read the `parked_rows` of later appends in the range `due` on the driver. None if they are too many."""
+    if (derived := snapshot.read_few(PARKED, due & dispatched(snapshot, PARKED, after_append))) is None:
+        return None
+    if (later := snapshot.read_few(COMMITLOG, due & _unindexed(snapshot, after_append))) is None:
+        return None
+    if not later.num_rows:
+        return derived
+    return pa.concat_tables([derived, RowFunction.of(parked_messages).evaluate(snapshot.store.spark, later)])
+
+
 def may_be_parked(snapshot: Snapshot, due: RowFilter, after_append: int = -1) -> bool:
     """Return False if metadata shows that no later append has a message in the range `due` of `due_ms`."""
-    indexed = last_derived_append(snapshot, PARKED)
     return snapshot.may_have(PARKED, due & between("append_seq", after_append + 1)) or snapshot.may_have(
-        COMMITLOG, due & between("append_seq", max(indexed, after_append) + 1)
+        COMMITLOG, due & _unindexed(snapshot, after_append)
     )
+
+
+def _unindexed(snapshot: Snapshot, after_append: int) -> RowFilter:
+    return between("append_seq", max(last_derived_append(snapshot, PARKED), after_append) + 1)

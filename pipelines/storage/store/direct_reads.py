@@ -1,6 +1,6 @@
 """Read chosen data files without Delta, which replays a table's log in Spark jobs before it scans a new version."""
 
-from collections.abc import MutableMapping, Sequence
+from collections.abc import Callable, MutableMapping, Sequence
 from functools import reduce
 from itertools import batched
 
@@ -11,13 +11,13 @@ from pyspark.sql import Column, DataFrame, Row, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import StringType, StructType
 
-from commitlake.pipelines.engine.spark_internals.arrow import frame_of
-from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
+from commitlake.pipelines.engine.spark_internals.arrow import arrow_schema, frame_of
+from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction, row_count
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import STRICT_READ, listed_bytes
 from commitlake.pipelines.engine.spark_internals.files import read_bytes
 from commitlake.pipelines.engine.spark_internals.jvm import per_application_by
 from commitlake.pipelines.storage.store.threads import map_files
-from commitlake.pipelines.storage.store.tiny_files import TinyFileReader
+from commitlake.pipelines.storage.store.tiny_files import TinyFileReader, record_bytes
 from commitlake.pipelines.uris import literal_path, local_path
 from commitlake.schemas import COMMITLOG, DERIVED, MESSAGE_INDEX, Table
 
@@ -31,6 +31,8 @@ SMALL_BYTES = 4 * 1024**2
 MAX_COLLECTED_FILES = 1_000
 # Most files and bytes that the driver downloads for their footers, which saves a query.
 MAX_FOOTERS, MAX_FOOTER_FILE_BYTES = 4, 1024**2
+# Most stored bytes, rows and bytes of log records that `read_to_arrow` decodes, before any row is filtered out.
+MAX_DECODED_BYTES, MAX_DECODED_ROWS, MAX_DECODED_RECORD_BYTES = 2 * 1024**2, 20_000, 8 * 1024**2
 
 # The name and value of each partition column.
 Partition = tuple[tuple[str, str | None], ...]
@@ -112,6 +114,37 @@ def is_always_null(spark: SparkSession, path: str, files: Sequence[AddAction], c
             if statistics is None or statistics.null_count != group.num_rows:
                 return False
     return True
+
+
+def read_to_arrow(
+    content: Callable[[str, int], bytes], path: str, table: Table, files: Sequence[AddAction]
+) -> pa.Table | None:
+    """Decode a few small data files of the log or a derived table on the driver.
+
+    Returns None if they are too large, or if one is unreadable, so that Spark reports it in the usual way.
+
+    Args:
+        content: Reads a file, given its path and size.
+    """
+    if len(files) > MAX_DIRECT_FILES or sum(file.size for file in files) > MAX_DECODED_BYTES:
+        return None
+    if (count := row_count(files)) is None or count > MAX_DECODED_ROWS:
+        return None
+    schema, parts, room = arrow_schema(table.columns), [], MAX_DECODED_RECORD_BYTES
+    try:
+        for file in files:
+            stored = pq.ParquetFile(pa.BufferReader(content(f"{path}/{file.name}", file.size)))
+            # Bodies can compress a thousandfold, so check their size before decoding them.
+            if table is COMMITLOG and (room := room - record_bytes(stored)) < 0:
+                return None
+            rows = stored.read(use_threads=False)
+            rows.validate(full=True)  # only Spark copes with invalid UTF-8
+            for name, value in file.partition.items():
+                rows = rows.append_column(name, pa.repeat(pa.scalar(value, pa.string()), rows.num_rows))
+            parts.append(rows.select(schema.names).cast(schema))
+    except pa.ArrowException, OSError, KeyError:  # a file from an earlier release can lack a column
+        return None
+    return pa.concat_tables(parts) if parts else schema.empty_table()
 
 
 def collect_files(

@@ -70,6 +70,11 @@ def followed_rows(snapshot: Snapshot, table: Table, within: RowFilter = EVERY_RO
     return rows if followed.is_exact else rows.where(F.col("append_seq") <= followed.append_seq)
 
 
+def dispatched(snapshot: Snapshot, table: Table, after_append: int = -1) -> RowFilter:
+    """Match the rows of a derived table that `followed_rows` returns, optionally only those of later appends."""
+    return between("append_seq", after_append + 1, last_derived_append(snapshot, table))
+
+
 def undispatched(snapshot: Snapshot, table: Table) -> RowFilter:
     """Match the log rows that dispatch has not yet added to a derived table."""
     return between("append_seq", last_derived_append(snapshot, table) + 1)

@@ -9,6 +9,8 @@ from numbers import Number
 from operator import and_
 from typing import Any
 
+import pyarrow as pa
+import pyarrow.compute as pc
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
@@ -48,6 +50,17 @@ class RowFilter:
             row[column] is not None and ranges.cover((1, row[column]), (1, row[column]))
             for column, ranges in self._sorted.items()
         )
+
+    def select(self, rows: pa.Table) -> pa.Table:
+        """Return the rows that match.
+
+        >>> RowFilter({"n": [(None, 1), (3, 4)]}).select(pa.table({"n": [0, None, 2, 3, 5]})).to_pydict()
+        {'n': [0, 3]}
+        """
+        for column, ranges in self.ranges.items():
+            masks = [_mask(rows[column], first, last) for first, last in ranges]
+            rows = rows.filter(reduce(pc.or_, masks)) if masks else rows.slice(0, 0)
+        return rows
 
     def may_match(self, file: AddAction) -> bool:
         """Return False if the file's partition values or statistics show that none of its rows matches."""
@@ -133,6 +146,12 @@ def _in_range(column: Column, first: Any, last: Any) -> Column:
     if first is None:
         return column.isNotNull() if last is None else column <= last
     return column >= first if last is None else column.between(first, last)
+
+
+def _mask(values: pa.ChunkedArray, first: Any, last: Any) -> pa.ChunkedArray:
+    bounds = ((pc.greater_equal, first), (pc.less_equal, last))
+    tests = [compare(values, bound) for compare, bound in bounds if bound is not None]
+    return reduce(pc.and_kleene, tests, values.is_valid())
 
 
 def _extent(file: AddAction, column: str, is_number: bool) -> tuple[_Bound, _Bound, str]:

@@ -3,7 +3,7 @@
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import reduce
+from functools import partial, reduce
 from operator import and_, or_
 from typing import Any, Protocol
 
@@ -17,12 +17,14 @@ from commitlake.pipelines.engine.runtime.query_size import (
     in_one_task,
     note_large_read,
 )
+from commitlake.pipelines.engine.runtime.row_functions import are_few
 from commitlake.pipelines.engine.spark_internals.arrow import table_of
 from commitlake.pipelines.engine.spark_internals.delta_checkpoints import LogFiles, checkpoints_among
 from commitlake.pipelines.engine.spark_internals.delta_commits import DeltaCommit
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction, row_count
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
+from commitlake.pipelines.engine.spark_internals.files import read_bytes
 from commitlake.pipelines.engine.spark_internals.lost_rows import LostRows
 from commitlake.pipelines.errors import EmptyCommitError, TableMissingError
 from commitlake.pipelines.storage.rocketmq.settings import Settings
@@ -32,6 +34,7 @@ from commitlake.pipelines.storage.store.direct_reads import (
     collect_files,
     fit_the_driver,
     read_files,
+    read_to_arrow,
 )
 from commitlake.pipelines.storage.store.foreign_changes import expect_no_foreign_change, foreign_change
 from commitlake.pipelines.storage.store.format_version import FORMAT_PROPERTY, supported_format
@@ -178,6 +181,17 @@ class Snapshot:
     def read_after(self, table: Table, append_seq: int) -> DataFrame:
         """Return the rows whose `append_seq` is greater than the given one."""
         return self.read(table, between("append_seq", append_seq + 1))
+
+    def read_few(self, table: Table, within: RowFilter) -> pa.Table | None:
+        """Read rows of the log or a derived table on the driver. Return None if they or their files are too large."""
+        if (files := self._matching_files(table, within)) is None:
+            return None
+        tiny = self.store.tiny_files
+        content = partial(read_bytes, self.store.spark) if tiny is None else tiny.content
+        if (rows := read_to_arrow(content, self.store.path(table), table, files)) is None:
+            return None
+        rows = within.select(rows)
+        return rows if are_few(rows) else None
 
     def may_have(self, table: Table, within: RowFilter) -> bool:
         """Return False if metadata alone shows that no row lies `within` the ranges."""

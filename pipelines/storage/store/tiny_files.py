@@ -9,6 +9,7 @@ from functools import lru_cache, partial
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructType
@@ -26,7 +27,7 @@ class TinyFileReader:
 
     def __init__(self, spark: SparkSession) -> None:
         self._spark = spark
-        self._content = lru_cache(CACHED_FILES)(partial(read_bytes, spark))
+        self.content = lru_cache(CACHED_FILES)(partial(read_bytes, spark))
 
     def read(self, sizes: Mapping[str, int], columns: StructType) -> DataFrame | None:
         """Download a few small Parquet files on the driver and return their rows as a DataFrame.
@@ -37,11 +38,11 @@ class TinyFileReader:
         if sum(sizes.values()) > MAX_STORED_BYTES:
             return None
         try:
-            files = [pq.ParquetFile(pa.BufferReader(self._content(*file))) for file in sizes.items()]
+            files = [pq.ParquetFile(pa.BufferReader(self.content(*file))) for file in sizes.items()]
             if sum(file.metadata.num_rows for file in files) > MAX_ROWS:
                 return None
             # Bodies can compress a thousandfold, so check their size before decoding them.
-            if "body" in columns.names and sum(map(_record_bytes, files)) > MAX_RECORD_BYTES:
+            if "body" in columns.names and sum(map(record_bytes, files)) > MAX_RECORD_BYTES:
                 return None
             rows = [row for file in files for row in file.read().to_pylist(maps_as_pydicts="strict")]
         except pa.ArrowException, OSError, UnicodeDecodeError:
@@ -49,5 +50,6 @@ class TinyFileReader:
         return frame_of(self._spark, rows, columns).coalesce(len(files))
 
 
-def _record_bytes(file: Any) -> int:
-    return sum(size or 0 for size in file.read(["size_bytes"])["size_bytes"].to_pylist())
+def record_bytes(file: Any) -> int:
+    """Return the uncompressed size of the records in a `ParquetFile` of the log."""
+    return int(pc.sum(file.read(["size_bytes"], use_threads=False)["size_bytes"]).as_py() or 0)

@@ -70,7 +70,7 @@ class Dispatcher:
         self._last_append = -1
 
     def dispatch(self) -> DispatchResult:
-        result, unmerged = dispatch_without_merging(self._context)
+        result, unmerged = dispatch_without_merging(self._context, is_frequent=self.may_defer)
         self.unmerged.update({table.name: table for table in unmerged})
         self._dispatched_at = time.monotonic()
         self.dispatched_to = result.dispatched_to

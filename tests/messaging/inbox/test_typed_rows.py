@@ -7,11 +7,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from commitlake.pipelines.engine.runtime import row_functions
 from commitlake.pipelines.messaging.inbox import appending, operation, reading
 from commitlake.pipelines.messaging.inbox.own_rows import as_table, own_rows
 from commitlake.pipelines.messaging.inbox.writing import content_of, write_messages
 from commitlake.pipelines.messaging.inputs.arrow_reader import SPLIT_ROWS
 from commitlake.pipelines.messaging.produce import cancellations, put_input
+from commitlake.pipelines.messaging.produce.put import Put
 from commitlake.pipelines.storage.log.append_ids import INBOX_PREFIX
 from tests.harness import START_MS
 from tests.messaging.inbox.drains import bodies, drop, kill_drain, left_in
@@ -133,6 +135,36 @@ def test_typed_rows_give_the_same_log_as_lines(opened, tmp_path, monkeypatch, fo
     monkeypatch.setattr(reading, "own_rows", lambda _: None)
     assert drained(tmp_path / "lines") == typed
     assert formats == ["typed"] * len(batches) + ["lines"] * len(batches)
+
+
+@pytest.mark.slow
+def test_driver_gives_the_same_offsets_as_a_job(opened, tmp_path, monkeypatch):
+    """Segments roll, and the target queue of a parked message has one or two digits."""
+    monkeypatch.setattr(operation, "new_batch_id", lambda log_end: f"{INBOX_PREFIX}{log_end:032x}")
+    ways = [
+        {},
+        {"delay_ms": 9_000},
+        {"sharding_key": "k", "delay_ms": 9_000},
+        {"queue_id": 11},
+        {"topic": "U"},
+    ]
+    rows = [sent("x" * number, **ways[number % len(ways)]) for number in range(120)]
+
+    def drained(inbox):
+        store = opened(mappedFileSizeCommitLog="8192", maxMessageSize="1024")
+        store.create_topic("T", queues=16)
+        inbox.mkdir()
+        for part in (rows[:7], rows[7:]):
+            write_messages(inbox, part)
+            store.drain(inbox, now_ms=START_MS)
+        return log_records(store)
+
+    with monkeypatch.context() as patch:
+        patch.delattr(Put, "log_rows")
+        on_driver = drained(tmp_path / "driver")
+    monkeypatch.setattr(row_functions, "LOCAL_ROWS", 0)
+    assert drained(tmp_path / "job") == on_driver
+    assert (len(on_driver), on_driver[-1].physical_offset > 3 * 8192) == (len(rows), True)
 
 
 @pytest.mark.slow

@@ -199,7 +199,7 @@ def test_job_runs_records_failures_but_not_bad_input(
     commitlake: Callable[..., JobRun], store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fails(failure: Exception) -> JobRun:
-        def planned(at: Snapshot, rebuild: bool) -> Plan:
+        def planned(at: Snapshot, rebuild: bool, is_frequent: bool) -> Plan:
             raise failure
 
         monkeypatch.setattr("commitlake.pipelines.storage.dispatch.operation.plan_dispatch", planned)

@@ -183,7 +183,9 @@ def test_message_erased_after_staging_is_not_appended(harness, stagings):
 
     def erase_the_last(number):
         if number == 1:
-            store.job("erase", START_MS, "--where", "body_text = 'person 5'", "--reason", "asked", "--no-purge")
+            store.job(
+                "erase", START_MS, "--where", "body_text = 'person 5'", "--reason", "asked", "--no-purge"
+            )
 
     assert copy_many(store, chosen, 2, erase_the_last) == [2, 2, 1]
     assert [row.body.decode() for row in copies_in(store)] == [f"person {number}" for number in range(5)]

@@ -14,9 +14,10 @@ from operator import or_
 
 import numpy as np
 import pyarrow as pa
-from pyspark.sql import Column
+from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.row_functions import RowFunction
 from commitlake.pipelines.messaging.consume.fetching.batches import QueueRange
 from commitlake.pipelines.messaging.consume.queues import QUEUE_COLUMNS, Queue
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection, Subscription
@@ -30,6 +31,7 @@ from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.direct_reads import MAX_DIRECT_FILES
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_unverified_log_offsets
+from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.retries import retry_origin_sql
 from commitlake.schemas import COMMITLOG, CUTS
@@ -75,8 +77,12 @@ class _Query:
     def match_column(self, selection: Selection) -> str:
         return f"matches_{self.filters.index(_filter_of(selection))}"
 
+    def select(self, log: DataFrame) -> DataFrame:
+        condition, columns = self._expressions
+        return log.alias("log").where(condition).select(*columns)
+
     @cached_property
-    def expressions(self) -> tuple[Column, list[Column]]:
+    def _expressions(self) -> tuple[Column, list[Column]]:
         """The condition on the log's rows, and the columns to collect."""
         topic = F.col("topic")
         is_message = has_content() & has_queue_entry() & topic.isin(*self.topics)
@@ -254,9 +260,11 @@ def _history_of(snapshot: Snapshot) -> object:
 
 
 def _pull(snapshot: Snapshot, query: _Query, before: LogOffsets) -> _Pull:
-    condition, columns = query.expressions
-    appended = snapshot.read_after(COMMITLOG, before.append_seq).alias("log")
-    table = appended.where(condition).select(*columns).toArrow()  # at most half of MAX_BYTES of records
+    appended = between("append_seq", before.append_seq + 1)
+    if (few := snapshot.read_few(COMMITLOG, appended)) is not None:
+        table = RowFunction(query.select, query).evaluate(snapshot.store.spark, few)
+    else:
+        table = query.select(snapshot.read(COMMITLOG, appended)).toArrow()  # at most half of MAX_BYTES
     sent_back = defaultdict(list)
     claiming = table.select(["claim", "source_offset"]).drop_null()
     for claim, offset in zip(*claiming.to_pydict().values(), strict=True):
