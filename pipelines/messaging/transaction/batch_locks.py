@@ -21,8 +21,10 @@ from operator import or_
 
 import numpy as np
 import pyarrow as pa
+from pyspark.sql import Column
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.catalyst import search
 from commitlake.pipelines.engine.spark_internals.process import process_of
 from commitlake.pipelines.errors import describe_failure
 from commitlake.pipelines.storage.encodings.lease_names import batch_lock_name, leased_batch
@@ -73,6 +75,13 @@ class LockedRanges:
 
     def contain(self, origin_offsets: pa.ChunkedArray) -> pa.Array:
         return pa.array(np.searchsorted(self.edges, 2 * origin_offsets.to_numpy()) % 2 == 1)
+
+    def cover(self, origin_offset: Column) -> Column:
+        """Like `contain`, in Spark. A search that misses returns -1 minus the number of preceding edges."""
+        return search(self.edges, 2 * origin_offset) % 2 == 0 if self else F.lit(False)
+
+    def __bool__(self) -> bool:
+        return len(self.edges) > 0
 
 
 def locked_ranges(snapshot: Snapshot, run_id: str, ended_before: BatchLeases | None = None) -> LockedRanges:

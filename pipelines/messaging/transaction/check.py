@@ -16,7 +16,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.transaction.batch_locks import BatchLeases, locked_ranges
-from commitlake.pipelines.messaging.transaction.end import count_ends, plan_ending_rows
+from commitlake.pipelines.messaging.transaction.ending import EndCounts, plan_few_ends
 from commitlake.pipelines.messaging.transaction.halves import (
     CHECK,
     CHECK_APPEND_SUFFIX,
@@ -35,10 +35,7 @@ from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 
-class AnsweredEnds(TypedDict):
-    committed: int
-    rolled_back: int
-    duplicates: int
+class AnsweredEnds(EndCounts):
     settled: pa.ChunkedArray
 
 
@@ -62,17 +59,8 @@ def plan_answered_ends(
     ends = pa.table(
         {"source_offset": offsets, "order": offsets, "purpose": purposes, "asked_offset": offsets}
     )
-    planned = plan_ending_rows(snapshot, ends, now_ms, run_id + CHECK_APPEND_SUFFIX)
-    committed, rolled_back = count_ends(planned)
-    return Plan(
-        planned.writes,
-        {
-            "committed": committed,
-            "rolled_back": rolled_back,
-            "duplicates": planned.duplicates,
-            "settled": offsets,
-        },
-    )
+    plan = plan_few_ends(snapshot, ends, now_ms, run_id + CHECK_APPEND_SUFFIX)
+    return Plan(plan.writes, {**plan.result, "settled": offsets})
 
 
 def plan_counted_checks(

@@ -1,25 +1,32 @@
-"""Plan commits and rollbacks of transactions, exactly once each (docs/rocketmq/delay-retry-transaction.md 5.3 to 5.5).
+"""Plan the effects of commit and rollback requests, exactly once each (docs/rocketmq/delay-retry-transaction.md 5.3, 5.4).
 
-A commit atomically appends the message to its target topic and an end marker (RocketMQ's "op message"). A rollback appends
-only the marker. An uncommitted message can have several log records, and a request may name any of them.
+An uncommitted message can have several log records, and a request may name any of them. The driver looks up the
+transactions of a few requests, and the executors join more with theirs. Both then call `decide_ends`.
 """
 
-from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Any, TypedDict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-from pyspark.sql import Column, DataFrame
+from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
+from pyspark.sql.pandas.types import from_arrow_schema
 
 from commitlake.pipelines.engine.runtime.method_size import split_method
 from commitlake.pipelines.engine.spark_internals.catalyst import search
 from commitlake.pipelines.messaging.inputs.requests import missing_message
 from commitlake.pipelines.messaging.inputs.values import quoted
-from commitlake.pipelines.messaging.transaction.batch_locks import BatchLeases, locked_ranges
-from commitlake.pipelines.messaging.transaction.end_decisions import decide_ends
+from commitlake.pipelines.messaging.transaction.end_decisions import DECIDED, decide_ends, decided_rows
+from commitlake.pipelines.messaging.transaction.ending import (
+    EndCounts,
+    ManyEnds,
+    plan_few_ends,
+    plan_next_ends,
+)
 from commitlake.pipelines.messaging.transaction.halves import (
     COMMIT,
     ROLLBACK,
@@ -27,27 +34,15 @@ from commitlake.pipelines.messaging.transaction.halves import (
     settled_before_import,
     settling_claims,
 )
-from commitlake.pipelines.messaging.unique.commits import repeated_commits
-from commitlake.pipelines.storage.log.claims import MARK, SETTLE, may_be_claimed, spans_of_offsets
-from commitlake.pipelines.storage.log.copies import (
-    MAX_COPIES_PER_APPEND,
-    CopyPlan,
-    copies_of,
-    kept_body_bytes,
-    plan_copies,
-)
-from commitlake.pipelines.storage.log.park import immunity_ms, immunity_seconds, target_queue
-from commitlake.pipelines.storage.rocketmq.flags import (
-    BORN_HOST_IPV6,
-    COMMITTED,
-    STORE_HOST_IPV6,
-    TRANSACTION_BITS,
-)
+from commitlake.pipelines.messaging.transaction.settling import SettlingRun, few_halves
+from commitlake.pipelines.storage.log.backlog import Backlog
+from commitlake.pipelines.storage.log.claims import Span, may_be_claimed, spans_of_offsets
+from commitlake.pipelines.storage.log.park import immunity_ms, immunity_seconds
 from commitlake.pipelines.storage.rocketmq.imported import has_imports
-from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, OP_TOPIC
+from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.redaction import is_redacted
-from commitlake.pipelines.storage.rocketmq.settings import Settings
+from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
 from commitlake.pipelines.storage.rocketmq.times import FARTHEST_MS
 from commitlake.pipelines.storage.store.holes import holes_of_log
 from commitlake.pipelines.storage.store.plan import Plan
@@ -64,6 +59,80 @@ REQUEST_COLUMNS: Mapping[str, str] = {
 REASONS_SHOWN = 20
 # The log has no trace of a refused commit, so far more of them are named.
 REFUSED_COMMITS_SHOWN = 10_000
+# An executor decides about this many requests at a time.
+_REQUESTS_PER_GROUP = 20_000
+# The columns of an end, and those of a decided request that they come from.
+_END_COLUMNS = {
+    "source_offset": "newest",
+    "order": "request",
+    "purpose": "wanted",
+    "asked_offset": "asked_offset",
+}
+
+
+class Refusals(NamedTuple):
+    """The number of refused requests, the reasons of the first ones, and descriptions of the refused commits."""
+
+    total: int = 0
+    reasons: Sequence[str] = ()
+    commits: Sequence[str] = ()
+
+    @classmethod
+    def of(cls, total: int, first: pa.Table, first_commits: pa.Table) -> Refusals:
+        commits = [
+            f"{row['unique_key']}, {_describe(row)}" if row["unique_key"] else _describe(row)
+            for row in first_commits.to_pylist()
+        ]
+        return cls(total, [_describe(row) for row in first.to_pylist()], commits)
+
+
+def _describe(refusal: Mapping[str, Any]) -> str:
+    place = "" if refusal["source_offset"] is None else f"message at {refusal['asked_offset']}: "
+    return f"{place}{refusal['reason']}"
+
+
+class EndStep(EndCounts):
+    refusals: Refusals | None
+
+
+def plan_end(
+    snapshot: Snapshot,
+    requests: DataFrame,
+    now_ms: int,
+    run: SettlingRun,
+    backlog: Backlog[ManyRequests] | None = None,
+    limit: int | None = None,
+) -> Plan[EndStep]:
+    """Plan one append that applies valid commit and rollback requests, in order. See `commit_copies`.
+
+    The last plan's result has the `refusals`. If it has None, another job has changed some decisions between the appends.
+    A refused request may then have become valid, so the caller must start again.
+
+    Args:
+        requests: Requests joined with their log rows.
+        backlog: What the run's previous plan has left.
+        limit: About how many transactions an append ends, if not the default.
+    """
+    if backlog is not None:
+        plan = plan_next_ends(snapshot, backlog, now_ms, run.run_id)
+        refusals = backlog.selection.refusals() if plan.result["more"] is None else None
+        return Plan(plan.writes, {**plan.result, "refusals": refusals})
+    checked, few = _checked_requests(snapshot, requests, now_ms), limit or few_halves()
+    rows = checked.drop("queue_offset", "append_id").limit(few + 1).toArrow()
+    if rows.num_rows > few:
+        more = Backlog(ManyRequests(run, now_ms, checked), limit)
+        return Plan((), EndStep(committed=0, rolled_back=0, duplicates=0, more=more, refusals=None))
+    is_locked = run.locked(snapshot).contain(rows["origin"].fill_null(-1))
+    todo, refused = decide_ends(
+        _with_transactions(snapshot, checked, rows).append_column("is_locked", is_locked)
+    )
+    ends = pa.table({name: todo[column] for name, column in _END_COLUMNS.items()})
+    plan, commits = (
+        plan_few_ends(snapshot, ends, now_ms, run.run_id),
+        refused.filter(pc.field("wanted") == COMMIT),
+    )
+    refusals = Refusals.of(refused.num_rows, refused[:REASONS_SHOWN], commits[:REFUSED_COMMITS_SHOWN])
+    return Plan(plan.writes, {**plan.result, "refusals": refusals})
 
 
 def _checked_requests(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
@@ -130,14 +199,16 @@ def _checked_requests(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> D
     )
 
 
-def _with_transactions(snapshot: Snapshot, checked: DataFrame) -> pa.Table:
-    """Collect the checked requests, which came from the driver, with the state of the transactions that they name.
+def _with_transactions(snapshot: Snapshot, checked: DataFrame, rows: pa.Table) -> pa.Table:
+    """Add to the collected `rows` of `checked` the state of the transactions that they name.
 
-    Adds `newest`, the offset of the transaction's newest record, and `settled_as`, which is null while it is open.
+    That is `newest`, the offset of the transaction's newest record, and `settled_as`, which is null while it is open.
     """
-    rows = checked.drop("queue_offset", "append_id").toArrow()
-    later = _later_records(snapshot, rows.filter(pc.field("violation").is_null()))
-    newest = pc.coalesce(_looked_up(rows["origin"], later), rows["source_offset"])
+    valid, newest = rows.filter(pc.field("violation").is_null()), rows["source_offset"]
+    spans, due = spans_of_offsets(valid["source_offset"].to_numpy()), pc.min_max(valid["due_ms"]).as_py()
+    if (later := _later_records(snapshot, spans, due["min"], due["max"])) is not None:
+        later = later.where(search(np.unique(valid["origin"].to_numpy()), F.col("origin")) >= 0)
+        newest = pc.coalesce(_looked_up(rows["origin"], later.toArrow()), newest)
     settled_as, offsets = pa.nulls(rows.num_rows, pa.string()), np.unique(newest.drop_null().to_numpy())
     if len(offsets) and may_be_claimed(snapshot, spans := spans_of_offsets(offsets)):
         claims = settling_claims(snapshot, spans).where(search(offsets, F.col("source_offset")) >= 0)
@@ -148,21 +219,21 @@ def _with_transactions(snapshot: Snapshot, checked: DataFrame) -> pa.Table:
     return rows.append_column("newest", newest).append_column("settled_as", settled_as)
 
 
-def _later_records(snapshot: Snapshot, valid: pa.Table) -> pa.Table:
-    """Return the first and the newest offset of each requested half message that has been appended again.
+def _later_records(
+    snapshot: Snapshot, spans: Sequence[Span], first_due_ms: int | None, last_due_ms: int | None
+) -> DataFrame | None:
+    """Return the `origin` and `newest` offset of the half messages in some ranges that have been appended again.
 
-    The result may omit a message whose requested record is its newest.
+    Returns None if metadata shows that each record in `spans` is the newest of its message.
     """
-    origins, due = np.unique(valid["origin"].to_numpy()), pc.min_max(valid["due_ms"]).as_py()
     # Appending a message again claims its previous record. That claim outlives the record, unless log files were lost.
-    spans = spans_of_offsets(valid["source_offset"].to_numpy())
-    if due["min"] is None or not (may_be_claimed(snapshot, spans) or holes_of_log(snapshot)):
-        return valid.select(["origin", "source_offset"])[:0]
-    origin = F.col("origin_offset")
+    if first_due_ms is None or not (may_be_claimed(snapshot, spans) or holes_of_log(snapshot)):
+        return None
     # All records of a half message share its due time, so only that range of `parked` is read.
-    is_near = F.col("due_ms").between(due["min"], due["max"])
-    later = halves(snapshot, is_near & (F.col("physical_offset") > origin) & (search(origins, origin) >= 0))
-    return later.groupBy("origin_offset").agg(F.max("physical_offset")).toArrow()
+    is_near = F.col("due_ms").between(first_due_ms, F.lit(last_due_ms))
+    later = halves(snapshot, is_near & (F.col("physical_offset") > F.col("origin_offset")))
+    by_origin = later.select(F.col("origin_offset").alias("origin"), "physical_offset").groupBy("origin")
+    return by_origin.agg(F.max("physical_offset").alias("newest"))
 
 
 def _looked_up(keys: pa.ChunkedArray, pairs: pa.Table) -> pa.ChunkedArray:
@@ -170,149 +241,66 @@ def _looked_up(keys: pa.ChunkedArray, pairs: pa.Table) -> pa.ChunkedArray:
     return pairs.column(1).take(pc.index_in(keys, pairs.column(0).combine_chunks()))
 
 
-class EndStep(TypedDict):
-    committed: int
-    rolled_back: int
-    duplicates: int
-    refused: int
-    reasons: list[str]
-    refused_commits: list[str]
-    more: bool
+@dataclass
+class ManyRequests(ManyEnds):
+    """More requests than the driver takes. `checked` has their `_checked_requests`."""
+
+    checked: DataFrame
+    _decided: DataFrame = field(init=False)
+
+    @cached_property
+    def _kept(self) -> DataFrame:
+        return self.run.scratch.kept(self.checked)
+
+    def decide(self, snapshot: Snapshot) -> DataFrame:
+        rows, is_valid = self._kept, F.col("violation").isNull()
+        extremes = [
+            extreme(F.when(is_valid, F.col(name)))
+            for name in ("source_offset", "due_ms")
+            for extreme in (F.min, F.max)
+        ]
+        count, first, last, *due_ms = rows.agg(F.count("*"), *extremes).collect()[0]
+        found = _joined_with_transactions(snapshot, rows, [] if first is None else [(first, last)], *due_ms)
+        # The requests of one transaction must meet. Those that name none may go anywhere.
+        group = F.pmod(F.xxhash64(F.coalesce("origin", "request")), F.lit(count // _REQUESTS_PER_GROUP + 1))
+        grouped = found.withColumns(
+            {"is_locked": self.run.locked(snapshot).cover(F.col("origin")), "group": group}
+        )
+        decided = grouped.groupBy("group").applyInArrow(decided_rows, from_arrow_schema(DECIDED))
+        self._decided = self.run.scratch.kept(decided)
+        todo = self._decided.where(F.col("reason").isNull())
+        return todo.select(*(F.col(column).alias(name) for name, column in _END_COLUMNS.items()))
+
+    def refusals(self) -> Refusals | None:
+        """Summarize the refused requests. Return None unless every append has followed the same decisions."""
+        if self.decisions > 1:
+            return None
+        refused = self._decided.where(F.col("reason").isNotNull())
+        if not (total := refused.count()):
+            return Refusals()
+        commits = refused.where(F.col("wanted") == COMMIT).orderBy("request").limit(REFUSED_COMMITS_SHOWN)
+        return Refusals.of(
+            total, refused.orderBy("request").limit(REASONS_SHOWN).toArrow(), commits.toArrow()
+        )
 
 
-def plan_end(
+def _joined_with_transactions(
     snapshot: Snapshot,
-    requests: DataFrame,
-    now_ms: int,
-    append_id: str,
-    limit: int = MAX_COPIES_PER_APPEND // 2,
-    ended_before: BatchLeases | None = None,
-) -> Plan[EndStep]:
-    """Plan the append that applies up to `limit` valid commit and rollback requests, in order.
-
-    The plan's result has the counts `committed`, `rolled_back` and `refused`, the first rejection `reasons`,
-    descriptions of the `refused_commits`, and `more`.
-
-    Args:
-        append_id: The run id.
-        ended_before: The `ended_leases` from before the states were looked up. A put since then makes a rollback stale.
-    """
-    locked = locked_ranges(snapshot, append_id, ended_before)
-    rows = _with_transactions(snapshot, _checked_requests(snapshot, requests, now_ms))
-    todo, refused = decide_ends(rows.append_column("is_locked", locked.contain(rows["origin"].fill_null(-1))))
-    commits = refused.filter(pc.field("wanted") == COMMIT)[:REFUSED_COMMITS_SHOWN]
-    refused_commits = [
-        f"{row['unique_key']}, {_describe(row)}" if row["unique_key"] else _describe(row)
-        for row in commits.to_pylist()
-    ]
-    chosen = pa.table(
-        {
-            "source_offset": todo["newest"],
-            "order": todo["request"],
-            "purpose": todo["wanted"],
-            "asked_offset": todo["asked_offset"],
-        }
-    )
-    planned = plan_ending_rows(snapshot, chosen[:limit], now_ms, append_id)
-    committed, rolled_back = count_ends(planned)
-    return Plan(
-        planned.writes,
-        {
-            "duplicates": planned.duplicates,
-            "committed": committed,
-            "rolled_back": rolled_back,
-            "refused": refused.num_rows,
-            "reasons": [_describe(row) for row in refused[:REASONS_SHOWN].to_pylist()],
-            "refused_commits": refused_commits,
-            "more": chosen.num_rows > limit,
-        },
-    )
-
-
-def _describe(refusal: Mapping[str, Any]) -> str:
-    place = "" if refusal["source_offset"] is None else f"message at {refusal['asked_offset']}: "
-    return f"{place}{refusal['reason']}"
-
-
-@dataclass(frozen=True)
-class EndingPlan(CopyPlan):
-    """The append that ends transactions. `duplicates` counts the commits whose unique topic already has their key."""
-
-    duplicates: int = 0
-
-
-def plan_ending_rows(snapshot: Snapshot, ends: pa.Table, now_ms: int, append_id: str) -> EndingPlan:
-    """Plan the append that ends open transactions. A commit that a unique topic counts as a repeat gets only its marker.
-
-    Args:
-        ends: One row per transaction: `source_offset` (of its newest record), `order`, `purpose` (COMMIT or ROLLBACK) and
-            `asked_offset`.
-    """
-
-    planned = _plan_rows(snapshot, ends, pa.array([], pa.int64()), now_ms, append_id)
-    commits = ends.filter(pc.field("purpose") == COMMIT)
-    if repeats := repeated_commits(snapshot, commits, planned.log_offsets, now_ms):
-        planned = _plan_rows(snapshot, ends, repeats, now_ms, append_id)
-    return EndingPlan(**vars(planned), duplicates=len(repeats))
-
-
-def _plan_rows(
-    snapshot: Snapshot, ends: pa.Table, repeats: pa.Array, now_ms: int, append_id: str
-) -> CopyPlan:
-    has_message = (pc.field("purpose") == COMMIT) & ~pc.field("source_offset").isin(repeats)
-
-    def rows_of(is_chosen: pc.Expression, rank: int, claim: str) -> pa.Table:
-        rows = ends.filter(is_chosen)
-        ranks = pa.repeat(pa.scalar(rank, pa.int32()), rows.num_rows)
-        return rows.append_column("rank", ranks).append_column("claim", pa.repeat(claim, rows.num_rows))
-
-    chosen = pa.concat_tables(
-        [rows_of(has_message, 0, SETTLE), rows_of(has_message, 1, MARK), rows_of(~has_message, 1, SETTLE)]
-    )
-    settings = snapshot.store.settings
-    return plan_copies(snapshot, chosen, lambda rows: ending_rows(rows, now_ms, settings), now_ms, append_id)
-
-
-def count_ends(planned: EndingPlan) -> tuple[int, int]:
-    """Count the commits and the rollbacks of a plan. A commit has two rows, or as a repeat only its marker."""
-    return (planned.rows_by_purpose.get(COMMIT, 0) + planned.duplicates) // 2, planned.rows_by_purpose.get(
-        ROLLBACK, 0
-    )
-
-
-def ending_rows(rows: DataFrame, now_ms: int, settings: Settings) -> DataFrame:
-    """Build the log rows that end transactions: the committed message, and RocketMQ's end marker (op message).
-
-    They have `rank` 0 and 1 respectively. See docs/rocketmq/delay-retry-transaction.md 0.5 and 5.5.
-
-    Args:
-        rows: Half messages with `order`, `purpose`, `claim`, `rank` and `asked_offset`, the offset in the request.
-    """
-    is_mark = F.col("rank") == 1
-    topic, queue_id = target_queue(F.col("properties"))
-    mark = F.encode(F.concat(F.col("queue_offset").cast("string"), F.lit(",")), "UTF-8")
-    hosts = (BORN_HOST_IPV6 | STORE_HOST_IPV6) if settings.store_host.startswith("[") else 0
-    own_host = F.lit(settings.store_host)
-
-    def of_mark(mark: Column, message: Column) -> Column:
-        return F.when(is_mark, mark).otherwise(message)
-
-    return copies_of(
-        rows,
-        {
-            "topic": of_mark(F.lit(OP_TOPIC), topic),
-            "queue_id": of_mark(F.col("queue_id"), queue_id),
-            "flag": of_mark(F.lit(0), F.col("flag")),
-            "sys_flag": of_mark(
-                F.lit(hosts), F.col("sys_flag").bitwiseAND(~TRANSACTION_BITS).bitwiseOR(F.lit(COMMITTED))
-            ),
-            "born_timestamp": of_mark(F.lit(now_ms), F.col("born_timestamp")),
-            "born_host": of_mark(own_host, F.col("born_host")),
-            "store_host": of_mark(own_host, F.col("store_host")),
-            "reconsume_times": of_mark(F.lit(0), F.col("reconsume_times")),
-            "prepared_transaction_offset": of_mark(F.lit(0), F.col("asked_offset")),
-            "properties": of_mark(F.lit("TAGS\x01d\x02WAIT\x01true\x02"), F.col("properties")),
-            "body": of_mark(mark, F.col("body")),
-            "body_bytes": of_mark(F.octet_length(mark), kept_body_bytes()),
-        },
-    )
+    checked: DataFrame,
+    spans: Sequence[Span],
+    first_due_ms: int | None,
+    last_due_ms: int | None,
+) -> DataFrame:
+    """Like `_with_transactions`, by joins. The ranges cover the valid requests."""
+    rows, newest, settled_as = checked, F.col("source_offset"), F.lit(None).cast("string")
+    if (later := _later_records(snapshot, spans, first_due_ms, last_due_ms)) is not None:
+        rows, newest = rows.join(later, "origin", "left"), F.coalesce("newest", newest)
+        spans = [(spans[0][0], LONG_MAX)]
+    rows = rows.withColumn("newest", newest)
+    if spans and may_be_claimed(snapshot, spans):
+        claims = settling_claims(snapshot, spans).select(F.col("source_offset").alias("newest"), "purpose")
+        rows, settled_as = rows.join(claims, "newest", "left"), F.col("purpose")
+    if has_imports(snapshot):
+        rows = rows.join(settled_before_import(snapshot, checked), "source_offset", "left")
+        settled_as = F.coalesce(settled_as, "settled_as")
+    return rows.withColumn("settled_as", settled_as).drop("queue_offset", "append_id", "due_ms", "purpose")

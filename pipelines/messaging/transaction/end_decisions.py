@@ -14,6 +14,11 @@ _TOO_LATE = (
 )
 _TOO_EARLY = "a put is running the local transactions of its batch, so it cannot be rolled back until that put has ended"
 
+DECIDED = pa.schema(
+    dict.fromkeys(("request", "source_offset", "asked_offset", "newest"), pa.int64())
+    | dict.fromkeys(("wanted", "unique_key", "reason"), pa.string())
+)
+
 
 class EndDecisions(NamedTuple):
     """The requests to apply, and the refused ones with their `reason`. Both are in the order of `request`."""
@@ -48,3 +53,9 @@ def decide_ends(requests: pa.Table) -> EndDecisions:
         rows.filter(pc.and_(is_open, is_first)),
         rows.append_column("reason", reason).filter(reason.is_valid()),
     )
+
+
+def decided_rows(requests: pa.Table) -> pa.Table:
+    """Return both results of `decide_ends` as DECIDED, for `applyInArrow`. A request to apply has no `reason`."""
+    both = pa.concat_tables(decide_ends(requests), promote_options="default")
+    return both.select(DECIDED.names).cast(DECIDED)

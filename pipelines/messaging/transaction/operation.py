@@ -2,13 +2,13 @@
 
 import math
 from collections.abc import Iterable, Sequence
-from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
-from functools import partial
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
+from commitlake.pipelines.storage.store.scratch import Scratch
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
@@ -20,12 +20,14 @@ from commitlake.pipelines.messaging.inputs.stdin import spooled
 from commitlake.pipelines.messaging.transaction.batch_locks import BatchLeases, ended_leases
 from commitlake.pipelines.messaging.transaction.check import plan_answered_ends, plan_counted_checks
 from commitlake.pipelines.messaging.transaction.check_failures import plan_check_failures, read_check_failures
-from commitlake.pipelines.messaging.transaction.end import REFUSED_COMMITS_SHOWN, plan_end
+from commitlake.pipelines.messaging.transaction.end import REFUSED_COMMITS_SHOWN, EndStep, plan_end
+from commitlake.pipelines.messaging.transaction.ending import END_COUNTS, EndCounts
 from commitlake.pipelines.messaging.transaction.requests import (
     read_end_requests,
     requests_by_states,
     with_expired_redirected,
 )
+from commitlake.pipelines.messaging.transaction.settling import SettlingRun
 from commitlake.pipelines.messaging.transaction.state_source import (
     CHECK_TIMEOUT_SECONDS,
     Checkers,
@@ -35,11 +37,11 @@ from commitlake.pipelines.messaging.transaction.state_source import (
 )
 from commitlake.pipelines.messaging.transaction.survey import FOLLOWER, survey_halves
 from commitlake.pipelines.storage.log.append import commit_append
+from commitlake.pipelines.storage.log.backlog import commit_copies
 from commitlake.pipelines.storage.log.copies import MAX_COPIES_PER_APPEND, warn_of_oversized
 from commitlake.pipelines.storage.log.log_time import warn_if_log_is_ahead
 from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value
-from commitlake.pipelines.storage.store.commit_in_parts import commit_in_parts
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import seen_write
@@ -144,26 +146,35 @@ def apply_end_requests(
     snapshot = context.store.snapshot()
     expect_master(snapshot)
     expect_not_mirror(snapshot)
-    located = with_log_rows(snapshot, with_expired_redirected(snapshot, requests))
-    # Every commit finds all rejected requests again, so `refused` is taken from the last one and not summed.
-    result = commit_in_parts(
-        partial(commit_append, context),
-        lambda snapshot, _: plan_end(
-            snapshot, located, context.now_ms, context.run_id, ended_before=ended_before
-        ),
-        ("committed", "rolled_back", "duplicates"),
-    )
-    for reason in result["reasons"]:
+    result, refusals = EndTransactionsResult(), None
+    while refusals is None:
+        ends = _commit_requests(context, requests, ended_before)
+        result, refusals = result.followed_by(_ended(ends)), ends["refusals"]
+    for reason in refusals.reasons:
         context.info(f"refused: {reason}")
-    if commits := result["refused_commits"]:
+    if commits := refusals.commits:
         at_least = "At least " * (len(commits) == REFUSED_COMMITS_SHOWN)
         lines = "".join(f"\n  {commit}" for commit in commits)
         context.warn_once(
             f"{at_least}{plural(len(commits), 'commit was', 'commits were')} refused. If a transaction took effect, put "
             f"a message that was rolled back again, and redrive one that was discarded to {DISCARD_TOPIC}:{lines}"
         )
+    return replace(result, refused=refusals.total)
+
+
+def _commit_requests(context: JobContext, requests: DataFrame, ended_before: BatchLeases | None) -> EndStep:
+    snapshot = context.store.snapshot()
+    located = with_log_rows(snapshot, with_expired_redirected(snapshot, requests))
+    with ExitStack() as cleanup:
+        run = SettlingRun(context.run_id, Scratch(context.store, cleanup), ended_before)
+        return commit_copies(
+            context, lambda at, backlog: plan_end(at, located, context.now_ms, run, backlog), END_COUNTS
+        )
+
+
+def _ended(counts: EndCounts) -> EndTransactionsResult:
     return EndTransactionsResult(
-        result["committed"], result["rolled_back"], result["refused"], result["duplicates"] or None
+        counts["committed"], counts["rolled_back"], duplicates=counts["duplicates"] or None
     )
 
 

@@ -13,7 +13,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.messaging.delay.deliver import delivered_copies
 from commitlake.pipelines.messaging.retry.send_back import sent_back_copies
 from commitlake.pipelines.messaging.transaction.check import checked_copies
-from commitlake.pipelines.messaging.transaction.end import ending_rows
+from commitlake.pipelines.messaging.transaction.ending import ending_rows
 from commitlake.pipelines.storage.log.park import level_delay_ms
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 from commitlake.pipelines.storage.rocketmq.settings import Settings

@@ -1,6 +1,7 @@
 """Half messages and their outcomes. Vectors are numbered as in docs/rocketmq/delay-retry-transaction.md 9."""
 
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,8 @@ from commitlake.pipelines.messaging.transaction.requests import (
     read_outcomes,
     requests_by_states,
 )
+from commitlake.pipelines.messaging.transaction.settling import SettlingRun
+from commitlake.pipelines.storage.store.scratch import Scratch
 from tests.harness import DISCARDED, HALF, OP, START_MS, StoreHarness, lineage, place, raw
 from tests.model.log import read_properties
 from tests.replication.replicate.test_damaged_master import lose_an_append
@@ -149,7 +152,7 @@ def test_first_end_wins_across_appends(
     assert [(row.append_seq, *lineage(row)) for row in store.rows()[3:]] == [
         (1, u1["physical_offset"], "commit", "settle"),
         (1, u1["physical_offset"], "commit", "mark"),
-        (1, u2["physical_offset"], "rollback", "settle"),
+        (2, u2["physical_offset"], "rollback", "settle"),
         (2, u3["physical_offset"], "commit", "settle"),
         (2, u3["physical_offset"], "commit", "mark"),
     ]
@@ -195,10 +198,10 @@ def test_unknown_state_ends_nothing(harness: Callable[..., StoreHarness]) -> Non
     states = pa.table({"physical_offset": offsets, "state": ["COMMITTED", "UNKNOWN", "COMMIT"]})
     requests = requests_by_states(store.store.spark, states, from_check=True)
     assert requests is not None
-    at = store.store.snapshot()
-    result = plan_end(at, with_log_rows(at, requests), START_MS + 1_000, "run").result
-    assert (result["committed"], result["rolled_back"], result["refused"]) == (1, 0, 1)
-    assert result["reasons"] == [
+    at, run = store.store.snapshot(), SettlingRun("run", Scratch(store.store, ExitStack()))
+    result = plan_end(at, with_log_rows(at, requests), START_MS + 1_000, run).result
+    assert (result["committed"], result["rolled_back"], result["refusals"].total) == (1, 0, 1)
+    assert result["refusals"].reasons == [
         f'message at {offsets[0]}: its state is "COMMITTED"; expected COMMIT or ROLLBACK'
     ]
 
