@@ -2,23 +2,26 @@
 
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.plugins.call_runner import Call, CallFailure, CallRunner
 from commitlake.pipelines.engine.plugins.isolation import IsolatedCode
 from commitlake.pipelines.engine.plugins.names import text_of
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.messaging.transaction.half_rows import HalfRows, summarize, total
 from commitlake.pipelines.messaging.transaction.state import TransactionState
 from commitlake.pipelines.storage.log.message import Columns, Message, StoredMessage
 from commitlake.pipelines.storage.log.message_columns import message_columns
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.scratch import Scratch
 
 Checker = Callable[[Message], TransactionState | None]
 
@@ -37,7 +40,9 @@ def call_for_states(
     timeout_seconds: float = 0,
     may_start: Callable[[], bool] = lambda: True,
     budget_seconds: float = math.inf,
-) -> pa.Table:
+    carried: Sequence[str] = (),
+    scratch: Scratch | None = None,
+) -> HalfRows:
     """Ask a user's function for the state of each uncommitted message. Returns `physical_offset`, `state` and `error`.
 
     The function is called once per message. A call that raises, crashes, times out or returns the wrong type yields
@@ -49,29 +54,43 @@ def call_for_states(
         may_start: Asked on the executor right before each call. If it returns False, the message is skipped, and its
             `state` is null.
         budget_seconds: A task skips its remaining messages in the same way after this time, but always makes one call.
+        carried: Further columns to return. They must be longs among the `message_columns`.
+        scratch: Keep the result there instead of on the driver.
 
     Raises:
         StoreError: If the function cannot be loaded on the workers, so that it was not called at all.
     """
     messages = halves.select(*message_columns(context.store.settings["maxUnpackedBytes"]))
     code = IsolatedCode.of(label, (function, may_start), timeout_seconds)
-    states = messages.mapInArrow(partial(_call_each, code, budget_seconds), _RESULT_COLUMNS).toArrow()
-    if states.num_rows and not pc.any(states.column("is_called")).as_py():
-        raise StoreError(states.column("error")[0].as_py(), code="USER_CODE_FAILED_ON_WORKER")
-    states = states.drop_columns("is_called")
-    errors = states.drop_null().group_by("error").aggregate([([], "count_all"), ("physical_offset", "min")])
-    for row in errors.sort_by([("count_all", "descending")]).slice(0, _ERRORS_SHOWN).to_pylist():
+    schema = ", ".join([_RESULT_COLUMNS, *(f"{name} long" for name in carried)])
+    calls = messages.mapInArrow(partial(_call_each, code, budget_seconds, carried), schema)
+    states = calls.toArrow() if scratch is None else scratch.kept(calls)
+    errors, distinct = _commonest_errors(states)
+    if errors and not total(summarize(states, "is_called", least="physical_offset"), pc.field("is_called")):
+        raise StoreError(errors[0]["error"], code="USER_CODE_FAILED_ON_WORKER")
+    for row in errors:
         context.warn(
-            f"The {label} failed for {plural(row['count_all'], 'transaction')} (first at offset "
-            f"{row['physical_offset_min']}). A failure leaves a transaction open and uses up no check: {row['error']}"
+            f"The {label} failed for {plural(row['count'], 'transaction')} (first at offset "
+            f"{row['physical_offset']}). A failure leaves a transaction open and uses up no check: {row['error']}"
         )
-    if errors.num_rows > _ERRORS_SHOWN:
-        context.warn(f"The {label} failed with {errors.num_rows - _ERRORS_SHOWN:,} more distinct errors.")
+    if distinct > _ERRORS_SHOWN:
+        context.warn(f"The {label} failed with {distinct - _ERRORS_SHOWN:,} more distinct errors.")
     return states
 
 
+def _commonest_errors(states: HalfRows) -> tuple[list[dict[str, Any]], int]:
+    """Return those errors with their `count` and first `physical_offset`, and the number of distinct errors."""
+    if not isinstance(states, DataFrame):
+        errors = summarize(states, "error", least="physical_offset").drop_null()
+        return errors.sort_by([("count", "descending")])[:_ERRORS_SHOWN].to_pylist(), errors.num_rows
+    failed = states.where(F.col("error").isNotNull()).groupBy("error")
+    errors = failed.agg(F.count("*").alias("count"), F.min("physical_offset").alias("physical_offset"))
+    commonest = [row.asDict() for row in errors.orderBy(F.desc("count")).take(_ERRORS_SHOWN)]
+    return commonest, errors.count() if len(commonest) == _ERRORS_SHOWN else len(commonest)
+
+
 def _call_each(
-    code: IsolatedCode, budget_seconds: float, batches: Iterable[pa.RecordBatch]
+    code: IsolatedCode, budget_seconds: float, carried: Sequence[str], batches: Iterable[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     """Raises nothing for the user's code, because Spark would retry the task and repeat its local transactions."""
     load_error, ends_at = None, None
@@ -94,6 +113,7 @@ def _call_each(
                 "state": pa.array(states + [unknown] * left, pa.string()),
                 "error": pa.array([*map(_error_of, results), *[load_error] * left], pa.string()),
                 "is_called": pa.array([True] * len(results) + [False] * left, pa.bool_()),
+                **{name: batch.column(name) for name in carried},
             }
         )
     code.unload()

@@ -4,10 +4,13 @@ COMMIT and ROLLBACK end the transaction. UNKNOWN appends the half message again 
 discards it if it has had transactionCheckMax such answers. Nothing else discards a message. RocketMQ appends the message
 before it asks, and so counts every attempt (docs/rocketmq/delay-retry-transaction.md 5.7, 5.8).
 
-Answers are rows of a `Survey` with a `state`. A record can be settled only once, so an answer whose record another job has
-settled meanwhile is left out.
+A record can be settled only once, so an answer whose record another job has settled meanwhile is left out. So is any answer
+but COMMIT if a put has run the message's batch since the question.
 """
 
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
 from typing import TypedDict
 
 import pyarrow as pa
@@ -15,91 +18,143 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.messaging.transaction.batch_locks import BatchLeases, locked_ranges
-from commitlake.pipelines.messaging.transaction.ending import EndCounts, plan_few_ends
-from commitlake.pipelines.messaging.transaction.halves import (
-    CHECK,
-    CHECK_APPEND_SUFFIX,
-    COMMIT,
-    DISCARD,
-    ROLLBACK,
+from commitlake.pipelines.messaging.transaction.ending import (
+    EndCounts,
+    ManyEnds,
+    plan_few_ends,
+    plan_next_ends,
 )
-from commitlake.pipelines.messaging.transaction.survey import CHECK_TIMES
-from commitlake.pipelines.storage.log.claims import SETTLE, unclaimed_of_many
+from commitlake.pipelines.messaging.transaction.half_rows import HalfRows, few_halves, is_among, summarize
+from commitlake.pipelines.messaging.transaction.halves import CHECK, CHECK_APPEND_SUFFIX, DISCARD
+from commitlake.pipelines.messaging.transaction.settling import ManyHalves, SettlingRun
+from commitlake.pipelines.messaging.transaction.survey import CHECK_TIMES, check_times
+from commitlake.pipelines.storage.log.backlog import Backlog
+from commitlake.pipelines.storage.log.claims import SETTLE, Span, unclaimed, unclaimed_of_many
 from commitlake.pipelines.storage.log.copies import copies_of, plan_copies
 from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC, HALF_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import without
 from commitlake.pipelines.storage.rocketmq.record import property_pair
-from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
+from commitlake.pipelines.storage.rocketmq.settings import INT_MAX, Settings
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 
-class AnsweredEnds(EndCounts):
-    settled: pa.ChunkedArray
+@dataclass(frozen=True)
+class Answers:
+    """What a checker or a table of outcomes has said about some half records. Reading the rows asks nothing again.
 
+    Attributes:
+        rows: `source_offset`, `origin_offset`, `append_seq` and `state`, which may be NO_ANSWER.
+        spans: Offset ranges that cover the records.
+        states: The rows, summarized by state.
+    """
 
-class CountedChecks(TypedDict):
-    settled: pa.ChunkedArray
-    discarded: pa.ChunkedArray
-    too_large: tuple[tuple[int, int], ...]
+    rows: HalfRows
+    spans: Sequence[Span]
+    states: pa.Table
+
+    @classmethod
+    def of(cls, rows: HalfRows, spans: Sequence[Span]) -> Answers:
+        return cls(rows, spans, summarize(rows, "state"))
+
+    def __len__(self) -> int:
+        return sum(self.states["count"].to_pylist())
+
+    @property
+    def first_appends(self) -> list[int]:
+        """Per state, the earliest append with such a record."""
+        return list(self.states["append_seq"].to_pylist())
+
+    def having(self, *states: str) -> Answers:
+        """Return the answers with some states. The driver takes them if they are few."""
+        rows, summary = (each.filter(is_among(each, "state", states)) for each in (self.rows, self.states))
+        is_collected = isinstance(rows, DataFrame) and 0 < sum(summary["count"].to_pylist()) <= few_halves()
+        return Answers(rows.toArrow() if is_collected else rows, self.spans, summary)
+
+    def still_valid(self, snapshot: Snapshot, run: SettlingRun) -> HalfRows:
+        """Return the answers that still apply, as ends. The `purpose` of an UNKNOWN answer means nothing."""
+        rows, locked, offsets = self.rows, run.locked(snapshot), ("source_offset", "order", "asked_offset")
+        if isinstance(rows, DataFrame):
+            rows = rows.where((F.col("state") == "COMMIT") | ~locked.cover(F.col("origin_offset")))
+            rows = unclaimed(snapshot, rows.withColumn("claim", F.lit(SETTLE)), self.spans)
+            return rows.select(*map(F.col("source_offset").alias, offsets), F.lower("state").alias("purpose"))
+        rows = rows.filter(
+            pc.or_(pc.equal(rows["state"], "COMMIT"), pc.invert(locked.contain(rows["origin_offset"])))
+        )
+        rows = unclaimed_of_many(snapshot, rows, SETTLE) if rows.num_rows else rows
+        return pa.table(
+            dict.fromkeys(offsets, rows["source_offset"]) | {"purpose": pc.ascii_lower(rows["state"])}
+        )
 
 
 def plan_answered_ends(
-    snapshot: Snapshot, answers: pa.Table, now_ms: int, run_id: str, ended_before: BatchLeases
-) -> Plan[AnsweredEnds]:
-    """Plan to end the transactions that were answered with COMMIT or ROLLBACK. `settled` has their records' offsets.
+    snapshot: Snapshot, answers: Answers, now_ms: int, run: SettlingRun, backlog: Backlog | None
+) -> Plan[EndCounts]:
+    """Plan one append that ends transactions that were answered with COMMIT or ROLLBACK. See `commit_copies`."""
+    append_id = run.run_id + CHECK_APPEND_SUFFIX
+    if backlog is not None:
+        return plan_next_ends(snapshot, backlog, now_ms, append_id)
+    if isinstance(answers.rows, DataFrame):
+        more = Backlog(_ManyAnsweredEnds(run, now_ms, answers))
+        return Plan((), EndCounts(committed=0, rolled_back=0, duplicates=0, more=more))
+    return plan_few_ends(snapshot, answers.still_valid(snapshot, run), now_ms, append_id)
 
-    Args:
-        ended_before: The `ended_leases` from before the answers. A put since then makes any but a COMMIT stale.
-    """
-    valid = _still_valid(snapshot, answers, run_id, ended_before)
-    offsets = valid.column("source_offset")
-    purposes = pc.if_else(pc.equal(valid.column("state"), "COMMIT"), COMMIT, ROLLBACK)
-    ends = pa.table(
-        {"source_offset": offsets, "order": offsets, "purpose": purposes, "asked_offset": offsets}
-    )
-    plan = plan_few_ends(snapshot, ends, now_ms, run_id + CHECK_APPEND_SUFFIX)
-    return Plan(plan.writes, {**plan.result, "settled": offsets})
+
+@dataclass
+class _ManyAnsweredEnds(ManyEnds):
+    answers: Answers
+
+    def decide(self, snapshot: Snapshot) -> DataFrame:
+        return self.answers.still_valid(snapshot, self.run)
+
+
+class CountedChecks(TypedDict):
+    counted: int
+    discarded: int
+    too_large: tuple[tuple[int, int], ...]
+    more: Backlog | None
 
 
 def plan_counted_checks(
-    snapshot: Snapshot, answers: pa.Table, now_ms: int, run_id: str, ended_before: BatchLeases
+    snapshot: Snapshot, answers: Answers, now_ms: int, run: SettlingRun, backlog: Backlog | None
 ) -> Plan[CountedChecks]:
-    """Plan to count the UNKNOWN answers, and to discard the messages that have had too many.
-
-    The result has the offsets of the records that are `settled`, and of those among them that are `discarded`.
-    """
-    valid = _still_valid(snapshot, answers, run_id, ended_before)
-    offsets, times = valid.column("source_offset"), valid.column("times")
-    is_last = pc.greater_equal(times, snapshot.store.settings["transactionCheckMax"])
-    chosen = pa.table(
-        {
-            "source_offset": offsets,
-            "order": offsets,
-            "claim": pa.repeat(SETTLE, len(offsets)),
-            "purpose": pc.if_else(is_last, DISCARD, CHECK),
-            "times": times,
-        }
-    )
-    planned = plan_copies(snapshot, chosen, checked_copies, now_ms, run_id, leaves_out_too_large=True)
-    too_large = pa.array([offset for offset, _ in planned.too_large], pa.int64())
-    settled = chosen.filter(~pc.field("source_offset").isin(too_large))
+    """Plan one append that counts UNKNOWN answers, and discards the messages that have had too many. See `commit_copies`."""
+    if backlog is not None:
+        planned, more = backlog.plan_next(snapshot, now_ms, run.run_id)
+    elif isinstance(answers.rows, DataFrame):
+        return Plan(
+            (), CountedChecks(counted=0, discarded=0, too_large=(), more=Backlog(_ManyChecks(run, answers)))
+        )
+    else:
+        chosen = answers.still_valid(snapshot, run).select(["source_offset", "order"])
+        copy = partial(_counted_copies, settings=snapshot.store.settings)
+        planned, more = (
+            plan_copies(snapshot, chosen, copy, now_ms, run.run_id, leaves_out_too_large=True),
+            None,
+        )
+    counted, discarded = (planned.rows_by_purpose.get(purpose, 0) for purpose in (CHECK, DISCARD))
     return Plan(
         planned.writes,
-        {
-            "settled": settled.column("source_offset"),
-            "discarded": settled.filter(pc.field("purpose") == DISCARD).column("source_offset"),
-            "too_large": planned.too_large,
-        },
+        CountedChecks(counted=counted, discarded=discarded, too_large=planned.too_large, more=more),
     )
 
 
-def _still_valid(snapshot: Snapshot, answers: pa.Table, run_id: str, ended_before: BatchLeases) -> pa.Table:
-    is_locked = locked_ranges(snapshot, run_id, ended_before).contain(answers.column("origin_offset"))
-    is_stale = pc.and_(is_locked, pc.not_equal(answers.column("state"), "COMMIT"))
-    current = answers.filter(pc.invert(is_stale))
-    return unclaimed_of_many(snapshot, current, SETTLE) if current.num_rows else current
+@dataclass
+class _ManyChecks(ManyHalves):
+    answers: Answers
+
+    def choose(self, snapshot: Snapshot) -> DataFrame:
+        return self.answers.still_valid(snapshot, self.run).select("source_offset", "order")
+
+    def copy(self, rows: DataFrame) -> DataFrame:
+        return _counted_copies(rows, self.run.scratch.store.settings)
+
+
+def _counted_copies(rows: DataFrame, settings: Settings) -> DataFrame:
+    purpose = F.when(F.col("times") >= settings["transactionCheckMax"], DISCARD).otherwise(CHECK)
+    return checked_copies(
+        rows.withColumn("times", check_times()).withColumns({"purpose": purpose, "claim": F.lit(SETTLE)})
+    )
 
 
 def with_next_check(properties: Column, times: Column) -> Column:

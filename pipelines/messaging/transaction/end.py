@@ -27,6 +27,7 @@ from commitlake.pipelines.messaging.transaction.ending import (
     plan_few_ends,
     plan_next_ends,
 )
+from commitlake.pipelines.messaging.transaction.half_rows import few_halves
 from commitlake.pipelines.messaging.transaction.halves import (
     COMMIT,
     ROLLBACK,
@@ -34,7 +35,7 @@ from commitlake.pipelines.messaging.transaction.halves import (
     settled_before_import,
     settling_claims,
 )
-from commitlake.pipelines.messaging.transaction.settling import SettlingRun, few_halves
+from commitlake.pipelines.messaging.transaction.settling import SettlingRun
 from commitlake.pipelines.storage.log.backlog import Backlog
 from commitlake.pipelines.storage.log.claims import Span, may_be_claimed, spans_of_offsets
 from commitlake.pipelines.storage.log.park import immunity_ms, immunity_seconds

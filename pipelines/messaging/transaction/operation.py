@@ -6,9 +6,7 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-import pyarrow as pa
-import pyarrow.compute as pc
-from commitlake.pipelines.storage.store.scratch import Scratch
+import numpy as np
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
@@ -18,11 +16,24 @@ from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.inputs.requests import RequestSource, with_log_rows
 from commitlake.pipelines.messaging.inputs.stdin import spooled
 from commitlake.pipelines.messaging.transaction.batch_locks import BatchLeases, ended_leases
-from commitlake.pipelines.messaging.transaction.check import plan_answered_ends, plan_counted_checks
-from commitlake.pipelines.messaging.transaction.check_failures import plan_check_failures, read_check_failures
+from commitlake.pipelines.messaging.transaction.check import (
+    Answers,
+    CountedChecks,
+    plan_answered_ends,
+    plan_counted_checks,
+)
+from commitlake.pipelines.messaging.transaction.check_failures import (
+    NO_TRANSACTIONS,
+    count_failures,
+    ended_failures,
+    plan_check_failures,
+)
 from commitlake.pipelines.messaging.transaction.end import REFUSED_COMMITS_SHOWN, EndStep, plan_end
 from commitlake.pipelines.messaging.transaction.ending import END_COUNTS, EndCounts
+from commitlake.pipelines.messaging.transaction.half_rows import HalfRows, in_spark, is_among
 from commitlake.pipelines.messaging.transaction.requests import (
+    NO_ANSWER,
+    STATES,
     read_end_requests,
     requests_by_states,
     with_expired_redirected,
@@ -35,10 +46,9 @@ from commitlake.pipelines.messaging.transaction.state_source import (
     state_source,
     warn_of_unchecked,
 )
-from commitlake.pipelines.messaging.transaction.survey import FOLLOWER, survey_halves
-from commitlake.pipelines.storage.log.append import commit_append
+from commitlake.pipelines.messaging.transaction.survey import FOLLOWER, Survey, survey_halves
 from commitlake.pipelines.storage.log.backlog import commit_copies
-from commitlake.pipelines.storage.log.copies import MAX_COPIES_PER_APPEND, warn_of_oversized
+from commitlake.pipelines.storage.log.copies import warn_of_oversized
 from commitlake.pipelines.storage.log.log_time import warn_if_log_is_ahead
 from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value
@@ -47,11 +57,12 @@ from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import seen_write
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, SUMMED, OperationResult
 from commitlake.pipelines.storage.store.role import expect_master, expect_not_mirror, is_mirror
-from commitlake.pipelines.storage.store.row_filter import one_of
+from commitlake.pipelines.storage.store.row_filter import between, equal_to
+from commitlake.pipelines.storage.store.scratch import Scratch
 from commitlake.schemas import COMMITLOG
 
-# Messages whose answers are applied together. A commit appends two rows.
-CHECKS_PER_APPEND = MAX_COPIES_PER_APPEND // 2
+# Messages that are asked about together, and whose answers are then applied. The driver holds their offsets.
+CHECKS_PER_APPEND = 500_000
 # A pass with a time limit reads at most this many messages.
 CHECKS_PER_TIMED_PASS = 10_000
 _DISCARDS_NAMED = 20
@@ -179,7 +190,7 @@ def _ended(counts: EndCounts) -> EndTransactionsResult:
 
 
 def end_by_states(
-    context: JobContext, states: pa.Table, ended_before: BatchLeases | None = None
+    context: JobContext, states: HalfRows, ended_before: BatchLeases | None = None
 ) -> EndTransactionsResult:
     """Commit or roll back the message at each `physical_offset` according to its `state`. UNKNOWN changes nothing.
 
@@ -238,106 +249,145 @@ def run_check_pass(context: JobContext, source: StateSource, budget_seconds: flo
         context.info("this store is a mirror, so transaction checks are left to the broker")
         return CheckPass(CheckTransactionsResult())
     warn_if_log_is_ahead(context, snapshot)
-    failures = read_check_failures(snapshot)  # before the log, so that the survey has each one that is open
-    survey = survey_halves(snapshot := context.store.snapshot(), context.now_ms, context.run_id)
-    ended_before = ended_leases(snapshot)
-    warn_of_unchecked(context, survey.unchecked_groups(source.groups))
-    interval_ms = context.store.settings["transactionCheckInterval"]
-    ready = survey.ready(source.groups, interval_ms, {} if source.is_table else failures)
+    with ExitStack() as cleanup:
+        return _check(context, source, budget_seconds, Scratch(context.store, cleanup))
+
+
+def _check(context: JobContext, source: StateSource, budget_seconds: float, scratch: Scratch) -> CheckPass:
+    snapshot = context.store.snapshot()
+    survey = survey_halves(
+        snapshot, context.now_ms, context.run_id, scratch, source.groups, not source.is_table
+    )
+    run, ready = SettlingRun(context.run_id, scratch, ended_leases(snapshot)), survey.count("is_ready")
+    warn_of_unchecked(context, survey.unchecked_groups())
+    parts: Iterable[np.ndarray]
     if budget_seconds == math.inf:
-        _report_waiting(context, survey.due(source.groups), ready, () if source.is_table else failures)
-        parts = [ready.slice(at, CHECKS_PER_APPEND) for at in range(0, ready.num_rows, CHECKS_PER_APPEND)]
+        _report_waiting(context, survey)
+        parts = survey.parts(CHECKS_PER_APPEND, scratch)
     else:
-        parts = [ready.slice(0, CHECKS_PER_TIMED_PASS)] if ready.num_rows else []
-    result, settled = CheckTransactionsResult(), list[pa.Array]()
-    for part in parts:
-        answers = source.answers(context, snapshot, part, budget_seconds)
-        applied, offsets = _apply_answers(context, answers, ended_before)
-        result = result.followed_by(applied)
-        settled += offsets.chunks
-    if failures and (ended := failures.keys() - set(survey.rows.column("origin_offset").to_pylist())):
-        context.commit(lambda at: plan_check_failures(at, (), ended, context.now_ms))
-    if any(map(len, settled)):
-        seen = survey.watermark(pa.chunked_array(settled))
-        context.commit(lambda at: Plan((seen_write(at, FOLLOWER, seen),)))
-    return CheckPass(result, has_more=result.checked < ready.num_rows)
+        parts = [survey.oldest(CHECKS_PER_TIMED_PASS)] if ready else []
+    result, unsettled, has_settled = CheckTransactionsResult(), list[int](), False
+    for offsets in parts:
+        answers = source.answers(context, snapshot, offsets, budget_seconds, scratch)
+        applied = _apply_answers(context, run, answers, source.is_table)
+        result = result.followed_by(applied.result)
+        unsettled += applied.unsettled
+        has_settled |= applied.has_settled
+    if count_failures(snapshot) > survey.count("has_failed"):
+        ended = ended_failures(snapshot, survey.rows)
+        context.commit(lambda at: plan_check_failures(at, NO_TRANSACTIONS, ended, context.now_ms))
+    has_more = result.checked < ready
+    if has_settled:
+        context.commit(lambda at: Plan((seen_write(at, FOLLOWER, survey.watermark(unsettled, has_more)),)))
+    return CheckPass(result, has_more)
 
 
-def _report_waiting(context: JobContext, due: pa.Table, ready: pa.Table, failing: Iterable[int]) -> None:
+def _report_waiting(context: JobContext, survey: Survey) -> None:
     """Log why timed-out transactions are not asked about."""
-    if locked := due.filter(pc.field("is_locked")).num_rows:
+    if locked := survey.count("is_due", "is_own", "is_locked"):
         context.info(
             f"skipped {plural(locked, 'half message')} whose put is still running local transactions"
         )
-    has_failed = pc.field("origin_offset").isin(pa.array(list(failing), pa.int64()))
-    if paused := due.filter(has_failed).num_rows - ready.filter(has_failed).num_rows:
+    if paused := survey.count("is_due", "is_own", "is_paused"):
         context.info(f"skipped {plural(paused, 'half message')} whose last check failed a short time ago")
 
 
+@dataclass(frozen=True)
+class _AppliedAnswers:
+    """The outcome of some answers. `unsettled` is as in `Survey.watermark`."""
+
+    result: CheckTransactionsResult
+    unsettled: Sequence[int]
+    has_settled: bool
+
+
 def _apply_answers(
-    context: JobContext, answers: pa.Table, ended_before: BatchLeases
-) -> tuple[CheckTransactionsResult, pa.ChunkedArray]:
-    """Commit the consequences of `StateSource.answers`. Also return the offsets of the records that this has settled."""
-    state, settled = pc.field("state"), list[pa.Array]()
-    ended, discarded, too_large = EndTransactionsResult(), 0, list[int]()
-    if (decided := answers.filter(state.isin(["COMMIT", "ROLLBACK"]))).num_rows:
-        ends = commit_append(
-            context, lambda at: plan_answered_ends(at, decided, context.now_ms, context.run_id, ended_before)
-        ).result
-        settled += ends["settled"].chunks
-        # Another job has appended these again or ended them. As requests, they find the newest record or are reported.
-        overtaken = decided.filter(~pc.field("source_offset").isin(ends["settled"].combine_chunks()))
-        states = pa.table({"physical_offset": overtaken["source_offset"], "state": overtaken["state"]})
-        ended = EndTransactionsResult(
-            ends["committed"], ends["rolled_back"], duplicates=ends["duplicates"] or None
+    context: JobContext, run: SettlingRun, answers: Answers, is_table: bool
+) -> _AppliedAnswers:
+    """Commit the consequences of `StateSource.answers`."""
+    ended, counted, discarded, too_large = EndTransactionsResult(), 0, 0, list[int]()
+    missing = answers.having(NO_ANSWER)
+    unsettled = missing.first_appends
+    if decided := answers.having("COMMIT", "ROLLBACK"):
+        ends = commit_copies(
+            context,
+            lambda at, backlog: plan_answered_ends(at, decided, context.now_ms, run, backlog),
+            END_COUNTS,
         )
-        ended = ended.followed_by(end_by_states(context, states, ended_before))
-    if (unknown := answers.filter(state == "UNKNOWN")).num_rows:
-        counted = commit_append(
-            context, lambda at: plan_counted_checks(at, unknown, context.now_ms, context.run_id, ended_before)
-        ).result
-        settled += counted["settled"].chunks
-        discarded, too_large = len(counted["discarded"]), [offset for offset, _ in counted["too_large"]]
-        warn_of_oversized(context, _OVERSIZED_CONSEQUENCE, counted)
-        _warn_of_discards(context, counted["discarded"])
-    # An answer that cannot be counted backs off too, because no new record starts its next interval.
-    is_uncounted = pc.field("source_offset").isin(pa.array(too_large, pa.int64()))
-    _record_failures(context, answers, pc.field("error").is_valid() | is_uncounted)
+        ended = _ended(ends)
+        if ended.committed + ended.rolled_back < len(decided):
+            # Another job has appended some again or ended them. As requests, they find the newest record or are reported.
+            states = in_spark(context.spark, decided.rows).withColumnRenamed(
+                "source_offset", "physical_offset"
+            )
+            ended = ended.followed_by(end_by_states(context, states, run.ended_before))
+            unsettled += decided.first_appends
+    if unknown := answers.having("UNKNOWN"):
+        counted, discarded, too_large = _count_checks(context, run, unknown)
+        if counted + discarded < len(unknown):
+            unsettled += unknown.first_appends
+    errors = 0 if is_table else len(missing)
+    if errors or too_large or count_failures(context.store.snapshot()):
+        _record_failures(context, answers.rows, bool(errors), too_large)
+    settled = ended.committed + ended.rolled_back + discarded
     result = CheckTransactionsResult(
-        checked=answers.num_rows,
+        checked=len(answers),
         committed=ended.committed,
         duplicates=ended.duplicates,
         rolled_back=ended.rolled_back,
-        unknown=answers.num_rows - ended.committed - ended.rolled_back - discarded,
+        unknown=len(answers) - settled,
         discarded=discarded,
-        errors=answers.num_rows - answers.column("error").null_count,
+        errors=errors,
     )
-    return result, pa.chunked_array(settled, pa.int64())
+    return _AppliedAnswers(result, unsettled, settled + counted > 0)
 
 
-def _record_failures(context: JobContext, answers: pa.Table, has_failed: pc.Expression) -> None:
-    failed = answers.filter(has_failed).column("origin_offset").to_pylist()
-    if failed or read_check_failures(context.store.snapshot()):
-        answered = set(answers.filter(pc.field("state").is_valid()).column("origin_offset").to_pylist())
-        context.commit(lambda at: plan_check_failures(at, failed, answered, context.now_ms))
+def _count_checks(context: JobContext, run: SettlingRun, unknown: Answers) -> tuple[int, int, list[int]]:
+    """Return how many UNKNOWN answers were counted, how many led to a discard, and the offsets of oversized records."""
+    last_append, too_large = context.store.snapshot().transaction_version(COMMITLOG), list[int]()
+
+    def report(part: CountedChecks) -> None:
+        too_large.extend(offset for offset, _ in part["too_large"])
+        warn_of_oversized(context, _OVERSIZED_CONSEQUENCE, part)
+
+    counts = commit_copies(
+        context,
+        lambda at, backlog: plan_counted_checks(at, unknown, context.now_ms, run, backlog),
+        ("counted", "discarded"),
+        report,
+    )
+    if counts["discarded"]:
+        _warn_of_discards(context, counts["discarded"], last_append)
+    return counts["counted"], counts["discarded"], too_large
 
 
-def _warn_of_discards(context: JobContext, offsets: pa.ChunkedArray) -> None:
-    """Name the first of the half records that a check has discarded, and the command that delivers one."""
-    if not (named := sorted(offsets.to_pylist())[:_DISCARDS_NAMED]):
-        return
-    records = context.store.snapshot().read(COMMITLOG, one_of("physical_offset", named))
+def _record_failures(
+    context: JobContext, answers: HalfRows, has_errors: bool, too_large: Sequence[int]
+) -> None:
+    # An answer that cannot be counted backs off too, because no new record starts its next interval.
+    has_failed = is_among(answers, "source_offset", too_large)
+    if has_errors:
+        has_failed |= is_among(answers, "state", [NO_ANSWER])
+    failed, answered = answers.filter(has_failed), answers.filter(is_among(answers, "state", STATES))
+    context.commit(lambda at: plan_check_failures(at, failed, answered, context.now_ms))
+
+
+def _warn_of_discards(context: JobContext, count: int, after_append: int) -> None:
+    """Name the first of the half messages that this run has discarded since an append, and the command that delivers one."""
+    own = between("append_seq", after_append + 1) & equal_to(topic=DISCARD_TOPIC, append_id=context.run_id)
+    records = context.store.snapshot().read(COMMITLOG, own)
     details = records.orderBy("physical_offset").select(
         *[property_value(F.col("properties"), name) for name in ("UNIQ_KEY", "PGROUP", "REAL_TOPIC")]
     )
     lines = "".join(
-        f"\n  {key}: producer group {group}, topic {topic}" for key, group, topic in details.collect()
+        f"\n  {key}: producer group {group}, topic {topic}"
+        for key, group, topic in details.take(_DISCARDS_NAMED)
     )
-    more = f"\n  … and {len(offsets) - len(named):,} more" if len(offsets) > len(named) else ""
+    more = f"\n  … and {count - _DISCARDS_NAMED:,} more" if count > _DISCARDS_NAMED else ""
     redrive = Command.of(
         "redrive", context.store.uri, "--where", f'topic = "{DISCARD_TOPIC}" AND unique_key = "KEY"'
     )
     context.warn(
-        f"Discarded {plural(len(offsets), 'half message')} after more than transactionCheckMax UNKNOWN answers. To "
+        f"Discarded {plural(count, 'half message')} after more than transactionCheckMax UNKNOWN answers. To "
         f"deliver one whose transaction took effect, run {redrive} with its key:{lines}{more}"
     )

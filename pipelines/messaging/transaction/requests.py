@@ -18,6 +18,7 @@ from commitlake.pipelines.messaging.inputs.requests import (
 )
 from commitlake.pipelines.messaging.inputs.values import quoted
 from commitlake.pipelines.messaging.transaction.end import REQUEST_COLUMNS
+from commitlake.pipelines.messaging.transaction.half_rows import HalfRows, in_spark, is_among
 from commitlake.pipelines.messaging.transaction.halves import (
     CHECK,
     CHECK_APPEND_SUFFIX,
@@ -42,6 +43,8 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
 STATES = tuple(state.value for state in TransactionState)
+# In place of a state: the call has failed, or the table of outcomes has no row for the message.
+NO_ANSWER = "NO_ANSWER"
 OUTCOME_COLUMNS = {
     "unique_key": "string",
     "transaction_id": "string",
@@ -124,8 +127,8 @@ def _state_violation() -> Column:
 def states_by_outcomes(snapshot: Snapshot, records: DataFrame, outcomes: DataFrame) -> DataFrame:
     """Look up half records in the user's table of transaction outcomes.
 
-    Returns the `physical_offset` of each record that has a row, and the `state` of its first COMMIT or ROLLBACK row, or
-    else UNKNOWN.
+    Returns the rows of `Answers`. A record gets the `state` of its first COMMIT or ROLLBACK row, or else UNKNOWN if it
+    has a row.
 
     An UNKNOWN answer stores the message again under a new message id, so an outcome may use the id of any of its records.
     """
@@ -144,16 +147,16 @@ def states_by_outcomes(snapshot: Snapshot, records: DataFrame, outcomes: DataFra
     outcome_ids = _identifiers(
         F.col("unique_key"), F.col("transaction_id"), F.array(ascii_upper("message_id"))
     )
-    preference = F.struct(F.col("state") == "UNKNOWN", "request")
+    preference = F.when(F.col("state").isNotNull(), F.struct(F.col("state") == "UNKNOWN", "request"))
     return (
         records.withColumns(
             {"id": message_id(), "origin_offset": F.coalesce("origin_offset", "physical_offset")}
         )
         .join(earlier, "origin_offset", "left")
-        .select("physical_offset", message_ids)
-        .join(F.broadcast(outcomes.select("request", "state", outcome_ids)), "identifier")
-        .groupBy("physical_offset")
-        .agg(F.min_by("state", preference).alias("state"))
+        .select(F.col("physical_offset").alias("source_offset"), "origin_offset", "append_seq", message_ids)
+        .join(outcomes.select("request", "state", outcome_ids), "identifier", "left")
+        .groupBy("source_offset", "origin_offset", "append_seq")
+        .agg(F.coalesce(F.min_by("state", preference), F.lit(NO_ANSWER)).alias("state"))
     )
 
 
@@ -164,12 +167,12 @@ def _identifiers(unique_key: Column, transaction_id: Column, message_ids: Column
     return F.explode(F.concat(keys, ids)).alias("identifier")
 
 
-def requests_by_states(spark: SparkSession, states: pa.Table, from_check: bool) -> DataFrame | None:
-    """Convert `physical_offset` and `state` pairs to commit and rollback requests. Return None if all are UNKNOWN."""
-    known = states.filter(pa.compute.not_equal(states.column("state"), TransactionState.UNKNOWN.value))
-    if not known.num_rows:
+def requests_by_states(spark: SparkSession, states: HalfRows, from_check: bool) -> DataFrame | None:
+    """Convert `physical_offset` and `state` pairs to commit and rollback requests. None if the driver has only UNKNOWN."""
+    known = states.filter(~is_among(states, "state", [TransactionState.UNKNOWN.value]))
+    if isinstance(known, pa.Table) and not known.num_rows:
         return None
-    return spark.createDataFrame(known.combine_chunks()).select(
+    return in_spark(spark, known).select(
         F.col("physical_offset").alias("request"),
         "physical_offset",
         "state",

@@ -2,18 +2,13 @@
 
 from dataclasses import dataclass
 
-from commitlake.pipelines.storage.store.scratch import Scratch
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.transaction.batch_locks import BatchLeases, LockedRanges, locked_ranges
 from commitlake.pipelines.messaging.transaction.halves import COMMIT
-from commitlake.pipelines.storage.log.backlog import FEW_COPIES, Selection, StagedRows
+from commitlake.pipelines.storage.log.backlog import Selection, StagedRows
+from commitlake.pipelines.storage.store.scratch import Scratch
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-
-
-def few_halves() -> int:
-    """Return the number of transactions up to which the driver decides about them. The executors handle more."""
-    return FEW_COPIES
 
 
 @dataclass(frozen=True)

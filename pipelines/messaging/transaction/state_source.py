@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 
@@ -18,8 +19,14 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.inputs.requests import RequestSource
 from commitlake.pipelines.messaging.transaction.callbacks import Checker, call_for_states
-from commitlake.pipelines.messaging.transaction.check import with_next_check
-from commitlake.pipelines.messaging.transaction.requests import read_outcomes, states_by_outcomes
+from commitlake.pipelines.messaging.transaction.check import Answers, with_next_check
+from commitlake.pipelines.messaging.transaction.half_rows import HalfRows, few_halves, is_among
+from commitlake.pipelines.messaging.transaction.requests import (
+    NO_ANSWER,
+    STATES,
+    read_outcomes,
+    states_by_outcomes,
+)
 from commitlake.pipelines.messaging.transaction.state import TransactionState
 from commitlake.pipelines.messaging.transaction.survey import (
     NO_GROUP,
@@ -31,6 +38,7 @@ from commitlake.pipelines.storage.log.claims import at_offsets, spans_of_offsets
 from commitlake.pipelines.storage.log.decisions import with_decisions
 from commitlake.pipelines.storage.log.message import Message
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.scratch import Scratch
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
@@ -60,42 +68,65 @@ class StateSource:
         return isinstance(self.lookup, DataFrame)
 
     def answers(
-        self, context: JobContext, snapshot: Snapshot, asked: pa.Table, budget_seconds: float
-    ) -> pa.Table:
-        """Ask about some rows of a survey, and return them with a `state` and an `error`.
-
-        The state is null without an answer: the call has failed with that error, or the table has no row for the message.
+        self,
+        context: JobContext,
+        snapshot: Snapshot,
+        offsets: np.ndarray,
+        budget_seconds: float,
+        scratch: Scratch,
+    ) -> Answers:
+        """Ask once about the half records at some offsets. `scratch` keeps the answers if they are many.
 
         Args:
-            budget_seconds: Start no call this long after the first, and omit the remaining rows. With a finite budget,
+            budget_seconds: Start no call this long after the first, and omit the remaining records. With a finite budget,
                 the calls are made in order and take one task slot.
         """
+        spans, kept_in = spans_of_offsets(offsets), scratch if len(offsets) > few_halves() else None
         if isinstance(self.lookup, DataFrame):
-            states = states_by_outcomes(snapshot, _records(snapshot, asked), self.lookup).toArrow()
-            found = asked.join(states, "source_offset", "physical_offset")
-            return found.append_column("error", pa.nulls(found.num_rows, pa.string()))
-        records = _records(snapshot, asked) if budget_seconds == math.inf else _in_order(snapshot, asked)
+            found = states_by_outcomes(snapshot, _records(snapshot, offsets), self.lookup)
+            return Answers.of(found.toArrow() if kept_in is None else kept_in.kept(found), spans)
+        records = _records(snapshot, offsets) if budget_seconds == math.inf else _in_order(snapshot, offsets)
         shown = records.withColumn("properties", with_next_check(F.col("properties"), check_times()))
         states = call_for_states(
-            context, shown, self.lookup, "checker", self.timeout_seconds, budget_seconds=budget_seconds
+            context,
+            shown,
+            self.lookup,
+            "checker",
+            self.timeout_seconds,
+            budget_seconds=budget_seconds,
+            carried=("origin_offset", "append_seq"),
+            scratch=kept_in,
         )
-        called = states.filter(pc.field("state").is_valid())
-        state = pc.if_else(called.column("error").is_null(), called.column("state"), None)
-        called = called.drop_columns("state").append_column("state", state)
-        return asked.join(called, "source_offset", "physical_offset", "inner")
+        return Answers.of(_as_answers(states.filter(is_among(states, "state", STATES))), spans)
 
 
-def _records(snapshot: Snapshot, rows: pa.Table) -> DataFrame:
-    """Read the half records of a survey's rows."""
-    offsets = np.sort(rows.column("source_offset").to_numpy())
+def _as_answers(states: HalfRows) -> HalfRows:
+    """Convert the rows of `call_for_states` to those of `Answers`."""
+    if isinstance(states, DataFrame):
+        return states.select(
+            F.col("physical_offset").alias("source_offset"),
+            F.coalesce("origin_offset", "physical_offset").alias("origin_offset"),
+            "append_seq",
+            F.when(F.col("error").isNull(), F.col("state")).otherwise(NO_ANSWER).alias("state"),
+        )
+    return pa.table(
+        {
+            "source_offset": states["physical_offset"],
+            "origin_offset": pc.coalesce(states["origin_offset"], states["physical_offset"]),
+            "append_seq": states["append_seq"],
+            "state": pc.if_else(states["error"].is_null(), states["state"], NO_ANSWER),
+        }
+    )
+
+
+def _records(snapshot: Snapshot, offsets: np.ndarray) -> DataFrame:
     near = snapshot.read_in_tasks(COMMITLOG, at_offsets(spans_of_offsets(offsets)))
-    return near.where(search(offsets, F.col("physical_offset")) >= 0)
+    return near.where(search(np.sort(offsets), F.col("physical_offset")) >= 0)
 
 
-def _in_order(snapshot: Snapshot, rows: pa.Table) -> DataFrame:
-    """Like `_records`, in the order of the rows and in one task."""
-    offsets = rows.column("source_offset")
-    near = snapshot.read(COMMITLOG, at_offsets(spans_of_offsets(offsets.to_numpy())))
+def _in_order(snapshot: Snapshot, offsets: np.ndarray) -> DataFrame:
+    """Like `_records`, in the order of the offsets and in one task."""
+    near = snapshot.read(COMMITLOG, at_offsets(spans_of_offsets(offsets)))
     places = pa.table({"source_offset": offsets, "order": np.arange(len(offsets))})
     return with_decisions(near, places).coalesce(1).sortWithinPartitions("order")
 
@@ -103,8 +134,10 @@ def _in_order(snapshot: Snapshot, rows: pa.Table) -> DataFrame:
 def warn_of_missing_checker(context: JobContext) -> None:
     """Warn about the producer groups with a timed-out transaction that no job has ever checked."""
     if half_records(snapshot := context.store.snapshot()):
-        survey = survey_halves(snapshot, context.now_ms, context.run_id)
-        warn_of_unchecked(context, survey.unchecked_groups(()))
+        with ExitStack() as cleanup:
+            scratch = Scratch(context.store, cleanup)
+            survey = survey_halves(snapshot, context.now_ms, context.run_id, scratch, (), backs_off=False)
+            warn_of_unchecked(context, survey.unchecked_groups())
 
 
 def warn_of_unchecked(context: JobContext, groups: Collection[str]) -> None:

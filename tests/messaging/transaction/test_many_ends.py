@@ -8,7 +8,7 @@ import pytest
 
 from commitlake import Store
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.messaging.transaction import end, operation, settling
+from commitlake.pipelines.messaging.transaction import end, half_rows, operation
 from commitlake.pipelines.messaging.transaction.batch_locks import BatchLocks
 from commitlake.pipelines.messaging.transaction.operation import check_transactions, end_transactions
 from commitlake.pipelines.storage.log import backlog
@@ -82,7 +82,7 @@ def test_executors_decide_as_the_driver_does(harness, monkeypatch):
     few = store.copied("few")
     expected = ended(few, *requests)
     assert expected[0] == {"committed": 2, "rolled_back": 1, "refused": 7}
-    monkeypatch.setattr(settling, "FEW_COPIES", 1)
+    monkeypatch.setattr(half_rows, "FEW_COPIES", 1)
     monkeypatch.setattr(end, "_REQUESTS_PER_GROUP", 4)
     assert ended(store, *requests) == expected
     assert log_of(store) == log_of(few)
@@ -129,7 +129,7 @@ def test_oversized_commit_gets_no_marker(harness, monkeypatch):
     properties = raw(UNIQ_KEY="a", REAL_TOPIC="T" * 100, REAL_QID=0, PGROUP="pg")
     body = b"x" * (4096 - 8 - 91 - len(HALF) - len(properties))
     store.append({"topic": HALF, "properties": properties, "body": body, "due_ms": START_MS})
-    monkeypatch.setattr(settling, "FEW_COPIES", 0)
+    monkeypatch.setattr(half_rows, "FEW_COPIES", 0)
     with pytest.raises(StoreError) as failure:
         ended(store, request(0, "COMMIT"))
     assert (failure.value.code, len(store.rows())) == ("RECORD_TOO_LARGE", 1)

@@ -1,29 +1,35 @@
-"""Which open transactions are asked about, in which order, and by which checker. No test needs Spark."""
+"""Which open transactions are asked about, in which order, and by which checker."""
 
-import pyarrow as pa
 import pytest
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.messaging.transaction.check_failures import CheckFailure
+from commitlake.pipelines.messaging.transaction.check_failures import is_paused
 from commitlake.pipelines.messaging.transaction.state_source import state_source
-from commitlake.pipelines.messaging.transaction.survey import SURVEY_SCHEMA, Survey
+from commitlake.pipelines.messaging.transaction.survey import Survey, with_readiness
 from commitlake.pipelines.storage.store.progress import ClockProgress
 
 NOW_MS, INTERVAL_MS = 1_000_000, 30_000
-DUE = {"store_timestamp": 0, "group": "g", "times": 0, "is_due": True, "is_locked": False}
+DUE = {"store_timestamp": 0, "group": "g", "is_new": True, "is_due": True, "is_locked": False}
+OPEN_COLUMNS = (
+    "source_offset long, origin_offset long, append_seq long, store_timestamp long, group string, is_new boolean, "
+    "is_due boolean, is_locked boolean, failures int, failed_ms long"
+)
 
 
-def survey_of(*rows):
-    """Each row's position is its offset and its append."""
-    numbered = [
-        {**DUE, "source_offset": at, "origin_offset": at, "append_seq": at, **row}
-        for at, row in enumerate(rows)
-    ]
-    return Survey(pa.Table.from_pylist(numbered, SURVEY_SCHEMA), len(rows), NOW_MS)
+@pytest.fixture(params=["driver", "executors"])
+def survey_of(request, spark):
+    def survey(*rows, backs_off=True):
+        """Each row's position is its offset and its append."""
+        numbered = [
+            {**DUE, "source_offset": at, "origin_offset": at, "append_seq": at, **row}
+            for at, row in enumerate(rows)
+        ]
+        found = with_readiness(
+            spark.createDataFrame(numbered, OPEN_COLUMNS), NOW_MS, INTERVAL_MS, ["g"], backs_off
+        )
+        return Survey(found.toArrow() if request.param == "driver" else found, len(rows), NOW_MS)
 
-
-def ready(survey, groups=None, failures=None):
-    return survey.ready(groups, INTERVAL_MS, failures or {}).column("source_offset").to_pylist()
+    return survey
 
 
 @pytest.mark.parametrize(
@@ -37,44 +43,48 @@ def ready(survey, groups=None, failures=None):
         (3, 600_000, 600_000),
     ],
 )
-def test_pause_doubles_up_to_five_minutes(failures, interval_ms, pause_ms):
-    failure = CheckFailure(failures, 0)
-    assert [failure.pauses_at(at, interval_ms) for at in (-1, 0, pause_ms - 1, pause_ms)] == [
-        False,
-        True,
-        True,
-        False,
-    ]
+def test_pause_doubles_up_to_five_minutes(spark, failures, interval_ms, pause_ms):
+    failure = spark.sql(f"SELECT {failures} AS failures, 0L AS failed_ms")
+    paused = failure.select(*(is_paused(at, interval_ms) for at in (-1, 0, pause_ms - 1, pause_ms)))
+    assert list(paused.collect()[0]) == [False, True, True, False]
 
 
-@pytest.mark.parametrize(
-    ("row", "is_ready"),
-    [
+def test_transaction_is_ready_after_its_timeout_and_interval(survey_of):
+    cases = [
         ({}, True),
         ({"is_due": False}, False),
         ({"is_locked": True}, False),
         ({"group": "other"}, False),
         ({"store_timestamp": NOW_MS}, False),
         ({"store_timestamp": NOW_MS - 1}, True),
-        ({"times": 1, "store_timestamp": NOW_MS - INTERVAL_MS + 1}, False),
-        ({"times": 1, "store_timestamp": NOW_MS - INTERVAL_MS}, True),
-        ({"times": 2**31 - 1}, True),
+        ({"is_new": False, "store_timestamp": NOW_MS - INTERVAL_MS + 1}, False),
+        ({"is_new": False, "store_timestamp": NOW_MS - INTERVAL_MS}, True),
+    ]
+    survey = survey_of(*(row for row, _ in cases))
+    assert sorted(survey.oldest(9)) == [at for at, (_, is_ready) in enumerate(cases) if is_ready]
+    assert (survey.count("is_ready"), survey.unchecked_groups()) == (3, {"other"})
+
+
+@pytest.mark.parametrize(("backs_off", "asked"), [(True, [3, 2, 0]), (False, [0, 1, 3])])
+def test_failed_transactions_wait_behind_the_others(survey_of, backs_off, asked):
+    failed = ({"failures": failures, "failed_ms": NOW_MS - INTERVAL_MS} for failures in (1, 2))
+    survey = survey_of(*failed, {"store_timestamp": 5}, {}, backs_off=backs_off)
+    assert survey.oldest(3).tolist() == asked
+
+
+@pytest.mark.parametrize(
+    ("last", "unsettled", "has_more", "append_seq"),
+    [
+        ({}, [], False, 4),
+        ({}, [2], False, 1),
+        ({}, [], True, 0),
+        ({"group": "other"}, [], False, 2),
+        ({"is_locked": True}, [], False, 2),
     ],
 )
-def test_transaction_is_ready_after_its_timeout_and_interval(row, is_ready):
-    assert ready(survey_of(row), ["g"]) == [0] * is_ready
-
-
-def test_failed_transactions_wait_behind_the_others():
-    survey = survey_of({}, {}, {"store_timestamp": 5}, {})
-    failures = {0: CheckFailure(1, NOW_MS - INTERVAL_MS), 1: CheckFailure(2, NOW_MS - INTERVAL_MS)}
-    assert ready(survey, failures=failures) == [3, 2, 0]
-
-
-@pytest.mark.parametrize(("settled", "append_seq"), [([], 0), ([1], 1), ([2], 0), ([1, 2], 3)])
-def test_watermark_stays_below_due_transactions(settled, append_seq):
-    survey = survey_of({"is_due": False}, {"group": "other"}, {"is_locked": True})
-    assert survey.watermark(pa.chunked_array([settled], pa.int64())) == ClockProgress(append_seq, NOW_MS)
+def test_watermark_stays_below_due_transactions(survey_of, last, unsettled, has_more, append_seq):
+    survey = survey_of({"is_due": False}, {}, {}, last)
+    assert survey.watermark(unsettled, has_more) == ClockProgress(append_seq, NOW_MS)
 
 
 @pytest.mark.parametrize(
