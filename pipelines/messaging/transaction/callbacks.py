@@ -8,18 +8,20 @@ from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
-from pyspark.sql import DataFrame
+from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.plugins.call_runner import Call, CallFailure, CallRunner
 from commitlake.pipelines.engine.plugins.isolation import IsolatedCode
 from commitlake.pipelines.engine.plugins.names import text_of
+from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.transaction.half_rows import HalfRows, summarize, total
 from commitlake.pipelines.messaging.transaction.state import TransactionState
 from commitlake.pipelines.storage.log.message import Columns, Message, StoredMessage
 from commitlake.pipelines.storage.log.message_columns import message_columns
+from commitlake.pipelines.storage.rocketmq.properties import stored_property
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.scratch import Scratch
 
@@ -60,7 +62,8 @@ def call_for_states(
     Raises:
         StoreError: If the function cannot be loaded on the workers, so that it was not called at all.
     """
-    messages = halves.select(*message_columns(context.store.settings["maxUnpackedBytes"]))
+    placed = halves.withColumns(_target_columns())
+    messages = placed.select(*message_columns(context.store.settings["maxUnpackedBytes"]))
     code = IsolatedCode.of(label, (function, may_start), timeout_seconds)
     schema = ", ".join([_RESULT_COLUMNS, *(f"{name} long" for name in carried)])
     calls = messages.mapInArrow(partial(_call_each, code, budget_seconds, carried), schema)
@@ -76,6 +79,13 @@ def call_for_states(
     if distinct > _ERRORS_SHOWN:
         context.warn(f"The {label} failed with {distinct - _ERRORS_SHOWN:,} more distinct errors.")
     return states
+
+
+@per_application
+def _target_columns() -> dict[str, Column]:
+    """Show a half message in its target queue. Python then parses its properties only if the user's code reads them."""
+    queue_id = F.coalesce(stored_property("REAL_QID"), F.col("queue_id").cast("string"))
+    return {"topic": F.coalesce(stored_property("REAL_TOPIC"), "topic"), "queue_id": queue_id.try_cast("int")}
 
 
 def _commonest_errors(states: HalfRows) -> tuple[list[dict[str, Any]], int]:
@@ -135,14 +145,13 @@ def _bind(
     columns, (function, may_start) = Columns(batch), code
 
     def call(row: int) -> int | CallFailure:
-        """Call the user's function with an uncommitted message, shown in its target topic."""
+        """Call the user's function with an uncommitted message."""
         if not may_start() or (time.monotonic() >= ends_at and not (is_first and row == 0)):
             return _STATES.index(None)
         half = StoredMessage.of(columns, row)
-        topic = half.properties.get("REAL_TOPIC", half.topic)
-        state = runner.invoke(
-            function, half.placed(topic, int(half.properties.get("REAL_QID", half.queue_id or 0)))
-        )
+        if half.queue_id is None:
+            return CallFailure("the half message's property REAL_QID is not a queue id")
+        state = runner.invoke(function, half)
         if state is None or isinstance(state, TransactionState):
             return _STATES.index((state or TransactionState.UNKNOWN).value)
         return CallFailure(f"expected a TransactionState, got {type(state).__name__} {text_of(state)}")
