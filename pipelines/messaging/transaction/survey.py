@@ -149,7 +149,7 @@ def survey_halves(
 ) -> Survey:
     """Find every open transaction. If they are too many for the driver, `scratch` keeps them. See `with_readiness`.
 
-    The snapshot must be new. It pins the failures before the log, so that the survey has each one that is open.
+    In a new snapshot, this pins the failures before the log, so that the survey has each one that is open.
     """
     has_failures = not snapshot.is_empty(CHECK_FAILURES)
     seen, last_append = seen_by(snapshot, FOLLOWER), snapshot.transaction_version(COMMITLOG)
