@@ -17,6 +17,7 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.method_size import split_method
 from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.transaction.halves import COMMIT, ROLLBACK
@@ -147,7 +148,9 @@ def ending_rows(rows: DataFrame, now_ms: int, settings: Settings) -> DataFrame:
         rows: Half messages with `order`, `purpose`, `claim`, `rank` and `asked_offset`, the offset in the request.
     """
     is_mark = F.col("rank") == 1
+    # A separate column makes Spark find the topic once, although the record's size needs it too.
     topic, queue_id = target_queue(F.col("properties"))
+    targets = {"real_topic": F.when(~is_mark, topic), "real_queue_id": F.when(~is_mark, queue_id)}
     mark = F.encode(F.concat(F.col("queue_offset").cast("string"), F.lit(",")), "UTF-8")
     hosts = (BORN_HOST_IPV6 | STORE_HOST_IPV6) if settings.store_host.startswith("[") else 0
     own_host = F.lit(settings.store_host)
@@ -156,10 +159,10 @@ def ending_rows(rows: DataFrame, now_ms: int, settings: Settings) -> DataFrame:
         return F.when(is_mark, mark).otherwise(message)
 
     return copies_of(
-        rows,
+        split_method(rows.withColumns(targets)),
         {
-            "topic": of_mark(F.lit(OP_TOPIC), topic),
-            "queue_id": of_mark(F.col("queue_id"), queue_id),
+            "topic": of_mark(F.lit(OP_TOPIC), F.col("real_topic")),
+            "queue_id": of_mark(F.col("queue_id"), F.col("real_queue_id")),
             "flag": of_mark(F.lit(0), F.col("flag")),
             "sys_flag": of_mark(
                 F.lit(hosts), F.col("sys_flag").bitwiseAND(~TRANSACTION_BITS).bitwiseOR(F.lit(COMMITTED))
