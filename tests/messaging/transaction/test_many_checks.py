@@ -4,7 +4,8 @@ import pytest
 
 from commitlake.pipelines.messaging.transaction import TransactionState, half_rows, operation
 from commitlake.pipelines.messaging.transaction.check_failures import read_check_failures
-from commitlake.pipelines.messaging.transaction.operation import check_transactions
+from commitlake.pipelines.messaging.transaction.operation import check_transactions, run_check_pass
+from commitlake.pipelines.messaging.transaction.state_source import state_source
 from commitlake.pipelines.storage.store.progress import seen_by
 from tests.harness import START_MS
 from tests.messaging.produce.puts import context_of
@@ -87,3 +88,15 @@ def test_staged_answer_follows_its_message_and_is_asked_for_once(harness, monkey
     assert (result["committed"], committed(store)) == (2, ["commit2", "commit1"])
     assert sorted(calls.read_text().split()) == ["commit1", "commit2"]
     store.assert_log_invariants()
+
+
+def test_timed_pass_takes_the_oldest_of_many(harness, monkeypatch):
+    store = harness()
+    store.put(START_MS, *map(half, ("error1", "commit1", "commit2")))
+    monkeypatch.setattr(half_rows, "FEW_COPIES", 2)
+    monkeypatch.setattr(operation, "CHECKS_PER_TIMED_PASS", 2)
+    context, calls = context_of(store, START_MS + 7_000), store.directory / "calls"
+    source = state_source(context, by_key(calls), None, "pg", 60)
+    assert [run_check_pass(context, source, 60).has_more for _ in range(2)] == [True, False]
+    assert calls.read_text().split() == ["error1", "commit1", "commit2"]
+    assert committed(store) == ["commit1", "commit2"]
