@@ -132,7 +132,7 @@ class _BatchRun:
             halves = halves.localCheckpoint()
             until_ms = self._locks.held_until_ms(batch_id)
         with self._locks.kept_on_failure(batch_id):
-            states = call_for_states(
+            states: pa.Table = call_for_states(
                 self._context,
                 halves,
                 self._execute,
