@@ -89,10 +89,10 @@ def sql(
         raise BadInput("--output parquet needs --out FILE.", code="MISSING_OPTION")
     csv = CsvEncoder(escape_formulas)
     limit = min(limit or (TABLE_LIMIT if format == "table" else sys.maxsize), sys.maxsize)
-    rows = operation.sql(
-        run, statement, as_of=as_of, replica=replica, cluster=cluster, decompress=decompress
-    ).rows
     with time_limit(run.spark, timeout), sql_errors():
+        rows = operation.sql(
+            run, statement, as_of=as_of, replica=replica, cluster=cluster, decompress=decompress
+        ).rows
         if file:
             shown = PrintedRows(*write_rows(rows, file, format, limit, csv))
         elif format == "table" and returns_text(statement):

@@ -6,6 +6,7 @@ from typing import Any, Protocol, runtime_checkable
 from pyspark.sql import Column, DataFrame, Row
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED, COMPRESSION_BITS, LZ4, ZSTD
 from commitlake.pipelines.storage.rocketmq.redaction import EXPIRED_MARK
@@ -29,13 +30,13 @@ MAX_CHECKED_FILES = 50
 
 @runtime_checkable
 class LogMetadata(Protocol):
-    """The methods of a store snapshot that views use to decide whether message bodies need decompressing."""
+    """The methods of a store snapshot that views use to read file statistics and settings."""
 
     def read(self, table: Table) -> DataFrame: ...
 
     def rows(self, table: Table) -> Sequence[Row]: ...
 
-    def listed_files(self, table: Table) -> Sequence[object] | None: ...
+    def listed_files(self, table: Table) -> Sequence[AddAction] | None: ...
 
     def greatest_by_statistics(self, table: Table, column: str) -> int | None: ...
 

@@ -13,7 +13,7 @@ from commitlake.pipelines.storage.views.view import View
 
 # The queue offsets of erased messages, one row per queue. The join lets Spark skip the log if nothing was erased.
 ERASED_IN_QUEUES_SQL = f"""
-    SELECT topic AS erased_topic, queue_id AS erased_queue_id,
+    SELECT /*+ MERGE(listed) */ topic AS erased_topic, queue_id AS erased_queue_id,
            collect_list(struct(queue_offset, {SLOTS_SQL} AS slots)) AS erased
     FROM {{commitlog}} AS log
     LEFT SEMI JOIN {{erasures}} AS listed ON listed.physical_offset = log.physical_offset
@@ -115,7 +115,7 @@ unread AS (
 )
 SELECT `group`, topic, queue_id, max_offset, committed_offset AS next_offset, lag
 FROM (
-    SELECT unread.*, {LAG_SQL} + unread_surveyed AS lag
+    SELECT /*+ MERGE(gone) */ unread.*, {LAG_SQL} + unread_surveyed AS lag
     FROM unread
     LEFT JOIN ({ERASED_IN_QUEUES_SQL}) AS gone ON erased_topic = unread.topic AND erased_queue_id = unread.queue_id
 ) AS progress

@@ -23,6 +23,7 @@ from commitlake.pipelines.storage.rocketmq.names import (
     TIMER_TOPIC,
 )
 from commitlake.pipelines.storage.rocketmq.redaction import ERASED_MARK, HAS_CONTENT_SQL, ROCKETMQ_BITS
+from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
 from commitlake.pipelines.storage.rocketmq.upstream import IS_ARCHIVED_SQL
 from commitlake.pipelines.storage.views.groups import DELETED_GROUPS_SQL, SUBSCRIBERS_SQL
 from commitlake.pipelines.storage.views.retries import (
@@ -31,6 +32,7 @@ from commitlake.pipelines.storage.views.retries import (
     POP_RETRY_TOPICS_SQL,
     retry_origin_sql,
 )
+from commitlake.pipelines.storage.views.view import View
 from commitlake.pipelines.storage.views.waiting import property_sql
 
 CANCELS = "TIMER_DEL_UNIQKEY"
@@ -122,25 +124,69 @@ def _linked_sql(event: dict[str, str]) -> str:
             FROM (
                 SELECT *, {GROUP_SQL} AS owner
                 FROM (
-                    SELECT log.* EXCEPT (topic), {_TARGET} AS topic, {property_sql("UNIQ_KEY")} AS unique_key,
+                    SELECT /*+ MERGE(marker) */
+                           log.* EXCEPT (topic), {_TARGET} AS topic, {property_sql("UNIQ_KEY")} AS unique_key,
                            {_struct(event | {"is_finished": _IS_FINISHED, "is_marked": "marked IS NOT NULL"})} AS event
                     FROM (
                         SELECT *, (SELECT map_from_entries(collect_list(struct(follower, position)))
                                    FROM {{floors}} AS floor) AS floors
                         FROM {{commitlog}} AS log
                         WHERE (origin_offset IS NOT NULL OR {IS_FROM_BROKER_SQL}) AND {_IS_MESSAGE}
-                          AND (origin_offset IS NULL OR origin_offset < (SELECT min(segment) FROM {{commitlog}} AS kept))
+                          AND (origin_offset < (SELECT min(segment) FROM record)
+                               OR origin_offset IS NULL AND {IS_FROM_BROKER_SQL})
                     ) AS log
                     LEFT JOIN (
-                        SELECT DISTINCT marked FROM {{commitlog}} AS log LATERAL VIEW explode({MARKED_OFFSETS_SQL}) AS marked
+                        SELECT DISTINCT marked FROM record LATERAL VIEW explode({MARKED_OFFSETS_SQL}) AS marked
                         WHERE topic = '{OP_TOPIC}' AND {IS_IMPORTED_SQL}
-                    ) AS marker ON marked = IF(topic = '{HALF_TOPIC}' AND {IS_IMPORTED_SQL}, queue_offset, NULL)
+                    ) AS marker ON marked = queue_offset AND topic = '{HALF_TOPIC}' AND {IS_IMPORTED_SQL}
                 ) AS unowned
-                LEFT JOIN ({POP_RETRY_TOPICS_SQL}) AS pop ON pop_topic = topic
+                LEFT JOIN pop ON pop_topic = topic
             ) AS log
         ) AS keyed
     ) AS numbered
     WINDOW message AS (PARTITION BY link, IF(origin_offset IS NULL, home, NULL), send_number)"""
+
+
+def _sources_sql(event: dict[str, str]) -> str:
+    """Define the common table expressions `record`, `pop`, and the messages' first records: `original` and `linked`.
+
+    Held and other originals have separate branches, so that a filter on the topic reaches the file statistics.
+    """
+
+    def originals(topic: str, condition: str) -> str:
+        return f"""
+    SELECT physical_offset, {topic} AS topic, store_timestamp, properties, physical_offset AS root, event
+    FROM record AS log
+    WHERE origin_offset IS NULL AND NOT {IS_FROM_BROKER_SQL} AND {condition}"""
+
+    return f"""
+record AS (SELECT *, {_struct(event)} AS event FROM {{commitlog}} AS log),
+pop AS ({POP_RETRY_TOPICS_SQL}),
+original AS (
+    {originals("topic", f"NOT {_IS_HELD} AND topic <> '{OP_TOPIC}'")}
+    UNION ALL {originals(_TARGET, f"{_IS_HELD} AND {_IS_MESSAGE}")}
+),
+linked AS ({_linked_sql(event)})"""
+
+
+FIRST_RECORD_COLUMNS = ("physical_offset", "topic", "store_timestamp", "store_time", "unique_key", "tags")
+# Only for other queries: it is not registered.
+FIRST_RECORDS = View(
+    "first_records",
+    "The columns of `message_states` that come from a message's first record. A linked message has several equal rows.",
+    f"""
+WITH {_sources_sql(_EVENT)}
+SELECT physical_offset, topic, store_timestamp, {timestamp_sql("store_timestamp")} AS store_time,
+       {property_sql("UNIQ_KEY")} AS unique_key, {property_sql("TAGS")} AS tags
+FROM (SELECT * FROM original UNION ALL SELECT * FROM linked) AS log""",
+)
+
+# Every `root` in `linked` is below this offset.
+_LINKED_END = f"""(
+    SELECT coalesce(max(bound), 0) FROM (
+        SELECT min(segment) AS bound FROM record
+        UNION ALL SELECT max(physical_offset) + 1 FROM record WHERE {IS_FROM_BROKER_SQL}
+    ) AS bounds)"""
 
 
 def histories_sql(rejected_by: str) -> str:
@@ -149,21 +195,23 @@ def histories_sql(rejected_by: str) -> str:
     `origin` is below `physical_offset` if the original has been deleted. The events are in log order. Besides the fields
     of _EVENT, each has the group that it belongs to (`owner`), or else the groups that read its topic (`readers`).
 
-    Each kind of first record has a branch of its own, so that a filter on the topic and time reaches the file statistics.
+    Spark passes a filter across a join only between equal columns. The originals therefore have their own join with the
+    later events, through which a filter on `physical_offset` reaches the scans of re-appends and failures.
 
     Args:
         rejected_by: A SQL expression over a log row, for the event's field of that name.
     """
     event = _EVENT | {"rejected_by": rejected_by}
-
-    def originals(topic: str, condition: str) -> str:
-        return f"""
-    SELECT physical_offset, {topic} AS topic, store_timestamp, properties, physical_offset AS root,
-           {_struct(event)} AS event
-    FROM {{commitlog}} AS log
-    WHERE origin_offset IS NULL AND NOT {IS_FROM_BROKER_SQL} AND {condition}"""
-
     return f"""
+WITH {_sources_sql(event)},
+later AS (
+    SELECT origin_offset, collect_list(event) AS later_events
+    FROM (
+        SELECT origin_offset, event FROM record WHERE origin_offset IS NOT NULL
+        UNION ALL SELECT origin_offset, {_struct(_FAILURE)} FROM {{failures}} AS failure
+    ) AS later_event
+    GROUP BY origin_offset
+)
 SELECT first_offset AS physical_offset, home AS topic, first_ms AS store_timestamp, labels, min(root) AS origin,
        sort_array(collect_list(struct(
            {", ".join(name for name in event if name != "properties")}, owner, target, retried_topic, levels, checks,
@@ -179,24 +227,17 @@ FROM (
                IF(topic = '{HALF_TOPIC}', try_cast({property_sql("TRANSACTION_CHECK_TIMES")} AS INT), NULL) AS checks
         FROM (
             SELECT physical_offset AS first_offset, topic AS home, store_timestamp AS first_ms, {_LABELS} AS labels, root,
-                   inline(concat(array(event), coalesce(appended, array()), coalesce(failed, array())))
+                   inline(concat(array(event), coalesce(later_events, array())))
             FROM (
-                {originals("topic", f"NOT {_IS_HELD} AND topic <> '{OP_TOPIC}'")}
-                UNION ALL {originals(_TARGET, f"{_IS_HELD} AND {_IS_MESSAGE}")}
-                UNION ALL ({_linked_sql(event)})
+                SELECT /*+ MERGE(later) */ * FROM original LEFT JOIN later ON origin_offset = physical_offset
+                UNION ALL
+                SELECT /*+ MERGE(later) */ * FROM linked
+                LEFT JOIN later ON origin_offset = root AND origin_offset < {_LINKED_END}
             ) AS log
-            LEFT JOIN (
-                SELECT origin_offset AS appended_root, collect_list({_struct(event)}) AS appended
-                FROM {{commitlog}} AS log WHERE origin_offset IS NOT NULL GROUP BY origin_offset
-            ) AS later ON appended_root = root
-            LEFT JOIN (
-                SELECT origin_offset AS failed_root, collect_list({_struct(_FAILURE)}) AS failed
-                FROM {{failures}} AS failure GROUP BY origin_offset
-            ) AS failure ON failed_root = root
         ) AS log
         WHERE kind IS NOT NULL
     ) AS decoded
-    LEFT JOIN ({POP_RETRY_TOPICS_SQL}) AS pop ON pop_topic = topic
+    LEFT JOIN pop ON pop_topic = topic
 ) AS owned
 LEFT JOIN (
     SELECT topic AS read_topic, collect_set(`group`) AS readers

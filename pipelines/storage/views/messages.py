@@ -136,7 +136,8 @@ first_of_imported AS (
 )
 SELECT *, false AS inferred FROM ({_lineage("physical_offset", _IS_ORIGINAL)}) AS originals
 UNION ALL
-SELECT coalesce(first_offset, origin_offset), made_here.* EXCEPT (origin_offset), first_offset IS NOT NULL
+SELECT /*+ MERGE(first_of_imported) */
+       coalesce(first_offset, origin_offset), made_here.* EXCEPT (origin_offset), first_offset IS NOT NULL
 FROM ({_lineage("origin_offset", _IS_MADE_HERE)}) AS made_here
 LEFT JOIN first_of_imported ON origin_offset = copy_offset
 UNION ALL

@@ -108,7 +108,7 @@ class ViewReader:
     def with_payload(self, name: str) -> DataFrame:
         """Return a view of messages with each uncompressed body as bytes in `payload`, and as text in `body_text`."""
         rows = self.frame(name)
-        if self._metadata is not None and not may_be_compressed(self._metadata):
+        if self.metadata is not None and not may_be_compressed(self.metadata):
             return without_decompression(rows)
         if name == MESSAGES.name:
             # A Python UDF buffers every row that passes through it, so uncompressed messages get their own branch.
@@ -117,7 +117,7 @@ class ViewReader:
         return with_payload(rows, self._max_body_bytes)
 
     @cached_property
-    def _metadata(self) -> LogMetadata | None:
+    def metadata(self) -> LogMetadata | None:
         """The snapshot that provides file statistics and settings. None over Spark Connect, which has no JVM access."""
         if not isinstance(self.frame(COMMITLOG.name).sparkSession, SparkSession):
             return None
@@ -127,18 +127,20 @@ class ViewReader:
     @cached_property
     def _max_body_bytes(self) -> int:
         stored = (
-            self._metadata.rows(STORE_SETTINGS)
-            if self._metadata
-            else self.frame(STORE_SETTINGS.name).collect()
+            self.metadata.rows(STORE_SETTINGS) if self.metadata else self.frame(STORE_SETTINGS.name).collect()
         )
         settings = Settings.of({row.name: row.value for row in stored})
         return int(settings["maxUnpackedBytes"])
 
-    def evaluate(self, view: View) -> DataFrame:
-        """Return the rows of a view, which need not be a registered one."""
+    def inputs(self, view: View) -> dict[str, DataFrame]:
+        """Return the tables and views that a view reads."""
         # A snapshot pins each table at its first use. In this order, none is ahead of the table that it refers to.
         names = sorted(view.reads, key=lambda name: (name != CONSUMER_OFFSETS.name, name == COMMITLOG.name))
-        inputs: dict[str, Any] = {name: self.frame(name) for name in names}
+        return {name: self.frame(name) for name in names}
+
+    def evaluate(self, view: View) -> DataFrame:
+        """Return the rows of a view, which need not be a registered one."""
+        inputs: dict[str, Any] = self.inputs(view)
         spark = next(iter(inputs.values())).sparkSession
         return spark.sql(view.text, **inputs)
 

@@ -26,10 +26,13 @@ from commitlake.pipelines.engine.spark_internals.parser import (
     reads_of_expression,
     reads_of_query,
 )
+from commitlake.pipelines.engine.spark_internals.pushed_filters import StandIn
 from commitlake.pipelines.engine.spark_internals.read_only import NotReadOnlyError
 from commitlake.pipelines.engine.spark_internals.sessions import cloned, moved
 from commitlake.pipelines.errors import BadInput, with_period
 from commitlake.pipelines.formatting import nearest
+from commitlake.pipelines.storage.views.coverage import covered_states, has_large_log
+from commitlake.pipelines.storage.views.histories import FIRST_RECORD_COLUMNS
 from commitlake.pipelines.storage.views.read import (
     RELATIONS,
     STANDALONE,
@@ -38,6 +41,7 @@ from commitlake.pipelines.storage.views.read import (
     ViewReader,
     union_by_broker,
 )
+from commitlake.pipelines.storage.views.states import MESSAGE_STATES, STATE_COLUMNS
 
 # Errors caused by the query or its data, as opposed to the cluster.
 QUERY_ERRORS = (
@@ -92,14 +96,35 @@ class QuerySession:
     def rows(self, statement: str) -> DataFrame:
         """Plan one query. Raises BadInput if it is invalid, is not read-only or reads anything outside the store."""
         query = _parse_query(self._spark, statement)
+        limits_states = False
         for (name,) in sorted(each for each in query.names if len(each) == 1):
+            if name.lower() == MESSAGE_STATES.name and any(map(has_large_log, self._readers.values())):
+                limits_states = True
+                continue
             decompress = name.lower() in VIEWS and may_read_body_text(statement)
             if self._registered.get(name.lower()) != decompress:
                 rows = moved(self._relation(name, decompress), self._spark)
                 rows.createOrReplaceTempView(f"`{name.lower()}`")
                 self._registered[name.lower()] = decompress
         with sql_errors():
+            if limits_states:
+                is_explained = EXPLAIN.match(statement)
+                self._register_states(
+                    _parse_query(self._spark, EXPLAIN.sub("", statement)) if is_explained else query
+                )
             return query.rows(self._table)
+
+    def _register_states(self, query: ReadOnlySql) -> None:
+        """Register the part of `message_states` that a query covers. The query's other views must be registered."""
+        stand_in = StandIn(self._spark, STATE_COLUMNS)
+        union_by_broker(dict.fromkeys(self._readers, stand_in.rows)).createOrReplaceTempView(
+            MESSAGE_STATES.name
+        )
+        condition = stand_in.condition_in(query.rows(self._table), FIRST_RECORD_COLUMNS)
+        states = {
+            broker: covered_states(self._spark, reader, condition) for broker, reader in self._readers.items()
+        }
+        moved(union_by_broker(states), self._spark).createOrReplaceTempView(MESSAGE_STATES.name)
 
     def _table(self, name: RelationName, options: Sequence[tuple[str, str]]) -> DataFrame:
         if (rows := self._other_table(name, options)) is None:

@@ -107,7 +107,7 @@ RETRIES = View(
     "retries",
     "The retries of consumer groups, each with the error that caused it. A redriven message is not a retry.",
     f"""
-SELECT
+SELECT /*+ MERGE(failure) */
     retry_group AS `group`,
     {original_topic_sql("retry_group")} AS original_topic,
     {_ORIGINAL_ID} AS original_message_id,
@@ -138,7 +138,8 @@ _LAST_REDRIVE = f"""array_max(filter(redrives, redrive ->
         NOT (oversized AND startswith(redrive.target, '{RETRY_PREFIX}')
              AND redrive.target <> concat('{RETRY_PREFIX}', {_DEAD_GROUP}))))"""
 
-# The condition on `segment` lets Spark skip the second scan of the log if there is no oversized dead letter.
+# The condition on `segment` lets Spark skip the second scan of the log if there is no oversized dead letter. Their
+# failures are broadcast, because they are rare, and a merge join would shuffle the whole log for one of them.
 DEAD_LETTERS = View(
     "dead_letters",
     "Messages that a consumer group stopped retrying, with the last error and whether they were redriven.",
@@ -148,18 +149,19 @@ WITH failure AS (
     FROM {{failures}} AS failed
 ),
 dead AS (
-    SELECT message.*, error, false AS oversized
+    SELECT /*+ MERGE(failure) */ message.*, error, false AS oversized
     FROM {{messages}} AS message
     LEFT JOIN failure ON failed_offset = source_offset AND failed_claim = claim
     WHERE startswith(topic, '{DEAD_LETTER_PREFIX}')
     UNION ALL
-    SELECT {", ".join(OVERSIZED_COLUMNS.get(name, name) for name in COMMITLOG.names)},
+    SELECT /*+ BROADCAST(failure) */
+           {", ".join(OVERSIZED_COLUMNS.get(name, name) for name in COMMITLOG.names)},
            message.* EXCEPT ({", ".join(COMMITLOG.names)}), error, true
     FROM {{messages}} AS message
     JOIN failure ON failed_offset = physical_offset AND failed_ms >= store_timestamp AND outcome = '{OVERSIZED}'
     WHERE segment <= (SELECT max(failed_offset) FROM failure WHERE outcome = '{OVERSIZED}')
 )
-SELECT
+SELECT /*+ MERGE(redriven_rows) */
     {_DEAD_GROUP} AS `group`,
     {original_topic_sql(_DEAD_GROUP)} AS original_topic,
     coalesce({_ORIGINAL_ID}, IF(oversized, message_id, NULL)) AS original_message_id,

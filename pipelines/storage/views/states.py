@@ -136,13 +136,15 @@ _IS_READABLE = "it.kind = 'queued' AND NOT it.is_finished AND (it.owner = `group
 _OWN_POSITION = _last("it.origin = latest.retried_topic", "behind")
 
 
-def message_states_sql(rejected_by: str = "CAST(NULL AS ARRAY<STRING>)") -> str:
+def message_states_sql(rejected_by: str = "CAST(NULL AS ARRAY<STRING>)", in_slots: str = "true") -> str:
     """Build the view's text.
 
     Args:
         rejected_by: A SQL expression over a log row. It lists, as `GROUP TOPIC`, the subscriptions whose SQL92 filter
             rejects the row. A view cannot evaluate stored filters, so by default that is unknown.
+        in_slots: A SQL condition on `due_ms` that selects the cancellations to read.
     """
+    # Messages that are not timers join the cancellations by their offset. A null key would send them all to one task.
     text = f"""
 WITH message AS (
     SELECT *, {_PENDING} AS pending,
@@ -168,7 +170,8 @@ in_group AS (
         it -> IF(it.owner IS NULL, coalesce(it.readers, array()), array(it.owner)))))) AS `group`
 ),
 facts AS (
-    SELECT in_group.*, expression_type, expression, selected_tags, cancellations, failed_in_place, paused_to_ms,
+    SELECT /*+ MERGE(cancel) */
+           in_group.*, expression_type, expression, selected_tags, cancellations, failed_in_place, paused_to_ms,
            greatest(committed, least(surveyed_to, {_OWN_POSITION}.next_offset)) AS position,
            split(trim({DELAY_LEVELS_SQL}), ' ') AS delay_levels, map('TIMING-LIST', held.levels) AS properties
     FROM in_group
@@ -199,10 +202,12 @@ facts AS (
             SELECT due_ms AS slot, {property_sql(CANCELS)} AS name, {bound_sql(property_sql("UNIQ_KEY"))} AS bound,
                    {IS_IMPORTED_SQL} AS is_imported
             FROM {{commitlog}} AS log
-            WHERE topic = '{TIMER_TOPIC}' AND contains(properties, '{CANCELS}')
+            WHERE topic = '{TIMER_TOPIC}' AND contains(properties, '{CANCELS}') AND {in_slots}
         ) AS request
         GROUP BY 1, 2
-    ) AS cancel ON slot = IF(held.topic = '{TIMER_TOPIC}', held.due_ms, NULL) AND cancelled_key = labels.unique_key
+    ) AS cancel
+        ON held.topic = '{TIMER_TOPIC}' AND slot = coalesce(held.due_ms, physical_offset) AND held.due_ms IS NOT NULL
+       AND cancelled_key = labels.unique_key
 )
 SELECT
     home AS topic,
@@ -230,9 +235,15 @@ FROM (
     return " ".join(text.split())  # an embedded Hive metastore stores at most 32,700 characters
 
 
+# The view's schema, for planning a query without analyzing the view.
+STATE_COLUMNS = (
+    "topic string, `group` string, state string, unique_key string, keys array<string>, tags string, attempts bigint, "
+    "due_time timestamp, due_ms bigint, error string, detail string, store_time timestamp, store_timestamp bigint, "
+    "physical_offset bigint"
+)
 MESSAGE_STATES = View(
     "message_states",
     "The state of each message in each consumer group, with its attempts, next due time and last error. group is null if "
-    "no group reads the topic. A filter on topic and store_timestamp skips files.",
+    "no group reads the topic. A filter on topic, store_timestamp or physical_offset skips files.",
     message_states_sql(),
 )

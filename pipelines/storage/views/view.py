@@ -3,6 +3,9 @@
 read.py binds the names to DataFrames, and admin/catalog.py to catalog tables. Views run in users' sessions, so their SQL
 must not depend on session settings: no backslashes or double quotes, no time zone conversions, and `try_` functions
 for anything that ANSI mode would reject.
+
+A join with one row per message on both sides needs a MERGE hint. Spark estimates sizes from compressed files, and would
+otherwise collect millions of rows on the driver to broadcast them.
 """
 
 from collections.abc import Mapping

@@ -80,7 +80,7 @@ SCHEDULED_MESSAGES = View(
     "Delayed and timed messages that have not been delivered or cancelled. due_time is when a message is due in its topic; "
     "due_ms is earlier if it has further delay levels to wait through.",
     f"""
-SELECT
+SELECT /*+ MERGE(settled, cancel, bare_cancel, back, rolled) */
     IF(parked.topic = '{SCHEDULE_TOPIC}', 'schedule', 'timer') AS kind,
     {timestamp_sql(FINAL_DUE_MS_SQL)} AS due_time,
     {_REAL_QUEUE.strip()}
@@ -139,7 +139,7 @@ HALF_MESSAGES = View(
     "half_messages",
     "Half messages of open transactions: not committed, rolled back or discarded.",
     f"""
-SELECT
+SELECT /*+ MERGE(settled, committed, marked) */
     {timestamp_sql("due_ms")} AS due_time,
     {_REAL_QUEUE.strip()}
     properties['PGROUP'] AS producer_group,

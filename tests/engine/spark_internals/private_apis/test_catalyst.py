@@ -17,6 +17,7 @@ from commitlake.pipelines.engine.spark_internals import (
     parser,
     plan_trees,
     prepared,
+    pushed_filters,
     read_only,
     sessions,
 )
@@ -249,6 +250,32 @@ def test_parser_is_too_deep(spark):
     failure = ValueError()
     failure._origin = overflow  # type: ignore[attr-defined]
     assert parser.is_too_deep(failure)
+
+
+@pytest.mark.parametrize(
+    ("query", "ids"),
+    [
+        ("SELECT * FROM input WHERE ID BETWEEN 2 AND 3 AND other = 0", [2, 3]),
+        ("SELECT id, count(*) FROM input GROUP BY id HAVING id = 1 OR id = 4", [1, 4]),
+        ("SELECT (SELECT max(other) FROM input WHERE id = 0) FROM input WHERE id > 3", [0, 4]),
+        ("WITH a AS (TABLE input) SELECT * FROM a x JOIN a y USING (id) WHERE x.id < 2", [0, 1]),
+        ("SELECT * FROM input WHERE id > 2 AND id < 4 AND other < unix_millis(now())", [3, 4]),
+        ("SELECT * FROM input WHERE id > (SELECT max(id) FROM range(3)) AND id < 4", [0, 1, 2, 3]),
+        ("SELECT * FROM input WHERE id = 1 OR other = 0", None),
+        ("SELECT * FROM input WHERE id > rand()", None),
+        ("SELECT * FROM (SELECT * FROM input LIMIT 3) WHERE id = 1", None),
+        ("SELECT (SELECT count(*) FROM input) FROM input WHERE id = 1", None),
+        ("SELECT 1", None),
+    ],
+)
+def test_stand_in_finds_the_rows_that_a_query_needs(spark, query, ids):
+    """Uses LogicalRDD, Filter, TreePattern, UnresolvedAttribute.quoted and ExpressionUtils.column."""
+    session = sessions.cloned(spark)
+    stand_in = pushed_filters.StandIn(session, "id long, other long")
+    stand_in.rows.createOrReplaceTempView("input")
+    condition = stand_in.condition_in(session.sql(query), ["id"])
+    found = None if condition is None else [row.id for row in session.range(5).where(condition).collect()]
+    assert found == ids
 
 
 def test_prepared_query_reads_other_rows(spark):
