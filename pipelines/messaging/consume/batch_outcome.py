@@ -7,12 +7,14 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
+from pyspark.sql import DataFrame
 
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS, FetchBatch, QueueRange
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.statistics import CallDurations, CallStatistics
 from commitlake.pipelines.messaging.consume.status import RETRY_LATER
+from commitlake.pipelines.storage.log.claims import Span, joined_spans, spans_of_offsets
 
 # One row per failed message. `is_suspended` marks those that block their queue instead of being sent back: in an orderly
 # group, or after RetryLater.
@@ -34,6 +36,59 @@ FAILED = pa.schema(
 )
 # A run's result lists this many distinct errors, each shortened to this length.
 ERRORS_LISTED, LISTED_ERROR_CHARS = 20, 300
+# Errors that quote their message are all distinct, so only about this many are counted.
+_ERRORS_COUNTED = 1_000
+# A sample of failures has at most this many with a traceback, and as many without.
+_SAMPLED = 20
+# Positions are compared this many at a time, which bounds the temporary arrays.
+_COMPARED_AT_ONCE = 65_536
+
+
+@dataclass(frozen=True)
+class StagedFailures:
+    """A summary of failed messages that stay on the executors. None of them blocks its queue.
+
+    Attributes:
+        errors: See `ConsumeCounts`.
+        firsts: Queue index and offset of the first one in each queue.
+        sample: A few rows of FAILED, for the log.
+        spans: Offset ranges that cover their `source_offset`.
+        rows: On the driver, all of them, if the run needs them.
+    """
+
+    count: int = 0
+    timed_out: int = 0
+    errors: Mapping[str, int] = field(default_factory=dict)
+    firsts: pa.Table = field(default_factory=POSITIONS.empty_table)
+    sample: pa.Table = field(default_factory=FAILED.empty_table)
+    spans: Sequence[Span] = ()
+    rows: DataFrame | None = None
+
+    @classmethod
+    def of(cls, failed: pa.Table) -> StagedFailures:
+        return cls(
+            failed.num_rows,
+            _count_timeouts(failed),
+            _most_common(_count_errors(failed)),
+            first_positions(failed),
+            sample_of(failed),
+            spans_of_offsets(failed.column("source_offset").to_numpy()),
+        )
+
+    def __add__(self, other: StagedFailures) -> StagedFailures:
+        if not self.count or not other.count:
+            return self if self.count else other
+        return StagedFailures(
+            self.count + other.count,
+            self.timed_out + other.timed_out,
+            _most_common(Counter(self.errors) + Counter(other.errors)),
+            first_positions(pa.concat_tables([self.firsts, other.firsts])),
+            sample_of(pa.concat_tables([self.sample, other.sample])),
+            joined_spans([*self.spans, *other.spans]),
+        )
+
+
+NONE_STAGED = StagedFailures()
 
 
 @dataclass(frozen=True)
@@ -42,7 +97,7 @@ class BatchOutcome:
 
     Attributes:
         delivered: Queue index and offset of each message passed to the listener, including those that failed.
-        failed: One row per failed message, with its error.
+        failed: One row per failed message that is not `staged`, with its error.
         pending: Queue index and offset of some undelivered messages, always including the first of each queue.
         size_bytes: Total record size of the delivered messages.
         task_seconds: The time each task spent calling the listener.
@@ -60,6 +115,7 @@ class BatchOutcome:
     durations: CallDurations = field(default_factory=CallDurations)
     invalid_result: str | None = None
     isolated: int = 0
+    staged: StagedFailures = NONE_STAGED
 
     @classmethod
     def combine(cls, outcomes: Sequence[BatchOutcome]) -> BatchOutcome:
@@ -74,12 +130,14 @@ class BatchOutcome:
             sum((each.durations for each in outcomes), CallDurations()),
             next((each.invalid_result for each in outcomes if each.invalid_result), None),
             sum(each.isolated for each in outcomes),
+            sum((each.staged for each in outcomes), NONE_STAGED),
         )
 
     @property
     def statistics(self) -> CallStatistics:
-        failures = self.failed.num_rows - self.held.num_rows
-        return CallStatistics(self.delivered.num_rows - self.failed.num_rows, failures, self.durations)
+        unfinished = self.failed.num_rows + self.staged.count
+        failures = unfinished - self.held.num_rows
+        return CallStatistics(self.delivered.num_rows - unfinished, failures, self.durations)
 
     @property
     def held(self) -> pa.Table:
@@ -89,16 +147,21 @@ class BatchOutcome:
 
     @property
     def unsuspended(self) -> pa.Table:
-        """The failed messages that must be sent back."""
+        """The rows of `failed` that must be sent back."""
         return self.failed.filter(~pc.field("is_suspended")) if self.failed.num_rows else self.failed
+
+    @property
+    def unsent_queues(self) -> list[int]:
+        """The indexes of the queues that have messages to send back."""
+        return sorted(
+            {*self.unsuspended["queue"].unique().to_pylist(), *self.staged.firsts["queue"].to_pylist()}
+        )
 
     def before_send_backs(self) -> BatchOutcome:
         """Return what may be committed if the send-back fails: each queue up to its first such message."""
-        unsent = self.unsuspended
-        others = self.failed.filter(~pc.field("queue").isin(unsent.column("queue").combine_chunks()))
-        return replace(
-            self, failed=others, pending=pa.concat_tables([self.pending, self.failed.select(POSITIONS.names)])
-        )
+        others = self.failed.filter(~pc.field("queue").isin(pa.array(self.unsent_queues, pa.int32())))
+        pending = pa.concat_tables([self.pending, first_positions(self.failed), self.staged.firsts])
+        return replace(self, failed=others, pending=pending, staged=NONE_STAGED)
 
     def suspended(self, ranges: Sequence[QueueRange]) -> dict[Queue, list[int]]:
         """Return, per queue, the sorted offsets of the failed messages that block it."""
@@ -133,8 +196,56 @@ def uncommitted(
 ) -> pa.Table:
     """Select the messages that committing `next_offsets` would not cover, as (queue, queue_offset) rows."""
     limits = np.array([next_offsets[each.queue] for each in ranges], np.int64)
-    return positions.filter(
-        positions.column("queue_offset").to_numpy() >= limits[positions.column("queue").to_numpy()]
+    selected = [
+        part.filter(part.column("queue_offset").to_numpy() >= limits[part.column("queue").to_numpy()])
+        for part in positions.to_batches(_COMPARED_AT_ONCE)
+    ]
+    return pa.Table.from_batches(selected, positions.schema)
+
+
+def first_positions(rows: pa.Table) -> pa.Table:
+    """Return the lowest (queue, queue_offset) of each queue."""
+    firsts = rows.group_by("queue", use_threads=False).aggregate([("queue_offset", "min")])
+    return pa.table([firsts["queue"], firsts["queue_offset_min"]], schema=POSITIONS)
+
+
+def sample_of(failed: pa.Table) -> pa.Table:
+    """Choose a few rows of FAILED for the log: one per distinct traceback, and the first of the others."""
+    has_traceback = failed.column("traceback").is_valid().to_numpy()
+    traced, by_frames = np.flatnonzero(has_traceback), dict[str | None, int]()
+    for row, traceback in zip(
+        traced.tolist(), failed.column("traceback").drop_null().to_pylist(), strict=True
+    ):
+        by_frames.setdefault(frames_of(traceback), row)
+    rows = [*list(by_frames.values())[:_SAMPLED], *np.flatnonzero(~has_traceback)[:_SAMPLED].tolist()]
+    return failed.take(pa.array(rows, pa.int64()))
+
+
+def frames_of(traceback: str | None) -> str | None:
+    """Identify a traceback without its error text, which may differ from message to message."""
+    if traceback is None:
+        return None
+    lines = traceback.splitlines()
+    return "".join(
+        [*(line for line in lines if line.lstrip(" |").startswith('File "')), lines[-1].partition(":")[0]]
+    )
+
+
+def _count_timeouts(failed: pa.Table) -> int:
+    return pc.sum(pc.equal(failed.column("return_type"), "TIME_OUT")).as_py() or 0
+
+
+def _count_errors(failed: pa.Table) -> Counter[str]:
+    has_raised = pc.is_in(failed.column("return_type"), pa.array(["EXCEPTION", "TIME_OUT", "RETURNNULL"]))
+    errors = Counter[str]()
+    for error in failed.column("error").filter(has_raised).value_counts().to_pylist():
+        errors[error["values"][:LISTED_ERROR_CHARS]] += error["counts"]
+    return errors
+
+
+def _most_common(errors: Counter[str]) -> Counter[str]:
+    return (
+        errors if len(errors) <= 2 * _ERRORS_COUNTED else Counter(dict(errors.most_common(_ERRORS_COUNTED)))
     )
 
 
@@ -168,15 +279,16 @@ class ConsumeCounts:
         self.delivered += outcome.delivered.num_rows
         self.repeated_tasks += outcome.repeated_tasks
         self.isolated += outcome.isolated
-        if not outcome.failed.num_rows:
+        failed, staged = outcome.failed, outcome.staged
+        if not failed.num_rows and not staged.count:
             return
         held = outcome.held.num_rows
         self.delivered -= held
-        self.failed += outcome.failed.num_rows - held
-        self.timed_out += outcome.failed.filter(pc.field("return_type") == "TIME_OUT").num_rows
-        raised = outcome.failed.filter(pc.field("return_type").isin(["EXCEPTION", "TIME_OUT", "RETURNNULL"]))
-        for error in raised.column("error").value_counts().to_pylist():
-            self.errors[error["values"][:LISTED_ERROR_CHARS]] += error["counts"]
+        self.failed += failed.num_rows - held + staged.count
+        self.timed_out += _count_timeouts(failed) + staged.timed_out
+        self.errors.update(_count_errors(failed))
+        self.errors.update(staged.errors)
+        self.errors = _most_common(self.errors)
 
     def add_filtered(
         self,

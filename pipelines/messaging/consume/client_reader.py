@@ -3,8 +3,6 @@
 import shlex
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
-from functools import partial
 
 import numpy as np
 import pyarrow as pa
@@ -136,18 +134,17 @@ class ClientReader:
 
     def _send_back(self, ranges: Sequence[QueueRange], outcome: BatchOutcome) -> None:
         """Retry or dead-letter the failed messages. Their offsets may be committed only afterwards."""
-        run, tally, failed = self._run, self._run.tally, outcome.unsuspended
-        if failed.num_rows and run.sends_back:
-            group = replace(run.group, retry_max_times=run.options.max_reconsume_times)
-            topic, log = self._selection.subscription.topic, partial(tally.log.sent_back, failed)
+        run, tally, failed, staged = self._run, self._run.tally, outcome.unsuspended, outcome.staged
+        if not failed.num_rows and not staged.count:
+            return
+        if run.sends_back:
             tally.counts.sent_back.update(
-                send_back_failures(
-                    run.context, group, topic, self._with_delays(failed), ranges, run.hook, log
-                )
+                send_back_failures(run, self._selection.subscription.topic, outcome, ranges)
             )
-        elif failed.num_rows:
-            tally.counts.not_retried += failed.num_rows
-            tally.log.kept(failed)
+        else:
+            tally.counts.not_retried += failed.num_rows + staged.count
+            tally.log.kept(pa.concat_tables([failed, staged.sample]))
+            tally.log.count_unnamed(staged.count - staged.sample.num_rows)
 
     def _with_delays(self, failed: pa.Table) -> pa.Table:
         return with_backoff(failed, self._run.context.store.settings, self._run.options.retry_delays_ms)
@@ -170,9 +167,7 @@ class ClientReader:
             suspended = outcome.suspended(ranges)
             holding = {ranges[index].queue for index in held["queue"].to_pylist()}
             retried = {
-                each.queue: set(
-                    outcome.delivered.filter(pc.field("queue") == index)["queue_offset"].to_pylist()
-                )
+                each.queue: outcome.delivered.filter(pc.field("queue") == index)["queue_offset"].to_numpy()
                 for index, each in enumerate(ranges)
                 if each.queue in self._shared
             }

@@ -5,11 +5,14 @@ from collections.abc import Mapping
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
+from pyspark import StorageLevel
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import NullType
 
-from commitlake.pipelines.engine.runtime.query_size import SMALL_ROWS, note_large_read
+from commitlake.pipelines.engine.runtime.query_size import SMALL_ROWS, has_one_partition, note_large_read
+from commitlake.pipelines.engine.spark_internals.catalyst import number_at
+from commitlake.pipelines.engine.spark_internals.sessions import moved
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.column_names import ColumnSpec, map_columns
 from commitlake.pipelines.messaging.inputs.files import InputPaths, list_input, path_list
@@ -18,7 +21,8 @@ from commitlake.pipelines.messaging.inputs.reader import open_reader
 from commitlake.pipelines.messaging.inputs.scan import SPLIT_COLUMNS, translating_read_errors
 from commitlake.pipelines.messaging.inputs.table_reader import mapped_rows
 from commitlake.pipelines.messaging.inputs.values import identifier, quoted, whole_number
-from commitlake.pipelines.storage.log.claims import at_offsets, spans_of_offsets
+from commitlake.pipelines.storage.log.claims import NEAR_BYTES, at_offsets, spans_of_offsets
+from commitlake.pipelines.storage.log.offset_columns import last_not_above
 from commitlake.pipelines.storage.log.park import is_parking_topic
 from commitlake.pipelines.storage.rocketmq.ascii_case import ascii_upper
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id, offset_in_id
@@ -39,6 +43,8 @@ _ALIASES = {
     "tranStateTableOffset": "queue_offset",
 }
 _QUOTED_ROW_CHARS = 200
+# `monotonically_increasing_id` has a row's number within its partition in these low bits.
+_ROW_NUMBER_BITS = 33
 
 
 def describe_source(source: RequestSource) -> str:
@@ -54,8 +60,8 @@ def read_requests(
 ) -> DataFrame:
     """Read and validate requests from files in any input format, or from a DataFrame.
 
-    The source is read once and collected (about 100 bytes per request), so a run executes exactly the requests that it
-    validated, even if the source changes.
+    The requests are copied, so a run executes exactly those that it validated, even if the source changes. Up to SMALL_ROWS
+    are held by the driver, and more on the executors' disks.
 
     Args:
         columns: The type of each column. A column that the source lacks is null.
@@ -67,28 +73,57 @@ def read_requests(
         BadInput: If the source is missing, a column is unknown or a value is invalid.
     """
     spec, options = ColumnSpec(tuple(columns), _ALIASES), options or InputOptions()
+    files: Mapping[int, int] = {0: 0}
+    one_split = [F.lit(0).cast("long").alias(name) for name in SPLIT_COLUMNS]
     if isinstance(source, DataFrame):
-        table = _collect(mapped_rows(source, map_columns(source.columns, spec, options)), columns)
+        rows = mapped_rows(source, map_columns(source.columns, spec, options), one_split)
     elif (listing := list_input(spark, source, options)).files:
         _, reader = open_reader(spark, listing, spec, options)
-        table = _collect(reader.rows(spark, listing.files), columns, *SPLIT_COLUMNS)
-        # Spark reads the largest file first. The sort is stable, so rows keep their order within a split.
-        files = [reader.scan.hashes[file_hash] for file_hash in table["file_hash"].to_pylist()]
-        table = table.take(np.lexsort((table["block_start"].to_numpy(), files)))
+        rows, files = reader.rows(spark, listing.files), reader.scan.hashes
     else:
-        table = _collect(spark.range(0), columns)
+        rows = spark.range(0).select(*one_split)
+    typed = _typed(rows, columns)
+    with translating_read_errors():
+        table = typed.limit(SMALL_ROWS + 1).toArrow()
+        if table.num_rows > SMALL_ROWS:
+            note_large_read(spark)
+            return _held_by_executors(spark, typed, files, describe_source(source)).select(
+                "request", *columns
+            )
+    # Spark reads the largest file first.
+    indexes = [files[file_hash] for file_hash in table["file_hash"].to_pylist()]
+    table = table.take(np.lexsort((table["row_id"].to_numpy(), table["block_start"].to_numpy(), indexes)))
     _raise_if_any(
         pc.drop_null(table["problem"])[: BAD_REQUESTS_LISTED + 1].to_pylist(), describe_source(source)
     )
-    if table.num_rows > SMALL_ROWS:
-        note_large_read(spark)
     numbered = table.select(list(columns)).add_column(0, "request", pa.array(np.arange(table.num_rows)))
     # Spark stops reading an Arrow table at an empty chunk.
     return spark.createDataFrame(numbered.combine_chunks())
 
 
-def _collect(rows: DataFrame, columns: Mapping[str, str], *others: str) -> pa.Table:
-    """Cast request rows to their types and collect them on the driver, each with its first validation error."""
+def _held_by_executors(
+    spark: SparkSession, typed: DataFrame, files: Mapping[int, int], path: str
+) -> DataFrame:
+    """Copy and validate the rows of `_typed`, and add `request`. `files` has the index of each `file_hash`."""
+    rows = moved(typed.localCheckpoint(storageLevel=StorageLevel.DISK_ONLY), spark)
+    partition = F.shiftright("row_id", _ROW_NUMBER_BITS).alias("partition")
+    # Collects one row per split, or per partition of a DataFrame. Within each, `row_id` has no gaps.
+    parts = rows.groupBy(*SPLIT_COLUMNS, partition).agg(
+        F.min("row_id").alias("first"), F.count("*").alias("rows"), F.count("problem").alias("problems")
+    )
+    ordered = sorted(parts.collect(), key=lambda part: (files[part.file_hash], part.block_start, part.first))
+    firsts, counts = (np.array([part[name] for part in ordered], np.int64) for name in ("first", "rows"))
+    by_id, shifts = np.argsort(firsts), np.cumsum(counts) - counts - firsts
+    shift = number_at(shifts[by_id], last_not_above(firsts[by_id], F.col("row_id")))
+    numbered = rows.withColumn("request", F.col("row_id") + shift)
+    if any(part.problems for part in ordered):
+        invalid = numbered.where(F.col("problem").isNotNull())
+        expect_no_problems(invalid.orderBy("request").select("problem"), path)
+    return numbered
+
+
+def _typed(rows: DataFrame, columns: Mapping[str, str]) -> DataFrame:
+    """Cast request rows to their types. Each keeps its split, and gets a `row_id` and its first validation error."""
     kinds, values, problems = {field.name: field.dataType for field in rows.schema}, [], []
     if "problem" in kinds:
         problems.append(
@@ -101,10 +136,8 @@ def _collect(rows: DataFrame, columns: Mapping[str, str], *others: str) -> pa.Ta
         )
         values.append(value.alias(name))
         problems.append(problem)
-    with translating_read_errors():
-        return rows.select(
-            *values, *others, F.make_valid_utf8(F.coalesce(*problems)).alias("problem")
-        ).toArrow()
+    problem = F.make_valid_utf8(F.coalesce(*problems)).alias("problem")
+    return rows.select(*values, *SPLIT_COLUMNS, F.monotonically_increasing_id().alias("row_id"), problem)
 
 
 def expect_no_problems(problems: DataFrame, path: str) -> None:
@@ -133,9 +166,16 @@ def with_log_rows(snapshot: Snapshot, requests: DataFrame) -> DataFrame:
     located = requests.withColumn(
         "asked_offset", F.coalesce("physical_offset", offset_in_id(F.col("message_id")))
     )
-    # Collects eight bytes per request, to prune the scan of the log.
-    offsets = located.select("asked_offset").where(F.col("asked_offset").isNotNull()).toArrow()
-    spans = spans_of_offsets(offsets.column("asked_offset").to_numpy())
+    # Collects a row per megabyte of the log that has a request, to prune the scan of the log.
+    offsets = located.select("asked_offset").where(F.col("asked_offset").isNotNull())
+    if has_one_partition(offsets.sparkSession) or requests.isLocal():
+        offsets = offsets.coalesce(1)  # saves the shuffle
+    bounds = (
+        offsets.groupBy(F.floor(F.col("asked_offset") / NEAR_BYTES))
+        .agg(F.min("asked_offset").alias("first"), F.max("asked_offset").alias("last"))
+        .toArrow()
+    )
+    spans = spans_of_offsets(np.r_[bounds["first"].to_numpy(), bounds["last"].to_numpy()])
     log = snapshot.read(COMMITLOG, at_offsets(spans)).select(
         F.col("physical_offset").alias("row_offset"),
         message_id().alias("row_id"),

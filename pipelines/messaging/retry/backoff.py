@@ -5,7 +5,10 @@ from collections.abc import Sequence
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.arrow import over_columns
 from commitlake.pipelines.storage.log.park import UNKNOWN_LEVEL_MS
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX, Settings
 
@@ -40,3 +43,22 @@ def with_backoff(failed: pa.Table, settings: Settings, own_delays_ms: Sequence[i
         levels = np.where(is_default, np.take(own_levels, attempts, mode="clip"), levels)
         delays_ms = np.where(is_default, np.take(own_delays_ms, attempts, mode="clip"), delays_ms)
     return failed.append_column("level", pa.array(levels, pa.int32())).append_column("delay_ms", [delays_ms])
+
+
+def with_backoff_in_spark(
+    failed: DataFrame, settings: Settings, own_delays_ms: Sequence[int] = ()
+) -> DataFrame:
+    """Apply `with_backoff` on the executors."""
+
+    def backoff(times: pa.Array, delay_level: pa.Array, return_type: pa.Array) -> pa.Array:
+        rows = pa.table({"reconsume_times": times, "delay_level": delay_level, "return_type": return_type})
+        added = with_backoff(rows, settings, own_delays_ms).select(["level", "delay_ms"])
+        return added.to_struct_array().combine_chunks()
+
+    given = (
+        F.col("reconsume_times"),
+        F.col("delay_level"),
+        F.col("return_type") if own_delays_ms else F.lit(""),
+    )
+    both = over_columns(backoff, "struct<level: int, delay_ms: bigint>", *given)
+    return failed.withColumn("backoff", both).select(*failed.columns, "backoff.*")

@@ -3,14 +3,16 @@
 Reasons cannot be message properties, because a retry must have the same bytes as RocketMQ's.
 """
 
+from collections.abc import Sequence
+
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.spark_internals.catalyst import search
-from commitlake.pipelines.storage.log.claims import at_offsets, spans_of_offsets
+from commitlake.pipelines.engine.spark_internals.catalyst import runtime_literal, search
+from commitlake.pipelines.storage.log.claims import Span, at_offsets, spans_of_offsets
 from commitlake.pipelines.storage.rocketmq.limits import ERROR_CHARS
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
@@ -42,12 +44,10 @@ def failure_writes(
     new = _not_stored(snapshot, new.filter(places.is_valid()))
     if not new.num_rows:
         return ()
-    # The log's clock, because the views compare it with store timestamps.
-    failed_ms = max(now_ms, read_log_offsets(snapshot).last_store_timestamp)
     added = {
         "group": pa.repeat(group, new.num_rows),
         "attempt": np.minimum(new.column("reconsume_times").to_numpy(), INT_MAX - 1).astype(np.int32) + 1,
-        "failed_ms": np.full(new.num_rows, failed_ms, np.int64),
+        "failed_ms": np.full(new.num_rows, _failed_ms(snapshot, now_ms), np.int64),
     }
     rows = pa.table({name: added[name] if name in added else new.column(name) for name in FAILURES.names})
     longest_error = pc.max(pc.binary_length(rows.column("error"))).as_py() or 0
@@ -57,17 +57,44 @@ def failure_writes(
     return (snapshot.append(FAILURES, frame.withColumn("error", F.substring("error", 1, ERROR_CHARS))),)
 
 
+def bulk_failure_write(
+    snapshot: Snapshot, group: str, failures: DataFrame, spans: Sequence[Span], now_ms: int
+) -> Write:
+    """Like `failure_writes`, for messages that are not erased and have their `origin_offset`. `spans` cover them."""
+    nearby = RowFilter({"source_offset": spans})
+    if snapshot.may_have(FAILURES, nearby):
+        stored = snapshot.read(FAILURES, nearby).where(F.col("group") == group)
+        failures = failures.join(stored.select(*FAILURES.key), list(FAILURES.key), "left_anti")
+    added = {
+        "group": F.lit(group),
+        "attempt": F.least("reconsume_times", F.lit(INT_MAX - 1)) + 1,
+        "failed_ms": runtime_literal(_failed_ms(snapshot, now_ms)),
+        "error": F.substring("error", 1, ERROR_CHARS),
+    }
+    return snapshot.append(FAILURES, failures.withColumns(added).select(*FAILURES.names))
+
+
+def _failed_ms(snapshot: Snapshot, now_ms: int) -> int:
+    """Return the log's clock, because the views compare it with store timestamps."""
+    return max(now_ms, read_log_offsets(snapshot).last_store_timestamp)
+
+
 def read_origins(snapshot: Snapshot, failures: pa.Table) -> pa.Table:
     """Look up the `origins` for `failure_writes`, if no plan to re-append the messages has them."""
     sources = np.sort(failures.column("source_offset").to_numpy())
+    origins = origins_in(snapshot, spans_of_offsets(sources))
+    return origins.where(search(sources, F.col("source_offset")) >= 0).toArrow()
+
+
+def origins_in(snapshot: Snapshot, spans: Sequence[Span]) -> DataFrame:
+    """Return `source_offset` and `origin_offset` of the messages in some offset ranges that are not erased."""
     return (
-        snapshot.read(COMMITLOG, at_offsets(spans_of_offsets(sources)))
-        .where(has_content() & (search(sources, F.col("physical_offset")) >= 0))
+        snapshot.read(COMMITLOG, at_offsets(spans))
+        .where(has_content())
         .select(
             F.col("physical_offset").alias("source_offset"),
             F.coalesce("origin_offset", "physical_offset").alias("origin_offset"),
         )
-        .toArrow()
     )
 
 

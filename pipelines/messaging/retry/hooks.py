@@ -6,13 +6,16 @@ from functools import partial
 from typing import Any
 
 import pyarrow as pa
+from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.plugins.hooks import call_hook_per_row, has_method
-from commitlake.pipelines.messaging.retry.send_back import DROPPED, RETRY
-from commitlake.pipelines.storage.log.claims import at_offsets, spans_of_offsets
+from commitlake.pipelines.messaging.retry.send_back import RETRY
+from commitlake.pipelines.messaging.retry.send_back_plan import SentMessages
+from commitlake.pipelines.storage.log.claims import at_offsets
 from commitlake.pipelines.storage.log.message import Columns, Message, StoredMessage
 from commitlake.pipelines.storage.log.message_columns import message_columns
+from commitlake.pipelines.storage.log.staged_copies import in_bulk
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX, original_topic
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -43,26 +46,19 @@ class SendBackContext:
     props: dict[str, Any] = field(default_factory=dict)
 
 
-def notify_sent_back(snapshot: Snapshot, group: str, outcomes: pa.Table, hook: Any, method: str) -> None:
-    """Call a hook method on the executors for each committed retry and dead letter, if the hook has that method.
-
-    Args:
-        outcomes: `source_offset`, `outcome` and `error`.
-    """
+def notify_sent_back(snapshot: Snapshot, group: str, sent: SentMessages, hook: Any, method: str) -> None:
+    """Call a hook method on the executors for each committed retry and dead letter, if the hook has that method."""
     if not has_method(hook, method):
         return
     store = snapshot.store
-    sent = (
-        store.spark.createDataFrame(outcomes.combine_chunks())
-        .where(F.col("outcome") != DROPPED)
-        .select(F.col("source_offset").alias("physical_offset"), "outcome", "error")
-    )
-    spans = spans_of_offsets(outcomes.column("source_offset").to_numpy())
-    rows = (
-        snapshot.read_in_tasks(COMMITLOG, at_offsets(spans))
-        .where(has_content())
-        .join(F.broadcast(sent), "physical_offset")
-        .select(*message_columns(store.settings["maxUnpackedBytes"]), "outcome", "error")
+    log = snapshot.read_in_tasks(COMMITLOG, at_offsets(sent.spans)).where(has_content())
+    if isinstance(sent.rows, DataFrame):
+        log, outcomes = in_bulk(log), sent.rows.hint("shuffle_hash")
+    else:
+        outcomes = F.broadcast(store.spark.createDataFrame(sent.rows.combine_chunks()))
+    outcomes = outcomes.select(F.col("source_offset").alias("physical_offset"), "outcome", "error")
+    rows = log.join(outcomes, "physical_offset").select(
+        *message_columns(store.settings["maxUnpackedBytes"]), "outcome", "error"
     )
     call_hook_per_row(rows, partial(_contexts, group), hook, method)
 

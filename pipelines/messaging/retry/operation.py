@@ -1,16 +1,16 @@
 """The send_back operation: retry or dead-letter messages that a consumer group failed to process."""
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
-import pyarrow as pa
-import pyarrow.compute as pc
 from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.plugins.loading import load_hook
+from commitlake.pipelines.engine.runtime.caching import cached
+from commitlake.pipelines.engine.runtime.query_size import has_one_partition
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.inputs.requests import (
@@ -32,22 +32,29 @@ from commitlake.pipelines.messaging.retry.send_back import (
     group_config,
     plan_group,
     plan_group_topics,
+)
+from commitlake.pipelines.messaging.retry.send_back_plan import (
+    FailedMessages,
+    SendBackStep,
+    SentMessages,
     plan_send_back,
 )
-from commitlake.pipelines.storage.log.append import commit_append
 from commitlake.pipelines.storage.log.append_ids import expect_batch_id
-from commitlake.pipelines.storage.log.claims import Span
+from commitlake.pipelines.storage.log.backlog import Backlog, commit_copies
+from commitlake.pipelines.storage.log.claims import Span, joined_spans
+from commitlake.pipelines.storage.log.staged_copies import in_bulk
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 from commitlake.pipelines.storage.rocketmq.properties import LONGEST
 from commitlake.pipelines.storage.rocketmq.record import BLANK_BYTES
-from commitlake.pipelines.storage.store.commit_in_parts import commit_in_parts
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.result import OperationResult
 from commitlake.pipelines.storage.store.role import expect_master, expect_not_mirror
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.views.retries import OVERSIZED
 from commitlake.schemas import FAILURES
+
+# The columns of a message's log row on which its send-back is decided.
+_OF_THE_MESSAGE = ("source_offset", "segment", "topic", "queue_id", "reconsume_times")
 
 
 @dataclass(frozen=True)
@@ -115,69 +122,74 @@ def send_requests(
     expect_not_mirror(snapshot)
     config = group_config(snapshot, group)
     expect_sending_back(snapshot, config)
-    found = with_log_rows(snapshot, requests)
-    expect_all_found(found, named)
-    expect_not_parked(found, named)
-    context.commit(lambda snapshot: plan_group(snapshot, group))
-    failures = failures_of(snapshot, found, config)
-    requested = failures.count()
-    if not requested:
-        return SendBackResult(0, 0, 0, 0, 0)
-    if not snapshot.is_empty(FAILURES):  # oversized dead letters have no claim in the log
-        failures = failures.join(oversized_failures(snapshot), list(FAILURES.key), "left_anti")
-    # RocketMQ's broker calls consumeMessageAfter. Here no listener runs, so that method cannot mean anything else.
-    method = SENT_BACK_METHOD if hasattr(hook, SENT_BACK_METHOD) else "consume_message_after"
-    counts = commit_send_backs(context, config, lambda _: failures, batch_id or context.run_id, hook, method)
+    is_few = requests.isLocal() or has_one_partition(context.spark)
+    with ExitStack() as cache:
+        found = with_log_rows(snapshot, requests).select("request", *REQUEST_COLUMNS, *_OF_THE_MESSAGE)
+        if not is_few:
+            found = cached(cache, in_bulk(found))
+        expect_all_found(found, named)
+        expect_not_parked(found, named)
+        context.commit(lambda snapshot: plan_group(snapshot, group))
+        failures = failures_of(snapshot, found, config)
+        if not is_few:
+            failures = cached(cache, failures)
+        requested, spans = _count_with_spans(failures)
+        if not requested:
+            return SendBackResult(0, 0, 0, 0, 0)
+        if not snapshot.is_empty(FAILURES):  # oversized dead letters have no claim in the log
+            failures = failures.join(oversized_failures(snapshot), list(FAILURES.key), "left_anti")
+        # RocketMQ's broker calls consumeMessageAfter. Here no listener runs, so that method cannot mean anything else.
+        method = SENT_BACK_METHOD if hasattr(hook, SENT_BACK_METHOD) else "consume_message_after"
+        failed = FailedMessages(lambda _: failures, requested, spans)
+        counts = commit_send_backs(context, config, failed, batch_id or context.run_id, hook, method)
     return SendBackResult(
         **counts, already=requested - counts["sent_back"] - counts["dead_lettered"] - counts["dropped"]
     )
 
 
+def _count_with_spans(failures: DataFrame) -> tuple[int, list[Span]]:
+    by_segment = failures.groupBy("segment").agg(F.count("*"), F.min("source_offset"), F.max("source_offset"))
+    rows = by_segment.drop("segment").collect()
+    return sum(row[0] for row in rows), joined_spans([row[1:] for row in rows])
+
+
 def commit_send_backs(
     context: JobContext,
     group: SubscriptionGroupConfig,
-    failures: Callable[[Snapshot], DataFrame],
+    failed: FailedMessages,
     append_id: str,
     hook: Any,
     hook_method: str = SENT_BACK_METHOD,
-    on_outcomes: Callable[[pa.Table], None] = lambda outcomes: None,
-    spans: Sequence[Span] | None = None,
+    on_sent: Callable[[SentMessages, int], None] = lambda sent, count: None,
 ) -> dict[str, int]:
     """Append retries and dead letters for failed messages, and return the number of messages per outcome.
 
     Creates the group's retry and dead-letter topics first, and calls the user's hook after each commit.
 
     Args:
-        failures: Returns rows from `decide_retries`. Called for each plan.
-        on_outcomes: Receives the rows of each commit, with their `outcome`.
-        spans: See `plan_send_back`.
+        on_sent: Receives the messages of each commit, and their number.
     """
 
-    def plan(snapshot: Snapshot, from_order: int | None) -> Plan:
-        snapshot.version(
-            FAILURES
-        )  # pinned before the log, so that a concurrent erasure makes this plan conflict
-        return plan_send_back(
-            snapshot, failures(snapshot), group, context.now_ms, append_id, from_order, spans=spans
-        )
+    def plan(snapshot: Snapshot, backlog: Backlog | None) -> Plan[SendBackStep]:
+        # Pinned before the log, so that a concurrent erasure makes this plan conflict.
+        snapshot.version(FAILURES)
+        return plan_send_back(snapshot, failed, group, context.now_ms, append_id, backlog)
 
-    def report(result: Mapping[str, Any]) -> None:
-        outcomes = result["outcomes"]
-        if result["oversized"]:
-            first = outcomes.filter(pc.field("outcome") == OVERSIZED).column("source_offset")[0]
+    def report(step: SendBackStep) -> None:
+        if step["oversized"]:
             context.warn(
-                f"Group {group.group} cannot retry {plural(result['oversized'], 'oversized message')} (the first at "
-                f"physical offset {first}): a record holds at most {context.store.settings.segment_bytes - BLANK_BYTES} "
-                f"bytes, and {LONGEST} bytes of properties. Such messages are listed in the view dead_letters and can "
-                "be redriven."
+                f"Group {group.group} cannot retry {plural(step['oversized'], 'oversized message')} (the first at "
+                f"physical offset {step['first_oversized']}): a record holds at most "
+                f"{context.store.settings.segment_bytes - BLANK_BYTES} bytes, and {LONGEST} bytes of properties. Such "
+                "messages are listed in the view dead_letters and can be redriven."
             )
-        if outcomes is not None:
-            on_outcomes(outcomes)
-            notify_sent_back(context.store.snapshot(), group.group, outcomes, hook, hook_method)
+        if (sent := step["sent"]) is not None:
+            on_sent(sent, step["sent_back"] + step["dead_lettered"])
+            notify_sent_back(context.store.snapshot(), group.group, sent, hook, hook_method)
 
     if group.retry_queue_nums > 0:
         context.commit(lambda snapshot: plan_group_topics(snapshot, group))
-    totals = commit_in_parts(partial(commit_append, context), plan, SENT_BACK_COUNTS, after_each=report)
+    totals: Mapping[str, Any] = commit_copies(context, plan, SENT_BACK_COUNTS, report)
     if totals["dropped"]:
         context.warn(
             f"Dropped {plural(totals['dropped'], 'failed message')} because group {group.group} has no retry queues. "

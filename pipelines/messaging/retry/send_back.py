@@ -1,4 +1,4 @@
-"""Plan send-backs: append a failed message as a delayed retry or as a dead letter.
+"""The rules of a send-back: whether a failed message becomes a delayed retry or a dead letter, and its new log row.
 
 See docs/rocketmq/delay-retry-transaction.md 4.3, and columns R and Q of 0.5. Each appended row has an idempotency key
 (`claim`) made of the group and the queue's offset-reset counter, so a message is sent back again only after a reset.
@@ -7,22 +7,15 @@ The backoff comes from retryDelayLevel and is stored in `due_ms`, so a custom me
 defect 7). The DELAY property and the schedule queue still follow messageDelayLevel, as in RocketMQ (1.2).
 """
 
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
-from typing import TypedDict
+from collections.abc import Mapping
 
-import pyarrow as pa
-import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.runtime.method_size import split_method
 from commitlake.pipelines.engine.spark_internals.jvm import per_application, per_application_by
 from commitlake.pipelines.errors import BadInput, StoreError
-from commitlake.pipelines.messaging.retry.backoff import with_backoff
-from commitlake.pipelines.messaging.retry.failures import failure_writes, read_origins
-from commitlake.pipelines.storage.log.claims import Span, spans_of, unclaimed
-from commitlake.pipelines.storage.log.copies import MAX_COPIES_PER_APPEND, copies_of, plan_copies
+from commitlake.pipelines.storage.log.copies import copies_of
 from commitlake.pipelines.storage.log.park import LEVEL_REPLACES, clamped_level, level_pairs
 from commitlake.pipelines.storage.metadata.groups import (
     SubscriptionGroupConfig,
@@ -31,7 +24,7 @@ from commitlake.pipelines.storage.metadata.groups import (
     with_group_created,
 )
 from commitlake.pipelines.storage.metadata.permissions import store_writing_violation, topic_writing_violation
-from commitlake.pipelines.storage.metadata.topics import plan_retry_topics, read_topics
+from commitlake.pipelines.storage.metadata.topics import plan_retry_topics
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id, message_id_sql
 from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC, dead_letter_topic, retry_topic
 from commitlake.pipelines.storage.rocketmq.properties import LONGEST, optional_pair, property_value, without
@@ -40,14 +33,13 @@ from commitlake.pipelines.storage.rocketmq.settings import INT_MAX, Settings
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.sql_text import text_literal
-from commitlake.pipelines.storage.views.retries import OVERSIZED
 from commitlake.schemas import CONSUMER_OFFSETS
 
 RETRY, DEAD_LETTER, DROPPED = "retry", "dead_letter", "dropped"
 
 GROUP_CLAIM_PREFIX = "group:"
 
-# The counts in the result of `plan_send_back`.
+# The counts in a `SendBackStep`.
 SENT_BACK_COUNTS = ("sent_back", "dead_lettered", "dropped", "oversized")
 
 # The columns of a send-back request, with their types.
@@ -179,103 +171,6 @@ def decide_retries(failures: DataFrame, group: SubscriptionGroupConfig) -> DataF
         "order",
         "error" if "error" in failures.columns else F.lit(None).cast("string").alias("error"),
         *sorted({"failed_ms", "level", "delay_ms"} & {*failures.columns}),
-    )
-
-
-class SendBackStep(TypedDict):
-    sent_back: int
-    dead_lettered: int
-    dropped: int
-    oversized: int
-    outcomes: pa.Table | None
-    more: int | None
-
-
-def plan_send_back(
-    snapshot: Snapshot,
-    failures: DataFrame,
-    group: SubscriptionGroupConfig,
-    now_ms: int,
-    append_id: str,
-    from_order: int | None = None,
-    limit: int = MAX_COPIES_PER_APPEND,
-    spans: Sequence[Span] | None = None,
-) -> Plan[SendBackStep]:
-    """Plan one append of retries and dead letters for up to `limit` failed messages, and store why they failed.
-
-    Messages that already have a retry or dead letter are skipped.
-
-    A retry is larger than the failed message. If it exceeds the record size limits, nothing is appended, and the message
-    is marked in `failures` as an oversized dead letter.
-
-    Args:
-        failures: Rows from `decide_retries`.
-        from_order: Skip failures with a lower `order`, which this run's earlier appends handled.
-        spans: If the driver holds the failures, offset ranges that cover them. They save a query and a sort.
-
-    Returns:
-        A plan whose result has the counts per outcome, `outcomes` (the chosen rows with an `outcome` column, or None) and
-        `more` (the next `from_order`, or None after the last append).
-
-    Raises:
-        StoreError: If permissions do not allow send-backs.
-    """
-    expect_sending_back(snapshot, group, StoreError)
-    if from_order is not None:
-        failures = failures.where(F.col("order") >= from_order)
-    chosen = None
-    if spans:
-        chosen = unclaimed(snapshot, failures, spans).drop("segment").toArrow()
-    elif spans is None and (spans := spans_of(failures)):
-        chosen = (
-            unclaimed(snapshot, failures, spans).drop("segment").orderBy("order").limit(limit + 1).toArrow()
-        )
-    result: SendBackStep = {
-        "sent_back": 0,
-        "dead_lettered": 0,
-        "dropped": 0,
-        "oversized": 0,
-        "outcomes": None,
-        "more": None,
-    }
-    if chosen is None or not chosen.num_rows:
-        return Plan((), result)
-    chosen = chosen.sort_by("order")
-    if chosen.num_rows > limit:
-        result["more"], chosen = chosen.column("order")[limit].as_py(), chosen.slice(0, limit)
-    if group.retry_queue_nums <= 0:  # RocketMQ reports success and stores nothing (4.3-4)
-        outcomes = chosen.append_column("outcome", pa.repeat(DROPPED, chosen.num_rows))
-        writes = failure_writes(snapshot, group.group, outcomes, read_origins(snapshot, chosen), now_ms)
-        return Plan(writes, {**result, "dropped": chosen.num_rows})
-    settings, topic = snapshot.store.settings, retry_topic(group.group)
-    if "delay_ms" not in chosen.column_names:
-        chosen = with_backoff(chosen, settings)
-    topic_config = read_topics(snapshot).get(topic)
-    if topic_config is not None:
-        # No consumer would read a queue that the topic does not have.
-        group = replace(group, retry_queue_nums=min(group.retry_queue_nums, topic_config.write_queue_nums))
-    # On delivery the retry topic replaces the schedule topic, and that record must fit too.
-    growth_bytes = F.when(F.col("purpose") == RETRY, max(len(topic) - len(SCHEDULE_TOPIC), 0)).otherwise(0)
-    planned = plan_copies(
-        snapshot,
-        chosen.drop_columns(["error", "delay_level"]),
-        lambda rows: with_oversized_marked(sent_back_copies(rows, group, settings), settings, growth_bytes),
-        now_ms,
-        append_id,
-        leaves_out_too_large=True,
-    )
-    oversized = pa.array([offset for offset, _ in planned.too_large], pa.int64())
-    is_oversized = pc.is_in(chosen.column("source_offset"), oversized)
-    outcomes = chosen.append_column("outcome", pc.if_else(is_oversized, OVERSIZED, chosen.column("purpose")))
-    return Plan(
-        (*failure_writes(snapshot, group.group, outcomes, planned.origins, now_ms), *planned.writes),
-        {
-            **result,
-            "sent_back": planned.rows_by_purpose.get(RETRY, 0),
-            "dead_lettered": planned.rows_by_purpose.get(DEAD_LETTER, 0) + len(oversized),
-            "oversized": len(oversized),
-            "outcomes": outcomes,
-        },
     )
 
 

@@ -24,7 +24,7 @@ def test_retries_and_dead_letters_have_their_own_limits(monkeypatch):
         outcomes = pa.table(
             {"source_offset": range(100), "outcome": [outcome] * 100, "delay_ms": [5_000] * 100}
         )
-        log.sent_back(pa.Table.from_pylist(failed, FAILED), outcomes)
+        log.sent_back(pa.Table.from_pylist(failed, FAILED), outcomes, 100)
     log.flush(is_last=True)
     counted = "1970-01-01", "attempt 2", "due in 5 s", "dead letter", "app.py", "294 more failures"
     assert [sum(text in line for line in lines) for text in counted] == [6, 6, 3, 3, 1, 1]

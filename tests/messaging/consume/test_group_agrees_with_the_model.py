@@ -17,7 +17,7 @@ import pytest
 from commitlake.pipelines.messaging.consume import allocate, client_reader
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.delay.deliver import plan_deliver
-from commitlake.pipelines.messaging.retry.send_back import plan_send_back
+from commitlake.pipelines.messaging.retry.send_back_plan import plan_send_back
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
 from tests.model.group import HOLD_MS, LADDER_MS, RETRY, GroupModel, Queue, fails

@@ -57,7 +57,8 @@ def deliver(
     loaded = Listener(listener, find_slot("--listener", listener, CONTEXT), hook)
     code = IsolatedCode.of("listener", loaded, options.timeout_seconds)
     source = MessageSource("g", [each.queue for each in RANGES])
-    return ListenerTask(code, options, source, **task).run(pa.Table.from_pylist(rows).to_batches(6))
+    parts = ListenerTask(code, options, source, **task).run(pa.Table.from_pylist(rows).to_batches(6))
+    return BatchOutcome.combine(list(parts))
 
 
 def offsets(outcome: BatchOutcome) -> list[int]:

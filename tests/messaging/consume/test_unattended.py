@@ -17,6 +17,7 @@ from commitlake.pipelines.messaging.consume.batch_outcome import BatchOutcome
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch
 from commitlake.pipelines.messaging.consume.listeners.batch_job import BatchJob
+from commitlake.pipelines.messaging.consume.listeners.distribution import Distribution
 from commitlake.pipelines.messaging.consume.operation import ConsumeResult, consume
 from commitlake.pipelines.messaging.consume.tasks import task_reader
 from commitlake.schemas import CONSUMER_OFFSETS
@@ -119,7 +120,7 @@ def test_gaps_of_an_interrupted_direct_batch_are_filled_once(
 
     def interrupted(self: BatchJob, batch: FetchBatch, *arguments: Any) -> BatchOutcome:
         """In a direct batch, act as if the task that has offset 2 had run out of time."""
-        modes.append(arguments[-1])
+        modes.append(arguments[-1] is Distribution.DIRECT)
         if not modes[-1]:
             return deliver(self, batch, *arguments)
         outcome = deliver(self, replace(batch, rows=batch.rows.where("queue_offset != 2")), *arguments)

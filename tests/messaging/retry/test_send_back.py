@@ -6,7 +6,8 @@ import pytest
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
-from commitlake.pipelines.messaging.retry.send_back import RETRY, plan_send_back, sent_back_copies
+from commitlake.pipelines.messaging.retry.send_back import RETRY, sent_back_copies
+from commitlake.pipelines.messaging.retry.send_back_plan import FailedMessages, plan_send_back
 from commitlake.pipelines.storage.log import append
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_make_topics
@@ -211,7 +212,8 @@ def test_retries_fit_a_topic_with_fewer_queues_than_the_group(harness: Callable[
         "segment long, source_offset long, claim string, purpose string, delay_level int, order long, "
         "reconsume_times int, error string",
     )
-    commit(store.store, lambda at: plan_send_back(at, failures, group, START_MS, "run"))
+    failed = FailedMessages(lambda _: failures, len(rows))
+    commit(store.store, lambda at: plan_send_back(at, failed, group, START_MS, "run"))
     queues = {read_properties(row.properties)["REAL_QID"] for row in store.rows() if row.purpose == "retry"}
     assert queues == {"0", "1"}
 

@@ -1,13 +1,12 @@
 """Load a listener and run the Spark job that delivers a fetch batch to it."""
 
 import math
-import pickle
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from pyspark.sql import DataFrame
+from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.plugins.isolation import IsolatedCode
@@ -17,15 +16,17 @@ from commitlake.pipelines.engine.plugins.rate_limit import RateLimit
 from commitlake.pipelines.engine.plugins.signatures import Slot, find_slot
 from commitlake.pipelines.engine.runtime.query_size import has_one_partition, note_large_read
 from commitlake.pipelines.engine.spark_internals.arrow import row_limited_batches
-from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.batch_outcome import BatchOutcome
 from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch
 from commitlake.pipelines.messaging.consume.fetching.pacing import OVERRUN_SECONDS
 from commitlake.pipelines.messaging.consume.flow import Flow, callers_for, task_limits
 from commitlake.pipelines.messaging.consume.listeners.calls import CONTEXT, Listener, takes_a_dataframe
 from commitlake.pipelines.messaging.consume.listeners.dataframe import deliver_dataframe
+from commitlake.pipelines.messaging.consume.listeners.distribution import Distribution, Split
+from commitlake.pipelines.messaging.consume.listeners.finished_calls import MAX_ERROR_CHARS
 from commitlake.pipelines.messaging.consume.listeners.plan import MessageSource
 from commitlake.pipelines.messaging.consume.listeners.task import ListenerTask
+from commitlake.pipelines.messaging.consume.listeners.task_results import BatchStaging, is_large, run_tasks
 from commitlake.pipelines.messaging.consume.offsets.committed import tries_of
 from commitlake.pipelines.messaging.consume.options import CallOptions, conflict
 from commitlake.pipelines.messaging.consume.queues import QUEUE_COLUMNS, Queue
@@ -85,13 +86,18 @@ def message_rows(batch: FetchBatch) -> DataFrame:
 
 @dataclass(frozen=True)
 class BatchJob:
-    """Delivers fetch batches to one listener, in at most `max_tasks` Spark tasks at once."""
+    """Delivers fetch batches to one listener, in at most `max_tasks` Spark tasks at once.
+
+    Attributes:
+        split_overrun_seconds: How long the tasks that share a queue may exceed their batch's time.
+    """
 
     context: JobContext
     listener: LoadedListener
     options: CallOptions
     max_tasks: int | None
     flow: Flow
+    split_overrun_seconds: float
 
     def deliver(
         self,
@@ -99,12 +105,13 @@ class BatchJob:
         selection: Selection,
         in_flight: Mapping[Queue, Waits],
         seconds: float,
-        is_direct: bool,
+        staging: BatchStaging,
+        distribution: Distribution,
     ) -> BatchOutcome:
         """Deliver as much of a batch as fits into about `seconds`. A DataFrame listener always gets all of it.
 
         Args:
-            is_direct: Call the listener in the tasks that scan the log, without first sorting the messages by queue.
+            staging: Takes the failures of a large batch.
 
         Raises:
             StoreError: If the listener cannot be loaded on a worker, or a DataFrame listener returns an invalid result.
@@ -112,20 +119,26 @@ class BatchJob:
         context, loaded = self.context, self.listener
         if loaded.is_dataframe:
             note_large_read(context.spark)  # the listener may join the messages with anything
-            return deliver_dataframe(
-                batch, loaded.function, selection, context.store.settings["maxUnpackedBytes"]
-            )
+            max_unpacked_bytes = context.store.settings["maxUnpackedBytes"]
+            return deliver_dataframe(batch, loaded.function, selection, max_unpacked_bytes, staging)
         queues = [each.queue for each in batch.ranges]
-        rows = message_rows(batch)
-        if not is_direct:
-            # Interleave the queues call by call, so that all advance and orderly ones can use several threads.
-            call_number = F.floor(batch.distance() / self.options.batch_size)
+        rows, stop_time, split = message_rows(batch), math.inf, None
+        if distribution is Distribution.SPLIT:
+            split = Split.of(batch.ranges, selection.retry_topics, self.options, self._most_tasks())
+        if distribution is Distribution.DIRECT:
+            rows = rows if self.max_tasks is None else rows.coalesce(self.max_tasks)
+            seconds, stop_time = math.inf, time.time() + seconds + OVERRUN_SECONDS
+        elif split is not None:
+            rows = self._sorted(
+                rows.repartitionById(split.tasks, split.task_of(self._call_number(batch))), batch
+            )
+            seconds += self.split_overrun_seconds
+        else:
             tasks = self._task_count(batch)
             is_small = tasks == 1 and has_one_partition(context.spark)  # then one stage scans and delivers
-            rows = rows.coalesce(1) if is_small else rows.repartitionById(tasks, F.col("queue"))
-            rows = rows.sortWithinPartitions(call_number, "queue", "queue_offset")
-        elif self.max_tasks is not None:
-            rows = rows.coalesce(self.max_tasks)
+            rows = self._sorted(
+                rows.coalesce(1) if is_small else rows.repartitionById(tasks, F.col("queue")), batch
+            )
         listener = Listener(loaded.function, loaded.context_slot, loaded.hook, context.fixed_now_ms)
         source = MessageSource(
             selection.subscription.group,
@@ -143,33 +156,36 @@ class BatchJob:
             IsolatedCode.of("listener", listener, self.options.timeout_seconds),
             self.options,
             source,
-            seconds=math.inf if is_direct else seconds,
-            stop_time=time.time() + seconds + OVERRUN_SECONDS if is_direct else math.inf,
+            seconds=seconds,
+            stop_time=stop_time,
+            shares_queues=split is not None,
+            max_error_chars=math.inf if is_large(batch) else MAX_ERROR_CHARS,
         )
         with row_limited_batches(context.spark, batch.largest_size + ARROW_OVERHEAD_BYTES):
-            # One row per task, with 12 bytes per delivered message and the details of each failure.
-            results = [
-                pickle.loads(row.result)
-                for row in rows.mapInArrow(task.run_in_spark, "result binary").collect()
-            ]
-        for result in results:
-            if isinstance(result, StoreError):
-                raise result
-        return BatchOutcome.combine(results)
+            return run_tasks(rows, task.run, staging if is_large(batch) else None)
+
+    def _call_number(self, batch: FetchBatch) -> Column:
+        """Number the calls within each queue."""
+        return F.floor(batch.distance() / self.options.batch_size)
+
+    def _sorted(self, rows: DataFrame, batch: FetchBatch) -> DataFrame:
+        """Interleave each task's queues call by call, so that all advance and orderly ones can use several threads."""
+        return rows.sortWithinPartitions(self._call_number(batch), "queue", "queue_offset")
+
+    def _most_tasks(self) -> int:
+        """Never more than the available cores: each task has its own time limit, so queued tasks would prolong a batch."""
+        cores = self.context.spark.sparkContext.defaultParallelism
+        return min(cores, self.max_tasks or cores)
 
     def _task_count(self, batch: FetchBatch) -> int:
-        """Choose how many Spark tasks deliver a batch that is partitioned by queue.
-
-        Never more than the available cores: each task has its own time limit, so queued tasks would prolong the batch.
-        """
+        """Choose how many Spark tasks deliver a batch that is partitioned by queue."""
         worthwhile = math.ceil(sum(each.messages for each in batch.ranges) / MESSAGES_PER_TASK)
-        cores = self.context.spark.sparkContext.defaultParallelism
         if (rate := self.flow.rate) is not None:
             seconds = self.flow.seconds_per_message  # unknown before the first batch
             needed = callers_for(rate, seconds, self.options.threads) if seconds else worthwhile
             # Tasks do not know of each other, so all may start a call at once. That must fit in a tenth of the rate.
             worthwhile = min(needed, int(rate / 10 / self.options.batch_size))
-        return max(min(worthwhile, len(batch.ranges), cores, self.max_tasks or cores), 1)
+        return max(min(worthwhile, len(batch.ranges), self._most_tasks()), 1)
 
     def _task_rates(self, batch: FetchBatch) -> list[RateLimit]:
         if (rate := self.flow.rate) is None:

@@ -11,7 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.messaging.consume.batch_outcome import LISTED_ERROR_CHARS
+from commitlake.pipelines.messaging.consume.batch_outcome import LISTED_ERROR_CHARS, frames_of
 from commitlake.pipelines.messaging.consume.status import RETRY_LATER
 from commitlake.pipelines.messaging.retry.send_back import DEAD_LETTER, DROPPED, RETRY
 from commitlake.pipelines.storage.store.context import JobContext
@@ -38,12 +38,18 @@ class FailureLog:
         # When each traceback was last printed, by its frames.
         self._printed_at: dict[str, float] = {}
 
-    def sent_back(self, failed: pa.Table, outcomes: pa.Table) -> None:
-        """Log the failed messages that a commit has retried, dead-lettered or dropped."""
+    def sent_back(self, failed: pa.Table, outcomes: pa.Table, count: int) -> None:
+        """Log `count` failed messages that a commit has retried or dead-lettered. Those in both tables can be named."""
         fates = outcomes.select(["source_offset", "outcome", "delay_ms"])
         rows = failed.join(fates, "source_offset", join_type="inner")
         for row, traceback in self._chosen(rows):
             self._warn(row, self._fate(row["outcome"], row["delay_ms"]), traceback)
+        self.count_unnamed(count - rows.num_rows)
+
+    def count_unnamed(self, count: int) -> None:
+        """Count failures whose details have stayed on the executors."""
+        with self._lock:
+            self._unnamed += max(count, 0)
 
     def kept(self, failed: pa.Table) -> None:
         """Log failed messages that block their queues, or that a broadcasting client skips."""
@@ -118,7 +124,7 @@ class FailureLog:
             for row in candidates:
                 # A message's retries must not keep its move to the dead letters out of the log.
                 kind = f"{row['error'].partition(':')[0]} {row.get('outcome')}"
-                frames = _frames(row["traceback"])
+                frames = frames_of(row["traceback"])
                 is_new = frames is not None and frames not in self._printed_at
                 if self._named.total() < PER_WINDOW and (is_new or self._named[kind] < PER_KIND):
                     self._named[kind] += 1
@@ -147,13 +153,3 @@ class FailureLog:
             f"{subject} failed in attempt {row['reconsume_times'] + 1} ({row['error'][:LISTED_ERROR_CHARS]}). {fate}."
             + ("" if traceback is None else f"\n{traceback}")
         )
-
-
-def _frames(traceback: str | None) -> str | None:
-    """Identify a traceback without its error text, which may differ from message to message."""
-    if traceback is None:
-        return None
-    lines = traceback.splitlines()
-    return "".join(
-        [*(line for line in lines if line.lstrip(" |").startswith('File "')), lines[-1].partition(":")[0]]
-    )

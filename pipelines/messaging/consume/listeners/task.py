@@ -1,7 +1,6 @@
 """The Spark task that delivers one partition of a batch to a listener (docs/rocketmq/consume-filter-ha.md 2.6, 2.7)."""
 
 import math
-import pickle
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator
@@ -10,11 +9,9 @@ from dataclasses import dataclass, replace
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-from pyspark import TaskContext
 
 from commitlake.pipelines.engine.plugins.isolation import IsolatedCode
 from commitlake.pipelines.engine.plugins.journal import NOT_CALLED
-from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.batch_outcome import BatchOutcome
 from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS
 from commitlake.pipelines.messaging.consume.listeners.finished_calls import MAX_ERROR_CHARS, FinishedCalls
@@ -30,6 +27,8 @@ class ListenerTask:
         listener: A serialized Listener.
         seconds: Stop starting listener calls after this long. At least one call is made, so a run always advances.
         stop_time: Start no call after this time, in epoch seconds. It limits tasks that had to wait for a free core.
+        max_error_chars: Start no call once the failures have this much error text.
+        shares_queues: Other tasks deliver messages of the same queues.
     """
 
     listener: IsolatedCode
@@ -37,35 +36,19 @@ class ListenerTask:
     source: MessageSource
     seconds: float = math.inf
     stop_time: float = math.inf
+    max_error_chars: float = MAX_ERROR_CHARS
+    shares_queues: bool = False
 
-    def run(self, batches: Iterable[pa.RecordBatch]) -> BatchOutcome:
-        """Pass the messages in these Arrow batches to the listener, and report which were delivered and which failed.
+    def run(self, batches: Iterable[pa.RecordBatch]) -> Iterator[BatchOutcome]:
+        """Pass the messages to the listener, and report for each Arrow batch which were delivered and which failed.
 
         Raises StoreError if the listener cannot be loaded.
         """
         scheduler = None
         for batch in batches:
             scheduler = scheduler or _CallScheduler(self)  # an empty task does not load the listener
-            scheduler.deliver(batch)
-        result = BatchOutcome.combine([]) if scheduler is None else scheduler.result()
+            yield scheduler.deliver(batch)
         self.listener.unload()
-        return result
-
-    def run_in_spark(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        """Adapt `run` to `mapInArrow`, yielding its pickled result as a single row.
-
-        A StoreError is returned the same way. Raising it would make Spark retry the task and repeat its listener calls.
-        """
-        result: BatchOutcome | StoreError
-        try:
-            task = TaskContext.get()
-            is_repeated = task is not None and task.attemptNumber() > 0
-            result = self.run(batches)
-            result = replace(result, repeated_tasks=int(is_repeated))
-        except StoreError as failure:
-            result = failure
-            deque(batches, maxlen=0)
-        yield pa.RecordBatch.from_pydict({"result": [pickle.dumps(result)]})
 
 
 class _CallScheduler:
@@ -80,12 +63,13 @@ class _CallScheduler:
         self._at_least = task.options.threads if task.stop_time == math.inf else 0
         self._suspended: set[int] = set()
         self._error_chars = 0
-        self._outcomes: list[BatchOutcome] = []
         # Of the current Arrow batch:
+        self._outcomes: list[BatchOutcome] = []
         self._is_delivered = np.zeros(0, bool)
 
-    def deliver(self, batch: pa.RecordBatch) -> None:
+    def deliver(self, batch: pa.RecordBatch) -> BatchOutcome:
         began = time.monotonic()
+        self._outcomes = []
         is_delivered = self._is_delivered = np.zeros(batch.num_rows, bool)
         isolated = 0
         # Sort row numbers rather than rows, to avoid copying bodies.
@@ -103,14 +87,8 @@ class _CallScheduler:
         positions = pa.table([batch.column(name) for name in POSITIONS.names], schema=POSITIONS)
         rest = positions.filter(~is_delivered).sort_by("queue_offset")
         _, first_per_queue = np.unique(rest.column("queue").to_numpy(), return_index=True)
-        nothing, seconds = BatchOutcome.combine([]), [time.monotonic() - began]
-        self._outcomes.append(
-            replace(nothing, pending=rest.take(first_per_queue), task_seconds=seconds, isolated=isolated)
-        )
-
-    def result(self) -> BatchOutcome:
-        total = BatchOutcome.combine(self._outcomes)
-        return replace(total, task_seconds=[sum(total.task_seconds)])
+        called, seconds = BatchOutcome.combine(self._outcomes), [time.monotonic() - began]
+        return replace(called, pending=rest.take(first_per_queue), task_seconds=seconds, isolated=isolated)
 
     def _left(self, batch: pa.RecordBatch, rows: np.ndarray) -> np.ndarray:
         """Select the rows that are neither delivered nor in a blocked queue."""
@@ -125,7 +103,7 @@ class _CallScheduler:
         """Call the listener for some rows, `size` at a time, and record the outcome. Return the suspect rows."""
         task = self._task
         # If the messages arrive unsorted, stopping would leave gaps, and those beyond a gap would be delivered again.
-        is_sorted = task.stop_time == math.inf
+        is_sorted = task.stop_time == math.inf and not task.shares_queues
         plan = replace(CallPlan.of(task.source, self._options, batch, rows, size), stops_if_invalid=is_sorted)
         results = task.listener.run(plan.series(threads, stop_at, self._at_least))
         finished = FinishedCalls.of(plan, results, results.states != NOT_CALLED)
@@ -134,7 +112,7 @@ class _CallScheduler:
         failed = finished.outcome.failed
         self._suspended.update(failed.column("queue").filter(failed.column("is_suspended")).to_pylist())
         self._error_chars += finished.error_chars
-        if self._error_chars > MAX_ERROR_CHARS or (is_sorted and finished.outcome.invalid_result):
+        if self._error_chars > task.max_error_chars or (is_sorted and finished.outcome.invalid_result):
             self._deadline = -math.inf
         if finished.outcome.held.num_rows:
             self._deadline = -math.inf

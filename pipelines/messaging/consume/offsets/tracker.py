@@ -300,7 +300,8 @@ class OffsetTracker:
                 if each.origin is not None:
                     positions = read_retry_positions(snapshot, self._group)[each.queue]
                     lowest = positions.moved(each.origin, each.next_offset).lowest
-                    called.update(retried[each.queue])
+                    blocking = (wait.queue_offset for wait in stored.get(each.queue, ()))
+                    called.update(offset for offset in blocking if offset in retried[each.queue])
                 elif called and self.client.orderly:
                     lowest = sys.maxsize  # the failed call replaces the last one, whatever its size
                 # A broadcasting client can be past the message with which another has just held the group.

@@ -24,6 +24,7 @@ from commitlake.pipelines.messaging.consume.retries.survey import RetryRouting, 
 from commitlake.pipelines.messaging.delay.deliver import FOLLOWER as DELIVERY
 from commitlake.pipelines.messaging.retry.operation import commit_send_backs
 from commitlake.pipelines.messaging.retry.send_back import DEAD_LETTER, claim_of
+from commitlake.pipelines.messaging.retry.send_back_plan import FailedMessages
 from commitlake.pipelines.reading.query.queues import awaiting_dispatch, read_queues
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.dispatch.operation import dispatch
@@ -116,13 +117,12 @@ def _dead_letter_once(context: JobContext, group: str, topic: str, reason: str) 
     if waiting is not None:
         # The default configuration has a retry queue. Without one, a send-back would drop the messages.
         config = SubscriptionGroupConfig(group)
-        dead_lettered = commit_send_backs(
-            context,
-            config,
+        failed = FailedMessages(
             lambda snapshot: _as_failures(snapshot, group, topic, waiting.origins, reason),
-            context.run_id,
-            None,
-        )["dead_lettered"]
+            waiting.total,
+            basis=lambda snapshot: read_offsets(snapshot, group),
+        )
+        dead_lettered = commit_send_backs(context, config, failed, context.run_id, None)["dead_lettered"]
     if advances:
         context.commit(lambda snapshot: _plan_unblock(snapshot, group, advances))
         context.commit(lambda snapshot: plan_commit(snapshot, group, "", advances, context.now_ms))

@@ -1,12 +1,15 @@
 """Deliver a consumer's messages in Spark tasks, or to a DataFrame listener on the driver. Calls end with their poll."""
 
+import math
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.delivery import Delivery
+from commitlake.pipelines.messaging.consume.fetching.pacing import OVERRUN_SECONDS
 from commitlake.pipelines.messaging.consume.listeners.batch_job import BatchJob, LoadedListener
+from commitlake.pipelines.messaging.consume.listeners.distribution import UNHURRIED_OVERRUN_SECONDS
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import CallOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
@@ -43,7 +46,11 @@ class TaskDelivery(Delivery):
         trackers: Sequence[OffsetTracker],
         class_filters: Mapping[Subscription, ClassFilter],
     ) -> None:
-        batches = BatchJob(self._context, self._listener, run.options, run.poll.max_tasks, run.flow)
+        is_timed = run.limits.seconds is not None or run.poll.interval_seconds != math.inf
+        overrun_seconds = OVERRUN_SECONDS if is_timed else UNHURRIED_OVERRUN_SECONDS
+        batches = BatchJob(
+            self._context, self._listener, run.options, run.poll.max_tasks, run.flow, overrun_seconds
+        )
         reached: list[tuple[Queue, int]] = []
         failure = None
         # A group that has just been held may be held again, which would leave gaps in an unsorted batch.

@@ -19,6 +19,8 @@ from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch, QueueRange, next_ranges
 from commitlake.pipelines.messaging.consume.flow import first_in_line
 from commitlake.pipelines.messaging.consume.listeners.batch_job import BatchJob
+from commitlake.pipelines.messaging.consume.listeners.distribution import Distribution, is_unordered
+from commitlake.pipelines.messaging.consume.listeners.task_results import BatchStaging
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.push.call_gate import GATE
 from commitlake.pipelines.messaging.consume.queues import Queue
@@ -51,6 +53,7 @@ class TaskReader(ClientReader):
         self._must_sort = must_sort
         self._starts = {queue: self._position.starts[queue] for queue in self._owned}
         self._pace = pacing.Pace()
+        self._distribution = Distribution.SORTED
         self._is_held = False
         self.send_back_error: StoreError | None = None
         # An unsorted batch that stops early may have delivered offsets beyond an undelivered one. Later batches skip them.
@@ -63,17 +66,19 @@ class TaskReader(ClientReader):
 
     def read(self) -> None:
         """Consume until the queues are drained or the run reaches a limit."""
+        run = self._run
         while (batch := self._next_batch()) is not None:
-            self._consume(batch)
+            with BatchStaging(run.context.store, keeps_failures=run.sends_back or run.trace) as staging:
+                self._consume(batch, staging)
         self._offsets.flush()
         repeated = sum(int((self._ahead[queue] >= self._starts[queue]).sum()) for queue in self._ahead)
         if repeated and self._is_held:
-            self._run.context.warn(
+            run.context.warn(
                 f"Concurrent calls had passed the held message by {plural(repeated, 'message')}, which the group "
                 "delivers again after the hold. Deduplicate external effects by unique_key."
             )
         elif repeated:
-            self._run.context.warn(
+            run.context.warn(
                 f"The run reached its limit with {plural(repeated, 'message')} delivered ahead of the committed offsets, "
                 "because the listener slowed down during a batch. The next run delivers them again."
             )
@@ -85,9 +90,12 @@ class TaskReader(ClientReader):
         self._abandon([queue for queue in self._starts if not self._owns(queue)])
         options, is_dataframe = run.options, self._delivery.listener.is_dataframe
         one_round = options.batch_size * max(options.threads, len(self._starts))
+        # A split batch must finish in time, however slow the listener is.
+        minimum = (
+            one_round if self._distribution is Distribution.SPLIT else max(pacing.MIN_ENTRIES, one_round)
+        )
         entries = self._pace.entries(
-            self._batch_seconds(),
-            pacing.MIN_DATAFRAME_ENTRIES if is_dataframe else max(pacing.MIN_ENTRIES, one_round),
+            self._batch_seconds(), pacing.MIN_DATAFRAME_ENTRIES if is_dataframe else minimum
         )
         if not next_ranges(self._starts, self._ends, {}, 1) or run.poll.must_end() or not self._await_rate():
             return None
@@ -120,13 +128,18 @@ class TaskReader(ClientReader):
             return run.batch_seconds()
         return min(run.batch_seconds(), pacing.STOPPABLE_BATCH_SECONDS)
 
-    def _consume(self, batch: FetchBatch) -> None:
+    def _consume(self, batch: FetchBatch, staging: BatchStaging) -> None:
         run, began = self._run, time.monotonic()
         batch = self._filtered(batch)
         filter_seconds = time.monotonic() - began
         with GATE.entered():
             outcome = self._delivery.deliver(
-                batch, self._selection, self._position.in_flight, self._batch_seconds(), self._pace.is_direct
+                batch,
+                self._selection,
+                self._position.in_flight,
+                self._batch_seconds(),
+                staging,
+                self._distribution,
             )
         # A sorted batch stops at its deadline, so Spark's fixed overhead need not count against its size.
         seconds = (
@@ -156,7 +169,7 @@ class TaskReader(ClientReader):
             self._send_back(batch.ranges, outcome)
         except StoreError as error:
             self.send_back_error = self.send_back_error or error
-            held = {batch.ranges[index].queue for index in outcome.unsuspended["queue"].to_pylist()}
+            held = {batch.ranges[index].queue for index in outcome.unsent_queues}
             outcome = outcome.before_send_backs()
             next_offsets = outcome.next_offsets(batch.ranges)
         lost = self._commit(batch.ranges, outcome, next_offsets)
@@ -167,6 +180,7 @@ class TaskReader(ClientReader):
             self._ends[queue] = next_offsets[queue]
             self._ahead.pop(queue, None)
         self._abandon(lost)
+        self._distribution = self._next_distribution(has_delivered=bool(outcome.delivered.num_rows))
         if outcome.invalid_result is not None:
             self._offsets.flush()
             raise invalid_result(outcome.invalid_result)
@@ -177,6 +191,18 @@ class TaskReader(ClientReader):
         self._pace = self._pace.after(
             entries, seconds, None if must_sort or self._must_sort else sum(outcome.task_seconds) / delivered
         )
+
+    def _next_distribution(self, has_delivered: bool) -> Distribution:
+        """Only a batch that follows one that has timed the listener can be sized to finish in time."""
+        if self._pace.is_direct:
+            return Distribution.DIRECT
+        has_unordered = any(
+            start < self._ends[queue]
+            and is_unordered(queue[0], self._selection.retry_topics, self._run.options)
+            for queue, start in self._starts.items()
+        )
+        may_split = has_unordered and has_delivered and not self._must_sort
+        return Distribution.SPLIT if may_split else Distribution.SORTED
 
     def _remember_ahead(
         self, ranges: Sequence[QueueRange], outcome: BatchOutcome, next_offsets: Mapping[Queue, int]
