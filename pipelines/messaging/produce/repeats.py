@@ -251,7 +251,7 @@ def _input_keys(counted: CountedInput) -> DataFrame:
 
 def _rejected_batches(counted: CountedInput) -> Bitmap:
     """Return the rows of invalid message batches, which have no `reason` of their own."""
-    ranges = rejected_rows(counted.splits).reshape(-1, 2)
+    ranges = rejected_rows(counted.splits)
     return Bitmap.of([row for first, end in ranges.tolist() for row in range(first, end)])
 
 

@@ -515,17 +515,24 @@ def test_backup_keeps_the_window_and_the_keys(billing, spark):
 
 
 @pytest.mark.slow
-def test_export_reports_the_lost_window_and_imported_messages_hold_their_keys(billing, spark, caplog):
-    rows = [row("plain"), row("timed", delay_ms=HOUR_MS)]
-    billing.put(*rows, dispatch=True)
+def test_export_reports_the_lost_window_and_imported_messages_hold_their_keys(
+    billing, spark, caplog, monkeypatch
+):
+    rows = [row("plain"), row("timed", delay_ms=HOUR_MS), half("open")]
+    billing.put(*rows, half("driver"), half("joins"))
+    for key in ("driver", "joins"):
+        billing.end("ROLLBACK", key)
+    billing.store.dispatch(now_ms=START_MS)
     billing.store.export_store(str(billing.directory / "broker"), now_ms=START_MS)
     assert "commitlake topics update T --unique-for 2h" in caplog.text
     imported = Store(spark, billing.directory / "imported")
     imported.import_store(str(billing.directory / "broker"), now_ms=START_MS)
     assert {each.unique_for_ms for each in imported.list_topics().configs} == {0}
     imported.update_topic("T", unique_for="2h", now_ms=START_MS)
-    result = imported.put_messages(billing.file(*rows, row("new")), now_ms=START_MS)
-    assert (result.appended, result.duplicates) == (1, 2)
+    for key, key_bytes in (("driver", 1_000), ("joins", 0)):
+        monkeypatch.setattr(counted_input, "MAX_KEY_BYTES", key_bytes)
+        result = imported.put_messages(billing.file(*rows, row(f"new {key}"), half(key)), now_ms=START_MS)
+        assert (result.appended, result.duplicates) == (2, 3)
 
 
 @pytest.mark.slow
