@@ -2,6 +2,7 @@
 
 import hashlib
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pyarrow as pa
@@ -9,6 +10,7 @@ import pyarrow.parquet as pq
 import pytest
 from pyspark import SparkContext
 
+from benchmarks.peer.spark_work import spark_work
 from commitlake.pipelines.messaging.inputs import splits
 from commitlake.pipelines.messaging.produce import arrange, counted_input, whole_batches
 from tests.conftest import write_jsonl
@@ -182,3 +184,22 @@ def test_driver_gets_the_sizes_of_one_append_at_a_time(harness, spark, tmp_path,
         [400],
     ]
     assert log(stores[1]) == log(stores[0])
+
+
+@pytest.mark.usefixtures("production_engine")
+def test_each_further_timer_returns_a_few_bytes(harness, spark, tmp_path) -> None:
+    """The table has too many files to ask for each one's size, and the topic's queue ids differ in length."""
+    returned = []
+    for rows in (2_000, 22_000):
+        source, store = str(tmp_path / f"table{rows}"), harness()
+        timers = spark.range(0, rows, 1, 40).selectExpr(
+            "'T' AS topic",
+            "repeat('x', pmod(hash(id), 500)) AS body",
+            f"{START_MS + 60_000} AS deliver_at_ms",
+        )
+        timers.write.format("delta").save(source)
+        store.job("topics", START_MS, "create", "T", "--queues", 16)
+        work, counts = spark_work(spark, partial(put, store, source))
+        assert counts == (rows, 0)
+        returned.append(work.result_bytes)
+    assert returned[1] - returned[0] < 4 * 20_000
