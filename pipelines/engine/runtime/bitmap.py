@@ -9,6 +9,9 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.catalyst import number_at, search
 
+# A sieve with this many bits per row passes about 6% of the other rows. Its size is limited, because every task gets it.
+_SIEVE_BITS_PER_ROW, _MAX_SIEVE_BITS = 16, 2**26
+
 
 def _no_longs() -> np.ndarray:
     return np.zeros(0, np.int64)
@@ -69,6 +72,23 @@ class Bitmap:
             return F.lit(False)
         word = number_at(self.words, search(self.blocks, F.shiftright(number, 6)))
         return F.getbit(word, _bit_number(number)).eqNullSafe(1)
+
+
+@dataclass(frozen=True)
+class Sieve:
+    """A Bloom filter with one hash function, which keeps most rows of a large table out of a join with fewer rows."""
+
+    size_bits: int
+    set_bits: Bitmap
+
+    @classmethod
+    def of(cls, rows: DataFrame, hashed: Column, count: int) -> Sieve:
+        """Collect the hashes of `count` rows."""
+        size_bits = min(max(count, 1) * _SIEVE_BITS_PER_ROW, _MAX_SIEVE_BITS)
+        return cls(size_bits, Bitmap.collected(rows, F.pmod(hashed, F.lit(size_bits))))
+
+    def may_have(self, hashed: Column) -> Column:
+        return self.set_bits.contains(F.pmod(hashed, F.lit(self.size_bits)))
 
 
 def _bit_number(number: Column) -> Column:

@@ -36,7 +36,6 @@ from commitlake.pipelines.storage.log.claims import (
 )
 from commitlake.pipelines.storage.log.copies import CopyPlan, copies_of, plan_copies
 from commitlake.pipelines.storage.log.park import parked_rows
-from commitlake.pipelines.storage.log.staged_copies import in_bulk
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.metadata.unique_windows import unique_windows
 from commitlake.pipelines.storage.rocketmq.imported import has_imports
@@ -46,6 +45,7 @@ from commitlake.pipelines.storage.rocketmq.record import property_pair
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.progress import seen_by
+from commitlake.pipelines.storage.store.scratch import in_bulk
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 

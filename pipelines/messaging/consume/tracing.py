@@ -17,8 +17,8 @@ from commitlake.pipelines.messaging.produce.put_traces import put_traces
 from commitlake.pipelines.messaging.produce.trace import traces_of_consumption
 from commitlake.pipelines.storage.log.append_ids import TRACE_PREFIX
 from commitlake.pipelines.storage.log.redactions import without_erased
-from commitlake.pipelines.storage.log.staged_copies import in_bulk
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.scratch import in_bulk
 from commitlake.pipelines.storage.views.read import as_messages
 from commitlake.schemas import ERASURES
 

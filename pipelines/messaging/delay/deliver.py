@@ -44,7 +44,6 @@ from commitlake.pipelines.storage.log.park import (
     parked_rows,
     target_queue,
 )
-from commitlake.pipelines.storage.log.staged_copies import in_bulk
 from commitlake.pipelines.storage.rocketmq.imported import (
     IMPORT_PREFIX,
     ImportWatermark,
@@ -59,6 +58,7 @@ from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import ClockProgress, seen_by, seen_write
 from commitlake.pipelines.storage.store.row_filter import RowFilter, between, equal_to, starts_with
+from commitlake.pipelines.storage.store.scratch import in_bulk
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import CLAIMS, COMMITLOG, FLOORS, PARKED
 

@@ -15,9 +15,9 @@ from commitlake.pipelines.messaging.retry.send_back_plan import SentMessages
 from commitlake.pipelines.storage.log.claims import at_offsets
 from commitlake.pipelines.storage.log.message import Columns, Message, StoredMessage
 from commitlake.pipelines.storage.log.message_columns import message_columns
-from commitlake.pipelines.storage.log.staged_copies import in_bulk
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX, original_topic
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
+from commitlake.pipelines.storage.store.scratch import in_bulk
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 

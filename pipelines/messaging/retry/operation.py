@@ -42,7 +42,6 @@ from commitlake.pipelines.messaging.retry.send_back_plan import (
 from commitlake.pipelines.storage.log.append_ids import expect_batch_id
 from commitlake.pipelines.storage.log.backlog import Backlog, commit_copies
 from commitlake.pipelines.storage.log.claims import Span, joined_spans
-from commitlake.pipelines.storage.log.staged_copies import in_bulk
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 from commitlake.pipelines.storage.rocketmq.properties import LONGEST
 from commitlake.pipelines.storage.rocketmq.record import BLANK_BYTES
@@ -50,6 +49,7 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.result import OperationResult
 from commitlake.pipelines.storage.store.role import expect_master, expect_not_mirror
+from commitlake.pipelines.storage.store.scratch import in_bulk
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import FAILURES
 

@@ -32,7 +32,6 @@ from commitlake.pipelines.messaging.retry.redrive_topics import target_topics
 from commitlake.pipelines.reading.query.predicate_warnings import warn_of_misses
 from commitlake.pipelines.storage.log.backlog import FEW_COPIES, commit_copies
 from commitlake.pipelines.storage.log.claims import Span
-from commitlake.pipelines.storage.log.staged_copies import in_bulk
 from commitlake.pipelines.storage.metadata.deleted_groups import deleted_groups
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.metadata.topic_warnings import commit_topics
@@ -42,6 +41,7 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.result import PYTHON_ONLY, OperationResult
 from commitlake.pipelines.storage.store.role import expect_master, expect_not_mirror
+from commitlake.pipelines.storage.store.scratch import in_bulk
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read_only_sql import sql_errors
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, SUBSCRIPTIONS

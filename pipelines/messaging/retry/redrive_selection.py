@@ -13,7 +13,6 @@ from commitlake.pipelines.messaging.retry.failures import oversized_failures
 from commitlake.pipelines.messaging.retry.redrive import GROUP_SEPARATOR, claim_without_group
 from commitlake.pipelines.storage.log.backlog import FEW_COPIES
 from commitlake.pipelines.storage.log.park import is_parking_topic
-from commitlake.pipelines.storage.log.staged_copies import in_bulk
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.imported import MARKED_OFFSETS_SQL, has_imports, is_imported
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id_sql
@@ -29,6 +28,7 @@ from commitlake.pipelines.storage.rocketmq.names import (
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
+from commitlake.pipelines.storage.store.scratch import in_bulk
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import messages_of, read_view
 from commitlake.pipelines.storage.views.read_only_sql import (

@@ -31,12 +31,12 @@ from commitlake.pipelines.messaging.retry.send_back import (
 from commitlake.pipelines.storage.log.backlog import FEW_COPIES, Backlog, Selection
 from commitlake.pipelines.storage.log.claims import Span, spans_of, spans_of_offsets, unclaimed
 from commitlake.pipelines.storage.log.copies import CopyPlan, fits_a_segment, plan_copies
-from commitlake.pipelines.storage.log.staged_copies import in_bulk
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC, retry_topic
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.plan import Plan, Write
+from commitlake.pipelines.storage.store.scratch import in_bulk
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.retries import OVERSIZED
 

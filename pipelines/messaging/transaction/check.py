@@ -67,7 +67,8 @@ class Answers:
 
     def having(self, *states: str) -> Answers:
         """Return the answers with some states. The driver takes them if they are few."""
-        rows, summary = (each.filter(is_among(each, "state", states)) for each in (self.rows, self.states))
+        rows = self.rows.filter(is_among(self.rows, "state", states))
+        summary = self.states.filter(is_among(self.states, "state", states))
         is_collected = isinstance(rows, DataFrame) and 0 < sum(summary["count"].to_pylist()) <= few_halves()
         return Answers(rows.toArrow() if is_collected else rows, self.spans, summary)
 

@@ -14,7 +14,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import row_count
 from commitlake.pipelines.messaging.transaction.half_rows import HalfRows, few_halves, in_spark
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.storage.store.scratch import without_broadcasts
+from commitlake.pipelines.storage.store.scratch import in_bulk
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import CHECK_FAILURES
 
@@ -92,7 +92,7 @@ def _joined_failures(snapshot: Snapshot, failed: HalfRows, cleared: HalfRows, no
     counted = again.join(stored, _ORIGIN, "left").withColumns(
         {"failures": F.coalesce("failures", F.lit(0)) + 1, "failed_ms": F.lit(now_ms).cast("long")}
     )
-    return without_broadcasts(counted.unionByName(stored.join(again.union(answered), _ORIGIN, "left_anti")))
+    return in_bulk(counted.unionByName(stored.join(again.union(answered), _ORIGIN, "left_anti")))
 
 
 def count_failing(snapshot: Snapshot, half_messages: DataFrame) -> list[tuple[str, int]]:

@@ -8,8 +8,7 @@ For keys on the driver, call `find_records` and then `states_among`. For keys in
 """
 
 from collections import defaultdict
-from collections.abc import Collection
-from dataclasses import dataclass
+from collections.abc import Callable, Collection
 from functools import partial, reduce
 
 import numpy as np
@@ -19,7 +18,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.pandas.types import from_arrow_schema
 
-from commitlake.pipelines.engine.runtime.bitmap import Bitmap
+from commitlake.pipelines.engine.runtime.bitmap import Sieve
 from commitlake.pipelines.engine.runtime.query_size import isolated_reads
 from commitlake.pipelines.engine.spark_internals.catalyst import search
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import row_count
@@ -57,7 +56,7 @@ from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append, undispatched
 from commitlake.pipelines.storage.store.row_filter import RowFilter, between, one_of
-from commitlake.pipelines.storage.store.scratch import Scratch, without_broadcasts
+from commitlake.pipelines.storage.store.scratch import Scratch, in_bulk
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.bodies import decompressed_body, may_be_compressed
 from commitlake.schemas import COMMITLOG, MESSAGE_INDEX
@@ -70,8 +69,6 @@ LARGE_INDEX_ENTRIES = 1_000_000
 # Without any range, the index would be read through Delta, which first runs queries of its own.
 _EVERY_ENTRY = between("key_hash")
 _HOUR_MS, _HASH_VALUES = 3_600_000, 2**31
-# A sieve with this many bits per key passes about 6% of the other keys. Its size is limited, because every task gets it.
-_SIEVE_BITS_PER_KEY, _MAX_SIEVE_BITS = 16, 2**24
 
 
 def find_records(
@@ -106,17 +103,17 @@ def join_records(
     if not stored_topics:
         return None
     is_needed, later = _is_needed(stored_topics, since_ms), undispatched(snapshot, MESSAGE_INDEX)
-    sieve, found = _Sieve.of(snapshot, keys), []
+    may_be_wanted, found = _word_filter(snapshot, keys), []
     if last_derived_append(snapshot, MESSAGE_INDEX) >= 0:
         entries = followed_rows(snapshot, MESSAGE_INDEX, _covering_all(snapshot, keys, hash_columns))
-        entries = entries.where(is_needed & sieve.may_have(F.col("key")))
+        entries = entries.where(is_needed & may_be_wanted(F.col("key")))
         found.append(_semi_joined(entries.withColumn("word_hash", F.xxhash64("key")), keys, "word_hash"))
     if snapshot.may_have(COMMITLOG, unindexed := later & one_of("topic", stored_topics)):
         found.append(_with_keys(snapshot, keys, unindexed))
     if not found or not (spans := spans_of(reduce(DataFrame.union, found), "physical_offset")):
         return None
     rows = snapshot.read(COMMITLOG, at_offsets(spans) & one_of("topic", stored_topics))
-    may_have_key = real_topic().isin(*topics) & sieve.may_have(indexed_word(stored_property("UNIQ_KEY")))
+    may_have_key = real_topic().isin(*topics) & may_be_wanted(indexed_word(stored_property("UNIQ_KEY")))
     rows = rows.where((is_needed | later.condition()) & has_content() & may_have_key)
     records = _as_records(snapshot, rows).join(keys.select("name"), "name", "left_semi")
     return scratch.kept(records.select(*RECORDS.names, "segment"))
@@ -154,7 +151,7 @@ def join_states(snapshot: Snapshot, records: DataFrame, windows: Windows, now_ms
     if extent.spans:
         is_near = in_spans("physical_offset", extent.spans) & F.col("real_topic").isin(*windows)
         near = parked_rows(snapshot, F.col("kind").isin(*WAITING_KINDS) & is_near, extent.due_times)
-        left = with_settled_flag(snapshot, without_broadcasts(near.select(*delivery_columns())), extent)
+        left = with_settled_flag(snapshot, in_bulk(near.select(*delivery_columns())), extent)
         flags = flags.union(left.select("source_offset", "is_settled"))
     flagged = records.join(flags, "source_offset", "left").drop("append_id", "queue_offset", "segment")
     return flagged.mapInArrow(
@@ -328,36 +325,16 @@ def _with_keys(snapshot: Snapshot, keys: pa.Table | DataFrame, within: RowFilter
 
 
 def _semi_joined(rows: DataFrame, keys: DataFrame, column: str) -> DataFrame:
-    return (
-        without_broadcasts(rows)
-        .join(keys.select(column), column, "left_semi")
-        .select("segment", "physical_offset")
-    )
+    return in_bulk(rows).join(keys.select(column), column, "left_semi").select("segment", "physical_offset")
 
 
-@dataclass(frozen=True)
-class _Sieve:
-    """A Bloom filter with one hash function, which keeps most rows of a large store out of a join with fewer keys.
-
-    Attributes:
-        set_bits: None if it passes every row.
-    """
-
-    size_bits: int = 0
-    set_bits: Bitmap | None = None
-
-    @classmethod
-    def of(cls, snapshot: Snapshot, keys: DataFrame) -> _Sieve:
-        entries = _index_entries(snapshot)
-        if entries <= LARGE_INDEX_ENTRIES or entries <= 2 * (count := keys.count()):
-            return cls()
-        size_bits = min(max(count, 1) * _SIEVE_BITS_PER_KEY, _MAX_SIEVE_BITS)
-        return cls(size_bits, Bitmap.collected(keys, F.pmod("word_hash", F.lit(size_bits))))
-
-    def may_have(self, word: Column) -> Column:
-        if self.set_bits is None:
-            return F.lit(True)
-        return self.set_bits.contains(F.pmod(F.xxhash64(word), F.lit(self.size_bits)))
+def _word_filter(snapshot: Snapshot, keys: DataFrame) -> Callable[[Column], Column]:
+    """Return a test that most of a large store's other indexed words fail. In a small store, every word passes."""
+    entries = _index_entries(snapshot)
+    if entries <= LARGE_INDEX_ENTRIES or entries <= 2 * (count := keys.count()):
+        return lambda _: F.lit(True)
+    sieve = Sieve.of(keys, F.col("word_hash"), count)
+    return lambda word: sieve.may_have(F.xxhash64(word))
 
 
 def _is_among(hashes: pa.ChunkedArray, value: Column) -> Column:

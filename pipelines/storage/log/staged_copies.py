@@ -12,18 +12,16 @@ from itertools import batched, pairwise
 from typing import NamedTuple
 
 import numpy as np
-from pyspark.sql import Column, DataFrame, SparkSession
+from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
+from commitlake.pipelines.engine.runtime.bitmap import Sieve
 from commitlake.pipelines.engine.runtime.query_size import (
-    COMPILED,
     QuerySize,
     note_large_read,
     session_for,
 )
-from commitlake.pipelines.engine.spark_internals.catalyst import number_at
-from commitlake.pipelines.engine.spark_internals.sessions import moved
 from commitlake.pipelines.storage.log import copy_order
 from commitlake.pipelines.storage.log.claims import NEAR_BYTES, Span, at_offsets, joined_spans
 from commitlake.pipelines.storage.log.copies import fits_a_segment, selected_twice
@@ -31,6 +29,7 @@ from commitlake.pipelines.storage.log.copy_order import SORT_COLUMNS, Key, in_sp
 from commitlake.pipelines.storage.log.offset_columns import last_not_above
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.old_files import list_files
+from commitlake.pipelines.storage.store.scratch import BULK_SETTINGS, in_bulk
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.uris import literal_path
 from commitlake.schemas import COMMITLOG
@@ -42,16 +41,12 @@ MIN_SPLIT_ROWS = 20_000
 # The selected messages are summarized per block of this many log bytes.
 BLOCK_BYTES = 4 * 1024**2
 SAMPLES_PER_SPLIT = 100
-# The bitmap that keeps most unselected messages out of the shuffle has this many bits per message, up to a limit.
-BITS_PER_MESSAGE, MAX_BITMAP_WORDS = 16, 2 * 1024**2
 
-_JOINING = COMPILED | {
-    # Offsets compress so well that a small file can hold millions, which a broadcast would bring to the driver.
-    "spark.sql.autoBroadcastJoinThreshold": "-1",
-    "spark.sql.adaptive.autoBroadcastJoinThreshold": "1m",
-}
 # Each task reads one whole file.
-_READING = _JOINING | {"spark.sql.files.maxPartitionBytes": "1t", "spark.sql.files.openCostInBytes": "1t"}
+_READING = BULK_SETTINGS | {
+    "spark.sql.files.maxPartitionBytes": "1t",
+    "spark.sql.files.openCostInBytes": "1t",
+}
 # The files are read at once and then deleted, so favour speed.
 _WRITE_OPTIONS = {
     "compression": "uncompressed",
@@ -105,11 +100,6 @@ class StagedAppend:
         return _read(spark, self.files, self.schema).withColumn("file_hash", F.lit(0).cast("long"))
 
 
-def in_bulk(rows: DataFrame) -> DataFrame:
-    """Move a query over many messages to a session that compiles it, and that broadcasts only what is known to be small."""
-    return moved(rows, session_for(rows.sparkSession, QuerySize.LARGE, _JOINING))
-
-
 def stage_copies(
     snapshot: Snapshot,
     chosen: DataFrame,
@@ -136,7 +126,9 @@ def stage_copies(
     splits, splits_per_append = count_splits(rows, mean_bytes or 0, append_rows, cores)
     sources = log.where(has_content()).drop(*chosen.columns)
     if scanned > 2 * rows:
-        sources = sources.where(_may_be_chosen(chosen, rows))
+        sources = sources.where(
+            Sieve.of(chosen, F.xxhash64("source_offset"), rows).may_have(F.xxhash64("physical_offset"))
+        )
     if (cuts := cuts_between_blocks(blocks, splits)) is not None:
         copies = copy(_joined_in_splits(sources, chosen, cuts)).withColumn(
             "block_start", F.spark_partition_id().cast("long")
@@ -170,7 +162,7 @@ def cuts_between_blocks(blocks: Sequence[Block], splits: int) -> list[Key] | Non
         return None
     split_of_block = (np.cumsum(rows) - rows) * splits // rows.sum()
     firsts = np.flatnonzero(np.diff(split_of_block)) + 1
-    return [Key(blocks[at].first_order, blocks[at].first_offset) for at in firsts]
+    return [Key(blocks[at].first_order, blocks[at].first_offset) for at in firsts.tolist()]
 
 
 def cuts_from_sample(blocks: Sequence[Block], splits: int) -> list[Key]:
@@ -196,21 +188,6 @@ def _spans_of(blocks: Sequence[Block]) -> list[Span]:
         first = spans.pop()[0] if block.first_offset - spans[-1][1] <= NEAR_BYTES else block.first_offset
         spans.append((first, block.last_offset))
     return joined_spans(spans)
-
-
-def _may_be_chosen(chosen: DataFrame, rows: int) -> Column:
-    """Match the log rows of the chosen messages, and about one in BITS_PER_MESSAGE of the others."""
-    bitmap = np.zeros(min(rows * BITS_PER_MESSAGE // 64 + 1, MAX_BITMAP_WORDS), np.int64)
-
-    def word(offset: str) -> Column:
-        return F.pmod(F.xxhash64(offset), F.lit(len(bitmap))).cast("int")
-
-    def bit(offset: str) -> Column:
-        return F.expr(f"shiftleft(1L, hash({offset}))")  # a shift uses the low six bits of its distance
-
-    words = chosen.groupBy(word("source_offset")).agg(F.bit_or(bit("source_offset"))).toArrow()
-    bitmap[words.column(0).to_numpy()] = words.column(1).to_numpy()
-    return number_at(bitmap, word("physical_offset")).bitwiseAND(bit("physical_offset")) != 0
 
 
 def _joined(sources: DataFrame, chosen: DataFrame, splits: int) -> DataFrame:

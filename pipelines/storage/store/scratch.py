@@ -6,19 +6,19 @@ from dataclasses import dataclass
 
 from pyspark.sql import DataFrame
 
-from commitlake.pipelines.engine.runtime.query_size import QuerySize, session_for, sized
+from commitlake.pipelines.engine.runtime.query_size import COMPILED, QuerySize, session_for, sized
 from commitlake.pipelines.storage.store.store import StoreTables
 
-# The driver collects what it broadcasts. Adaptive execution has the same threshold, unless a user has set its own.
-_NO_BROADCASTS = {
+# The driver collects what it broadcasts, and offsets compress so well that a small file can hold millions.
+BULK_SETTINGS = COMPILED | {
     "spark.sql.autoBroadcastJoinThreshold": "-1",
     "spark.sql.adaptive.autoBroadcastJoinThreshold": "-1",
 }
 
 
-def without_broadcasts(rows: DataFrame) -> DataFrame:
+def in_bulk(rows: DataFrame) -> DataFrame:
     """Move a query, and those that continue it, to the settings for large data, in which every join shuffles."""
-    return sized(rows, QuerySize.LARGE, _NO_BROADCASTS)
+    return sized(rows, QuerySize.LARGE, BULK_SETTINGS)
 
 
 @dataclass(frozen=True)
@@ -32,9 +32,9 @@ class Scratch:
     cleanup: ExitStack
 
     def kept(self, rows: DataFrame) -> DataFrame:
-        """Compute rows now, and return a scan of them. Both run `without_broadcasts`."""
+        """Compute rows now, and return a scan of them. Both run `in_bulk`."""
         directory = f"{self.store.path_of('_staging')}/{uuid.uuid4().hex}"
         self.cleanup.callback(self.store.remove, directory)
-        without_broadcasts(rows).write.option("compression", "snappy").parquet(directory)
-        spark = session_for(self.store.spark, QuerySize.LARGE, _NO_BROADCASTS)
+        in_bulk(rows).write.option("compression", "snappy").parquet(directory)
+        spark = session_for(self.store.spark, QuerySize.LARGE, BULK_SETTINGS)
         return spark.read.schema(rows.schema).parquet(directory)

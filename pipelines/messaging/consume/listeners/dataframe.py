@@ -22,8 +22,8 @@ from commitlake.pipelines.messaging.consume.listeners.task_results import BatchS
 from commitlake.pipelines.messaging.consume.statistics import CallDurations
 from commitlake.pipelines.messaging.consume.status import RETRY_LATER, ConsumeStatus
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
-from commitlake.pipelines.storage.log.staged_copies import in_bulk
 from commitlake.pipelines.storage.rocketmq.limits import ERROR_CHARS
+from commitlake.pipelines.storage.store.scratch import in_bulk
 from commitlake.pipelines.storage.store.sql_text import text_literal
 from commitlake.pipelines.storage.views.bodies import is_compressed, with_decompressed_text
 from commitlake.pipelines.storage.views.read import as_messages

@@ -30,7 +30,7 @@ from commitlake.pipelines.messaging.consume.batch_outcome import (
 )
 from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS, FetchBatch
 from commitlake.pipelines.storage.log.backlog import FEW_COPIES
-from commitlake.pipelines.storage.log.staged_copies import in_bulk
+from commitlake.pipelines.storage.store.scratch import in_bulk
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.uris import literal_path
 
