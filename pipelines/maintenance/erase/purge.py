@@ -4,12 +4,11 @@ Unlike VACUUM with no retention, this keeps the replaced files that hold no such
 cannot delete a file that a concurrent writer goes on to commit.
 """
 
-import hashlib
 import re
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import groupby, islice
+from itertools import islice
 
 from pyspark.sql import SparkSession
 
@@ -23,7 +22,7 @@ from commitlake.pipelines.maintenance.erase.file_search import FindRows, files_h
 from commitlake.pipelines.maintenance.erase.journal import GRACE_MS
 from commitlake.pipelines.maintenance.erase.optimize_output import possible_output
 from commitlake.pipelines.maintenance.recovery.damaged import QUARANTINE_DIRECTORY
-from commitlake.pipelines.storage.log.ingestions import read_journal
+from commitlake.pipelines.storage.log.staging_area import STAGING_AREA, delete_folder, staged_folders
 from commitlake.pipelines.storage.store.old_files import (
     FENCE_PROPERTY,
     StoredFile,
@@ -39,9 +38,6 @@ from commitlake.pipelines.storage.store.table_commit import set_properties
 from commitlake.pipelines.times import system_time_ms
 from commitlake.schemas import MESSAGE_INDEX, REJECTED_MESSAGES, Table
 
-STAGING_DIRECTORY = "_staging"
-# Staged input that has not changed for this long belongs to no running job.
-ABANDONED_MS = 24 * 3_600_000
 # A job that is still running may read a file for this long after a commit replaced it.
 IN_USE_MS = 3_600_000
 TOMBSTONE_RETENTION = "delta.deletedFileRetentionDuration"
@@ -201,26 +197,17 @@ def delete_quarantined(store: StoreTables, table_names: Sequence[str]) -> None:
 
 
 def delete_staged(store: StoreTables, before_ms: int) -> Iterator[str]:
-    """Delete input that was staged before the system time `before_ms` and then abandoned. Describe what has to stay."""
-    directory = store.path_of(STAGING_DIRECTORY)
-    files = sorted(list_files(store.spark, directory), key=lambda file: file.name)
-    for folder, inside in groupby(files, key=lambda file: file.name.partition("/")[0]):
-        times = [file.modified_ms for file in inside]
-        if min(times) > before_ms:
+    """Delete the abandoned staged files that may hold data from the system time `before_ms`. Describe what has to stay."""
+    for folder in staged_folders(store):
+        if not folder.may_have_data_from(before_ms):
             continue
-        if folder in _unfinished_batches(store):
-            yield f"{directory}/{folder} holds the input of an unfinished put. Repeat that put, then erase again"
-        elif system_time_ms() - max(times) < ABANDONED_MS:
-            yield f"{directory}/{folder} may hold the input of a running job. Wait for it, or delete the directory"
+        path = store.path_of(f"{STAGING_AREA}/{folder.name}")
+        if folder.is_abandoned:
+            delete_folder(store, folder)
+        elif folder.is_resumable:
+            yield f"{path} holds the input of an unfinished put. Repeat that put, then erase again"
         else:
-            delete_files(store.spark, directory, [folder])
-
-
-def _unfinished_batches(store: StoreTables) -> set[str]:
-    """Return the staging directories from which interrupted DataFrame puts would resume."""
-    batches = read_journal(store.snapshot()).batches.values()
-    return {
-        f"batch-{hashlib.sha256(batch.batch_id.encode()).hexdigest()[:32]}"
-        for batch in batches
-        if not batch.is_complete
-    }
+            yield (
+                f"{path} may hold messages that a running job is about to append. Wait for that job, or delete the "
+                "directory if the job was killed"
+            )

@@ -28,6 +28,7 @@ from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, Retention
 from commitlake.pipelines.maintenance.retention.remainders import expire_remainders
 from commitlake.pipelines.maintenance.retention.topics import TopicExpiry, expire_topics, explain_topic_expiry
 from commitlake.pipelines.storage.dispatch.runs import mergeable, plan_merge, runs_of
+from commitlake.pipelines.storage.log.staging_area import delete_abandoned
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.former_replicas import (
     other_directories,
@@ -52,7 +53,7 @@ class MaintainResult(OperationResult):
         segments_expired: Commit log segments deleted by retention.
         rolled: Pending scheduled and half messages re-appended before their segment was deleted.
         files_compacted: Data files replaced by merged or sorted ones.
-        bytes_freed: Bytes of the deleted data files.
+        bytes_freed: Bytes of the deleted data files, and of the temporary files that killed jobs had left.
         group_losses: For each affected consumer group, the `unread` messages, unread `retries` and `dead_letters` that
             retention deleted. None if no group lost any.
         messages_expired: Messages that expired before their segments, by `topicReservedTime`. None if there were none.
@@ -83,7 +84,8 @@ def maintain(
     Retention re-appends pending messages, then deletes whole segments, oldest first. It waits for slaves, materialized
     tables and consumer groups, but dead letters expire like other messages. Single topics expire if `topicExpiryEnable` is
     set, whether or not the groups have read them. It also finishes erasures, and deletes the versions of the store's tables
-    that are older than the history. Safe to run concurrently with other jobs; an interrupted run resumes.
+    that are older than the history, and the temporary files of jobs that were killed over a day ago. Safe to run
+    concurrently with other jobs; an interrupted run resumes.
 
     Args:
         retention_hours: Delete segments older than this now, even if a group has not read them. The keys within a
@@ -136,6 +138,7 @@ def _expire_and_purge(
 ) -> MaintainResult:
     """Purge before each step that needs space. Compaction is left to a later run, because it needs the most."""
     purge.of_store()
+    purge.of_staging_area()
     purge.of_targets()
     result, log_start = _apply_retention(
         context, retention, is_time, purge.dry_run, partial(purge.of_store, [COMMITLOG])
@@ -181,7 +184,8 @@ def _maintain(
     """Apply retention, and then compact, vacuum and checkpoint every table."""
     store = context.store
     result, _ = _apply_retention(context, retention, is_time, dry_run)
-    compacted, freed = compact_log(context, dry_run), 0
+    freed = delete_abandoned(store, dry_run)
+    compacted = compact_log(context, dry_run)
     tables = [table for table in TABLES if is_delta_table(context.spark, store.path(table))]
     # The history follows the files' times, so --now does not apply.
     history_seconds = fit_history(store, system_time_ms(), dry_run)

@@ -20,6 +20,7 @@ from commitlake.pipelines.lake.targets.registry import own_registrations
 from commitlake.pipelines.maintenance.erase.optimize_output import possible_output, with_sources
 from commitlake.pipelines.maintenance.erase.purge import UnusedFiles
 from commitlake.pipelines.maintenance.maintain.restores import awaits_restore
+from commitlake.pipelines.storage.log.staging_area import delete_abandoned
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.old_files import FENCE_PROPERTY, StoredFile, data_files, delete_files
 from commitlake.pipelines.storage.store.store import StoreTables
@@ -37,7 +38,7 @@ class Purge:
 
     Attributes:
         dry_run: Only count the bytes.
-        freed_bytes: The size of the data files that have been deleted so far.
+        freed_bytes: The size of the files that have been deleted so far.
     """
 
     context: JobContext
@@ -59,6 +60,10 @@ class Purge:
         for table in sorted(tables, key=lambda table: table is not COMMITLOG):
             if is_delta_table(store.spark, store.path(table)):
                 self._of_table(store, table)
+
+    def of_staging_area(self) -> None:
+        """Delete the temporary files of killed jobs."""
+        self.freed_bytes += delete_abandoned(self.context.store, self.dry_run)
 
     def of_targets(self) -> None:
         """Delete the replaced files of the materialized tables, except those with a retention of their own."""

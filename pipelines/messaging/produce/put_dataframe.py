@@ -1,6 +1,5 @@
 """Put a DataFrame, which is evaluated once into staged files."""
 
-import hashlib
 import uuid
 from contextlib import suppress
 from dataclasses import replace
@@ -31,6 +30,7 @@ from commitlake.pipelines.messaging.produce.staging import (
 )
 from commitlake.pipelines.messaging.produce.stored_rows import matches_batch
 from commitlake.pipelines.storage.log.ingestions import DATAFRAME, JournalBatch, JournalInput, plan_abandon
+from commitlake.pipelines.storage.log.staging_area import STAGING_AREA, batch_folder
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.threads import spark_thread_pool
 
@@ -80,8 +80,7 @@ class _DataFrameBatch:
         self._may_be_replay = self._micro_batch is not None and claim_id(context, self._micro_batch, batch_id)
         self._attempt: str | None = None
         self._earlier: JournalInput | None = None
-        digest = hashlib.sha256(batch_id.encode()).hexdigest()[:32]
-        self._directory = f"{context.store.path_of('_staging')}/batch-{digest}"
+        self._directory = context.store.path_of(f"{STAGING_AREA}/{batch_folder(batch_id)}")
 
     def put(self, rows: DataFrame) -> BatchCounts:
         puts = self._read_journal()

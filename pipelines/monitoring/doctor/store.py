@@ -12,11 +12,11 @@ from pyspark.sql import Row
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.delta_log import is_delta_table
-from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import moment, plural
 from commitlake.pipelines.maintenance.recovery.damaged import damaged_tables
 from commitlake.pipelines.monitoring.doctor.check import Check, CheckFunction, bad, ok, warn
+from commitlake.pipelines.storage.log.staging_area import BATCH_PREFIX, STAGING_AREA, folder_times
 from commitlake.pipelines.storage.rocketmq.imported import has_imports
 from commitlake.pipelines.storage.store.commit_safety import (
     REMEDY,
@@ -35,7 +35,6 @@ from commitlake.pipelines.uris import local_path
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, DERIVED, JOB_RUNS, PROGRESS, TABLES, Table
 from commitlake.schemas.job_runs import WRITE_ELSEWHERE, is_missed
 
-STAGING = "_staging"
 TRANSACTION_RETENTION = "delta.setTransactionRetentionDuration"
 
 
@@ -251,17 +250,12 @@ def job_runs(store: StoreTables, now_ms: int) -> Check:
 
 
 def leftovers(store: StoreTables) -> Check:
-    """Warn about temporary copies of input that interrupted `put_messages` runs left in `_staging`."""
-    staging, files = hadoop_path(store.spark, store.path_of(STAGING))
-    runs = (
-        [status.getPath().getName() for status in files.listStatus(staging)] if files.exists(staging) else []
-    )
-    if not runs:
+    """Warn about the temporary copies of messages that interrupted jobs have left in `_staging`."""
+    if not (folders := len(folder_times(store))):
         return ok("leftovers", "none")
-    found = f"{plural(len(runs), 'directory', 'directories')} in {staging}, from running or interrupted jobs"
     return warn(
         "leftovers",
-        found,
-        "repeat interrupted DataFrame puts, which resume from the batch-* directories; "
-        "remove the others when no put or backup is running",
+        f"{plural(folders, 'directory', 'directories')} in {store.path_of(STAGING_AREA)}, from running or interrupted jobs",
+        f"repeat interrupted backups, and interrupted DataFrame puts, which resume from the {BATCH_PREFIX}* directories. "
+        "`maintain` deletes the others after a day; to free the space now, delete them while no job is running",
     )

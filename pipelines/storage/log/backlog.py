@@ -27,6 +27,7 @@ from commitlake.pipelines.storage.log.copies import (
 )
 from commitlake.pipelines.storage.log.count import CountedSplit, counted_splits
 from commitlake.pipelines.storage.log.staged_copies import StagedAppend, stage_copies
+from commitlake.pipelines.storage.log.staging_area import COPIES_PREFIX, STAGING_AREA
 from commitlake.pipelines.storage.log.whole_import import expect_whole_import
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
@@ -40,8 +41,6 @@ from commitlake.schemas import COMMITLOG, CUTS
 
 # Up to this many messages pass through the driver, which then needs fewer Spark jobs and no files.
 FEW_COPIES = 50_000
-# A run's staged files are in `_staging`, in a directory whose name starts with this.
-STAGING_PREFIX = "copies-"
 
 
 @dataclass(frozen=True)
@@ -193,7 +192,7 @@ def commit_copies[ResultT: Mapping[str, Any]](
             if (backlog := result["more"]) is None:
                 return cast(ResultT, {**result, **totals})
             if backlog.staging is None:
-                directory = f"{context.store.path_of('_staging')}/{STAGING_PREFIX}{uuid.uuid4().hex}"
+                directory = context.store.path_of(f"{STAGING_AREA}/{COPIES_PREFIX}{uuid.uuid4().hex}")
                 cleanup.callback(context.store.remove, directory)
                 # As a plan, it starts again if an erasure deletes a file that it reads.
                 backlog = context.commit(partial(_stage, backlog, directory)).result["backlog"]

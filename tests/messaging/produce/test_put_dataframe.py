@@ -4,6 +4,7 @@ import shutil
 import uuid
 from collections.abc import Callable
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from pyspark.sql import DataFrame, SparkSession
@@ -12,6 +13,7 @@ from pyspark.sql import functions as F
 from commitlake import BadInput, Store
 from commitlake.pipelines.messaging.produce import put_dataframe
 from commitlake.pipelines.messaging.produce.staging import rows_checksum
+from commitlake.pipelines.storage.log import staging_area
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.produce.conftest import CrashAfter
 from tests.messaging.produce.puts import put, put_error
@@ -94,6 +96,8 @@ def test_interrupted_batch_resumes_from_staged_rows(
     shutil.move(directory, tmp_path / "moved")
     assert put_error(store, numbered(spark, 5), batch_id="a") == "BATCH_NOT_RESUMABLE"
     shutil.move(tmp_path / "moved", directory)
+    with mock.patch.object(staging_area, "ABANDONED_MS", 0):
+        assert staging_area.delete_abandoned(store.store, dry_run=False) == 0
     assert put(store, numbered(spark, 3, "first"), batch_id="a") == (2, 1)
     assert (store.bodies(), staged(store)) == (["first0", "first1", "first2"], [])
 
