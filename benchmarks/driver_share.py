@@ -391,7 +391,8 @@ def parse_arguments() -> argparse.Namespace:
     options.add_argument(
         "--messages", type=sizes, default="300000,3000000", help="sizes, separated by commas"
     )
-    options.add_argument("--warm-up", type=int, default=30_000, help="messages; 0 for no warm-up")
+    # Enough messages for the paths of large work.
+    options.add_argument("--warm-up", type=int, default=75_000, help="messages; 0 for no warm-up")
     options.add_argument("--only", default="count_states", help=f"all, or some of {', '.join(STEPS)}")
     options.add_argument("--master", choices=("local", "standalone"), default="local")
     options.add_argument(
