@@ -9,6 +9,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.brokers.broker_files import import_log
+from commitlake.pipelines.engine.runtime import row_functions
 from commitlake.pipelines.maintenance.recovery.truncation import (
     is_append_only,
     plan_save_cut_rows,
@@ -142,7 +143,8 @@ def test_mismatched_copies_are_truncated_and_rewritten(
     store_life = harness(messageDelayLevel="1s 5s")
     store_life.put(START_MS, {"topic": "orders", "delay_level": 1}, {"topic": "orders", "delay_level": 1})
     store_life.job("dispatch", START_MS)
-    written(monkeypatch, copies, "log_rows_of", has_every_row_twice)
+    monkeypatch.setattr(row_functions, "LOCAL_ROWS", 0)  # so that a query builds the rows
+    written(monkeypatch, copies, "log_rows", has_every_row_twice)
     damaged = store_life.job("deliver", START_MS + 9_000, exit_status=1)
     assert "Append 1 of the log holds 4 rows" in damaged.stderr
     store_life.job("validate", START_MS, "--suite", "log", "--repair")
