@@ -51,7 +51,6 @@ from commitlake.pipelines.messaging.produce.cancel_matches import (
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
 from commitlake.pipelines.messaging.produce.divert import cancelled_name, cancels_by_key
 from commitlake.pipelines.messaging.produce.notices import Notice, rows_with
-from commitlake.pipelines.storage.log.offset_columns import input_row
 from commitlake.pipelines.storage.rocketmq.cancel_bounds import BOUND_PREFIX
 from commitlake.pipelines.storage.rocketmq.limits import RECALLED_DUE_MS
 from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC
@@ -230,10 +229,7 @@ def cancellations_of_input(
     Args:
         is_resumed: Whether some rows are already appended. Messages of other puts were then dealt with before.
     """
-    source = counted.source
-    rows = (
-        counted.given.messages().withColumn("row", input_row(counted.splits)).where(F.col("reason").isNull())
-    )
+    source, rows = counted.source, counted.numbered_rows()
     name, by_key = cancelled_name(source), cancels_by_key(source)
     recalled_ms = F.col("properties")[RECALLED_DUE_MS] if "properties" in source.columns else F.lit(None)
     slot = F.when(by_key, recalled_ms.try_cast("long")).otherwise(F.col("due_at_ms"))

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 
 from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.messages import MessageInput, reporting_read_errors
@@ -13,7 +14,7 @@ from commitlake.pipelines.messaging.inputs.splits import FEW_CORES
 from commitlake.pipelines.messaging.produce.accepted_input import AcceptedInput
 from commitlake.pipelines.messaging.produce.put_topics import PutTopics
 from commitlake.pipelines.storage.log.count import CountedSplit, CountRules, count_batches, counted_splits
-from commitlake.pipelines.storage.log.offset_columns import is_in_splits, is_placed, with_offsets
+from commitlake.pipelines.storage.log.offset_columns import input_row, is_in_splits, is_placed, with_offsets
 from commitlake.pipelines.storage.log.place import Placement, place
 from commitlake.pipelines.storage.rocketmq.record import BLANK_BYTES
 from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
@@ -174,6 +175,12 @@ class CountedInput:
         """Reserve offsets at the end of the log for these file splits, which begin at input row `first_row`."""
         segment_bytes = self.given.rules.settings.segment_bytes
         return place(splits, first_row, log_offsets, segment_bytes, self.queue_nums, store_timestamp)
+
+    def numbered_rows(self) -> DataFrame:
+        """Read the input rows that have no `reason`, with their number in the whole input as `row`."""
+        rows = self.given.messages().withColumn("row", input_row(self.splits))
+        # Without the filter, Spark does not validate the rows again.
+        return rows if self.has_only_good_rows else rows.where(F.col("reason").isNull())
 
     def placed(self, placement: Placement) -> DataFrame:
         """Read the input rows of one append and add their offsets. Invalid and skipped rows get a null `physical_offset`."""

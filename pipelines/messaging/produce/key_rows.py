@@ -70,8 +70,8 @@ def refused_rows(
     """Return the input rows that are not accepted, as REFUSED.
 
     Args:
-        batches: The columns of KeyRow, sorted by `name` and `row`. A row that shares its name with no other must be left
-            out. It is accepted, even if its own record has expired since an earlier attempt.
+        batches: The columns of KeyRow, grouped by `name` and then sorted by `row`. A row that shares its name with no
+            other must be left out. It is accepted, even if its own record has expired since an earlier attempt.
     """
     rows = chain.from_iterable(
         map(KeyRow, *(batch[name].to_pylist() for name in KeyRow._fields), strict=True) for batch in batches

@@ -184,10 +184,12 @@ class _Decision:
                 numbered = stored.withColumn(CARRIED_ROW, F.lit(number).cast("long"))
                 rows = rows.unionByName(numbered, allowMissingColumns=True)
             holder_offset = others.agg(F.max("source_offset")).collect()[0][0]
-        of_key = Window.partitionBy("name").orderBy(row)
+        # Spark sorts by the first eight bytes of the first column, and then compares rows. Names start with their topic.
+        rows = rows.select(*KeyRow._fields, F.xxhash64("name").alias("name_hash"))
+        of_key = Window.partitionBy("name_hash", "name").orderBy(row)
         is_contested = F.lag(row).over(of_key).isNotNull() | F.lead(row).over(of_key).isNotNull()
-        contested = rows.select(*KeyRow._fields, is_contested.alias("is_contested")).where("is_contested")
-        ordered = contested.drop("is_contested").sortWithinPartitions("name", row)
+        contested = rows.withColumn("is_contested", is_contested).where("is_contested")
+        ordered = contested.drop("is_contested").sortWithinPartitions("name_hash", "name", row)
         found = scratch.kept(ordered.mapInArrow(self._refused_rows, from_arrow_schema(REFUSED)))
         refused = Refusals(Bitmap.collected(found, row), Bitmap.collected(found.where("NOT is_repeat"), row))
         return refused, self._check(keys.where(~refused.rows.contains(row)), holder_offset)
@@ -244,9 +246,9 @@ def _carried_keys(counted: CountedInput) -> pa.Table:
 
 def _input_keys(counted: CountedInput) -> DataFrame:
     """Read the rows of `_carried_keys` from the input."""
-    rows = counted.given.messages().withColumn(CARRIED_ROW, input_row(counted.splits))
-    is_valid = F.col("reason").isNull() & ~_rejected_batches(counted).contains(F.col(CARRIED_ROW))
-    return rows.where(is_valid & F.col("own_key").isNotNull()).select(f"{CARRIED}.*", CARRIED_ROW)
+    rows, row = counted.numbered_rows(), F.col("row")
+    is_wanted = F.col("own_key").isNotNull() & ~_rejected_batches(counted).contains(row)
+    return rows.where(is_wanted).select(f"{CARRIED}.*", row.alias(CARRIED_ROW))
 
 
 def _rejected_batches(counted: CountedInput) -> Bitmap:
