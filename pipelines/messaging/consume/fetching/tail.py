@@ -297,9 +297,9 @@ def _rows_in(pulls: Sequence[_Pull], within: QueueRange) -> pa.RecordBatch | Non
             break
     if len(parts) < 2:
         return next(iter(parts), None)
-    # Spark marks a column as nullable or not depending on how it has read the files.
+    # A column's nullability depends on how the files were read, and only a query may return Arrow's large types.
     tables = [pa.Table.from_batches([each]) for each in reversed(parts)]
-    return pa.concat_tables(tables, promote_options="default").combine_chunks().to_batches()[0]
+    return pa.concat_tables(tables, promote_options="permissive").combine_chunks().to_batches()[0]
 
 
 def _values(rows: pa.RecordBatch, column: str) -> np.ndarray:
