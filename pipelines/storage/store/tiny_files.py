@@ -27,7 +27,13 @@ class TinyFileReader:
 
     def __init__(self, spark: SparkSession) -> None:
         self._spark = spark
-        self.content = lru_cache(CACHED_FILES)(partial(read_bytes, spark))
+        self._cached = lru_cache(CACHED_FILES)(partial(read_bytes, spark))
+
+    def content(self, path: str, size_bytes: int) -> bytes:
+        """Download a file. Only tiny ones are cached, which bounds the cache at 32 MiB."""
+        if size_bytes > MAX_STORED_BYTES:
+            return read_bytes(self._spark, path, size_bytes)
+        return self._cached(path, size_bytes)
 
     def read(self, sizes: Mapping[str, int], columns: StructType) -> DataFrame | None:
         """Download a few small Parquet files on the driver and return their rows as a DataFrame.
