@@ -155,10 +155,13 @@ def count_splits(rows: int, mean_bytes: float, append_rows: int, cores: int) -> 
 
 
 def cuts_between_blocks(blocks: Sequence[Block], splits: int) -> list[Key] | None:
-    """Divide the messages by offset alone. Return None if that would break their order or be too uneven."""
+    """Divide the messages by offset alone. Return None if that would break their order or be too uneven.
+
+    Also return None for a single split. Spark would shuffle its join into more partitions, unless both sides seem small.
+    """
     rows = np.array([block.rows for block in blocks])
     is_in_order = all(before.last_order <= after.first_order for before, after in pairwise(blocks))
-    if splits > 1 and not (is_in_order and rows.max() * splits <= rows.sum()):
+    if splits == 1 or not is_in_order or rows.max() * splits > rows.sum():
         return None
     split_of_block = (np.cumsum(rows) - rows) * splits // rows.sum()
     firsts = np.flatnonzero(np.diff(split_of_block)) + 1
@@ -229,13 +232,15 @@ def _appends_in(
         .collect()
     )
     names = [file.name for file in list_files(spark, folder) if file.name.startswith("part-")]
+    split_of = {name: int(name.split("-")[1]) for name in names}
+    assert max(split_of.values(), default=0) <= len(cuts), "each partition is a split"
     bounds, appends = [None, *cuts, None], []
     for number, splits in enumerate(batched(range(len(cuts) + 1), splits_per_append, strict=False)):
         own = [row for row in summary if row.append == number]
         acted_on = [row for row in own if row.purpose is not None]
         appends.append(
             StagedAppend(
-                [f"{folder}/{name}" for name in names if int(name.split("-")[1]) in splits],
+                [f"{folder}/{name}" for name in names if split_of[name] in splits],
                 schema,
                 bounds[splits[0]],
                 bounds[splits[-1] + 1],

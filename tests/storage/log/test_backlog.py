@@ -18,6 +18,7 @@ from commitlake.pipelines.storage.log.staged_copies import Block, cuts_between_b
 from commitlake.pipelines.storage.rocketmq.flags import INNER_BATCH
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.scratch import BULK_SETTINGS
 from tests.harness import START_MS
 
 CHOSEN = pa.schema(
@@ -193,6 +194,16 @@ def test_message_erased_after_staging_is_not_appended(harness, stagings):
 
 
 @pytest.mark.slow
+def test_single_split_of_a_large_log_has_every_message(harness, monkeypatch):
+    store = harness()
+    offsets = [row.physical_offset for row in store.append(*[{}] * 12)]
+    monkeypatch.setitem(BULK_SETTINGS, "spark.sql.maxSinglePartitionBytes", "1")
+    monkeypatch.setitem(BULK_SETTINGS, "spark.sql.shuffle.partitions", "4")
+    assert copy_many(store, selection(*({"source_offset": offset} for offset in offsets))) == [12]
+    assert [row.source_offset for row in copies_in(store)] == offsets
+
+
+@pytest.mark.slow
 def test_duplicate_selection_is_not_staged(harness):
     store = harness()
     store.append({})
@@ -213,6 +224,7 @@ def test_split_number_counts_the_cuts_up_to_a_key(spark):
 def test_offsets_decide_the_splits_only_if_the_blocks_are_in_order_and_small():
     blocks = [Block(10, 100 * number, 100 * number + 90, number // 2, number // 2) for number in range(4)]
     assert cuts_between_blocks(blocks, 2) == [Key(1, 200)]
+    assert cuts_between_blocks(blocks, 1) is None
     assert cuts_between_blocks(blocks, 5) is None
     assert cuts_between_blocks([blocks[0]._replace(last_order=1), *blocks[1:]], 2) is None
 
