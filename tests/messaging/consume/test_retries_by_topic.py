@@ -21,9 +21,11 @@ from commitlake.pipelines.messaging.consume.operation import consume
 from commitlake.pipelines.messaging.consume.options import ClientOptions
 from commitlake.pipelines.messaging.consume.retries import waiting
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection, Subscription
+from commitlake.pipelines.messaging.retry import send_back_plan
 from commitlake.pipelines.reading.query.consumers import consumer_status
 from commitlake.pipelines.storage.encodings.retry_positions import RetryPositions
 from commitlake.pipelines.storage.encodings.waits import Wait
+from commitlake.pipelines.storage.log import backlog
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.metadata.topic_warnings import read_backlogs
 from commitlake.pipelines.storage.store.commit import commit
@@ -264,6 +266,23 @@ def test_a_retry_that_is_delivered_during_the_unsubscription_leaves_no_lag(shop,
     assert shop.job("unsubscribe", "orders", now=LATER_MS + 60_000).result["dead_lettered"] == 1
     shop.store.job("dispatch", LATER_MS + 60_000)
     assert shop.lag() == {}
+
+
+def test_progress_in_another_topic_keeps_the_staged_dead_letters(shop, monkeypatch):
+    shop.append(("orders", "fails"), ("refunds", "first"))
+    shop.consume("orders", "never")
+    shop.consume("refunds")
+    shop.append(("refunds", "second"))
+    stage_copies, consumed = backlog.stage_copies, []
+
+    def consume_first(*arguments):
+        consumed.append(shop.consume("refunds"))
+        return stage_copies(*arguments)
+
+    monkeypatch.setattr(send_back_plan, "FEW_COPIES", 0)
+    monkeypatch.setattr(backlog, "stage_copies", consume_first)
+    assert shop.job("unsubscribe", "orders").result["dead_lettered"] == 1
+    assert consumed == [["second"]]
 
 
 def test_a_running_consumer_cannot_undo_unsubscribing(shop):

@@ -101,6 +101,13 @@ def _retry_queue_ends(snapshot: Snapshot, group: str, topic: str) -> list[int]:
     return [read_log_offsets(snapshot).next_of(*queue) for queue in queues]
 
 
+def _retry_offsets(snapshot: Snapshot, group: str, topic: str, origins: Sequence[str]) -> list[Offset | None]:
+    """Return the offsets on which a topic's waiting retries depend. A running group moves its others all the time."""
+    queues = _queues_of(snapshot, retry_topics_of(snapshot, group, topic))
+    by_origin = [read_offsets(snapshot, group, origin=origin) for origin in origins]
+    return [offsets.get(queue) for offsets in by_origin for queue in queues]
+
+
 def _queues_of(snapshot: Snapshot, topics: Sequence[str]) -> list[Queue]:
     return [queue for topic in topics for queue in all_queues_of(snapshot, topic)]
 
@@ -120,7 +127,7 @@ def _dead_letter_once(context: JobContext, group: str, topic: str, reason: str) 
         failed = FailedMessages(
             lambda snapshot: _as_failures(snapshot, group, topic, waiting.origins, reason),
             waiting.total,
-            basis=lambda snapshot: read_offsets(snapshot, group),
+            basis=lambda snapshot: _retry_offsets(snapshot, group, topic, waiting.origins),
         )
         dead_lettered = commit_send_backs(context, config, failed, context.run_id, None)["dead_lettered"]
     if advances:
