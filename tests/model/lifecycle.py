@@ -198,34 +198,43 @@ class StoreModel:
             self.append(replace(message, properties=properties_string(properties)), now)
 
     def deliver(self, now: int, limit: int = 10**6, late: Callable[[int], None] = lambda _: None) -> int:
-        """Bring back what is due, in appends of at most `limit` due rows each; returns how many were delivered.
+        """Deliver the messages that are due at the start, and return their number.
 
-        late  called with the number of each append, before it is planned: what other runs do meanwhile
+        More than `limit` due rows are a backlog. Its first plan finds them, its second stages those without a claim, and
+        the others append them in about equal parts.
+
+        Args:
+            late: Called with the number of each plan, before it is made. It stands for what other runs do meanwhile.
         """
-        delivered, number, border, seen_rows = 0, 0, (-(2**63), 0), 0
-        while True:
-            number += 1
-            late(number)
-            seen_rows = seen_rows or len(self.rows)
-            parked = enumerate(self.rows)
-            due = sorted(
-                (row.due_ms or 0, row.physical_offset, row)
-                for place, row in parked
-                if is_parked(row) and self._is_read(place, row, now)
-            )
-            due = [one for one in due if border < one[:2]]
-            waiting = [row for row in self.rows if is_parked(row) and not self.is_claimed(row)]
-            for *_, row in due[:limit]:
-                if row in waiting and not is_cancelled(row, waiting):
-                    delivered += self._bring_back(row, row.properties, now)
-            if len(due) <= limit:
-                if due or number > 1:
-                    self.seen = seen_rows, now
-                return delivered
-            border = due[limit - 1][:2]
+        late(1)
+        seen = len(self.rows), now
+        due = [
+            row for place, row in enumerate(self.rows) if is_parked(row) and self._is_read(place, row, now)
+        ]
+        due.sort(key=lambda row: (row.due_ms, row.physical_offset))
+        if due:
+            self.seen = seen
+        if len(due) <= limit:
+            return self._deliver_pending(due, now)
+        late(2)
+        staged = [row for row in due if not self.is_claimed(row)]
+        appends, delivered = max(-(-len(staged) // limit), 1), 0
+        for number in range(appends):
+            late(3 + number)
+            part = staged[len(staged) * number // appends : len(staged) * (number + 1) // appends]
+            delivered += self._deliver_pending(part, now)
+        return delivered
+
+    def _deliver_pending(self, due: list[Row], now: int) -> int:
+        waiting = [row for row in self.rows if is_parked(row) and not self.is_claimed(row)]
+        return sum(
+            self._bring_back(row, row.properties, now)
+            for row in due
+            if row in waiting and not is_cancelled(row, waiting)
+        )
 
     def _is_read(self, place: int, row: Row, now: int) -> bool:
-        """Whether a row is due and no earlier run has read it; an append's limit counts these rows, delivered or not."""
+        """Whether a row is due and no earlier run has read it; the limit counts these rows, delivered or not."""
         assert row.due_ms is not None
         seen_rows, seen_clock = self.seen
         is_new = place >= seen_rows or row.due_ms > seen_clock

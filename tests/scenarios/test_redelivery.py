@@ -17,7 +17,8 @@ from tests.races import in_threads
 from tests.scenarios.aborts import abort_at
 from tests.scenarios.processes import Moment, end, start
 
-KEPT_WAITING = 30
+# A backlog's appends are about equal, so each has four messages only if their number is a multiple of four.
+KEPT_WAITING = 32
 # Each command's planner, and the module that calls it.
 PLANNERS = {
     "deliver": ("delay.operation", "plan_deliver"),

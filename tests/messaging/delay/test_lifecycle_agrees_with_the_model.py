@@ -85,8 +85,8 @@ class History:
         step = chance.choice(["put", "put", "deliver", "deliver", "send_back", "end", "check", "dispatch"])
         # A few rows an append, or all.
         limit = chance.choice([None, 1, 2, 3])
-        # At which of its appends another job comes first, and what it puts.
-        at = chance.choice([None, 1, 2]) if model.rows and step == "deliver" else None
+        # At which of its plans another job comes first, and what it puts. The fourth is a backlog's second append.
+        at = chance.choice([None, 1, 4]) if model.rows and step == "deliver" else None
         late = [] if at is None else self.rows(late_clock := self.clock())
         plain = [row for row in model.rows if row.message.topic in ("T", "U", "%RETRY%g")]
         halves = [row for row in model.rows if row.message.topic == HALF_TOPIC]
@@ -96,7 +96,7 @@ class History:
             self.store.put(clock, *rows)
             model.put(rows, clock)
         elif step == "deliver":
-            said = f", {late} put at {late_clock - START_MS} before append {at}" if late else ""
+            said = f", {late} put at {late_clock - START_MS} before plan {at}" if late else ""
             self.note(f"deliver at {clock - START_MS}, {limit} an append{said}")
 
             def meanwhile(number: int) -> None:
