@@ -124,7 +124,7 @@ def plan_deliver(
             held = candidates.where(_is_timer_from(timers_until_ms + 1)).agg(F.min("due_ms"))
             due = replace(due, held_due_ms=held.toArrow()[0][0].as_py())
             candidates = due.without_held(candidates)
-        # About 40 bytes per row. The extra row shows whether there are more than a few.
+        # About 60 bytes per row. The extra row shows whether there are more than a few.
         found = candidates.orderBy(*_due_order()).limit(few + 1).toArrow()
         if found.num_rows > few:
             return Plan((), {**_NOTHING, "more": Backlog(DueBacklog.of(snapshot, due, candidates), limit)})
