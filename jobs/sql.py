@@ -89,16 +89,17 @@ def sql(
         raise BadInput("--output parquet needs --out FILE.", code="MISSING_OPTION")
     csv = CsvEncoder(escape_formulas)
     limit = min(limit or (TABLE_LIMIT if format == "table" else sys.maxsize), sys.maxsize)
-    with time_limit(run.spark, timeout), sql_errors():
+    with time_limit(run.spark, timeout):
         rows = operation.sql(
             run, statement, as_of=as_of, replica=replica, cluster=cluster, decompress=decompress
         ).rows
-        if file:
-            shown = PrintedRows(*write_rows(rows, file, format, limit, csv))
-        elif format == "table" and returns_text(statement):
-            shown = _show_text(rows)
-        else:
-            shown = show(rows, format, limit, csv=csv)
+        with sql_errors():  # a failure to open the store is not the query's fault
+            if file:
+                shown = PrintedRows(*write_rows(rows, file, format, limit, csv))
+            elif format == "table" and returns_text(statement):
+                shown = _show_text(rows)
+            else:
+                shown = show(rows, format, limit, csv=csv)
     if shown.is_truncated and shown.rows == limit:  # as opposed to a closed pipe
         run.info(
             f"the result was truncated to {shown.rows:,} rows; --limit N shows more, ORDER BY decides which"

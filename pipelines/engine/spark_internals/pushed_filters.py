@@ -30,9 +30,8 @@ class StandIn:
         reads_clock = execution.analyzed().containsPattern(patterns.CURRENT_LIKE())
 
         def is_usable(term: Any) -> bool:
-            if (
-                Node(term).kind == "IsNotNull"
-            ):  # inferred from any join or comparison, and selects nearly every row
+            # Spark infers this from any join or comparison, and it selects nearly every row.
+            if Node(term).kind == "IsNotNull":
                 return False
             names = {each.name().lower() for each in elements(term.references())}
             is_repeatable = term.deterministic() and not term.containsPattern(patterns.PLAN_EXPRESSION())
@@ -63,7 +62,10 @@ def _terms(condition: Any) -> list[Any]:
 
 
 def _is_lower_bound(term: Any) -> bool:
-    return Node(term).kind in ("GreaterThan", "GreaterThanOrEqual") and Node(term.right()).kind == "Literal"
+    """Only a bare column counts, because `now() - time > age` is an upper bound."""
+    if Node(term).kind not in ("GreaterThan", "GreaterThanOrEqual"):
+        return False
+    return Node(term.left()).kind == "AttributeReference" and Node(term.right()).kind == "Literal"
 
 
 def _by_name(java: Any, term: Any) -> Column:

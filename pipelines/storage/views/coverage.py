@@ -4,6 +4,7 @@ A re-append records neither the time nor the topic of its original, so a filter 
 original's offset. A first query therefore finds the offsets of the selected messages, whose range then filters the view.
 """
 
+from collections.abc import Collection
 from dataclasses import replace
 
 from pyspark.sql import Column, DataFrame, SparkSession
@@ -21,9 +22,14 @@ from commitlake.schemas import COMMITLOG
 MAX_WHOLE_ROWS = 100_000
 
 
-def has_large_log(reader: ViewReader) -> bool:
-    """Return whether `covered_states` can pay off."""
-    reader.inputs(MESSAGE_STATES)  # pins the log after the other tables
+def has_large_log(readers: Collection[ViewReader]) -> bool:
+    """Pin the view's tables in every store, and return whether `covered_states` can pay off in any."""
+    for reader in readers:
+        reader.inputs(MESSAGE_STATES)  # another query could pin the log before the other tables
+    return any(map(_is_large, readers))
+
+
+def _is_large(reader: ViewReader) -> bool:
     files = reader.metadata.listed_files(COMMITLOG) if reader.metadata else None
     rows = None if files is None else row_count(files)
     return rows is None or rows > MAX_WHOLE_ROWS

@@ -98,7 +98,7 @@ class QuerySession:
         query = _parse_query(self._spark, statement)
         limits_states = False
         for (name,) in sorted(each for each in query.names if len(each) == 1):
-            if name.lower() == MESSAGE_STATES.name and any(map(has_large_log, self._readers.values())):
+            if name.lower() == MESSAGE_STATES.name and has_large_log(self._readers.values()):
                 limits_states = True
                 continue
             decompress = name.lower() in VIEWS and may_read_body_text(statement)

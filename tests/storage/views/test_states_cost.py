@@ -16,6 +16,7 @@ from commitlake.pipelines.storage.views import coverage
 from commitlake.pipelines.storage.views.read import ViewReader
 from commitlake.pipelines.storage.views.read_only_sql import QuerySession
 from commitlake.pipelines.storage.views.states import STATE_COLUMNS
+from commitlake.schemas import COMMITLOG, FAILURES
 from tests.harness import WHEEL, raw
 from tests.storage.views.nights import STEPS, append_night, night_ms
 
@@ -148,3 +149,13 @@ def test_cancellation_before_the_range_applies(harness, large_logs):
     query = "SELECT state FROM message_states WHERE unique_key = '{}'"
     assert session.rows(query.format("a")).collect() == [("cancelled",)]
     assert session.rows(query.format("absent")).collect() == []
+
+
+def test_every_store_of_a_cluster_pins_its_log_last(prepared, request):
+    store = prepared(two_nights, FEW).store
+    request.getfixturevalue("large_logs")
+    snapshots = {"a": store.snapshot(), "b": store.snapshot()}
+    QuerySession(store.spark, snapshots).rows(f"SELECT * FROM message_states WHERE {SINCE_TONIGHT}")
+    for snapshot in snapshots.values():
+        pinned = list(snapshot._pinned)
+        assert pinned.index(FAILURES.name) < pinned.index(COMMITLOG.name)

@@ -260,6 +260,7 @@ def test_parser_is_too_deep(spark):
         ("SELECT (SELECT max(other) FROM input WHERE id = 0) FROM input WHERE id > 3", [0, 4]),
         ("WITH a AS (TABLE input) SELECT * FROM a x JOIN a y USING (id) WHERE x.id < 2", [0, 1]),
         ("SELECT * FROM input WHERE id > 2 AND id < 4 AND other < unix_millis(now())", [3, 4]),
+        ("SELECT * FROM input WHERE unix_millis(now()) - id > 1000", None),
         ("SELECT * FROM input WHERE id > (SELECT max(id) FROM range(3)) AND id < 4", [0, 1, 2, 3]),
         ("SELECT * FROM input WHERE id = 1 OR other = 0", None),
         ("SELECT * FROM input WHERE id > rand()", None),
