@@ -34,7 +34,7 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.uris import literal_path
 from commitlake.schemas import COMMITLOG
 
-# An append takes this many messages per core, within these bounds. The driver holds four bytes for each.
+# An append takes this many messages per core, within these bounds. The driver holds a few bytes for each.
 APPEND_ROWS_PER_CORE, MIN_APPEND_ROWS, MAX_APPEND_ROWS = 250_000, 1_000_000, 16_000_000
 # A task takes at least this many messages, unless they are large. More tasks would only leave tiny files.
 MIN_SPLIT_ROWS = 20_000
