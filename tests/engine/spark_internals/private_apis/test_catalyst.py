@@ -17,6 +17,7 @@ from commitlake.pipelines.engine.spark_internals import (
     parser,
     plan_trees,
     prepared,
+    projections,
     pushed_filters,
     read_only,
     sessions,
@@ -53,6 +54,11 @@ def test_arrow_over_columns(spark):
         return pa.array([2 * number.as_py() for number in numbers])
 
     assert evaluate(spark, arrow.over_columns(doubled, "long", F.lit(21).cast("long"))) == 42
+
+
+def test_arrow_arrow_schema():
+    """Uses to_arrow_schema of pyspark.sql."""
+    assert arrow.arrow_schema(StructType().add("number", IntegerType())) == pa.schema({"number": pa.int32()})
 
 
 def test_arrow_table_of():
@@ -277,6 +283,14 @@ def test_stand_in_finds_the_rows_that_a_query_needs(spark, query, ids):
     condition = stand_in.condition_in(session.sql(query), ["id"])
     found = None if condition is None else [row.id for row in session.range(5).where(condition).collect()]
     assert found == ids
+
+
+def test_projections_placeholder(spark):
+    """Uses internalCreateDataFrame, UnsafeProjection, FilterEvaluatorFactory and ArrowConverters."""
+    rows = pa.table({"id": [1, 2, 3]})
+    query = projections.placeholder(spark, rows.schema).where("id > 1").selectExpr("id * 2 AS doubled")
+    sessions.make_active(spark)
+    assert projections.Projections.of(query).apply(rows).to_pydict() == {"doubled": [4, 6]}
 
 
 def test_prepared_query_reads_other_rows(spark):
