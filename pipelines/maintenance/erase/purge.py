@@ -22,7 +22,7 @@ from commitlake.pipelines.maintenance.erase.file_search import FindRows, files_h
 from commitlake.pipelines.maintenance.erase.journal import GRACE_MS
 from commitlake.pipelines.maintenance.erase.optimize_output import possible_output
 from commitlake.pipelines.maintenance.recovery.damaged import QUARANTINE_DIRECTORY
-from commitlake.pipelines.storage.log.staging_area import STAGING_AREA, delete_folder, staged_folders
+from commitlake.pipelines.storage.log.staging_area import delete_folder, staged_folders
 from commitlake.pipelines.storage.store.old_files import (
     FENCE_PROPERTY,
     StoredFile,
@@ -33,6 +33,7 @@ from commitlake.pipelines.storage.store.old_files import (
     redacted_version,
     truncate_history,
 )
+from commitlake.pipelines.storage.store.scratch import STAGING_AREA
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.table_commit import set_properties
 from commitlake.pipelines.times import system_time_ms

@@ -30,8 +30,9 @@ from commitlake.pipelines.messaging.produce.staging import (
 )
 from commitlake.pipelines.messaging.produce.stored_rows import matches_batch
 from commitlake.pipelines.storage.log.ingestions import DATAFRAME, JournalBatch, JournalInput, plan_abandon
-from commitlake.pipelines.storage.log.staging_area import STAGING_AREA, batch_folder
+from commitlake.pipelines.storage.log.staging_area import batch_folder
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.scratch import STAGING_AREA
 from commitlake.pipelines.storage.store.threads import spark_thread_pool
 
 

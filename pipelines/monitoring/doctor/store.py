@@ -16,7 +16,7 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import moment, plural
 from commitlake.pipelines.maintenance.recovery.damaged import damaged_tables
 from commitlake.pipelines.monitoring.doctor.check import Check, CheckFunction, bad, ok, warn
-from commitlake.pipelines.storage.log.staging_area import BATCH_PREFIX, STAGING_AREA, folder_times
+from commitlake.pipelines.storage.log.staging_area import BATCH_PREFIX, folder_times
 from commitlake.pipelines.storage.rocketmq.imported import has_imports
 from commitlake.pipelines.storage.store.commit_safety import (
     REMEDY,
@@ -27,6 +27,7 @@ from commitlake.pipelines.storage.store.history import HISTORY_SETTING, kept_sec
 from commitlake.pipelines.storage.store.lock import LOCK_FILE
 from commitlake.pipelines.storage.store.progress import last_derived_append
 from commitlake.pipelines.storage.store.role import is_mirror
+from commitlake.pipelines.storage.store.scratch import STAGING_AREA
 from commitlake.pipelines.storage.store.snapshot import remedy_for_missing
 from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import StoreTables

@@ -4,7 +4,6 @@ Other jobs commit in between. If one of them may have changed the decision about
 is selected and staged again, so the order is kept and the other appends are not affected.
 """
 
-import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
@@ -27,7 +26,6 @@ from commitlake.pipelines.storage.log.copies import (
 )
 from commitlake.pipelines.storage.log.count import CountedSplit, counted_splits
 from commitlake.pipelines.storage.log.staged_copies import StagedAppend, stage_copies
-from commitlake.pipelines.storage.log.staging_area import COPIES_PREFIX, STAGING_AREA
 from commitlake.pipelines.storage.log.whole_import import expect_whole_import
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
@@ -36,6 +34,7 @@ from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.old_files import REDACTION_APP_ID
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.row_filter import RowFilter, between
+from commitlake.pipelines.storage.store.scratch import new_copies_folder
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, CUTS
 
@@ -192,7 +191,7 @@ def commit_copies[ResultT: Mapping[str, Any]](
             if (backlog := result["more"]) is None:
                 return cast(ResultT, {**result, **totals})
             if backlog.staging is None:
-                directory = context.store.path_of(f"{STAGING_AREA}/{COPIES_PREFIX}{uuid.uuid4().hex}")
+                directory = new_copies_folder(context.store)
                 cleanup.callback(context.store.remove, directory)
                 # As a plan, it starts again if an erasure deletes a file that it reads.
                 backlog = context.commit(partial(_stage, backlog, directory)).result["backlog"]

@@ -12,7 +12,7 @@ from itertools import batched, pairwise
 from typing import NamedTuple
 
 import numpy as np
-from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
@@ -42,6 +42,9 @@ MIN_SPLIT_ROWS = 20_000
 BLOCK_BYTES = 4 * 1024**2
 SAMPLES_PER_SPLIT = 100
 
+_MOVED = (
+    "Internal error: Spark has moved a staged row out of its split. Nothing was appended. Please report this."
+)
 # Each task reads one whole file.
 _READING = BULK_SETTINGS | {
     "spark.sql.files.maxPartitionBytes": "1t",
@@ -130,9 +133,11 @@ def stage_copies(
             Sieve.of(chosen, F.xxhash64("source_offset"), rows).may_have(F.xxhash64("physical_offset"))
         )
     if (cuts := cuts_between_blocks(blocks, splits)) is not None:
-        copies = copy(_joined_in_splits(sources, chosen, cuts)).withColumn(
-            "block_start", F.spark_partition_id().cast("long")
-        )
+        copies = copy(_joined_in_splits(sources, chosen, cuts))
+        # A further shuffle in the plan would lose the order.
+        split = _split_at(cuts, "source_offset")
+        checked = F.when(split == F.spark_partition_id(), split).otherwise(F.raise_error(F.lit(_MOVED)))
+        copies = copies.withColumn("block_start", checked.cast("long"))
     else:
         cuts = cuts_from_sample(blocks, splits)
         copies = in_splits(copy(_joined(sources, chosen, splits)), cuts)
@@ -202,13 +207,16 @@ def _joined(sources: DataFrame, chosen: DataFrame, splits: int) -> DataFrame:
 
 def _joined_in_splits(sources: DataFrame, chosen: DataFrame, cuts: Sequence[Key]) -> DataFrame:
     """Like `_joined`, if the offset decides a message's split. The join's shuffle is then the only one."""
-    offsets = np.array([cut.source_offset for cut in cuts], np.int64)
-    split = last_not_above(offsets, F.col("physical_offset")) + 1
+    split = _split_at(cuts, "physical_offset")
     decided = chosen.withColumnRenamed("source_offset", "physical_offset")
     left, right = (
         each.withColumn("split", split).repartitionById(len(cuts) + 1, "split") for each in (sources, decided)
     )
     return left.join(right.hint("shuffle_hash"), ["split", "physical_offset"])
+
+
+def _split_at(cuts: Sequence[Key], offset: str) -> Column:
+    return last_not_above(np.array([cut.source_offset for cut in cuts], np.int64), F.col(offset)) + 1
 
 
 def _read(spark: SparkSession, files: Sequence[str], schema: StructType) -> DataFrame:

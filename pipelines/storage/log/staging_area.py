@@ -12,12 +12,12 @@ from commitlake.pipelines.engine.spark_internals.jvm import Py4JJavaError
 from commitlake.pipelines.storage.log.ingestions import read_journal
 from commitlake.pipelines.storage.store import backup_switch
 from commitlake.pipelines.storage.store.old_files import delete_files, list_files
+from commitlake.pipelines.storage.store.scratch import COPIES_PREFIX, STAGING_AREA
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.times import system_time_ms
 
-STAGING_AREA = "_staging"
-# The names of the folders with the rows of a large re-append, and with those of a DataFrame put that has a batch id.
-COPIES_PREFIX, BATCH_PREFIX = "copies-", "batch-"
+# The names of the folders with the rows of a DataFrame put that has a batch id.
+BATCH_PREFIX = "batch-"
 # A folder that has not changed for this long belongs to no running job.
 ABANDONED_MS = 24 * 3_600_000
 

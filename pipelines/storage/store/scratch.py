@@ -9,6 +9,9 @@ from pyspark.sql import DataFrame
 from commitlake.pipelines.engine.runtime.query_size import COMPILED, QuerySize, session_for, sized
 from commitlake.pipelines.storage.store.store import StoreTables
 
+STAGING_AREA = "_staging"
+# The names of the folders with rows from the store start with this. An erasure waits for all of those.
+COPIES_PREFIX = "copies-"
 # The driver collects what it broadcasts, and offsets compress so well that a small file can hold millions.
 BULK_SETTINGS = COMPILED | {
     "spark.sql.autoBroadcastJoinThreshold": "-1",
@@ -19,6 +22,11 @@ BULK_SETTINGS = COMPILED | {
 def in_bulk(rows: DataFrame) -> DataFrame:
     """Move a query, and those that continue it, to the settings for large data, in which every join shuffles."""
     return sized(rows, QuerySize.LARGE, BULK_SETTINGS)
+
+
+def new_copies_folder(store: StoreTables) -> str:
+    """Name a folder for temporary rows that may come from the store's messages."""
+    return store.path_of(f"{STAGING_AREA}/{COPIES_PREFIX}{uuid.uuid4().hex}")
 
 
 @dataclass(frozen=True)
@@ -33,7 +41,7 @@ class Scratch:
 
     def kept(self, rows: DataFrame) -> DataFrame:
         """Compute rows now, and return a scan of them. Both run `in_bulk`."""
-        directory = f"{self.store.path_of('_staging')}/{uuid.uuid4().hex}"
+        directory = new_copies_folder(self.store)
         self.cleanup.callback(self.store.remove, directory)
         in_bulk(rows).write.option("compression", "snappy").parquet(directory)
         spark = session_for(self.store.spark, QuerySize.LARGE, BULK_SETTINGS)

@@ -30,7 +30,7 @@ from commitlake.pipelines.messaging.consume.batch_outcome import (
 )
 from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS, FetchBatch
 from commitlake.pipelines.storage.log.backlog import FEW_COPIES
-from commitlake.pipelines.storage.store.scratch import in_bulk
+from commitlake.pipelines.storage.store.scratch import in_bulk, new_copies_folder
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.uris import literal_path
 
@@ -80,7 +80,7 @@ class BatchStaging:
 
     def stage(self, rows: DataFrame) -> DataFrame:
         """Compute rows once, in their own session, and return a query that reads them from files."""
-        self._directory = self._directory or f"{self._store.path_of('_staging')}/failures-{uuid.uuid4().hex}"
+        self._directory = self._directory or new_copies_folder(self._store)
         folder = f"{self._directory}/{uuid.uuid4().hex}"
         rows.write.options(**_WRITE_OPTIONS).parquet(folder)
         reader = self._store.spark.read.schema(rows.schema).option("ignoreMissingFiles", False)
