@@ -12,6 +12,7 @@ import pyarrow.compute as pc
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.row_functions import RowFunction
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.retry.backoff import with_backoff, with_backoff_in_spark
 from commitlake.pipelines.messaging.retry.failures import (
@@ -172,7 +173,8 @@ def _plan_few(
     if "delay_ms" not in chosen.column_names:
         chosen = with_backoff(chosen, selection.settings)
     decisions = chosen.drop_columns(["error", "delay_level"])
-    planned = plan_copies(snapshot, decisions, selection.copy, now_ms, append_id, leaves_out_too_large=True)
+    copy = RowFunction(selection.copy, (SendBackSelection, repr((selection.group, selection.settings))))
+    planned = plan_copies(snapshot, decisions, copy, now_ms, append_id, leaves_out_too_large=True)
     offsets, oversized = chosen.column("source_offset"), [offset for offset, _ in planned.too_large]
     is_oversized = pc.is_in(offsets, pa.array(oversized, pa.int64()))
     outcomes = chosen.append_column("outcome", pc.if_else(is_oversized, OVERSIZED, chosen.column("purpose")))

@@ -11,6 +11,7 @@ from pyspark.sql import Column, DataFrame, Row, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import StringType, StructType
 
+from commitlake.pipelines.engine.runtime.row_functions import with_values
 from commitlake.pipelines.engine.spark_internals.arrow import arrow_schema, frame_of
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction, row_count
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import STRICT_READ, listed_bytes
@@ -139,10 +140,11 @@ def read_to_arrow(
                 return None
             rows = stored.read(use_threads=False)
             rows.validate(full=True)  # only Spark copes with invalid UTF-8
-            for name, value in file.partition.items():
-                rows = rows.append_column(name, pa.repeat(pa.scalar(value, pa.string()), rows.num_rows))
+            rows = with_values(rows, **file.partition)  # some writers also store these columns
+            if not set(rows.column_names) >= set(schema.names):  # the file predates a column
+                return None
             parts.append(rows.select(schema.names).cast(schema))
-    except pa.ArrowException, OSError, KeyError:  # a file from an earlier release can lack a column
+    except pa.ArrowException, OSError:
         return None
     return pa.concat_tables(parts) if parts else schema.empty_table()
 
