@@ -1,6 +1,7 @@
 """A cycle handles a few messages on the driver, and stores the same rows as Spark's jobs would."""
 
 from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -11,11 +12,13 @@ from commitlake.pipelines.messaging.inbox.writing import write_messages
 from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
 from commitlake.pipelines.storage.log.append_ids import INBOX_PREFIX
 from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, DERIVED
 from tests.harness import START_MS
 from tests.messaging.inbox.drains import DrainingStore
 from tests.messaging.inbox.test_typed_rows import from_gateway, sent
+from tests.storage.dispatch.log_rows import append
 from tests.storage.store.test_snapshot import expect_jobs
 from tests.stored import table_rows
 from tests.workflows.cycle.queue import Project, running
@@ -28,6 +31,16 @@ SENDS = [
     sent("early", delay_ms=2_000),
     from_gateway({"UNIQ_KEY": "level", "DELAY": 1}),
 ]
+
+
+def test_driver_reads_sparks_files_unless_they_are_damaged(store):
+    append(store, {"body": b"a"}, {"body": b"b", "due_ms": 5})
+    within = between("due_ms", 5)
+    [row] = store.snapshot().read(COMMITLOG, within).collect()
+    assert store.snapshot().read_few(COMMITLOG, within).to_pylist() == [row.asDict()]
+    for file in Path(store.uri, COMMITLOG.name).glob("segment=*/*.parquet"):
+        file.write_bytes(file.read_bytes().replace(b"orders", b"orderz"))
+    assert store.snapshot().read_few(COMMITLOG, within) is None
 
 
 def test_driver_delivers_and_dispatches_as_jobs_do(spark, new_store, tmp_path, monkeypatch):
