@@ -133,14 +133,15 @@ def stage_copies(
             Sieve.of(chosen, F.xxhash64("source_offset"), rows).may_have(F.xxhash64("physical_offset"))
         )
     if (cuts := cuts_between_blocks(blocks, splits)) is not None:
-        copies = copy(_joined_in_splits(sources, chosen, cuts))
-        # A further shuffle in the plan would lose the order.
+        copies = copy(_joined(sources, chosen, _split_at(cuts, "physical_offset"), len(cuts) + 1))
+        # The join's shuffle is the only one. A further one in Spark's plan would lose the order.
         split = _split_at(cuts, "source_offset")
         checked = F.when(split == F.spark_partition_id(), split).otherwise(F.raise_error(F.lit(_MOVED)))
         copies = copies.withColumn("block_start", checked.cast("long"))
     else:
         cuts = cuts_from_sample(blocks, splits)
-        copies = in_splits(copy(_joined(sources, chosen, splits)), cuts)
+        hashed = F.pmod(F.hash("physical_offset"), F.lit(splits))
+        copies = in_splits(copy(_joined(sources, chosen, hashed, splits)), cuts)
     folder = f"{directory}/{uuid.uuid4().hex}"
     copies.sortWithinPartitions(*SORT_COLUMNS).write.options(**_WRITE_OPTIONS).parquet(folder)
     return _appends_in(snapshot, folder, copies.schema, cuts, splits_per_append)
@@ -198,21 +199,14 @@ def _spans_of(blocks: Sequence[Block]) -> list[Span]:
     return joined_spans(spans)
 
 
-def _joined(sources: DataFrame, chosen: DataFrame, splits: int) -> DataFrame:
-    """Join log rows with their decisions. A hash join saves sorting the bodies."""
-    decided = chosen.withColumnRenamed("source_offset", "physical_offset")
-    left, right = (each.repartition(splits, "physical_offset") for each in (sources, decided))
-    return left.join(right.hint("shuffle_hash"), "physical_offset")
-
-
-def _joined_in_splits(sources: DataFrame, chosen: DataFrame, cuts: Sequence[Key]) -> DataFrame:
-    """Like `_joined`, if the offset decides a message's split. The join's shuffle is then the only one."""
-    split = _split_at(cuts, "physical_offset")
+def _joined(sources: DataFrame, chosen: DataFrame, partition: Column, partitions: int) -> DataFrame:
+    """Join log rows with their decisions, in the partitions that `physical_offset` gives. A hash join sorts no bodies."""
     decided = chosen.withColumnRenamed("source_offset", "physical_offset")
     left, right = (
-        each.withColumn("split", split).repartitionById(len(cuts) + 1, "split") for each in (sources, decided)
+        each.withColumn("partition", partition).repartitionById(partitions, "partition")
+        for each in (sources, decided)
     )
-    return left.join(right.hint("shuffle_hash"), ["split", "physical_offset"])
+    return left.join(right.hint("shuffle_hash"), ["partition", "physical_offset"])
 
 
 def _split_at(cuts: Sequence[Key], offset: str) -> Column:
