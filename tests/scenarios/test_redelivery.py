@@ -200,7 +200,9 @@ def test_stalled_deliver_repeats_no_delivery(harness: Callable[..., StoreHarness
 
 # Every task that writes rows of the log fails once, when it has given some of its rows.
 FIRST_ATTEMPTS_FAIL = """
+from commitlake.pipelines.messaging.delay import deliver
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+deliver.FEW_COPIES = 1  # the driver would write so few messages itself
 append = Snapshot.append
 def first_attempt_fails(batches):
     from pyspark import TaskContext
