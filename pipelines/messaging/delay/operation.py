@@ -25,7 +25,8 @@ class DeliverResult(OperationResult):
 
     Attributes:
         delivered: Messages appended to their target topics, including revived POP messages.
-        skipped: Due messages not delivered, such as cancelled timers and those a broker delivered before the import.
+        skipped: Due records not delivered, such as those a broker delivered before the import. A cancelled timer counts
+            twice, for its own record and for its cancellation's.
         next_due_ms: When the next pending message is due, which may be during this run; None if there is none.
         held_due_ms: The due time of the earliest timer that waits for the backlog of a cycle's inbox. The result line
             does not have it.
