@@ -155,6 +155,11 @@ def _raise_if_any(problems: list[str], path: str) -> None:
         )
 
 
+def are_few_requests(spark: SparkSession, requests: DataFrame) -> bool:
+    """Return whether the requests are on the driver, or the operation has read only small data so far."""
+    return requests.isLocal() or has_one_partition(spark)
+
+
 def with_log_rows(snapshot: Snapshot, requests: DataFrame) -> DataFrame:
     """Look up in the commit log the message that each request identifies by offset or message id.
 
@@ -168,7 +173,7 @@ def with_log_rows(snapshot: Snapshot, requests: DataFrame) -> DataFrame:
     )
     # Collects a row per megabyte of the log that has a request, to prune the scan of the log.
     offsets = located.select("asked_offset").where(F.col("asked_offset").isNotNull())
-    if has_one_partition(offsets.sparkSession) or requests.isLocal():
+    if are_few_requests(offsets.sparkSession, requests):
         offsets = offsets.coalesce(1)  # saves the shuffle
     bounds = (
         offsets.groupBy(F.floor(F.col("asked_offset") / NEAR_BYTES))

@@ -10,11 +10,11 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.plugins.loading import load_hook
 from commitlake.pipelines.engine.runtime.caching import cached
-from commitlake.pipelines.engine.runtime.query_size import has_one_partition
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.inputs.requests import (
     RequestSource,
+    are_few_requests,
     describe_source,
     expect_all_found,
     expect_not_parked,
@@ -122,7 +122,7 @@ def send_requests(
     expect_not_mirror(snapshot)
     config = group_config(snapshot, group)
     expect_sending_back(snapshot, config)
-    is_few = requests.isLocal() or has_one_partition(context.spark)
+    is_few = are_few_requests(context.spark, requests)
     with ExitStack() as cache:
         found = with_log_rows(snapshot, requests).select("request", *REQUEST_COLUMNS, *_OF_THE_MESSAGE)
         if not is_few:

@@ -13,7 +13,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.errors import Command
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.inputs.options import InputOptions
-from commitlake.pipelines.messaging.inputs.requests import RequestSource, with_log_rows
+from commitlake.pipelines.messaging.inputs.requests import RequestSource, are_few_requests, with_log_rows
 from commitlake.pipelines.messaging.inputs.stdin import spooled
 from commitlake.pipelines.messaging.transaction.batch_locks import BatchLeases, ended_leases
 from commitlake.pipelines.messaging.transaction.check import (
@@ -58,7 +58,7 @@ from commitlake.pipelines.storage.store.progress import seen_write
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, SUMMED, OperationResult
 from commitlake.pipelines.storage.store.role import expect_master, expect_not_mirror, is_mirror
 from commitlake.pipelines.storage.store.row_filter import between, equal_to
-from commitlake.pipelines.storage.store.scratch import Scratch
+from commitlake.pipelines.storage.store.scratch import Scratch, in_bulk
 from commitlake.schemas import COMMITLOG
 
 # Messages that are asked about together, and whose answers are then applied. The driver holds their offsets.
@@ -176,6 +176,8 @@ def apply_end_requests(
 def _commit_requests(context: JobContext, requests: DataFrame, ended_before: BatchLeases | None) -> EndStep:
     snapshot = context.store.snapshot()
     located = with_log_rows(snapshot, with_expired_redirected(snapshot, requests))
+    if not are_few_requests(context.spark, requests):
+        located = in_bulk(located)
     with ExitStack() as cleanup:
         run = SettlingRun(context.run_id, Scratch(context.store, cleanup), ended_before)
         return commit_copies(
