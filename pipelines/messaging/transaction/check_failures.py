@@ -22,7 +22,7 @@ from commitlake.schemas import CHECK_FAILURES
 MAX_PAUSE_MS = 300_000
 
 _ORIGIN = "origin_offset"
-NO_TRANSACTIONS = pa.schema({_ORIGIN: pa.int64()}).empty_table()
+TRANSACTIONS = pa.schema({_ORIGIN: pa.int64()})
 
 
 class CheckFailure(NamedTuple):
@@ -56,7 +56,7 @@ def ended_failures(snapshot: Snapshot, still_open: HalfRows) -> HalfRows:
     """Return the `origin_offset` of the failures whose transactions are not among `still_open`."""
     if _fit_the_driver(snapshot, still_open):
         ended = read_check_failures(snapshot).keys() - _origins(still_open)
-        return pa.table({_ORIGIN: list(ended)}, NO_TRANSACTIONS.schema)
+        return pa.table({_ORIGIN: list(ended)}, TRANSACTIONS)
     return snapshot.read(CHECK_FAILURES).join(
         in_spark(snapshot.store.spark, still_open), _ORIGIN, "left_anti"
     )

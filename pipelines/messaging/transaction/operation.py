@@ -23,7 +23,7 @@ from commitlake.pipelines.messaging.transaction.check import (
     plan_counted_checks,
 )
 from commitlake.pipelines.messaging.transaction.check_failures import (
-    NO_TRANSACTIONS,
+    TRANSACTIONS,
     count_failures,
     ended_failures,
     plan_check_failures,
@@ -277,7 +277,7 @@ def _check(context: JobContext, source: StateSource, budget_seconds: float, scra
         has_settled |= applied.has_settled
     if count_failures(snapshot) > survey.count("has_failed"):
         ended = ended_failures(snapshot, survey.rows)
-        context.commit(lambda at: plan_check_failures(at, NO_TRANSACTIONS, ended, context.now_ms))
+        context.commit(lambda at: plan_check_failures(at, TRANSACTIONS.empty_table(), ended, context.now_ms))
     has_more = result.checked < ready
     if has_settled:
         context.commit(lambda at: Plan((seen_write(at, FOLLOWER, survey.watermark(unsettled, has_more)),)))
