@@ -88,9 +88,6 @@ class StagedFailures:
         )
 
 
-NONE_STAGED = StagedFailures()
-
-
 @dataclass(frozen=True)
 class BatchOutcome:
     """The delivered, failed and undelivered messages of one batch, as Arrow tables.
@@ -115,7 +112,7 @@ class BatchOutcome:
     durations: CallDurations = field(default_factory=CallDurations)
     invalid_result: str | None = None
     isolated: int = 0
-    staged: StagedFailures = NONE_STAGED
+    staged: StagedFailures = field(default_factory=StagedFailures)
 
     @classmethod
     def combine(cls, outcomes: Sequence[BatchOutcome]) -> BatchOutcome:
@@ -130,7 +127,7 @@ class BatchOutcome:
             sum((each.durations for each in outcomes), CallDurations()),
             next((each.invalid_result for each in outcomes if each.invalid_result), None),
             sum(each.isolated for each in outcomes),
-            sum((each.staged for each in outcomes), NONE_STAGED),
+            sum((each.staged for each in outcomes), StagedFailures()),
         )
 
     @property
@@ -161,7 +158,7 @@ class BatchOutcome:
         """Return what may be committed if the send-back fails: each queue up to its first such message."""
         others = self.failed.filter(~pc.field("queue").isin(pa.array(self.unsent_queues, pa.int32())))
         pending = pa.concat_tables([self.pending, first_positions(self.failed), self.staged.firsts])
-        return replace(self, failed=others, pending=pending, staged=NONE_STAGED)
+        return replace(self, failed=others, pending=pending, staged=StagedFailures())
 
     def suspended(self, ranges: Sequence[QueueRange]) -> dict[Queue, list[int]]:
         """Return, per queue, the sorted offsets of the failed messages that block it."""

@@ -23,7 +23,6 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.batch_outcome import (
     FAILED,
-    NONE_STAGED,
     BatchOutcome,
     StagedFailures,
     first_positions,
@@ -156,7 +155,7 @@ def _run_task(
     A StoreError is returned as the result. Raising it would make Spark retry the task and repeat its listener calls.
     """
     parts: list[BatchOutcome] = []
-    waiting, staged = FAILED.empty_table(), NONE_STAGED
+    waiting, staged = FAILED.empty_table(), StagedFailures()
     result: _PackedOutcome | StoreError
     try:
         for part in work(batches):
