@@ -52,7 +52,7 @@ class Times:
 
 @dataclass(frozen=True)
 class Usage:
-    """What a call has cost. The peaks are of the driver's resident memory during the call."""
+    """The resource usage of a call. The peaks are of the driver's resident memory during the call."""
 
     work: SparkWork
     times: Times

@@ -78,7 +78,7 @@ class RequestSample:
 
 @dataclass(frozen=True)
 class CancelOutcome:
-    """What some requests achieved.
+    """The outcome of a set of cancellation requests.
 
     Attributes:
         cancelled: The number of cancelled messages.

@@ -51,7 +51,7 @@ class KeyRow(NamedTuple):
 
 @dataclass(frozen=True)
 class EarlierAttempt:
-    """What a batch has already done.
+    """The progress of a batch in its earlier attempts.
 
     Attributes:
         append_ids: The ids of its appends.

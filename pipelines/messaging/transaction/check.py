@@ -41,7 +41,7 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 @dataclass(frozen=True)
 class Answers:
-    """What a checker or a table of outcomes has said about some half records. Reading the rows asks nothing again.
+    """The answers of a checker or a table of outcomes for some half records. Reading them calls no checker again.
 
     Attributes:
         rows: `source_offset`, `origin_offset`, `append_seq` and `state`, which may be NO_ANSWER.

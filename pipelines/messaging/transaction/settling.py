@@ -1,4 +1,4 @@
-"""What a run that ends transactions or counts checks must recheck before each of its appends."""
+"""The conditions that are checked again before each append that ends transactions or counts checks."""
 
 from dataclasses import dataclass
 
