@@ -21,6 +21,7 @@ from commitlake.schemas.ingestions import INGESTIONS
 from commitlake.schemas.job_runs import JOB_RUNS
 from commitlake.schemas.materialized_tables import MATERIALIZED_TABLES
 from commitlake.schemas.message_index import MESSAGE_INDEX
+from commitlake.schemas.offset_history import OFFSET_HISTORY
 from commitlake.schemas.parked import PARKED
 from commitlake.schemas.progress import PROGRESS
 from commitlake.schemas.publish_positions import PUBLISH_POSITIONS
@@ -29,6 +30,7 @@ from commitlake.schemas.queue_locks import QUEUE_LOCKS
 from commitlake.schemas.rejected_messages import REJECTED_MESSAGES
 from commitlake.schemas.remainders import REMAINDERS
 from commitlake.schemas.replicas import REPLICAS
+from commitlake.schemas.skips import SKIPS
 from commitlake.schemas.store_settings import STORE_SETTINGS
 from commitlake.schemas.subscription_groups import SUBSCRIPTION_GROUPS
 from commitlake.schemas.subscriptions import SUBSCRIPTIONS
@@ -73,6 +75,8 @@ TABLES = (
     REMAINDERS,
     FORMER_REPLICAS,
     CHECK_FAILURES,
+    SKIPS,
+    OFFSET_HISTORY,
 )
 TABLES_BY_NAME = {table.name: table for table in TABLES}
 
@@ -99,6 +103,7 @@ __all__ = [
     "JOB_RUNS",
     "MATERIALIZED_TABLES",
     "MESSAGE_INDEX",
+    "OFFSET_HISTORY",
     "PARKED",
     "PROGRESS",
     "PUBLISH_POSITIONS",
@@ -108,6 +113,7 @@ __all__ = [
     "REMAINDERS",
     "REPLICAS",
     "RUN_RECORDS",
+    "SKIPS",
     "STORE_SETTINGS",
     "SUBSCRIPTIONS",
     "SUBSCRIPTION_GROUPS",

@@ -20,6 +20,8 @@ DISCARD_TOPIC = "TRANS_CHECK_MAX_TIME_TOPIC"
 TIMER_TOPIC = "rmq_sys_wheel_timer"
 # The system topics whose records name their real topic in the property REAL_TOPIC.
 HOLDING_TOPICS = (SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC, DISCARD_TOPIC)
+# commitlake's own topic, which a broker stores like any other, but does not act on.
+CANCELLATION_TOPIC = "rmq_sys_commitlake_cancel"
 TRACE_TOPIC = "RMQ_SYS_TRACE_TOPIC"
 SELF_TEST_TOPIC = "SELF_TEST_TOPIC"
 OFFSET_MOVED_TOPIC = "OFFSET_MOVED_EVENT"
@@ -43,7 +45,16 @@ FIXED_SYSTEM_TOPICS = frozenset(
 # RocketMQ allows sends to the timer topic, but a message without TIMER_OUT_MS there blocks its timer forever
 # (docs/rocketmq/delay-retry-transaction.md 0.2).
 SEND_FORBIDDEN = frozenset(
-    {SCHEDULE_TOPIC, HALF_TOPIC, OP_TOPIC, DISCARD_TOPIC, SELF_TEST_TOPIC, OFFSET_MOVED_TOPIC, TIMER_TOPIC}
+    {
+        SCHEDULE_TOPIC,
+        HALF_TOPIC,
+        OP_TOPIC,
+        DISCARD_TOPIC,
+        SELF_TEST_TOPIC,
+        OFFSET_MOVED_TOPIC,
+        TIMER_TOPIC,
+        CANCELLATION_TOPIC,
+    }
 )
 
 RESERVED_GROUP_PREFIX = "CID_RMQ_SYS_"

@@ -1,0 +1,11 @@
+"""The values of `skips.reason`."""
+
+from enum import StrEnum
+
+
+class SkipReason(StrEnum):
+    """Why a group has left a message out. If several reasons apply, the first one is recorded."""
+
+    CANCELLED = "cancelled"
+    TOO_OLD = "too_old"
+    REPLACED = "replaced"

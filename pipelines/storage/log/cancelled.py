@@ -1,0 +1,120 @@
+"""Append and read cancellations, which keep a message from every further call in one group or in all.
+
+A cancellation is an empty record in a system topic. Its `origin_offset` names the message, so it also covers the
+message's retries and redrives, including those that are appended later.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TypedDict
+
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.engine.spark_internals.jvm import per_application
+from commitlake.pipelines.storage.encodings.cancel_claims import (
+    CANCEL,
+    CANCELLED_GROUP_SQL,
+    IS_CANCELLATION_SQL,
+)
+from commitlake.pipelines.storage.log.backlog import FEW_COPIES, Backlog, Selection, commit_copies
+from commitlake.pipelines.storage.log.claims import Span, claims_of
+from commitlake.pipelines.storage.log.copies import copies_of, plan_copies
+from commitlake.pipelines.storage.rocketmq.flags import BORN_HOST_IPV6, STORE_HOST_IPV6
+from commitlake.pipelines.storage.rocketmq.names import CANCELLATION_TOPIC
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.progress import followed_rows, undispatched
+from commitlake.pipelines.storage.store.row_filter import RowFilter, starts_with
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.answer import limit_plus_one
+from commitlake.schemas import CLAIMS, COMMITLOG
+
+
+def cancellation_count(snapshot: Snapshot) -> int:
+    """Return how many cancellation records the log has ever had. It reads only the log's end offsets."""
+    return read_unverified_log_offsets(snapshot).next_of(CANCELLATION_TOPIC, 0)
+
+
+def read_cancellations(snapshot: Snapshot, origins: Sequence[Span] | None = None) -> DataFrame | None:
+    """Return `origin_offset` and `group` (null for every group) of the cancellations, or None if there can be none.
+
+    A message can have several rows.
+
+    Args:
+        origins: Ranges of `origin_offset`, to skip files. By default all are read.
+    """
+    if not cancellation_count(snapshot):
+        return None
+    wanted = starts_with("claim", CANCEL)
+    if origins is not None:
+        wanted &= RowFilter({"origin_offset": origins})
+    later = undispatched(snapshot, CLAIMS) & wanted
+    has_later = snapshot.may_have(COMMITLOG, later)
+    if not has_later and not snapshot.may_have(CLAIMS, wanted):
+        return None
+    claims = followed_rows(snapshot, CLAIMS, wanted)
+    if has_later:
+        claims = claims.unionByName(claims_of(snapshot.read(COMMITLOG, later)))
+    return claims.where(IS_CANCELLATION_SQL).selectExpr("origin_offset", f"{CANCELLED_GROUP_SQL} AS `group`")
+
+
+def cancellation_rows(chosen: DataFrame) -> DataFrame:
+    """Build the records for log rows that have `claim`, `order` and `rank`. They keep nothing of the content."""
+    return copies_of(chosen, _overrides())
+
+
+@per_application
+def _overrides() -> dict[str, Column]:
+    return {
+        "topic": F.lit(CANCELLATION_TOPIC),
+        "queue_id": F.lit(0),
+        "flag": F.lit(0),
+        "sys_flag": F.col("sys_flag").bitwiseAND(BORN_HOST_IPV6 | STORE_HOST_IPV6),
+        "reconsume_times": F.lit(0),
+        "properties": F.lit(""),
+        "body": F.lit(b""),
+        "body_bytes": F.lit(0),
+        "purpose": F.lit(CANCEL),
+    }
+
+
+class _Appended(TypedDict):
+    records: int
+    more: Backlog | None
+
+
+@dataclass
+class _ManyRecords(Selection):
+    select: Callable[[Snapshot], DataFrame]
+
+    def choose(self, snapshot: Snapshot) -> DataFrame:
+        return self.select(snapshot)
+
+    def copy(self, rows: DataFrame) -> DataFrame:
+        return cancellation_rows(rows)
+
+
+def commit_cancellations(context: JobContext, select: Callable[[Snapshot], DataFrame]) -> int:
+    """Append cancellation records, and return their number.
+
+    Args:
+        select: Returns `source_offset`, `claim`, `order` and `rank` per record, without those that the snapshot has.
+            The source is any record of the message. The claim is from `cancel_claim`, or else SETTLE, with which a
+            parked record is never delivered.
+    """
+
+    def plan(snapshot: Snapshot, backlog: Backlog | None) -> Plan[_Appended]:
+        if backlog is not None:
+            planned, more = backlog.plan_next(snapshot, context.now_ms, context.run_id)
+        elif (chosen := limit_plus_one(select(snapshot), FEW_COPIES).toArrow()).num_rows > FEW_COPIES:
+            return Plan((), _Appended(records=0, more=Backlog(_ManyRecords(select))))
+        else:
+            planned, more = (
+                plan_copies(snapshot, chosen, cancellation_rows, context.now_ms, context.run_id),
+                None,
+            )
+        return Plan(planned.writes, _Appended(records=planned.rows_by_purpose.get(CANCEL, 0), more=more))
+
+    return commit_copies(context, plan, ("records",))["records"]
