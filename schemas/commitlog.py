@@ -40,3 +40,6 @@ COMMITLOG = Table(
     properties={"delta.appendOnly": "true"},
     constraints={"only_commitlake_may_append": "physical_offset IS NOT NULL AND append_seq IS NOT NULL"},
 )  # fmt: skip
+
+# The columns that views show and that messages have in user code.
+MESSAGE_COLUMNS = tuple(name for name in COMMITLOG.names if name != "first_due_ms")
