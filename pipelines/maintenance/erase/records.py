@@ -5,7 +5,12 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED, COMPRESSION_BITS, NEEDS_UNWRAPPING
-from commitlake.pipelines.storage.rocketmq.names import OP_TOPIC, REVIVE_PREFIX, TIMER_TOPIC
+from commitlake.pipelines.storage.rocketmq.names import (
+    CANCELLATION_TOPIC,
+    OP_TOPIC,
+    REVIVE_PREFIX,
+    TIMER_TOPIC,
+)
 from commitlake.pipelines.storage.rocketmq.properties import NAME_END, PROPERTY_END, stored_property
 from commitlake.pipelines.storage.rocketmq.record import body_crc, is_ipv6
 from commitlake.pipelines.storage.rocketmq.redaction import RECORD_CRC, ROCKETMQ_BITS
@@ -24,10 +29,10 @@ IS_HIT = "is_hit"
 
 @per_application
 def is_bookkeeping() -> Column:
-    """Match transaction end markers and POP receipts. They hold only offsets, and settled messages depend on them."""
+    """Match transaction end markers, cancellations and POP receipts. They hold only offsets, and messages depend on them."""
     topic = F.col("topic")
     target = F.when(topic == TIMER_TOPIC, stored_property("REAL_TOPIC"))
-    return (topic == OP_TOPIC) | F.coalesce(target, topic).startswith(REVIVE_PREFIX)
+    return topic.isin(OP_TOPIC, CANCELLATION_TOPIC) | F.coalesce(target, topic).startswith(REVIVE_PREFIX)
 
 
 def masked_properties(properties: Column) -> Column:

@@ -1,4 +1,4 @@
-"""Merge the small files that a running job appends to the log and to `failures`, in tiers of size.
+"""Merge the small files that a running job appends to the log, `failures` and `skips`, in tiers of size.
 
 New files are merged once there are NEW_FILES of them. A merged file is merged again only with others of about its own size,
 so each byte is rewritten about three times. `maintain` later sorts the log into its final files (compact_log.py).
@@ -16,7 +16,7 @@ from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.maintenance.maintain.compact_log import FILE_BYTES, commit_compaction
 from commitlake.pipelines.storage.log.sorted_files import SORT_COLUMNS, SORTED_TAG, sorted_file_session
 from commitlake.pipelines.storage.store.store import StoreTables
-from commitlake.schemas import COMMITLOG, FAILURES, Table
+from commitlake.schemas import COMMITLOG, FAILURES, SKIPS, Table
 
 NEW_FILES = 100
 # This many files of one tier become a file of the next.
@@ -26,7 +26,11 @@ SMALL_BYTES = FILE_BYTES // FAN_IN
 # The most files that one task reads, and the most merges from one listing. Each commit checks all commits since then.
 MAX_SOURCES, MAX_MERGES = 1_000, 5
 # By table, the order of the rows in a merged file.
-MERGED_TABLES = {COMMITLOG.name: SORT_COLUMNS, FAILURES.name: ("source_offset",)}
+MERGED_TABLES = {
+    COMMITLOG.name: SORT_COLUMNS,
+    FAILURES.name: ("source_offset",),
+    SKIPS.name: ("source_offset",),
+}
 
 
 @dataclass(frozen=True)

@@ -63,18 +63,23 @@ from commitlake.schemas import (
     ERASURES,
     IN_FLIGHT,
     MESSAGE_INDEX,
+    OFFSET_HISTORY,
     PROGRESS,
     QUEUE_BOUNDS,
     REJECTED_MESSAGES,
     REMAINDERS,
+    SKIPS,
     STORE_SETTINGS,
     TABLES,
     TABLES_BY_NAME,
     Table,
 )
 
-# Tables that refer to commit log rows. Pinning them before the log ensures that the backup has those rows.
-REFER_TO_LOG = (ERASURES, REMAINDERS, PROGRESS, *DERIVED, CONSUMER_OFFSETS, IN_FLIGHT, QUEUE_BOUNDS)
+# Tables that refer to commit log rows. Pinning them before the log ensures that the backup has those rows. The
+# offsets precede `skips` and `offset_history`, without whose rows a message that a group passed would count as consumed.
+REFER_TO_LOG = (
+    ERASURES, REMAINDERS, PROGRESS, *DERIVED, CONSUMER_OFFSETS, IN_FLIGHT, SKIPS, OFFSET_HISTORY, QUEUE_BOUNDS,
+)  # fmt: skip
 # Copying is I/O-bound, so this does not depend on the number of cores.
 COPY_THREADS = 8
 

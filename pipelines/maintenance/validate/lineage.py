@@ -19,6 +19,7 @@ from commitlake.pipelines.maintenance.validate.invariant import (
     violation,
 )
 from commitlake.pipelines.maintenance.validate.scope import Scope
+from commitlake.pipelines.storage.encodings.cancel_claims import CANCEL
 from commitlake.pipelines.storage.log.claims import MARK, SETTLE, in_spans, spans_of
 from commitlake.pipelines.storage.log.park import HAS_DUE_TIME, is_parking_topic, level_delay_ms
 from commitlake.pipelines.storage.rocketmq.imported import is_imported
@@ -59,6 +60,7 @@ CLAIMS_OF_PURPOSES = {
     "dead_letter": ("group:", SETTLE),
     "redrive": ("redrive:",),
     "revive": ("revive:",),
+    CANCEL: (CANCEL, f"{CANCEL}:", SETTLE),
 }
 LINEAGE = ("source_offset", "origin_offset", "purpose", "claim")
 _IN_PARKING_TOPIC = one_of("topic", (SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC))
